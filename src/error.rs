@@ -1,6 +1,5 @@
 //! Errors of requests.
 
-use castd_actors::mvcc::ReadError;
 use castd_actors::{Code, Error};
 
 /// Why a request failed.
@@ -12,12 +11,6 @@ pub(crate) enum ServiceError {
     /// The number of a gRPC status code, and a text that is not in etcd's table.
     #[error("{1}")]
     Other(i32, String),
-}
-
-impl From<ReadError> for ServiceError {
-    fn from(error: ReadError) -> Self {
-        error.after_waiting().into()
-    }
 }
 
 impl ServiceError {

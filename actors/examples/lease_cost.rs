@@ -3,9 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use castd_actors::Term;
 use castd_actors::lease_manager::{
     KeepAliveOutcome, LEASES_PER_PAGE, LeaseCore, LeaseDeadline, LeaseSettings,
 };
+use castd_actors::mvcc::LeaseMeta;
 
 const TTL_S: i64 = 600;
 
@@ -61,10 +63,14 @@ fn list(core: &LeaseCore) -> usize {
 fn main() {
     let leases = std::env::args().nth(1).and_then(|text| text.parse().ok()).unwrap_or(1_000_000);
     let settings = LeaseSettings { stall_ms: u64::MAX, ..LeaseSettings::default() };
-    let state = || (1..=leases).map(|id: i64| (id, TTL_S, 0)).collect::<Vec<_>>();
+    let state = || {
+        (1..=leases)
+            .map(|id: i64| LeaseMeta { id, ttl_s: TTL_S, remaining_s: 0 })
+            .collect::<Vec<_>>()
+    };
     let first = state();
     let mut core = measure("new", || LeaseCore::new(settings, first, 0));
-    measure("lead in term 1", || core.set_leader_term(Some(1), 1));
+    measure("lead in term 1", || core.set_leader_term(Some(Term::new(1)), 1));
     finish_steps(&mut core);
     let renewed = measure("renew all", || {
         let mut renewed = 0;
@@ -76,7 +82,7 @@ fn main() {
         renewed
     });
     assert_eq!(renewed, leases, "all leases exist");
-    measure("lead in term 3", || core.set_leader_term(Some(3), 3));
+    measure("lead in term 3", || core.set_leader_term(Some(Term::new(3)), 3));
     finish_steps(&mut core);
     assert_eq!(list(&core) as i64, leases, "all leases exist");
     measure("step down", || core.set_leader_term(None, 4));
@@ -84,7 +90,7 @@ fn main() {
     let second = state();
     measure("reset as a follower", || core.reset(second, 5));
     finish_steps(&mut core);
-    measure("lead in term 5", || core.set_leader_term(Some(5), 6));
+    measure("lead in term 5", || core.set_leader_term(Some(Term::new(5)), 6));
     finish_steps(&mut core);
     let third = state();
     measure("reset as a leader", || core.reset(third, 7));

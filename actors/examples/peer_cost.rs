@@ -20,7 +20,7 @@ use castd_actors::peer_transport::{
 };
 use castd_actors::raft_node::RaftInbound;
 use castd_actors::snapshot::Export;
-use castd_actors::{Error, Identity};
+use castd_actors::{ClusterId, Error, Identity, LogIndex, MemberId, Term};
 use castd_proto::castdpb::{Answer, Question};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -39,10 +39,13 @@ impl SnapshotSource for Refuse {
 }
 
 impl QuestionHandler for Refuse {
-    fn answer(&self, _: u64, _: Question) -> BoxFuture<'_, Result<Answer, Error>> {
+    fn answer(&self, _: MemberId, _: Question) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(std::future::ready(Err(Error::Stopped)))
     }
 }
+
+const LEADER: MemberId = MemberId::new(1);
+const FOLLOWER: MemberId = MemberId::new(2);
 
 struct Member {
     transport: Mailbox<PeerMessage>,
@@ -50,11 +53,11 @@ struct Member {
     url: String,
 }
 
-async fn member(member_id: u64) -> Member {
+async fn member(member_id: MemberId) -> Member {
     let registry = MailboxRegistry::default();
     let (raft, inbound) = registry.mailbox("raft_inbound", 256);
     let (transport, messages) = registry.mailbox("peer_transport", 1024);
-    let identity = Identity { cluster_id: 1, member_id };
+    let identity = Identity { cluster_id: ClusterId::new(1), member_id };
     let tick = Duration::from_millis(100);
     let settings = PeerSettings::new(identity, "3.7.0", tick, 10 * tick);
     let known_callers = Publisher::new(Default::default());
@@ -65,7 +68,7 @@ async fn member(member_id: u64) -> Member {
         transport: transport.clone(),
         status: Publisher::new(PeerStatus::default()),
         known_callers,
-        view: Published::new(Store::default().view(1, 1, Arc::default())),
+        view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
         snapshots: Arc::new(Refuse),
     };
     let actor = PeerTransport::new(settings.clone(), edges, messages, metrics.clone());
@@ -73,7 +76,7 @@ async fn member(member_id: u64) -> Member {
     let service_edges = ServiceEdges {
         raft,
         transport: transport.clone(),
-        view: Published::new(Store::default().view(1, 1, Arc::default())),
+        view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
         status: Published::new(PeerStatus::default()),
         questions: Arc::new(Refuse),
     };
@@ -109,9 +112,9 @@ async fn follow(mut follower: Member) {
 }
 
 async fn run(batches: u64, entries: u64, window: u64) {
-    let mut leader = member(1).await;
-    let follower = member(2).await;
-    let urls = [(1, leader.url.clone()), (2, follower.url.clone())];
+    let mut leader = member(LEADER).await;
+    let follower = member(FOLLOWER).await;
+    let urls = [(LEADER, leader.url.clone()), (FOLLOWER, follower.url.clone())];
     let info = |(id, url)| (id, MemberInfo { id, peer_urls: vec![url], ..MemberInfo::default() });
     let cluster = ClusterState { members: urls.map(info).into(), ..ClusterState::default() };
     for side in [&leader, &follower] {

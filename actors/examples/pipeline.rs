@@ -5,7 +5,6 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_actors::ActorSystem;
 use castd_actors::actor_system::{
     ActorSystemConfig, InitialState, MembershipRules, WatchThreads, open, start,
 };
@@ -15,6 +14,7 @@ use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::{Identity, WalOptions};
+use castd_actors::{ActorSystem, ClusterId, MemberId};
 use castd_proto::etcdserverpb::PutRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
@@ -27,9 +27,10 @@ fn main() {
 }
 
 async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
-    let member = MemberInfo { id: 7, ..MemberInfo::default() };
-    let cluster = ClusterState { members: [(7, member)].into(), ..ClusterState::default() };
-    let identity = Identity { cluster_id: 1, member_id: 7 };
+    let member_id = MemberId::new(7);
+    let member = MemberInfo { id: member_id, ..MemberInfo::default() };
+    let cluster = ClusterState { members: [(member_id, member)].into(), ..ClusterState::default() };
+    let identity = Identity { cluster_id: ClusterId::new(1), member_id };
     let wal = WalOptions::new(dir.join("wal"));
     let values = Arc::new(castd_actors::block_file::ValueCache::without_metrics(1 << 20));
     let opened =

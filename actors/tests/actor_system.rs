@@ -10,14 +10,14 @@ use castd_actors::actor_system::{
     start,
 };
 use castd_actors::auth::{Access, Caller};
-use castd_actors::block_file::{MayWait, ValueCache};
-use castd_actors::cluster::{ClusterState, MemberInfo};
+use castd_actors::block_file::{MayWait, NoWait, ValueCache};
+use castd_actors::cluster::{Alarm, ClusterState, MemberInfo};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::framework::Error;
 use castd_actors::mvcc::{CheckpointPolicy, Outcome};
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::{Identity, WalOptions};
-use castd_actors::{Chunk, StreamRequest};
+use castd_actors::{Chunk, ClusterId, MemberId, StreamRequest};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 #[expect(clippy::disallowed_methods, reason = "the store is small")]
 const WAIT: MayWait = MayWait::on_this_thread();
 
-const MEMBER: u64 = 7;
+const MEMBER: MemberId = MemberId::new(7);
 
 fn config(checkpoint_policy: CheckpointPolicy) -> ActorSystemConfig {
     ActorSystemConfig {
@@ -72,7 +72,7 @@ fn start_member(dir: &Path, checkpoint_policy: CheckpointPolicy) -> (ActorSystem
 }
 
 fn start_with(dir: &Path, config: &ActorSystemConfig) -> (ActorSystem, Running) {
-    let identity = Identity { cluster_id: 1, member_id: MEMBER };
+    let identity = Identity { cluster_id: ClusterId::new(1), member_id: MEMBER };
     let member = MemberInfo { id: MEMBER, name: "m".to_owned(), ..MemberInfo::default() };
     let bootstrap = ClusterState { members: [(MEMBER, member)].into(), ..ClusterState::default() };
     let wal = WalOptions { segment_bytes: 1 << 20, ..WalOptions::new(dir.join("wal")) };
@@ -102,7 +102,7 @@ fn pairs(actors: &ActorSystem) -> Vec<(String, String, i64)> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let response = actors
         .view()
-        .range(&all_keys(), &Access::unrestricted(), None)
+        .range(&all_keys(), &Access::unrestricted(), NoWait)
         .expect("the newest revision is not compacted");
     response.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value), kv.mod_revision)).collect()
 }
@@ -280,7 +280,11 @@ async fn fill(actors: &ActorSystem) {
 }
 
 fn has_alarm(actors: &ActorSystem) -> bool {
-    actors.view().cluster().alarms.contains(&(AlarmType::Nospace as i32, MEMBER))
+    actors
+        .view()
+        .cluster()
+        .alarms
+        .contains(&Alarm { kind: AlarmType::Nospace as i32, member_id: MEMBER })
 }
 
 async fn wait_for_alarm(actors: &ActorSystem) {
@@ -292,7 +296,7 @@ async fn wait_for_alarm(actors: &ActorSystem) {
 async fn disarm(actors: &ActorSystem) {
     let action = AlarmAction::Deactivate as i32;
     let alarm = AlarmType::Nospace as i32;
-    write(actors, Op::Alarm(AlarmRequest { action, member_id: MEMBER, alarm })).await;
+    write(actors, Op::Alarm(AlarmRequest { action, member_id: MEMBER.get(), alarm })).await;
     assert!(!has_alarm(actors));
 }
 

@@ -1,7 +1,7 @@
 //! Metrics that are read from the actor system on each scrape.
 
 use castd_actors::mixed::checks_outer_ranges;
-use castd_actors::{ActorSystem, MailboxStats, RaftStatus, View};
+use castd_actors::{ActorSystem, MailboxStats, MemberId, RaftStatus, View};
 use castd_proto::etcdserverpb::AlarmType;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -150,7 +150,7 @@ impl ActorSystemCollector {
     }
 
     fn identity(&self, view: &View) -> Vec<MetricFamily> {
-        let id = format!("{:x}", self.actors.identity().member_id);
+        let id = self.actors.identity().member_id.to_string();
         let mut cluster = Family::new(CLUSTER_VERSION);
         if let Some(version) = &view.cluster().version {
             // Without the patch number, as in etcd.
@@ -161,7 +161,7 @@ impl ActorSystemCollector {
             Family::new(SERVER_ID).with(&[("server_id", &id)], 1.0).build(),
             Family::new(BUILD_INFO).with(&[("version", CASTD_VERSION)], 1.0).build(),
             Family::new(CLUSTER_INFO)
-                .with(&[("cluster_id", &format!("{:x}", self.actors.identity().cluster_id))], 1.0)
+                .with(&[("cluster_id", &self.actors.identity().cluster_id.to_string())], 1.0)
                 .build(),
             Family::new(SERVER_VERSION).with(&[("server_version", &self.version)], 1.0).build(),
             cluster.build(),
@@ -193,36 +193,37 @@ impl Collector for ActorSystemCollector {
 
 fn raft_metrics(raft: &RaftStatus, is_learner: bool) -> Vec<MetricFamily> {
     vec![
-        HAS_LEADER.with_value(bool_value(raft.leader != 0)),
+        HAS_LEADER.with_value(bool_value(raft.leader != MemberId::NONE)),
         IS_LEADER.with_value(bool_value(raft.is_leader)),
         IS_LEARNER.with_value(bool_value(is_learner)),
         LEADER_CHANGES.with_value(raft.leader_changes as f64),
         SLOW_READ_INDEXES.with_value(raft.slow_read_indexes as f64),
         FAILED_READ_INDEXES.with_value(raft.failed_read_indexes as f64),
         REFUSED_APPENDS.with_value(raft.refused_appends as f64),
-        COMMITTED.with_value(raft.committed as f64),
+        COMMITTED.with_value(raft.committed.get() as f64),
     ]
 }
 
 fn store_metrics(view: &View) -> Vec<MetricFamily> {
     let mut alarms = Family::new(ALARMS);
     for alarm in &view.cluster().alarms {
-        let kind = AlarmType::try_from(alarm.0).map_or("UNKNOWN", |kind| kind.as_str_name());
-        let member = format!("{:x}", alarm.1);
+        let kind = AlarmType::try_from(alarm.kind).map_or("UNKNOWN", |kind| kind.as_str_name());
+        let member = alarm.member_id.to_string();
         alarms = alarms.with(&[("server_id", &member), ("alarm_type", kind)], 1.0);
     }
+    let db_sizes = view.reported_db_sizes();
     vec![
         alarms.build(),
         CHECKS_OUTER_RANGES.with_value(bool_value(checks_outer_ranges(view.cluster()))),
-        DB_SIZE.with_value(view.reported_db_sizes().0 as f64),
-        DB_IN_USE.with_value(view.reported_db_sizes().1 as f64),
+        DB_SIZE.with_value(db_sizes.total_bytes as f64),
+        DB_IN_USE.with_value(db_sizes.in_use_bytes as f64),
         KEYS.with_value(view.keys() as f64),
         KEY_MEMORY.with_value(view.key_memory().used_bytes as f64),
         REVISION.with_value(view.revision() as f64),
         COMPACTED.with_value(view.compact_revision() as f64),
         AUTH_REVISION.with_value(view.cluster().auth.revision() as f64),
         // Not from the raft status, which is updated only after the responses are sent.
-        APPLIED.with_value(view.applied_index() as f64),
+        APPLIED.with_value(view.applied_index().get() as f64),
     ]
 }
 

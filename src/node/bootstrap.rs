@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
 use castd_actors::cluster_monitor::Version;
 use castd_actors::peer_transport::{Dialer, Refusal};
+use castd_actors::{Identity, MemberId};
 
 use super::remote::{self, RemoteCluster, Requests};
 use super::resolve::Addresses;
@@ -80,7 +80,7 @@ fn new_cluster(
 ) -> Result<(Identity, ClusterState), String> {
     let token = &config.initial_cluster_token;
     let mut state = ClusterState::default();
-    let mut own = 0;
+    let mut own = MemberId::NONE;
     for (name, urls) in members.members() {
         let peer_urls: Vec<String> = urls.iter().map(|url| url.as_str().to_owned()).collect();
         let id = member_id(peer_urls.iter().map(String::as_str), token);
@@ -89,7 +89,7 @@ fn new_cluster(
         }
         let member = MemberInfo { id, name: name.clone(), peer_urls, ..MemberInfo::default() };
         if state.members.insert(id, member).is_some() {
-            return Err(format!("member exists with identical ID {id:x}"));
+            return Err(format!("member exists with identical ID {id}"));
         }
     }
     let cluster_id = cluster_id(state.members.keys().copied());
@@ -115,7 +115,7 @@ async fn check_founders(
         tracing::warn!(
             "this member has lost its data: check --data-dir, or start it with 'castd join'"
         );
-        return Err(format!("member {own:x} has already been bootstrapped"));
+        return Err(format!("member {own} has already been bootstrapped"));
     }
     let is_etcd_founder =
         |cluster: &RemoteCluster| !cluster.is_castd && cluster.id == identity.cluster_id;
@@ -144,7 +144,7 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
     let ids = match_members(&running, &config.initial_cluster).await.map_err(|error| {
         format!("error validating peerURLs {}: {error}", format_cluster(&running))
     })?;
-    let own = ids.get(&config.name).copied().unwrap_or_default();
+    let own = ids.get(&config.name).copied().unwrap_or(MemberId::NONE);
     if running.members.iter().any(|member| member.id == own && !member.client_urls.is_empty()) {
         tracing::warn!(
             { "data-dir" = %config.data_dir.display() },
@@ -170,7 +170,7 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
 async fn match_members(
     running: &RemoteCluster,
     configured: &InitialCluster,
-) -> Result<BTreeMap<String, u64>, String> {
+) -> Result<BTreeMap<String, MemberId>, String> {
     if running.members.len() != configured.members().len() {
         return Err("member count is unequal".to_owned());
     }
@@ -216,7 +216,7 @@ fn find_by_address<'a>(
         }
     }
     Err(format!(
-        "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({last_error})",
+        "PeerURLs: no match found for existing member ({}, [{}]), last resolver error ({last_error})",
         member.id,
         member.peer_urls.join(" ")
     ))
@@ -231,14 +231,14 @@ fn format_cluster(cluster: &RemoteCluster) -> String {
         let name = &m.name;
         let learner = m.is_learner;
         format!(
-            "&{{ID:{id:x} RaftAttributes:{{PeerURLs:[{peers}] IsLearner:{learner}}} \
+            "&{{ID:{id} RaftAttributes:{{PeerURLs:[{peers}] IsLearner:{learner}}} \
              Attributes:{{Name:{name} ClientURLs:[{clients}]}}}}"
         )
     };
     let members: Vec<String> = cluster.members.iter().map(member).collect();
     let id = cluster.id;
     let members = members.join(" ");
-    format!("{{ClusterID:{id:x} Members:[{members}] RemovedMemberIDs:[]}}")
+    format!("{{ClusterID:{id} Members:[{members}] RemovedMemberIDs:[]}}")
 }
 
 /// Whether this member supports the cluster version of its data.
@@ -282,16 +282,18 @@ pub(super) async fn check_versions(
 
 #[cfg(test)]
 mod tests {
+    use castd_actors::ClusterId;
+
     use super::*;
 
     fn running(members: &[(u64, &[&str])]) -> RemoteCluster {
         let member = |(id, urls): &(u64, &[&str])| MemberInfo {
-            id: *id,
+            id: MemberId::new(*id),
             peer_urls: urls.iter().map(ToString::to_string).collect(),
             ..MemberInfo::default()
         };
         RemoteCluster {
-            id: 0xc,
+            id: ClusterId::new(0xc),
             members: members.iter().map(member).collect(),
             is_castd: true,
             max_learners: None,
@@ -304,7 +306,10 @@ mod tests {
         let configured =
             InitialCluster::parse("b=http://127.0.0.1:2,a=http://127.0.0.1:1").unwrap();
         let ids = match_members(&cluster, &configured).await.unwrap();
-        assert_eq!(ids, [("a".to_owned(), 7), ("b".to_owned(), 8)].into());
+        assert_eq!(
+            ids,
+            [("a".to_owned(), MemberId::new(7)), ("b".to_owned(), MemberId::new(8))].into()
+        );
         let fewer = InitialCluster::parse("a=http://127.0.0.1:1").unwrap();
         assert_eq!(match_members(&cluster, &fewer).await.unwrap_err(), "member count is unequal");
         let other = InitialCluster::parse("a=http://127.0.0.1:1,b=http://127.0.0.1:3").unwrap();
@@ -325,7 +330,10 @@ mod tests {
         let configured = InitialCluster::parse(text).unwrap();
         let matched = match_members(&cluster, &configured);
         let ids = tokio::time::timeout(Duration::from_secs(5), matched).await.unwrap().unwrap();
-        assert_eq!(ids, [("a".to_owned(), 7), ("b".to_owned(), 8)].into());
+        assert_eq!(
+            ids,
+            [("a".to_owned(), MemberId::new(7)), ("b".to_owned(), MemberId::new(8))].into()
+        );
     }
 
     #[test]

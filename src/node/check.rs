@@ -16,7 +16,7 @@ use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
 use castd_actors::space::Space;
 use castd_actors::wal_writer::{self, WalError};
-use castd_actors::{EtcdVersion, MemberInfo};
+use castd_actors::{EtcdVersion, MemberId, MemberInfo};
 use castd_client::ClientOptions;
 use castd_common::cli::human_bytes;
 use castd_common::expiry::{expiry_notice, unix_now};
@@ -210,7 +210,7 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         if stored_cluster(config).is_some_and(|cluster| !cluster.alarms.is_empty()) {
             return Err(Problem::Alarm);
         }
-        Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
+        Ok(format!("{dir} has etcd's data of member {}", read_identity(&wal_dir)?.member_id))
     } else if wal_writer::exists(&wal_dir)? {
         let quarantine =
             Quarantine::read(&snap_dir).map_err(|error| Problem::File(snap_dir, error))?;
@@ -295,7 +295,7 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
                 Err(Problem::OtherDirectory(name))
             }
             // This member's etcd may have stopped already, and its version does not matter.
-            Err(_) if is_own => Ok(format!("member {:x} is this one", member.id)),
+            Err(_) if is_own => Ok(format!("member {} is this one", member.id)),
             Err(error) => Err(error.into()),
             Ok((program, _)) => {
                 if let Program::Etcd(release) = program
@@ -440,7 +440,7 @@ fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut Che
 
 /// Whether the data directory can belong to `member`. `own_id` is the member id in etcd's files, if
 /// the directory has such files.
-fn may_have_data_of(member: &MemberInfo, own_id: Option<u64>, config: &Config) -> bool {
+fn may_have_data_of(member: &MemberInfo, own_id: Option<MemberId>, config: &Config) -> bool {
     match own_id {
         Some(id) => id == member.id,
         None => member.client_urls.is_empty() || config.snap_dir().metadata().is_ok(),
@@ -504,6 +504,6 @@ async fn find_cluster(
 
 /// A client with the certificate and the CAs of this member's client listeners.
 fn client_options(config: &Config) -> ClientOptions {
-    let tls = Connector::new(&config.tls.client).ok().map(Arc::new);
+    let tls = Connector::load(&config.tls.client).ok().map(Arc::new);
     ClientOptions { tls, ..ClientOptions::default() }
 }

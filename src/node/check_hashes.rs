@@ -6,7 +6,7 @@ use std::time::Duration;
 use castd_actors::cluster_monitor::{Digest, Digests, Verdict};
 use castd_actors::etcd::{EtcdError, StoredHistory};
 use castd_actors::peer_transport::{hash_answer, hash_request};
-use castd_actors::{Error, MemberInfo};
+use castd_actors::{Error, MemberId, MemberInfo};
 use castd_client::{Client, ClientOptions};
 use castd_proto::castdpb::answer::HashKv;
 use castd_proto::etcdserverpb::HashKvRequest;
@@ -48,7 +48,7 @@ pub(super) enum Compared {
 pub(super) struct HashCheck<'a> {
     /// The members that answer, each with the peer URL at which it does.
     pub(super) members: Vec<(&'a MemberInfo, Url)>,
-    pub(super) voters: Vec<u64>,
+    pub(super) voters: Vec<MemberId>,
     pub(super) requests: Requests<'a>,
     /// Client options for early releases of etcd 3.4, which serve hashes only in the client API.
     pub(super) client: ClientOptions,

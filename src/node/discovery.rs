@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::MemberId;
 use castd_client::{Client, ClientOptions, prefix_end};
 use castd_common::go::parse_int;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, WatchCreateRequest};
 use castd_proto::mvccpb::KeyValue;
 use castd_proto::mvccpb::event::EventType;
-use castd_tls::Connector;
+use castd_tls::{Connector, LoadError};
 use tonic::Status;
 
 use crate::config::{DiscoveryService, InitialCluster};
@@ -38,6 +39,8 @@ pub(super) enum DiscoveryError {
     #[error("discovery: {0}")]
     Client(String),
     #[error("discovery: {0}")]
+    Tls(LoadError),
+    #[error("discovery: {0}")]
     Service(Box<Status>),
 }
 
@@ -54,7 +57,7 @@ impl From<Status> for DiscoveryError {
 /// With etcd's texts.
 pub(super) async fn join(
     service: &DiscoveryService,
-    member_id: u64,
+    member_id: MemberId,
     own: &InitialCluster,
 ) -> Result<String, String> {
     tracing::info!(?service, "Bootstrapping cluster using v3 discovery.");
@@ -136,11 +139,11 @@ struct DiscoveryClient<'a> {
 }
 
 impl<'a> DiscoveryClient<'a> {
-    fn new(service: &'a DiscoveryService, member_id: u64) -> Result<Self, DiscoveryError> {
-        let tls = service.tls.as_ref().map(Connector::new).transpose();
+    fn new(service: &'a DiscoveryService, member_id: MemberId) -> Result<Self, DiscoveryError> {
+        let tls = service.tls.as_ref().map(Connector::load).transpose();
         let client = Client::new(ClientOptions {
             endpoints: service.endpoints.clone(),
-            tls: tls.map_err(DiscoveryError::Client)?.map(Arc::new),
+            tls: tls.map_err(DiscoveryError::Tls)?.map(Arc::new),
             credentials: service.credentials.clone(),
             connect_timeout: service.dial_timeout,
             keepalive_interval: service.keepalive_time,
@@ -149,7 +152,7 @@ impl<'a> DiscoveryClient<'a> {
         });
         let client = client.map_err(DiscoveryError::Client)?;
         let prefix = format!("/_etcd/registry/{}", service.token);
-        let own_key = format!("{prefix}/members/{member_id:x}");
+        let own_key = format!("{prefix}/members/{member_id}");
         Ok(Self { service, client, prefix, own_key, attempts: 0 })
     }
 

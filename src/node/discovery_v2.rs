@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::MemberId;
 use castd_common::fetch::send;
 use castd_proto::mvccpb::KeyValue;
 use castd_tls::{Connector, TlsOptions};
@@ -47,12 +48,12 @@ struct Node {
 /// With etcd's texts.
 pub(super) async fn join(
     url: &str,
-    member_id: u64,
+    member_id: MemberId,
     own: &InitialCluster,
 ) -> Result<String, String> {
     tracing::info!(url, "bootstrapping cluster using discovery");
     let service = Service::new(url)?;
-    let name = format!("{member_id:x}");
+    let name = member_id.to_string();
     let joining = async {
         service.check(&name).await?;
         service.register(&name, &own.to_string()).await?;

@@ -40,11 +40,11 @@ pub(super) struct Size {
 
 impl Size {
     pub(super) fn of(view: &View) -> Self {
-        let (bytes, bytes_in_use) = view.db_sizes();
+        let sizes = view.db_sizes();
         Self {
             at: Instant::now(),
-            bytes,
-            bytes_in_use,
+            bytes: sizes.total_bytes,
+            bytes_in_use: sizes.in_use_bytes,
             keys: view.keys(),
             revision: view.revision(),
             compact_revision: view.compact_revision(),

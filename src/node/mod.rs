@@ -54,3 +54,4 @@ pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
 pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
 pub use run::{RunError, StopReason, run};
+pub use tls::TlsError;

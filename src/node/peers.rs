@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use castd_actors::MemberInfo;
 use castd_actors::etcd::read_cluster;
 use castd_actors::mixed::{EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
+use castd_actors::{ClusterId, MemberId, MemberInfo};
 use futures::future::join_all;
 
 use super::migration::has_etcd_data;
@@ -20,21 +20,21 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// No member of the cluster answers at the peer's URLs.
-    #[error("member {id:x} does not answer: {reason}")]
+    #[error("member {id} does not answer: {reason}")]
     Unreachable {
         /// The member.
-        id: u64,
+        id: MemberId,
         /// The failure at the member's last URL.
         reason: String,
     },
     /// The peer runs an etcd version outside of 3.5 to 3.7.
     #[error(
-        "member {id:x} runs etcd {version:?}, and castd runs only beside 3.5 to 3.7: upgrade etcd \
+        "member {id} runs etcd {version:?}, and castd runs only beside 3.5 to 3.7: upgrade etcd \
          first, or stop all members before castd starts"
     )]
     Unsupported {
         /// The member.
-        id: u64,
+        id: MemberId,
         /// The member's etcd version.
         version: String,
         /// The URL at which the member answers.
@@ -44,7 +44,7 @@ pub enum PeerError {
 
 /// The program of a member of this cluster, and the URL at which it answers.
 pub(super) async fn identify(
-    cluster_id: u64,
+    cluster_id: ClusterId,
     member: &MemberInfo,
     options: Requests<'_>,
 ) -> Result<(Program, Url), PeerError> {
@@ -71,7 +71,7 @@ pub(super) async fn identify(
 
 /// Checks that none of these members runs an unsupported version.
 pub(super) async fn check_programs(
-    cluster_id: u64,
+    cluster_id: ClusterId,
     members: impl Iterator<Item = &MemberInfo>,
     dialer: &Dialer,
 ) -> Result<(), PeerError> {

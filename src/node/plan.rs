@@ -1,8 +1,9 @@
-//! The plan: how a member divides its memory, cores and file descriptors. No other code derives a size
-//! from the memory limit.
+//! The plan: how a member divides its memory, cores and file descriptors. No other code derives a
+//! size from the memory limit.
 //!
-//! First come the limits beyond which a client is refused: keys, large requests and forwarded proposals.
-//! The queues and caches share the rest by weight. A smaller one only makes clients wait.
+//! Memory goes first to the budgets that refuse a client when they are exceeded: keys, large
+//! requests and forwarded proposals. The queues and caches share the rest by weight. A smaller
+//! queue or cache only makes clients wait.
 
 use std::fmt;
 use std::num::NonZero;
@@ -23,13 +24,15 @@ const MIB: u64 = 1 << 20;
 const PROGRAM_BYTES: u64 = 10 * MIB;
 const THREAD_BYTES: u64 = MIB / 4;
 
-/// Each network or watch thread needs this much of the memory limit, and of the limit of open files.
+/// Each network or watch thread needs this much of the memory limit, and of the limit of open
+/// files.
 const MEMORY_PER_THREAD: u64 = 16 * MIB;
 const FILES_PER_THREAD: u64 = 128;
 
-/// The most threads for handshakes, and for passwords. Both work only when clients connect.
+/// Maximum size of each of the thread pools for TLS handshakes and for password checks. Both pools
+/// work only when clients connect.
 const CONNECTING_THREADS_MAX: usize = 8;
-/// One login may wait for each such share of the memory limit.
+/// The number of waiting logins is limited to the memory limit divided by this size.
 const MEMORY_PER_LOGIN: u64 = 32 << 10;
 
 /// The weights of the queues and caches.
@@ -54,13 +57,13 @@ const SHARED_BYTES_MIN: u64 = 12 * MIB;
 /// Decoded, a transaction of small puts takes this many times its size.
 const DECODED_FACTOR: u64 = 20;
 
-/// What a plan is made from.
+/// The resources and settings from which a plan is derived.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Resources {
-    /// `None` if it is unknown.
+    /// The memory limit; `None` if it is unknown.
     pub(super) memory_bytes: Option<u64>,
     pub(super) cores: usize,
-    /// `None` is unlimited.
+    /// The limit of open files; `None` is unlimited.
     pub(super) open_files: Option<u64>,
     /// `--memory-budget`.
     pub(super) cache_bytes: Option<u64>,
@@ -99,7 +102,7 @@ pub(super) struct Plan {
     /// The flow control window of a client's stream.
     pub(super) stream_window_bytes: u32,
     pub(super) block_files: usize,
-    /// The network and watch threads.
+    /// The number of network and watch threads.
     own_threads: usize,
     program_bytes: u64,
 }
@@ -113,8 +116,8 @@ impl Plan {
         let request_bytes =
             (memory / 8).min(256 * MIB).max(resources.max_request_bytes.saturating_mul(2));
         let forwarded_bytes = (memory / 8).clamp(16 * MIB, 64 * MIB);
-        // Released builds allow keys a third of the memory beyond 64 MiB, or an eighth of all of it. With five
-        // thirds of that share, the same keys still fit while they are deleted.
+        // Released builds allow keys a third of the memory beyond 64 MiB, or an eighth of all of
+        // it. With five thirds of that share, the same keys still fit while they are deleted.
         let keys_bytes = (memory.saturating_sub(64 * MIB) / 3).max(memory / 8) / 3 * 5;
         let set_cache_bytes = resources.cache_bytes.unwrap_or(0);
         let first = [program_bytes, request_bytes, forwarded_bytes, keys_bytes, set_cache_bytes];
@@ -187,7 +190,8 @@ impl Plan {
         }
     }
 
-    /// The parts of a leader that deletes all its keys while all queues are full. It needs the most memory.
+    /// The memory budgets in the worst case: a leader that deletes all its keys while all queues
+    /// are full.
     fn parts(&self) -> [(&'static str, u64); 11] {
         let raft = self.actors.raft;
         let services = self.services;
@@ -208,11 +212,14 @@ impl Plan {
 
     /// False if the memory limit is below 64 MiB, or the settings ask for too much of it.
     pub(super) fn fits(&self) -> bool {
-        let total = self.parts().into_iter().fold(0, |sum: u64, (_, it)| sum.saturating_add(it));
+        let mut total: u64 = 0;
+        for (_, bytes) in self.parts() {
+            total = total.saturating_add(bytes);
+        }
         self.resources.memory_bytes.is_none_or(|limit| total <= limit)
     }
 
-    /// The connections of a member in a cluster of this size.
+    /// The connection limits of a member in a cluster of this size.
     ///
     /// # Errors
     /// When the limit of open files leaves no client connections.
@@ -232,7 +239,7 @@ impl Plan {
     }
 }
 
-/// What to do about a plan that does not fit.
+/// The advice for a plan that exceeds the memory limit.
 pub(super) const OVERDRAWN: &str = "the budgets exceed the memory limit: raise it to 64 MiB or more, or lower \
     --memory-budget or --max-request-bytes";
 
@@ -250,9 +257,10 @@ impl fmt::Display for Plan {
             number(memory_bytes.map(in_mib)),
             number(open_files),
         )?;
-        self.parts()
-            .iter()
-            .try_for_each(|(name, bytes)| write!(f, ", {} for {name}", in_mib(*bytes)))
+        for (name, bytes) in self.parts() {
+            write!(f, ", {} for {name}", in_mib(bytes))?;
+        }
+        Ok(())
     }
 }
 
@@ -264,12 +272,15 @@ fn left(bytes: u64, taken: &[u64]) -> u64 {
     taken.iter().fold(bytes, |rest, it| rest.saturating_sub(*it))
 }
 
-/// One network thread for every two cores, and one watch thread for every four, as far as memory and open
-/// files allow. With one or two cores, switching between threads costs more than parallelism gains.
+/// One network thread for every two cores, and one watch thread for every four, as far as memory
+/// and open files allow. With one or two cores, switching between threads costs more than
+/// parallelism gains.
 fn threads(resources: &Resources, memory_bytes: u64) -> (usize, WatchThreads) {
     let by_files = resources.open_files.map_or(u64::MAX, |files| files / FILES_PER_THREAD);
-    let threads_max = usize::try_from(by_files.min(memory_bytes / MEMORY_PER_THREAD));
-    match resources.cores.min(threads_max.unwrap_or(usize::MAX).saturating_mul(4) / 3) {
+    let by_memory = memory_bytes / MEMORY_PER_THREAD;
+    let threads_max = usize::try_from(by_files.min(by_memory)).unwrap_or(usize::MAX);
+    let cores_max = threads_max.saturating_mul(4) / 3;
+    match resources.cores.min(cores_max) {
         0..=2 => (0, WatchThreads::Consensus),
         cores => {
             (cores / 2, WatchThreads::Own(NonZero::new(cores / 4).unwrap_or(NonZero::<usize>::MIN)))
@@ -339,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn table_in_the_manual_is_that_of_the_plan() {
+    fn memory_table_in_manual_matches_plan() {
         let plans = [256, 1024, 8192].map(|mib| Plan::new(resources(mib, 4, 65_536)));
         let row = |name: &str, bytes: [u64; 3]| {
             let [small, medium, large] = bytes.map(in_mib);

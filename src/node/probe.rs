@@ -177,7 +177,7 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
     let options = TlsOptions { skip_server_verification: true, ..config.tls.client.clone() };
     let mut tls = None;
     if url.scheme().is_tls() {
-        let Ok(connector) = Connector::new(&options) else {
+        let Ok(connector) = Connector::load(&options) else {
             return Ok(format!("the member's certificates cannot be read; {ADVICE}"));
         };
         tls = Some(connector);

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use castd_actors::MemberInfo;
 use castd_actors::peer_transport::Dialer;
+use castd_actors::{ClusterId, MemberId, MemberInfo};
 use http::{HeaderMap, Request, Response, StatusCode};
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -38,7 +38,7 @@ impl<'a> Requests<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RemoteCluster {
     /// The cluster's id.
-    pub id: u64,
+    pub id: ClusterId,
     /// The members, sorted by id.
     pub members: Vec<MemberInfo>,
     /// Whether the responding member runs castd.
@@ -104,7 +104,7 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<R
     let id = u64::from_str_radix(id, 16)
         .map_err(|error| io::Error::other(format!("invalid cluster ID {id:?}: {error}")))?;
     let member = |member: RemoteMember| MemberInfo {
-        id: member.id,
+        id: MemberId::new(member.id),
         name: member.name,
         peer_urls: member.peer_urls,
         client_urls: member.client_urls,
@@ -115,7 +115,7 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<R
     let is_castd = headers.contains_key(&CASTD_VERSION_HEADER);
     let max_learners =
         headers.get(&MAX_LEARNERS_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
-    Ok(RemoteCluster { id, members, is_castd, max_learners })
+    Ok(RemoteCluster { id: ClusterId::new(id), members, is_castd, max_learners })
 }
 
 /// Requests the versions from one URL of a member after the other until one responds.
@@ -195,7 +195,7 @@ mod tests {
         let body = r#"[{"id":2,"peerURLs":["http://b"]},{"id":1,"peerURLs":["http://a"],"name":"a","clientURLs":["http://c"],"isLearner":true}]"#;
         let good = server(page("X-Etcd-Cluster-ID: 1a\r\n", body)).await;
         let cluster = cluster(&[broken.clone(), good], REQUESTS).await.unwrap();
-        assert_eq!((cluster.id, cluster.is_castd, cluster.members.len()), (0x1a, false, 2));
+        assert_eq!((cluster.id.get(), cluster.is_castd, cluster.members.len()), (0x1a, false, 2));
         assert_eq!(cluster.members[0].name, "a");
         assert!(cluster.members[0].is_learner && !cluster.members[1].is_learner);
         assert_eq!(

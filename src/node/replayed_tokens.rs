@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use castd_actors::ActorSystem;
+use castd_actors::{ActorSystem, LogIndex, MemberId};
 
 /// The time is recorded this many times per TTL. An absence is overestimated by at most one such
 /// interval.
@@ -27,7 +27,7 @@ pub(super) struct Absence {
     /// When the member last served, if that is known.
     since: Option<SystemTime>,
     /// The last index of the member's log at its start.
-    log_end: u64,
+    log_end: LogIndex,
 }
 
 impl Absence {
@@ -45,28 +45,28 @@ impl Absence {
         }
         let millis = str::from_utf8(&text).ok().and_then(|text| text.parse().ok());
         let since = millis.map(|millis| UNIX_EPOCH + Duration::from_millis(millis));
-        Ok(Self { lock: Arc::new(lock), token_ttl, since, log_end: u64::MAX })
+        Ok(Self { lock: Arc::new(lock), token_ttl, since, log_end: LogIndex::MAX })
     }
 
     /// Sets the end of the log of a member that has data. Without this call, all tokens are
     /// revoked.
-    pub(super) fn set_log_end(&mut self, index: u64) {
+    pub(super) fn set_log_end(&mut self, index: LogIndex) {
         self.log_end = index;
     }
 
     /// The log index up to which tokens may have expired, and must be revoked. Call this when the
     /// member has caught up.
-    pub(super) fn last_doubtful_index(&self, now: SystemTime) -> u64 {
+    pub(super) fn last_doubtful_index(&self, now: SystemTime) -> LogIndex {
         // Fails if the clock was set back.
         let absence = self.since.and_then(|since| now.duration_since(since).ok());
         let is_short = absence.is_some_and(|absence| absence < self.token_ttl);
-        if is_short { self.log_end } else { u64::MAX }
+        if is_short { self.log_end } else { LogIndex::MAX }
     }
 
     /// Records the time periodically, as long as the member has a leader.
     pub(super) async fn note_presence(&self, actors: &ActorSystem) -> Infallible {
         loop {
-            if actors.raft_status().leader != 0 {
+            if actors.raft_status().leader != MemberId::NONE {
                 let lock = Arc::clone(&self.lock);
                 // After a failure, the next start only drops more tokens.
                 let _ = tokio::task::spawn_blocking(move || note(&lock, SystemTime::now())).await;
@@ -92,7 +92,7 @@ mod tests {
 
     fn start(file: &tempfile::NamedTempFile) -> Absence {
         let mut absence = Absence::take(&file.reopen().unwrap(), TTL).unwrap();
-        absence.set_log_end(7);
+        absence.set_log_end(LogIndex::new(7));
         absence
     }
 
@@ -102,10 +102,18 @@ mod tests {
         let stopped = UNIX_EPOCH + 1_800_000_000 * SECOND;
         note(file.as_file(), stopped).unwrap();
         let absence = start(&file);
-        assert_eq!(absence.last_doubtful_index(stopped + TTL - SECOND), 7);
-        assert_eq!(absence.last_doubtful_index(stopped + TTL), u64::MAX);
-        assert_eq!(absence.last_doubtful_index(stopped - SECOND), u64::MAX, "the clock went back");
-        assert_eq!(start(&file).last_doubtful_index(stopped), u64::MAX, "it has not served since");
+        assert_eq!(absence.last_doubtful_index(stopped + TTL - SECOND), LogIndex::new(7));
+        assert_eq!(absence.last_doubtful_index(stopped + TTL), LogIndex::MAX);
+        assert_eq!(
+            absence.last_doubtful_index(stopped - SECOND),
+            LogIndex::MAX,
+            "the clock went back"
+        );
+        assert_eq!(
+            start(&file).last_doubtful_index(stopped),
+            LogIndex::MAX,
+            "it has not served since"
+        );
     }
 
     #[test]
@@ -113,7 +121,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for text in [&b"\0\0\0"[..], b"\xff", b"18446744073709551615", b"99999999999999999999"] {
             std::fs::write(file.path(), text).unwrap();
-            assert_eq!(start(&file).last_doubtful_index(SystemTime::now()), u64::MAX);
+            assert_eq!(start(&file).last_doubtful_index(SystemTime::now()), LogIndex::MAX);
         }
     }
 }

@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use castd_actors::Term;
 use castd_actors::actor_system::open_stopped;
 use castd_actors::etcd::read_term;
 use castd_common::os::sync_parent;
@@ -17,7 +18,7 @@ use super::migration::{has_etcd_data, migrate, recover};
 use super::run::RunError;
 
 /// The term of a restored log. An election raises it.
-const RESTORED_TERM: u64 = 1;
+const RESTORED_TERM: Term = Term::new(1);
 
 /// Moves an unused log from `member_dir` to `wal_dir`, if `wal_dir` has no log. Completes an
 /// interrupted move.
@@ -53,10 +54,10 @@ fn has_log(dir: &Path) -> Result<bool, FileError> {
     Ok(!list(dir, |name| name.ends_with(".wal"))?.is_empty())
 }
 
-fn term(snap_dir: &Path, wal_dir: &Path) -> Option<u64> {
+fn term(snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
     let opened = open_stopped(snap_dir, wal_dir).ok()?;
     let (_, hard_state, _) = opened.into_export().ok()?;
-    Some(hard_state.term)
+    Some(Term::new(hard_state.term))
 }
 
 /// Copies files durably. Each file gets its final name only when it is complete.

@@ -11,7 +11,7 @@ use castd_actors::framework::named_arbiter;
 use castd_actors::peer_transport::Dialer;
 use castd_actors::pinned::DirReplaced;
 use castd_actors::wal_writer::{self, WalError};
-use castd_actors::{ActorSystem, ClusterState, Identity};
+use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
 use castd_common::os::{notify_ready, notify_stopping};
 use castd_common::signals::signal;
 use futures::FutureExt;
@@ -35,6 +35,7 @@ use super::peers::{PeerError, check_before_migration};
 use super::plan::{Plan, Resources};
 use super::replayed_tokens::Absence;
 use super::startup::Startup;
+use super::tls::TlsError;
 use super::vitals::{Sampler, Vitals};
 use super::{descriptors, tls, v2_expiry};
 use crate::config::{Config, Discovery};
@@ -103,8 +104,8 @@ pub enum RunError {
     #[error(transparent)]
     Corrupt(#[from] InitialCheckError),
     /// A certificate or key cannot be used.
-    #[error("{0}")]
-    Tls(String),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// A listener cannot be opened.
     #[error("{0}")]
     Listen(String),
@@ -177,8 +178,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     }
     let member_dir = config.member_dir();
     let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
-    let dialer =
-        tls::configure(&config, plan.handshake_threads, &mut options).map_err(RunError::Tls)?;
+    let dialer = tls::configure(&config, plan.handshake_threads, &mut options)?;
     // Check before binding the ports, so that members that start together do not wait for each
     // other.
     check_before_migration(&config, &dialer).await?;
@@ -224,8 +224,8 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
     tracing::info!(
-        { "local-member-id" = format!("{:x}", identity.member_id),
-          "cluster-id" = format!("{:x}", identity.cluster_id),
+        { "local-member-id" = %identity.member_id,
+          "cluster-id" = %identity.cluster_id,
           "client-connections-max" = options.max_connections.clients },
         "started member"
     );
@@ -337,7 +337,8 @@ fn open_data(
     let has_data = bootstrap.is_none();
     // A member with data reads its identity and its state from disk, and ignores these values.
     let (identity, initial_state) = bootstrap.unwrap_or_else(|| {
-        (Identity { cluster_id: 0, member_id: 0 }, InitialState::Bootstrap(ClusterState::default()))
+        let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
+        (identity, InitialState::Bootstrap(ClusterState::default()))
     });
     // As in etcd, the flag applies only to a member with data.
     let force_new = config.force_new_cluster && has_data;
@@ -417,7 +418,7 @@ async fn publish_attributes(actors: &ActorSystem, config: &Config) {
         tokio::time::sleep(PUBLISH_RETRY_INTERVAL).await;
     }
     tracing::info!(
-        { "cluster-id" = format!("{:x}", actors.identity().cluster_id) },
+        { "cluster-id" = %actors.identity().cluster_id },
         "published local member to cluster through raft"
     );
 }
@@ -488,7 +489,7 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
     }
     tracing::info!("leadership transfer starting");
     let timeout = config.election_timeout() + LEADER_TRANSFER_SLACK;
-    match tokio::time::timeout(timeout, actors.raft().transfer_leader(0)).await {
+    match tokio::time::timeout(timeout, actors.raft().transfer_leader(MemberId::NONE)).await {
         Ok(Ok(())) => {
             tracing::info!("leadership transfer finished");
             // Followers learn of the new leader from its first heartbeat. Until then this member

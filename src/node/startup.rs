@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use castd_actors::ActorSystem;
+use castd_actors::{ActorSystem, LogIndex, MemberId};
 use castd_common::os::extend_start_timeout;
 
 pub(super) const THREAD_NAME: &str = "starting";
@@ -51,12 +51,12 @@ impl Startup {
     /// From now on, the start makes progress while entries are applied, or while the member has a
     /// leader, which may be sending a snapshot.
     pub(super) fn follow_raft(&self, actors: ActorSystem) {
-        let mut applied = 0;
+        let mut applied = LogIndex::ZERO;
         self.follow(move || {
             let status = actors.raft_status();
             let has_applied = status.applied != applied;
             applied = status.applied;
-            has_applied || status.leader != 0
+            has_applied || status.leader != MemberId::NONE
         });
     }
 

@@ -1,13 +1,16 @@
 //! The certificates of a member, from its configuration.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castd_actors::peer_transport::Dialer;
 use castd_common::expiry::unix_now;
-use castd_tls::{Acceptor, Connector, TlsOptions, create_self_signed, self_signed_files};
+use castd_tls::{
+    Acceptor, Connector, LoadError, TlsOptions, create_self_signed, self_signed_files,
+};
 
 use crate::config::{Config, Discovery, Url};
 use crate::server::{ServerOptions, Tls};
@@ -16,6 +19,33 @@ use crate::server::{ServerOptions, Tls};
 const HTTP: [&str; 2] = ["h2", "http/1.1"];
 /// Metrics listeners serve HTTP/1 only.
 const HTTP_1: [&str; 1] = ["http/1.1"];
+
+/// Why the certificates of a member cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A certificate, key or revocation list is missing or invalid.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// A self-signed certificate cannot be written.
+    #[error("cannot generate a certificate in {dir}: {source}")]
+    Generate {
+        /// The directory for the certificate.
+        dir: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A thread for handshakes cannot start.
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
+    /// Peers would reject this member's certificate.
+    #[error("peers cannot connect to {url}: {source}")]
+    RejectedByPeers {
+        /// The advertised peer URL.
+        url: Url,
+        /// The error of a trial handshake.
+        source: io::Error,
+    },
+}
 
 /// Adds the TLS settings of all listeners to `options`, and returns the dialer for peers. Generates
 /// certificates if configured.
@@ -26,7 +56,7 @@ pub(super) fn configure(
     config: &Config,
     client_threads: usize,
     options: &mut ServerOptions,
-) -> Result<Dialer, String> {
+) -> Result<Dialer, TlsError> {
     let dir = |kind| generated_dir(config, kind);
     let mut client = config.tls.client.clone();
     if config.tls.client_auto {
@@ -47,8 +77,8 @@ pub(super) fn configure(
         if tls.server.is_none() {
             return Ok(None);
         }
-        let tls = Tls::with_threads(Acceptor::new(tls, protocols)?, checks_address, threads);
-        tls.map(Some).map_err(|error| format!("cannot start a thread: {error}"))
+        let tls = Tls::with_threads(Acceptor::load(tls, protocols)?, checks_address, threads);
+        tls.map(Some).map_err(TlsError::Thread)
     };
     options.client_tls = acceptor(&client, &HTTP, false, client_threads)?;
     options.metrics_tls = acceptor(&client, &HTTP_1, !config.tls.skip_client_address, 1)?;
@@ -57,25 +87,25 @@ pub(super) fn configure(
     let uses_tls = peer.server.is_some()
         || peer.trusted_ca.is_some()
         || members.chain(&config.advertise_peer_urls).any(|url| url.scheme().is_tls());
-    let tls = if uses_tls { Some(Arc::new(Connector::new(&peer)?)) } else { None };
+    let tls = if uses_tls { Some(Arc::new(Connector::load(&peer)?)) } else { None };
     Ok(Dialer { tls, local_address: local_address(config) })
 }
 
 /// As [`configure`], without generating certificates. Also checks that peers will accept this
 /// member's certificate.
-pub(super) async fn check(config: &Config) -> Result<Dialer, String> {
+pub(super) async fn check(config: &Config) -> Result<Dialer, TlsError> {
     let TlsOptions { server, trusted_ca, .. } = config.tls.peer.clone();
     let url = config.advertise_peer_urls.iter().find(|url| url.scheme().is_tls());
     if let Some(url) = url
         && server.is_some()
         && trusted_ca.is_some()
     {
-        let acceptor = Acceptor::new(&TlsOptions { server, ..TlsOptions::default() }, &HTTP)?;
-        let peer = Connector::new(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
+        let acceptor = Acceptor::load(&TlsOptions { server, ..TlsOptions::default() }, &HTTP)?;
+        let peer = Connector::load(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
         let (near, far) = tokio::io::duplex(1 << 20);
         let (_, connected) =
             tokio::join!(acceptor.accept(near), peer.handshake(url.host(), HTTP[0], far));
-        connected.map_err(|error| format!("peers cannot connect to {url}: {error}"))?;
+        connected.map_err(|source| TlsError::RejectedByPeers { url: url.clone(), source })?;
     }
     let mut config = config.clone();
     config.tls.client_auto = false;
@@ -131,13 +161,12 @@ fn generate<'a>(
     options: &mut TlsOptions,
     dir: &Path,
     urls: impl Iterator<Item = &'a Url>,
-) -> Result<(), String> {
+) -> Result<(), TlsError> {
     let hosts = urls
         .filter(|url| !url.scheme().is_unix())
         .map(|url| url.ip().map_or_else(|| url.host().to_owned(), |ip| ip.to_string()));
     let files = create_self_signed(dir, hosts.collect(), config.tls.self_signed_years);
-    let files = files
-        .map_err(|error| format!("cannot generate a certificate in {}: {error}", dir.display()))?;
+    let files = files.map_err(|source| TlsError::Generate { dir: dir.to_owned(), source })?;
     options.server = Some(files);
     // The other members have self-signed certificates too, which cannot be verified.
     options.skip_server_verification = true;

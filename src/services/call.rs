@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use castd_actors::auth::{Access, Caller, Secret, split_token};
 use castd_actors::watch_hub::CreatedRevision;
-use castd_actors::{Applied, Error};
+use castd_actors::{Applied, Error, Term};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use futures::FutureExt;
@@ -245,7 +245,7 @@ impl Call {
     }
 
     /// The header of a response from the view with this applied term.
-    pub(super) fn header(&self, revision: i64, term: u64) -> Option<ResponseHeader> {
+    pub(super) fn header(&self, revision: i64, term: Term) -> Option<ResponseHeader> {
         Some(self.services.actors.header_at(revision, term))
     }
 

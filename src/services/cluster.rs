@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use castd_actors::cluster::member_id;
-use castd_actors::{Error, MemberInfo};
+use castd_actors::{Error, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
@@ -34,7 +34,7 @@ pub(crate) async fn member_add(
     let id = new_member_id(&peer_urls);
     let actors = &call.services.actors;
     call.with_timeout(actors.raft().add_member(id, peer_urls.clone(), is_learner)).await?;
-    let member = Member { id, peer_urls, is_learner, ..Member::default() };
+    let member = Member { id: id.get(), peer_urls, is_learner, ..Member::default() };
     let header = header(&call);
     let members = members(&call);
     Ok(MemberAddResponse { header, member: Some(member), members }.into())
@@ -44,7 +44,8 @@ pub(crate) async fn member_remove(
     call: Call,
     request: MemberRemoveRequest,
 ) -> ServiceResult<MemberRemoveResponse> {
-    call.with_timeout(call.services.actors.raft().remove_member(request.id)).await?;
+    let id = MemberId::new(request.id);
+    call.with_timeout(call.services.actors.raft().remove_member(id)).await?;
     Ok(MemberRemoveResponse { header: header(&call), members: members(&call) }.into())
 }
 
@@ -54,7 +55,8 @@ pub(crate) async fn member_update(
 ) -> ServiceResult<MemberUpdateResponse> {
     // etcd leaves this check to its clients, and so can replicate an invalid URL.
     let peer_urls = parse_peer_urls(&request.peer_urls)?;
-    call.with_timeout(call.services.actors.raft().update_member(request.id, peer_urls)).await?;
+    let id = MemberId::new(request.id);
+    call.with_timeout(call.services.actors.raft().update_member(id, peer_urls)).await?;
     Ok(MemberUpdateResponse { header: header(&call), members: members(&call) }.into())
 }
 
@@ -63,8 +65,9 @@ pub(crate) async fn member_promote(
     request: MemberPromoteRequest,
 ) -> ServiceResult<MemberPromoteResponse> {
     let actors = &call.services.actors;
-    match call.with_timeout(actors.raft().promote_member(request.id, call.token.as_ref())).await {
-        Err(Error::Timeout) if actors.raft_status().leader == 0 => {
+    let id = MemberId::new(request.id);
+    match call.with_timeout(actors.raft().promote_member(id, call.token.as_ref())).await {
+        Err(Error::Timeout) if actors.raft_status().leader == MemberId::NONE => {
             return Err(Error::NoLeader.into());
         }
         result => result?,
@@ -73,7 +76,7 @@ pub(crate) async fn member_promote(
 }
 
 /// The id of a member that is added now.
-pub(crate) fn new_member_id(peer_urls: &[String]) -> u64 {
+pub(crate) fn new_member_id(peer_urls: &[String]) -> MemberId {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     member_id(peer_urls.iter().map(String::as_str), &now.to_string())
 }
@@ -105,7 +108,7 @@ fn members(call: &Call) -> Vec<Member> {
 
 fn member(info: &MemberInfo) -> Member {
     Member {
-        id: info.id,
+        id: info.id.get(),
         name: info.name.clone(),
         peer_urls: info.peer_urls.clone(),
         client_urls: info.client_urls.clone(),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use castd_actors::auth::Access;
-use castd_actors::block_file::MayWait;
+use castd_actors::auth::{Access, Caller};
+use castd_actors::block_file::{NoWait, WaitPolicy};
 use castd_actors::mvcc::{Allowance, ReadError};
 use castd_actors::quota::{put_cost_bytes, txn_cost_bytes};
 use castd_actors::summary::Detail;
@@ -18,8 +18,10 @@ use castd_proto::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 
+use super::read::ViewRead;
 use super::read_threads::Cost;
 use super::{Call, ServiceError, ServiceResult, Services, validate};
+use crate::diagnostics::CallRecord;
 use crate::metrics::RequestKind;
 
 pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<RangeResponse> {
@@ -41,36 +43,50 @@ async fn read_range(
 ) -> ServiceResult<RangeResponse> {
     let caller = call.caller().await?;
     let view = call.services.actors.view();
-    let record = Arc::clone(&call.record);
-    call.read(
-        Cost::of(&view, [&request]),
-        view,
-        Response::ResponseRange,
-        move |services, view, wait, allowance| {
-            let access = view.cluster().auth.access(&caller);
-            let mut response =
-                read_view(services, view, &request, &access, wait, allowance, started)?;
-            record.set_response_count(response.count);
-            response.header = Some(services.actors.header(view));
-            Ok(response)
-        },
-    )
-    .await
+    let cost = Cost::of(&view, [&request]);
+    let read = RangeRead { request, caller, record: Arc::clone(&call.record), started };
+    call.read(cost, view, Response::ResponseRange, read).await
+}
+
+/// A range request of a client.
+struct RangeRead {
+    request: RangeRequest,
+    caller: Caller,
+    record: Arc<CallRecord>,
+    /// When the read could have begun.
+    started: Instant,
+}
+
+impl ViewRead<RangeResponse> for RangeRead {
+    fn read<W: WaitPolicy>(
+        &self,
+        services: &Services,
+        view: &View,
+        wait: W,
+        allowance: &mut Allowance,
+    ) -> Result<RangeResponse, ReadError<W::Miss>> {
+        let access = view.cluster().auth.access(&self.caller);
+        let mut response =
+            read_view(services, view, &self.request, &access, wait, allowance, self.started)?;
+        self.record.set_response_count(response.count);
+        response.header = Some(services.actors.header(view));
+        Ok(response)
+    }
 }
 
 /// Reads a range and records metrics. `started` is when the read could have begun.
-fn read_view(
+fn read_view<W: WaitPolicy>(
     services: &Services,
     view: &View,
     request: &RangeRequest,
     access: &Access,
-    wait: Option<MayWait>,
+    wait: W,
     allowance: &mut Allowance,
     started: Instant,
-) -> Result<RangeResponse, ReadError> {
+) -> Result<RangeResponse, ReadError<W::Miss>> {
     let metrics = &services.metrics.services;
     let result = view.range_within(request, access, wait, allowance);
-    if matches!(result, Err(ReadError::NotInMemory | ReadError::ManyNotInMemory)) {
+    if matches!(result, Err(ReadError::NotInMemory(_))) {
         // The read is repeated.
         return result;
     }
@@ -123,26 +139,36 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
     let (started, _) = call.begin_read(RequestKind::ReadonlyTxn, is_serializable).await?;
     let caller = call.caller().await?;
     let view = call.services.actors.view();
-    let result = call
-        .read(
-            txn_cost(&view, &request),
-            view,
-            Response::ResponseTxn,
-            move |services, view, wait, allowance| {
-                let access = view.cluster().auth.access(&caller);
-                let (mut response, ranges) = view.read_txn(&request, &access, wait, allowance)?;
-                let counters = services.actors.store_counters();
-                counters.ranges.inc_by(ranges);
-                if ranges > 1 {
-                    counters.txns.inc();
-                }
-                response.header = Some(services.actors.header(view));
-                Ok(response)
-            },
-        )
-        .await;
+    let cost = txn_cost(&view, &request);
+    let result = call.read(cost, view, Response::ResponseTxn, TxnRead { request, caller }).await;
     call.record_latency(RequestKind::ReadonlyTxn, result.is_ok(), started);
     result
+}
+
+/// A read-only transaction of a client.
+struct TxnRead {
+    request: TxnRequest,
+    caller: Caller,
+}
+
+impl ViewRead<TxnResponse> for TxnRead {
+    fn read<W: WaitPolicy>(
+        &self,
+        services: &Services,
+        view: &View,
+        wait: W,
+        allowance: &mut Allowance,
+    ) -> Result<TxnResponse, ReadError<W::Miss>> {
+        let access = view.cluster().auth.access(&self.caller);
+        let (mut response, ranges) = view.read_txn(&self.request, &access, wait, allowance)?;
+        let counters = services.actors.store_counters();
+        counters.ranges.inc_by(ranges);
+        if ranges > 1 {
+            counters.txns.inc();
+        }
+        response.header = Some(services.actors.header(view));
+        Ok(response)
+    }
 }
 
 /// The cost of a read-only transaction: of everything it compares, and of both branches.
@@ -206,8 +232,9 @@ pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> 
     let view = services.actors.view();
     let mut allowance = Allowance::new(usize::MAX);
     let access = Access::unrestricted();
-    match read_view(services, &view, &request, &access, None, &mut allowance, started) {
+    match read_view(services, &view, &request, &access, NoWait, &mut allowance, started) {
         Ok(_) => Ok(()),
-        Err(error) => Err(error.after_waiting()),
+        Err(ReadError::Refused(error)) => Err(error),
+        Err(ReadError::NotInMemory(_)) => unreachable!("a read of keys only needs no values"),
     }
 }

@@ -3,16 +3,18 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use castd_actors::MemberId;
+
 /// Generates positive ids that are unique in the cluster: 16 bits of the member's id, 40 bits of
 /// its start time in milliseconds, and a counter. Ids of a later start are larger, as long as
 /// the process generates fewer than 256 ids a millisecond on average.
 pub(super) struct LeaseIds(AtomicU64);
 
 impl LeaseIds {
-    pub(super) fn new(member_id: u64, now: SystemTime) -> Self {
+    pub(super) fn new(member_id: MemberId, now: SystemTime) -> Self {
         let ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
         let ms = u64::try_from(ms & 0xff_ffff_ffff).unwrap_or_default();
-        Self(AtomicU64::new(member_id << 48 | ms << 8))
+        Self(AtomicU64::new(member_id.get() << 48 | ms << 8))
     }
 
     pub(super) fn next(&self) -> i64 {
@@ -35,9 +37,9 @@ mod tests {
     #[test]
     fn ids_are_positive_and_differ_between_members_and_starts() {
         let now = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        let first = LeaseIds::new(u64::MAX, now);
-        let restarted = LeaseIds::new(u64::MAX, now + Duration::from_millis(1));
-        let other_member = LeaseIds::new(2, now);
+        let first = LeaseIds::new(MemberId::new(u64::MAX), now);
+        let restarted = LeaseIds::new(MemberId::new(u64::MAX), now + Duration::from_millis(1));
+        let other_member = LeaseIds::new(MemberId::new(2), now);
         let mut ids: Vec<i64> =
             (0..200).flat_map(|_| [first.next(), restarted.next(), other_member.next()]).collect();
         assert!(ids.iter().all(|id| *id > 0));

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use castd_actors::cluster_monitor::storage_version;
-use castd_actors::{Code, Error, Outcome};
+use castd_actors::{Code, Error, MemberId, Outcome};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -39,33 +39,33 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     let view = actors.view();
     let raft = actors.raft_status();
     let mut errors = Vec::new();
-    if raft.leader == 0 {
+    if raft.leader == MemberId::NONE {
         errors.push(Error::NoLeader.to_string());
     }
     if let Some(error) = actors.quarantine().error() {
         errors.push(error.to_string());
     }
-    for (alarm, member) in &view.cluster().alarms {
-        let name = AlarmType::try_from(*alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
-        errors.push(format!("memberID:{member} alarm:{name} "));
+    for alarm in &view.cluster().alarms {
+        let name = AlarmType::try_from(alarm.kind).map_or("UNKNOWN", |kind| kind.as_str_name());
+        errors.push(format!("memberID:{} alarm:{name} ", alarm.member_id.get()));
     }
     let downgrade_info = match view.cluster().downgrade.0 {
         Some(target) => DowngradeInfo { enabled: true, target_version: target.to_string() },
         None => DowngradeInfo::default(),
     };
     let options = &call.services.options;
-    let (db_size, db_size_in_use) = view.reported_db_sizes();
+    let db_sizes = view.reported_db_sizes();
     let response = StatusResponse {
         header: call.header(view.revision(), view.applied_term()),
         version: options.version.clone(),
-        db_size: signed(db_size),
-        leader: raft.leader,
+        db_size: signed(db_sizes.total_bytes),
+        leader: raft.leader.get(),
         // The published raft status can be older than the view.
-        raft_index: raft.committed.max(view.applied_index()),
-        raft_term: view.applied_term(),
-        raft_applied_index: view.applied_index(),
+        raft_index: raft.committed.max(view.applied_index()).get(),
+        raft_term: view.applied_term().get(),
+        raft_applied_index: view.applied_index().get(),
         errors,
-        db_size_in_use: signed(db_size_in_use),
+        db_size_in_use: signed(db_sizes.in_use_bytes),
         is_learner: actors.is_learner(),
         storage_version: storage_version(view.cluster().version.as_deref())
             .unwrap_or_default()
@@ -132,17 +132,15 @@ pub(crate) async fn move_leader(
         return Err(Error::NotLeader.into());
     }
     let view = actors.view();
-    match view.cluster().members.get(&request.target_id) {
+    match view.cluster().members.get(&MemberId::new(request.target_id)) {
         None => Err(Error::BadLeaderTransferee.into()),
         Some(member) if member.is_learner => Err(Error::BadLeaderTransferee.into()),
         // Already the leader. Without a header, as in etcd.
         Some(member) if member.id == member_id => Ok(MoveLeaderResponse::default().into()),
-        Some(_) => {
-            match call.with_timeout(actors.raft().transfer_leader(request.target_id)).await {
-                Ok(()) => Ok(MoveLeaderResponse::default().into()),
-                Err(Error::Timeout) => Err(Error::TimeoutLeaderTransfer.into()),
-                Err(error) => Err(error.into()),
-            }
-        }
+        Some(member) => match call.with_timeout(actors.raft().transfer_leader(member.id)).await {
+            Ok(()) => Ok(MoveLeaderResponse::default().into()),
+            Err(Error::Timeout) => Err(Error::TimeoutLeaderTransfer.into()),
+            Err(error) => Err(error.into()),
+        },
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use castd_actors::auth::Caller;
 use castd_actors::block_file::MayWait;
-use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
+use castd_actors::mvcc::{MessagePlan, RangeSummary};
 use castd_actors::{Chunk, Error, View};
 use castd_proto::etcdserverpb::range_request::SortTarget;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
@@ -100,8 +100,8 @@ impl RangeReader {
             return Ok((pairs, false));
         }
         // Only the last response has the count, because counting can take as long as reading.
-        let counted = view.range(&self.count_request(), &access, Some(wait));
-        let count = self.sent_keys + counted.map_err(ReadError::after_waiting)?.count;
+        let counted = view.range(&self.count_request(), &access, wait)?;
+        let count = self.sent_keys + counted.count;
         let header = RangeResponse { header: Some(self.header), ..Default::default() };
         let totals = RangeResponse { more: found.more, count, ..Default::default() };
         let plan =

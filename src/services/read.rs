@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use castd_actors::View;
-use castd_actors::block_file::MayWait;
+use castd_actors::block_file::{MayWait, NoWait, WaitPolicy};
 use castd_actors::mvcc::{Allowance, DeferredPairs, MessagePlan, ReadError};
+use castd_actors::{Error, View};
 use castd_proto::etcdserverpb::response_op::Response;
 use prost::Message;
 
@@ -19,6 +19,22 @@ const WHOLE_RESPONSE_BYTES: usize = 1 << 20;
 /// Responses with more keys than this are encoded on a read thread.
 const SMALL_RESPONSE_KEYS: usize = 4096;
 
+/// A request that reads from a view. It may run twice: first with [`NoWait`] on the network thread,
+/// and then with [`MayWait`] on a read thread. A closure could not be generic over both.
+pub(super) trait ViewRead<M>: Send + 'static {
+    /// Reads the response from `view`.
+    ///
+    /// # Errors
+    /// `Refused` with the error for the client, or `NotInMemory` if `wait` forbids a disk read.
+    fn read<W: WaitPolicy>(
+        &self,
+        services: &Services,
+        view: &View,
+        wait: W,
+        allowance: &mut Allowance,
+    ) -> Result<M, ReadError<W::Miss>>;
+}
+
 /// What a read thread returns.
 enum Read<M> {
     Whole(Reply<M>),
@@ -32,19 +48,17 @@ impl Call {
     /// type.
     ///
     /// # Errors
-    /// The errors of `read`.
+    /// The errors of [`ViewRead::read`].
     pub(super) async fn read<M: Message + Default + 'static>(
         &self,
         cost: Cost,
         view: Arc<View>,
         kind: fn(M) -> Response,
-        read: impl Fn(&Services, &View, Option<MayWait>, &mut Allowance) -> Result<M, ReadError>
-        + Send
-        + 'static,
+        request: impl ViewRead<M>,
     ) -> ServiceResult<M> {
         if cost == Cost::Short {
             let mut allowance = allowance(&self.services);
-            match read(&self.services, &view, None, &mut allowance) {
+            match request.read(&self.services, &view, NoWait, &mut allowance) {
                 Ok(response) => {
                     let ranges = allowance.into_deferred();
                     let deferred =
@@ -52,7 +66,7 @@ impl Call {
                     return self.complete(response, kind, deferred).await;
                 }
                 Err(ReadError::Refused(error)) => return Err(error.into()),
-                Err(ReadError::NotInMemory | ReadError::ManyNotInMemory) => {}
+                Err(ReadError::NotInMemory(_)) => {}
             }
         }
         drop(view);
@@ -60,7 +74,8 @@ impl Call {
         self.on_read_thread(cost, move |wait| {
             let view = services.actors.view();
             let mut allowance = allowance(&services);
-            let response = read(&services, &view, Some(wait), &mut allowance)?;
+            let response =
+                request.read(&services, &view, wait, &mut allowance).map_err(Error::from)?;
             let mut ranges = allowance.into_deferred();
             if ranges.is_empty() {
                 return Reply::counted(response, &services.budget).map(Read::Whole);

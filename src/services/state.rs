@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::framework::ticks;
-use castd_actors::{ActorSystem, Error};
+use castd_actors::{ActorSystem, Error, MemberId};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use prometheus::Registry;
@@ -258,8 +258,8 @@ fn future_changes<T>(receiver: &watch::Receiver<T>) -> watch::Receiver<T> {
 /// A leader, and since when this member knows it.
 #[derive(Clone, Copy)]
 pub(crate) struct KnownLeader {
-    /// The leader's id; 0 if there is no leader.
-    pub(crate) id: u64,
+    /// The leader's id; [`MemberId::NONE`] if there is no leader.
+    pub(crate) id: MemberId,
     /// When the [`LeaderMonitor`] noticed the change of leader.
     pub(crate) since: SystemTime,
 }
@@ -274,7 +274,8 @@ pub(crate) struct LeaderMonitor {
 impl LeaderMonitor {
     /// Does nothing before [`run`](Self::run).
     pub(crate) fn new() -> Self {
-        let leader = watch::Sender::new(KnownLeader { id: 0, since: SystemTime::now() });
+        let leader =
+            watch::Sender::new(KnownLeader { id: MemberId::NONE, since: SystemTime::now() });
         Self { losses: watch::Sender::new(0), leader }
     }
 
@@ -287,7 +288,7 @@ impl LeaderMonitor {
             if leader != self.leader.borrow().id {
                 self.leader.send_replace(KnownLeader { id: leader, since: SystemTime::now() });
             }
-            leaderless = if leader == 0 { leaderless + 1 } else { 0 };
+            leaderless = if leader == MemberId::NONE { leaderless + 1 } else { 0 };
             if leaderless >= LEADERLESS_TIMEOUTS {
                 self.losses.send_modify(|losses| *losses += 1);
             }

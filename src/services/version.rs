@@ -65,8 +65,8 @@ async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
     for (id, info) in call.services.actors.peer_versions().await? {
         let reason = match info.and_then(|info| info.cluster_version.parse::<EtcdVersion>().ok()) {
             Some(newest) if newest >= target => continue,
-            Some(newest) => format!("member {id:x} supports versions up to {newest}"),
-            None => format!("member {id:x} does not answer"),
+            Some(newest) => format!("member {id} supports versions up to {newest}"),
+            None => format!("member {id} does not answer"),
         };
         return Err(refusal(Code::FailedPrecondition, reason));
     }

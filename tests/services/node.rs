@@ -18,6 +18,7 @@ use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::{Identity, WalOptions};
+use castd_actors::{ClusterId, MemberId};
 use castd_proto::etcdserverpb::kv_client::KvClient;
 use h2::client::SendRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -60,13 +61,23 @@ pub async fn start_without_clients(dir: &Path, services: ServiceOptions) -> Node
 
 /// The member of this process.
 pub fn own_member(is_learner: bool) -> MemberInfo {
-    MemberInfo { id: MEMBER_ID, name: "m".to_owned(), is_learner, ..MemberInfo::default() }
+    MemberInfo {
+        id: MemberId::new(MEMBER_ID),
+        name: "m".to_owned(),
+        is_learner,
+        ..MemberInfo::default()
+    }
 }
 
 /// A member that never starts.
 pub fn absent_member(id: u64) -> MemberInfo {
     let peer_urls = vec!["http://127.0.0.1:1".to_owned()];
-    MemberInfo { id, name: format!("absent{id}"), peer_urls, ..MemberInfo::default() }
+    MemberInfo {
+        id: MemberId::new(id),
+        name: format!("absent{id}"),
+        peer_urls,
+        ..MemberInfo::default()
+    }
 }
 
 /// Starts a member of a cluster that does not accept clients yet.
@@ -84,7 +95,7 @@ async fn start_configured(
     members: impl IntoIterator<Item = MemberInfo>,
     quota: Quota,
 ) -> Node {
-    let identity = Identity { cluster_id: 1, member_id: MEMBER_ID };
+    let identity = Identity { cluster_id: ClusterId::new(1), member_id: MemberId::new(MEMBER_ID) };
     let members = members.into_iter().map(|member| (member.id, member)).collect();
     let bootstrap = ClusterState { members, ..ClusterState::default() };
     let registry = prometheus::Registry::new();

@@ -38,8 +38,8 @@ use crate::lease_manager::{
 };
 use crate::log_entry::first_proposal_id;
 use crate::mvcc::{
-    CheckpointPolicy, HashKv, Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics, MvccSettings,
-    Store, StoreCounters, View,
+    CheckpointPolicy, HashKv, LeaseMeta, Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics,
+    MvccSettings, Store, StoreCounters, View,
 };
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
@@ -47,13 +47,14 @@ use crate::peer_transport::{
 use crate::proposer::Proposer;
 use crate::raft_node::{
     LogStore, PromotionMetrics, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage,
-    RaftMetrics, RaftNode, RaftSettings, RaftStatus,
+    RaftMetrics, RaftNode, RaftSettings, RaftStatus, Ticks,
 };
 use crate::v2::V2Store;
 use crate::wal_writer::{
     self, Identity, Wal, WalError, WalEvents, WalHandle, WalMetrics, WalWriter,
 };
 use crate::watch_hub::{HubEdges, HubMessage, HubMetrics, HubSettings, WatchHubHandle};
+use crate::{LogIndex, MemberId};
 
 /// A read index that is not confirmed is requested again after this time, as in etcd.
 const READ_RETRY: Duration = Duration::from_millis(500);
@@ -285,7 +286,7 @@ impl Assembler<'_> {
         &self,
         store: Store,
         view: Publisher<View>,
-        replay_end: u64,
+        replay_end: LogIndex,
         checkpointer: CheckpointerHandle,
         inbox: ThreadInbox<MvccMessage>,
         metrics: MvccMetrics,
@@ -315,7 +316,7 @@ impl Assembler<'_> {
     fn raft_node(
         &self,
         log: LogStore,
-        applied: u64,
+        applied: LogIndex,
         wal: WalHandle,
         (requests, inbound, completions): RaftInboxes,
         status: Publisher<RaftStatus>,
@@ -360,7 +361,7 @@ impl Assembler<'_> {
 
     fn lease_manager(
         &self,
-        leases: Vec<(i64, i64, i64)>,
+        leases: Vec<LeaseMeta>,
         messages: Inbox<LeaseMessage>,
     ) -> Result<LeaseManager, StartError> {
         let edges = LeaseEdges {
@@ -462,8 +463,8 @@ impl Assembler<'_> {
         settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
         settings.learner_queues_bytes = self.config.budgets.learner_queues_bytes as usize;
-        settings.has_founding_log =
-            self.published.view.get().applied_index() == 1 && cluster.members.len() > 1;
+        settings.has_founding_log = self.published.view.get().applied_index() == LogIndex::new(1)
+            && cluster.members.len() > 1;
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         let sent = self.mailboxes.peer_transport.try_send(members);
         assert!(sent.is_ok(), "a new mailbox has room");
@@ -488,7 +489,7 @@ impl Assembler<'_> {
         self,
         mailbox_registry: MailboxRegistry,
         peers: &PeerParts,
-        wal_client_urls: BTreeMap<u64, Vec<String>>,
+        wal_client_urls: BTreeMap<MemberId, Vec<String>>,
         store_counters: StoreCounters,
     ) -> Result<ActorSystem, StartError> {
         let promotion_metrics = PromotionMetrics::new(self.metrics_registry())?;
@@ -557,19 +558,19 @@ fn lease_settings(config: &ActorSystemConfig) -> (LeaseSettings, KeepAliveSettin
 fn raft_settings(
     config: &ActorSystemConfig,
     life: &Incarnation,
-    member_id: u64,
-    applied: u64,
+    member_id: MemberId,
+    applied: LogIndex,
 ) -> RaftSettings {
     let ticks = |time: Duration| {
         let ticks = time.as_nanos() / config.heartbeat.as_nanos().max(1);
-        u64::try_from(ticks).unwrap_or(u64::MAX)
+        Ticks::new(u64::try_from(ticks).unwrap_or(u64::MAX))
     };
     RaftSettings {
         member_id,
-        election_ticks: usize::try_from(ticks(config.election)).unwrap_or(usize::MAX),
+        election_ticks: ticks(config.election),
         request_timeout_ticks: ticks(request_timeout(config.election)),
         budgets: config.budgets.raft,
-        read_retry_ticks: ticks(READ_RETRY).max(1),
+        read_retry_ticks: ticks(READ_RETRY).max(Ticks::new(1)),
         seed: life.seed,
         pre_vote: config.pre_vote,
         serves_as_learner: config.serves_as_learner,
@@ -612,7 +613,7 @@ struct CheckpointToMvcc {
 impl CheckpointEvents for CheckpointToMvcc {
     fn written(&mut self, checkpoint: CheckpointWritten) {
         tracing::info!(
-            applied_index = checkpoint.applied_index,
+            applied_index = checkpoint.applied_index.get(),
             took = ?checkpoint.took,
             bytes_written = checkpoint.bytes_written,
             files = checkpoint.files,

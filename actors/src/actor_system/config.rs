@@ -42,15 +42,16 @@ impl WatchThreads {
 pub struct Budgets {
     /// RaftNode's entries.
     pub raft: RaftBudgets,
-    /// The writes of this member's clients that are not answered; at most [`Self::PENDING_BYTES_MAX`].
+    /// The unanswered writes of this member's clients; at most [`Self::PENDING_BYTES_MAX`].
     pub pending_bytes: u64,
     /// The values that no checkpoint has saved.
     pub unsaved_bytes: u64,
     /// The event logs of all shards of WatchHub.
     pub watch_log_bytes: u64,
-    /// The entries that wait to be sent to all learners.
+    /// The queued entries for all learners together.
     pub learner_queues_bytes: u64,
-    /// Limits the mailboxes that may become full, in messages; at least 2. Only the simulator lowers it.
+    /// Caps the capacity of the mailboxes that may become full, in messages; at least 2. Only the
+    /// simulator lowers the cap.
     pub mailbox_capacity_max: usize,
 }
 
@@ -105,9 +106,10 @@ pub struct ActorSystemConfig {
     pub quota: Quota,
     /// Batches that take longer to apply are logged.
     pub slow_apply: Duration,
-    /// Applied entries that raft's log in memory holds before it is compacted.
+    /// Number of applied entries at which the raft log in memory is compacted, in addition to
+    /// `catchup_entries`.
     pub snapshot_count: u64,
-    /// Entries that it keeps then, for slow followers.
+    /// Number of applied entries that the raft log keeps after a compaction, for slow followers.
     pub catchup_entries: u64,
     /// The memory of the queues.
     pub budgets: Budgets,
@@ -117,7 +119,8 @@ pub struct ActorSystemConfig {
     pub compaction: AutoCompaction,
     /// How fast compacted revisions are freed.
     pub scrub: ScrubPace,
-    /// Whether to hash the history before each compaction. The simulator has no threads for it.
+    /// Whether to hash the history before each compaction. Off in the simulator, which has no
+    /// threads.
     pub hash_compactions: bool,
     /// Which versions and hashes are compared with the peers, and how often.
     pub monitor: MonitorSettings,
@@ -133,7 +136,7 @@ pub struct ActorSystemConfig {
     pub peers: PeerConfig,
     /// Whether the remaining time of long leases survives a change of the leader.
     pub lease_checkpoints: bool,
-    /// How long a simple token is valid that is not used.
+    /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
     /// The version that other members see, such as `3.7.1`.
     pub version: String,

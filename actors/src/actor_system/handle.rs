@@ -15,7 +15,7 @@ use tonic::service::Routes;
 use super::request_batcher::RequestBatcher;
 use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::auth::{Caller, SimpleTokens};
-use crate::cluster::MemberInfo;
+use crate::cluster::{Alarm, MemberInfo};
 use crate::cluster_monitor::{MonitorMessage, MonitorStatus, ProposalCheck, StoreHashes};
 use crate::compactor::CompactorMessage;
 use crate::framework::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
@@ -34,6 +34,7 @@ use crate::snapshot::Export;
 use crate::v2::V2Store;
 use crate::wal_writer::Identity;
 use crate::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
+use crate::{LogIndex, MemberId, Term};
 
 /// Number of records in one step of a defragmentation. A step blocks writes for about a
 /// millisecond.
@@ -65,7 +66,7 @@ pub struct ActorSystem {
     pub(super) serves_as_learner: bool,
     pub(super) quota: Quota,
     /// See [`Opened`](super::Opened).
-    pub(super) wal_client_urls: Arc<BTreeMap<u64, Vec<String>>>,
+    pub(super) wal_client_urls: Arc<BTreeMap<MemberId, Vec<String>>>,
     pub(super) promotion_metrics: PromotionMetrics,
     pub(super) store_counters: StoreCounters,
     pub(super) tokens: Published<SimpleTokens>,
@@ -175,7 +176,8 @@ impl ActorSystem {
         }
         let client_urls = client_urls.to_vec();
         let member_attributes = Some(MemberAttributes { name: name.to_owned(), client_urls });
-        let published = ClusterMemberAttrSetRequest { member_id, member_attributes };
+        let published =
+            ClusterMemberAttrSetRequest { member_id: member_id.get(), member_attributes };
         self.propose(&Caller::internal(), Op::ClusterMemberAttrSet(published)).await.map(|_| ())
     }
 
@@ -236,12 +238,12 @@ impl ActorSystem {
     }
 
     /// The header of a response from a view with this revision and applied term.
-    pub fn header_at(&self, revision: i64, raft_term: u64) -> ResponseHeader {
+    pub fn header_at(&self, revision: i64, raft_term: Term) -> ResponseHeader {
         ResponseHeader {
-            cluster_id: self.identity.cluster_id,
-            member_id: self.identity.member_id,
+            cluster_id: self.identity.cluster_id.get(),
+            member_id: self.identity.member_id.get(),
             revision,
-            raft_term,
+            raft_term: raft_term.get(),
         }
     }
 
@@ -264,7 +266,7 @@ impl ActorSystem {
     }
 
     /// Revokes the simple tokens of all logins up to this log index, on this member.
-    pub async fn revoke_tokens_up_to(&self, index: u64) {
+    pub async fn revoke_tokens_up_to(&self, index: LogIndex) {
         // Fails only when the member stops.
         let _ = self.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
     }
@@ -342,7 +344,7 @@ impl ActorSystem {
     /// Raises the NOSPACE alarm for this member, because a request that costs `cost_bytes` exceeds
     /// the quota. Waits until Compactor has handled the request.
     pub async fn raise_no_space_alarm(&self, cost_bytes: u64) {
-        let alarm = (AlarmType::Nospace as i32, self.identity.member_id);
+        let alarm = Alarm { kind: AlarmType::Nospace as i32, member_id: self.identity.member_id };
         if self.view().cluster().alarms.contains(&alarm) {
             return;
         }

@@ -18,13 +18,14 @@ use crate::mvcc::CheckpointPolicy;
 use crate::quota::Quota;
 use crate::sim::{SimDisk, open};
 use crate::wal_writer::Identity;
+use crate::{ClusterId, MemberId};
 
-const MEMBER: u64 = 7;
-const LEARNER: u64 = 8;
+const MEMBER: MemberId = MemberId::new(7);
+const LEARNER: MemberId = MemberId::new(8);
 
 /// The only member of its cluster.
 fn member() -> Assembled {
-    let identity = Identity { cluster_id: 1, member_id: MEMBER };
+    let identity = Identity { cluster_id: ClusterId::new(1), member_id: MEMBER };
     let info = MemberInfo { id: MEMBER, name: "m".to_owned(), ..MemberInfo::default() };
     let cluster = ClusterState { members: [(MEMBER, info)].into(), ..ClusterState::default() };
     let opened =

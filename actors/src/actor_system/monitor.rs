@@ -3,12 +3,12 @@
 use castd_proto::castdpb::answer;
 
 use super::handle::ActorSystem;
-use crate::EtcdVersion;
 use crate::cluster_monitor::{
     Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
 };
 use crate::framework::Error;
 use crate::mvcc::HashKv;
+use crate::{EtcdVersion, MemberId};
 
 impl ActorSystem {
     /// Runs the checks that must precede the first client, and begins the periodic checks. Call it
@@ -38,7 +38,7 @@ impl ActorSystem {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub async fn peer_versions(&self) -> Result<Vec<(u64, Option<answer::Info>)>, Error> {
+    pub async fn peer_versions(&self) -> Result<Vec<(MemberId, Option<answer::Info>)>, Error> {
         self.cluster_monitor.ask(MonitorMessage::PeerVersions).await
     }
 

@@ -5,14 +5,14 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::handle::ActorSystem;
-use crate::EtcdVersion;
 use crate::cluster_monitor::Quarantine;
 use crate::framework::Error;
 use crate::mvcc::HashKv;
 use crate::peer_transport::QuestionHandler;
+use crate::{EtcdVersion, MemberId};
 
 impl QuestionHandler for ActorSystem {
-    fn answer(&self, _from: u64, question: Question) -> BoxFuture<'_, Result<Answer, Error>> {
+    fn answer(&self, _from: MemberId, question: Question) -> BoxFuture<'_, Result<Answer, Error>> {
         async move {
             let answer = match question.question {
                 Some(question::Question::KeepAlive(request)) => {
@@ -23,7 +23,7 @@ impl QuestionHandler for ActorSystem {
                     answer::Answer::TimeToLive(self.answer_time_to_live(&request).await?)
                 }
                 Some(question::Question::Promote(request)) => {
-                    self.raft().promote_as_leader(request.member_id).await?;
+                    self.raft().promote_as_leader(MemberId::new(request.member_id)).await?;
                     answer::Answer::Promote(answer::Promote {})
                 }
                 Some(question::Question::HashKv(request)) => {

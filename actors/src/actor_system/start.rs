@@ -15,7 +15,8 @@ use crate::peer_transport::PeerTransport;
 use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 
-/// The threads of the running actors. [`Running::stop`] stops them; dropping this does not.
+/// The threads of the running actors. [`Running::stop`] stops the threads. Dropping this value does
+/// not.
 #[derive(Debug)]
 pub struct Running {
     consensus: Arbiter,
@@ -41,9 +42,9 @@ impl Running {
     pub fn stop(self) -> Checkpointer {
         // The arbiters stop first: their actors send to the threads.
         self.consensus.stop();
-        self.hub.iter().for_each(|arbiter| {
+        for arbiter in &self.hub {
             arbiter.stop();
-        });
+        }
         let _ = self.consensus.join();
         for arbiter in self.hub {
             let _ = arbiter.join();

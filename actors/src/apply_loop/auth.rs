@@ -9,6 +9,7 @@ use castd_proto::etcdserverpb::{
 };
 use tracing::info;
 
+use crate::LogIndex;
 use crate::auth::{Access, Secret, TokenChange};
 use crate::cluster::ClusterState;
 use crate::framework::Error;
@@ -59,7 +60,7 @@ pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec
 pub(super) fn apply(
     cluster: &mut Arc<ClusterState>,
     op: Op,
-    index: u64,
+    index: LogIndex,
     rules: Rules,
     username: &str,
     access: &Access,

@@ -9,11 +9,12 @@ use raft::eraftpb::{ConfChange, Entry, EntryType};
 
 use super::{Committed, CommittedEntry, auth, membership};
 use crate::auth::{Access, Caller, TokenChange};
-use crate::cluster::ClusterState;
+use crate::cluster::{Alarm, ClusterState};
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::{Rules, decode_request, has_put};
 use crate::mixed::{PeerRules, remove_outer_ranges};
 use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
+use crate::{LogIndex, MemberId, Term};
 
 /// The effects of committed entries.
 #[derive(Debug)]
@@ -52,8 +53,8 @@ impl ApplyCore {
     /// When an entry cannot be decoded. The member must stop then.
     pub fn plan(&mut self, committed: Vec<Committed>) -> Result<Option<Plan>, String> {
         let batch = ApplyBatch {
-            index: 0,
-            term: 0,
+            index: LogIndex::ZERO,
+            term: Term::ZERO,
             log_bytes: 0,
             cluster: self.cluster(),
             operations: Vec::new(),
@@ -66,9 +67,9 @@ impl ApplyCore {
         };
         let has_several_batches = committed.len() > 1;
         for CommittedEntry { entry, reply } in committed.into_iter().flat_map(|c| c.entries) {
-            let index = entry.index;
+            let index = LogIndex::new(entry.index);
             plan.batch.index = index;
-            plan.batch.term = entry.term;
+            plan.batch.term = Term::new(entry.term);
             plan.batch.log_bytes += entry.data.len() as u64;
             let operation = self
                 .apply_entry(entry, &mut plan)
@@ -84,7 +85,7 @@ impl ApplyCore {
             plan.batch.operations.swap(0, 1);
         }
         plan.batch.cluster = self.cluster();
-        let has_entries = plan.batch.index > 0;
+        let has_entries = plan.batch.index > LogIndex::ZERO;
         Ok(has_entries.then_some(plan))
     }
 
@@ -105,8 +106,8 @@ impl ApplyCore {
             let kind = OperationKind::Decided(change.outcome.map(|()| Outcome::Done));
             return Ok(Some((change.name, kind, Access::unrestricted())));
         }
-        let index = entry.index;
-        let (header, mut op) = decode_request(entry.data)?;
+        let index = LogIndex::new(entry.index);
+        let (header, mut op) = decode_request(entry.data).map_err(|error| error.to_string())?;
         let rules = Rules::of(&header);
         if let Op::Txn(txn) = &mut op {
             rules.translate_txn(txn);
@@ -117,7 +118,11 @@ impl ApplyCore {
         if rules == Rules::Castd
             && let Some(peer_rules) = PeerRules::from_op(&op)
         {
-            tracing::info!(index, ?peer_rules, "set the rules for members that run etcd");
+            tracing::info!(
+                index = index.get(),
+                ?peer_rules,
+                "set the rules for members that run etcd"
+            );
             Arc::make_mut(&mut self.cluster).set_peer_rules(peer_rules);
         }
         let name = operation_name(&op);
@@ -163,7 +168,7 @@ impl ApplyCore {
             Op::ClusterMemberAttrSet(published) => {
                 let cluster = Arc::make_mut(&mut self.cluster);
                 let attributes = published.member_attributes.unwrap_or_default();
-                if let Some(member) = cluster.members.get_mut(&published.member_id) {
+                if let Some(member) = cluster.members.get_mut(&MemberId::new(published.member_id)) {
                     member.name = attributes.name;
                     member.client_urls = attributes.client_urls;
                 }
@@ -232,32 +237,36 @@ impl ApplyCore {
     /// Lists, raises or disarms alarms. The response has the alarms that were listed, raised or
     /// disarmed.
     fn alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
-        let alarm = (request.alarm, request.member_id);
+        let alarm = Alarm { kind: request.alarm, member_id: MemberId::new(request.member_id) };
         let has_type = request.alarm != AlarmType::None as i32;
         let mut alarms = Vec::new();
         match request.action() {
             AlarmAction::Get => {
-                for &(kind, member_id) in &self.cluster.alarms {
-                    if !has_type || kind == request.alarm {
-                        alarms.push(AlarmMember { member_id, alarm: kind });
+                for &active in &self.cluster.alarms {
+                    if !has_type || active.kind == alarm.kind {
+                        alarms.push(alarm_member(active));
                     }
                 }
             }
             AlarmAction::Activate => {
                 if has_type {
                     Arc::make_mut(&mut self.cluster).set_alarm(alarm, true);
-                    alarms.push(AlarmMember { member_id: request.member_id, alarm: request.alarm });
+                    alarms.push(alarm_member(alarm));
                 }
             }
             AlarmAction::Deactivate => {
                 let was_active = Arc::make_mut(&mut self.cluster).set_alarm(alarm, false);
                 if was_active {
-                    alarms.push(AlarmMember { member_id: request.member_id, alarm: request.alarm });
+                    alarms.push(alarm_member(alarm));
                 }
             }
         }
         AlarmResponse { header: None, alarms }
     }
+}
+
+fn alarm_member(alarm: Alarm) -> AlarmMember {
+    AlarmMember { member_id: alarm.member_id.get(), alarm: alarm.kind }
 }
 
 fn operation_name(op: &Op) -> OperationName {
@@ -430,9 +439,14 @@ mod tests {
     fn refused_membership_change_has_no_node_id_for_raft() {
         let mut core = core();
         let peer_urls = vec!["http://5".to_owned()];
-        let member = MemberInfo { id: 5, peer_urls, is_learner: true, ..MemberInfo::default() };
+        let member = MemberInfo {
+            id: MemberId::new(5),
+            peer_urls,
+            is_learner: true,
+            ..MemberInfo::default()
+        };
         let add = MemberChange::Add { member, max_learners: 1 };
-        let promote = MemberChange::Promote { id: 5 };
+        let promote = MemberChange::Promote { id: MemberId::new(5) };
         let entries = vec![change(1, &add), change(2, &add), change(3, &promote)];
         let plan = core.plan(vec![Committed { entries }]).unwrap().unwrap();
         let conf_changes: Vec<(u64, ConfChangeType)> =
@@ -441,7 +455,7 @@ mod tests {
         let voter = ConfChangeType::AddNode;
         assert_eq!(conf_changes, [(5, learner), (0, learner), (5, voter)]);
         assert!(plan.members_changed);
-        assert!(!plan.batch.cluster.members[&5].is_learner);
+        assert!(!plan.batch.cluster.members[&MemberId::new(5)].is_learner);
         let outcomes: Vec<_> = plan
             .batch
             .operations
@@ -460,11 +474,14 @@ mod tests {
 
     #[test]
     fn peer_url_update_changes_the_members_but_not_the_raft_configuration() {
-        let member = MemberInfo { id: 1, ..MemberInfo::default() };
-        let members = [(1, member)].into();
+        let member = MemberInfo { id: MemberId::new(1), ..MemberInfo::default() };
+        let members = [(member.id, member)].into();
         let mut core = ApplyCore::new(ClusterState { members, ..ClusterState::default() });
         for (id, changed) in [(1, true), (2, false)] {
-            let update = MemberChange::Update { id, peer_urls: vec![format!("http://{id}")] };
+            let update = MemberChange::Update {
+                id: MemberId::new(id),
+                peer_urls: vec![format!("http://{id}")],
+            };
             let committed = Committed { entries: vec![change(2, &update)] };
             let plan = core.plan(vec![committed]).unwrap().unwrap();
             assert_eq!((plan.members_changed, plan.conf_changes[0].node_id), (changed, 0));
@@ -472,7 +489,7 @@ mod tests {
         let member_attributes = Some(MemberAttributes { name: "n".into(), ..Default::default() });
         let published = ClusterMemberAttrSetRequest { member_id: 1, member_attributes };
         plan(&mut core, vec![Op::ClusterMemberAttrSet(published)]);
-        assert_eq!(core.cluster().members[&1].name, "n");
+        assert_eq!(core.cluster().members[&MemberId::new(1)].name, "n");
     }
 
     /// A cluster with auth and the users root and alice.
@@ -545,7 +562,7 @@ mod tests {
         let error = core().plan(vec![committed]).unwrap_err();
         assert!(error.contains("entry 9") && error.contains("no operation"), "{error}");
 
-        let mut committed = change(9, &MemberChange::Promote { id: 5 });
+        let mut committed = change(9, &MemberChange::Promote { id: MemberId::new(5) });
         let newer = ConfChange { change_type: 4, node_id: 5, context: "{\"id\":5}".into(), id: 0 };
         committed.entry.data = newer.encode_to_vec().into();
         let error = core().plan(vec![Committed { entries: vec![committed] }]).unwrap_err();
@@ -557,7 +574,7 @@ mod tests {
         let entry = Entry { index: 3, term: 2, ..Entry::default() };
         let committed = Committed { entries: vec![CommittedEntry { entry, reply: None }] };
         let batch = core().plan(vec![committed]).unwrap().unwrap().batch;
-        assert_eq!((batch.index, batch.term, batch.operations.len()), (3, 2, 0));
+        assert_eq!((batch.index.get(), batch.term.get(), batch.operations.len()), (3, 2, 0));
         assert!(core().plan(Vec::new()).unwrap().is_none());
     }
 }

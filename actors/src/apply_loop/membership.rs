@@ -2,6 +2,7 @@
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 
+use crate::LogIndex;
 use crate::cluster::{ClusterState, MemberChange};
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::{conf_change, decode_member_change};
@@ -29,9 +30,9 @@ pub(super) fn apply_change(
     if entry.entry_type() != EntryType::EntryConfChange {
         return Err("it is a joint membership change, which castd never proposes".to_owned());
     }
-    let change = decode_member_change(&entry.data)?;
-    let outcome = cluster.apply_change(entry.index, &change);
-    let member_id = format!("{:x}", change.member_id());
+    let change = decode_member_change(&entry.data).map_err(|error| error.to_string())?;
+    let outcome = cluster.apply_change(LogIndex::new(entry.index), &change);
+    let member_id = change.member_id().to_string();
     match outcome {
         Ok(()) => tracing::info!({ "member-id" = member_id, ?change }, "applied membership change"),
         Err(error) => {

@@ -22,6 +22,7 @@ pub use tokens::{SimpleTokens, TokenChange, TokenUse, split_token};
 
 use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
+use crate::{LogIndex, Term};
 
 /// Messages to ApplyLoop. RaftNode sends its messages in log order.
 #[derive(Debug)]
@@ -31,16 +32,16 @@ pub enum ApplyMessage {
     /// Replace the whole state with a snapshot's.
     Install(Install),
     /// Revoke the tokens of all logins up to this log index on this member, and then reply.
-    RevokeTokens(u64, tokio::sync::oneshot::Sender<()>),
+    RevokeTokens(LogIndex, tokio::sync::oneshot::Sender<()>),
 }
 
 /// A snapshot that raft has accepted.
 #[derive(Debug)]
 pub struct Install {
     /// The index of the snapshot's last entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of that entry.
-    pub term: u64,
+    pub term: Term,
     /// The snapshot's state.
     pub state: ReceivedSnapshot,
 }

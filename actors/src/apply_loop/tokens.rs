@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use castd_storage::auth::Secret;
 
+use crate::LogIndex;
 use crate::framework::Clock;
 
 /// Number of shards in the table of tokens. A login copies only one shard, and the list of shards.
@@ -58,19 +59,19 @@ pub enum TokenChange {
         username: String,
     },
     /// Revokes the tokens of all logins up to this log index.
-    RevokeUpTo(u64),
+    RevokeUpTo(LogIndex),
     /// Revokes all tokens.
     Clear,
 }
 
 /// Splits a token into its random part and the log index at its end.
-pub fn split_token(token: &str) -> Option<(&str, u64)> {
+pub fn split_token(token: &str) -> Option<(&str, LogIndex)> {
     let (random, index) = token.rsplit_once('.')?;
     // With JWTs, etcd writes a login without a random part to the log.
     if random.is_empty() {
         return None;
     }
-    Some((random, index.parse().ok()?))
+    Some((random, LogIndex::new(index.parse().ok()?)))
 }
 
 /// The valid simple tokens. ApplyLoop owns them, and publishes a copy after each change. Copies
@@ -92,7 +93,7 @@ type Shard = HashMap<Arc<str>, Token>;
 struct Token {
     username: Arc<str>,
     /// The index of the login's entry.
-    index: u64,
+    index: LogIndex,
     /// The time of the login or of the last reported use.
     used_ms: u64,
 }
@@ -128,7 +129,7 @@ impl SimpleTokens {
         let unused_ms = now_ms.saturating_sub(token.used_ms);
         // A token from castd ends with the index of the login's entry. A token from etcd ends with
         // the index before it.
-        let has_login_index = matches!(token.index.checked_sub(index), Some(0 | 1));
+        let has_login_index = index <= token.index && token.index.entries_since(index) <= 1;
         if !has_login_index || unused_ms >= self.lifetime_ms {
             return None;
         }

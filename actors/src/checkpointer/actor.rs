@@ -116,7 +116,7 @@ impl Actor for CheckpointWriter {
             }
             Err(error) => {
                 self.metrics.add_failure();
-                let applied_index = job.applied_index;
+                let applied_index = job.applied_index.get();
                 tracing::error!(%error, applied_index, "failed to write checkpoint");
                 // A failed fsync must not be retried.
                 context.stop();
@@ -140,16 +140,19 @@ mod tests {
         CheckpointInfo, CheckpointWritten, LoadVisitor, Reclaim, StoreError,
     };
     use crate::mvcc::Store;
+    use crate::{LogIndex, Term};
 
     fn job(applied_index: u64) -> CheckpointJob {
+        let applied_index = LogIndex::new(applied_index);
+        let applied_term = Term::new(1);
         CheckpointJob {
             applied_index,
-            applied_term: 1,
+            applied_term,
             meta: Bytes::new(),
             reclaim: Reclaim::Paced,
             is_urgent: false,
             is_optional: false,
-            view: Arc::new(Store::default().view(applied_index, 1, Arc::default())),
+            view: Arc::new(Store::default().view(applied_index, applied_term, Arc::default())),
         }
     }
 
@@ -168,9 +171,9 @@ mod tests {
             Ok(())
         }
         fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
-            self.started.send(job.applied_index).unwrap();
+            self.started.send(job.applied_index.get()).unwrap();
             self.finish.recv().unwrap();
-            if job.applied_index == 13 {
+            if job.applied_index.get() == 13 {
                 return Err(StoreError::Caller("test".to_owned()));
             }
             Ok(CheckpointWritten {
@@ -195,7 +198,7 @@ mod tests {
 
     impl CheckpointEvents for Events {
         fn written(&mut self, checkpoint: CheckpointWritten) {
-            self.0.send(Ok(checkpoint.applied_index)).unwrap();
+            self.0.send(Ok(checkpoint.applied_index.get())).unwrap();
         }
         fn failed(&mut self, error: StoreError) {
             self.0.send(Err(error.to_string())).unwrap();
@@ -241,7 +244,7 @@ mod tests {
         assert_eq!(world.started.recv(), Ok(1));
         link.try_write(job(2)).unwrap();
         let rejected = link.try_write(job(3)).unwrap_err();
-        assert!(matches!(rejected, SendError::Full(job) if job.applied_index == 3));
+        assert!(matches!(rejected, SendError::Full(job) if job.applied_index.get() == 3));
         let mailbox = &world.mailboxes.all()[0];
         assert_eq!((mailbox.name.as_str(), mailbox.capacity), ("checkpointer", 1));
         assert_eq!((mailbox.depth(), mailbox.refused()), (1, 1));

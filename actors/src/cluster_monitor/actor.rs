@@ -16,6 +16,7 @@ use super::{
     Admission, Digests, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
     StoreHashes, Version,
 };
+use crate::MemberId;
 use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus};
@@ -32,7 +33,7 @@ const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct MonitorEdges {
     /// This member's id.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The etcd version that this castd implements.
     pub own_version: Option<Version>,
     /// Proposes versions, alarms and rules.
@@ -51,11 +52,20 @@ pub struct MonitorEdges {
     pub status: Publisher<MonitorStatus>,
 }
 
+/// How many peers have the same data as this member, and how many have different data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ComparedPeers {
+    /// Number of peers whose store equalled this member's store in the last comparison.
+    pub agreeing: usize,
+    /// Number of peers whose store differed from this member's store when it was last compared.
+    pub differing: usize,
+}
+
 /// The members and the connected peers at one moment.
 #[derive(Debug, Default)]
 struct Participants {
     members: ConfState,
-    connected: BTreeSet<u64>,
+    connected: BTreeSet<MemberId>,
 }
 
 /// The actor; see the module's documentation.
@@ -135,10 +145,12 @@ impl ClusterMonitor {
         monitor
     }
 
-    /// Number of peers whose store equalled this member's store, and number of peers whose store
-    /// differs.
-    pub fn compared_peers(&self) -> (usize, usize) {
-        (self.divergence.agreeing_peers(), self.divergence.differing_peers())
+    /// The results of the comparisons with the peers so far.
+    pub fn compared_peers(&self) -> ComparedPeers {
+        ComparedPeers {
+            agreeing: self.divergence.agreeing_peers(),
+            differing: self.divergence.differing_peers(),
+        }
     }
 
     /// Starts the checks that are due.
@@ -173,7 +185,7 @@ impl ClusterMonitor {
         self.publish();
         let checks_hashes = checks_hashes && self.divergence.begin_initial_check();
         if checks_hashes {
-            let id = format!("{:x}", self.edges.member_id);
+            let id = self.edges.member_id.to_string();
             tracing::info!({ "local-member-id" = id }, "starting initial corruption check");
         }
         let is_alone = self.edges.raft.get().is_leader && self.checks.peers.ids().is_empty();
@@ -339,7 +351,8 @@ impl ClusterMonitor {
     ) {
         let view = self.view();
         self.divergence.retain_peers(|id| view.cluster().members.contains_key(id));
-        let outcome = self.divergence.record(digests, &view.cluster().conf_state().voters);
+        let voters: Vec<MemberId> = view.cluster().voters().map(|voter| voter.id).collect();
+        let outcome = self.divergence.record(digests, &voters);
         match outcome {
             Outcome::Repeat => {
                 self.compare_after(CONFIRMATION_DELAY, context, then);

@@ -14,6 +14,7 @@ use super::peer_rules::{check_members_can_apply, new_peer_rules};
 use super::peers::Peers;
 use super::versions::{Version, is_downgraded, next_version};
 use super::{MonitorStatus, StoreHashes};
+use crate::MemberId;
 use crate::auth::Caller;
 use crate::framework::{Error, Published};
 use crate::peer_transport::PeerStatus;
@@ -94,7 +95,7 @@ impl Checks {
             if let Ok(answer) = answer
                 && let Some(reason) = difference(&own, newest, answer)
             {
-                tracing::warn!({ "remote-peer-id" = format!("{id:x}") }, "{reason}");
+                tracing::warn!({ "remote-peer-id" = %id }, "{reason}");
                 self.raise_corrupt_alarm(*id).await?;
                 break;
             }
@@ -148,10 +149,10 @@ impl Checks {
         Ok(Revisions { revision: view.revision(), compact_revision: view.compact_revision() })
     }
 
-    async fn raise_corrupt_alarm(&self, member_id: u64) -> Result<(), Error> {
+    async fn raise_corrupt_alarm(&self, member_id: MemberId) -> Result<(), Error> {
         let action = AlarmAction::Activate as i32;
         let alarm = AlarmType::Corrupt as i32;
-        self.propose(Op::Alarm(AlarmRequest { action, member_id, alarm })).await
+        self.propose(Op::Alarm(AlarmRequest { action, member_id: member_id.get(), alarm })).await
     }
 
     async fn propose(&self, op: Op) -> Result<(), Error> {

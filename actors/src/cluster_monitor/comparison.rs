@@ -13,6 +13,7 @@ use super::checks::Checks;
 use super::hashes::Revisions;
 use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
+use crate::MemberId;
 use crate::cluster::quorum;
 use crate::framework::Error;
 use crate::mvcc::HashKv;
@@ -75,7 +76,7 @@ fn read(own: &HashKv, newest: Revisions, answer: &Result<answer::HashKv, Error>)
 /// majority confirms this member at the older revision, and the difference already shows there. A
 /// member that is outvoted at the older revision goes on waiting, because the other members need
 /// its hash to reach their majority.
-fn can_replace(older: &Digests, newest: &Digests, own_id: u64, voters: &[u64]) -> bool {
+fn can_replace(older: &Digests, newest: &Digests, own_id: MemberId, voters: &[MemberId]) -> bool {
     let (Some(own_older), Some(own)) = (older.get(&own_id), newest.get(&own_id)) else {
         return false;
     };
@@ -167,7 +168,7 @@ impl Checks {
         }
         // Without a read index, a peer that is ahead proves nothing.
         let newest = self.newest_revisions().await.unwrap_or(Revisions::MAX);
-        let digest = async |(peer, answer): &(u64, Result<answer::HashKv, Error>)| {
+        let digest = async |(peer, answer): &(MemberId, Result<answer::HashKv, Error>)| {
             let digest = match read(&own, newest, answer) {
                 Reading::Digest(digest) => digest,
                 Reading::OtherRevision => {
@@ -189,8 +190,8 @@ impl Checks {
         Ok(digests)
     }
 
-    fn voters(&self) -> Vec<u64> {
-        self.peers.view.get().cluster().conf_state().voters
+    fn voters(&self) -> Vec<MemberId> {
+        self.peers.view.get().cluster().voters().map(|voter| voter.id).collect()
     }
 
     /// Asks all peers for their hash at `revision`. Once a majority of the voters has answered,
@@ -200,10 +201,10 @@ impl Checks {
         let deadline_ms = self.peers.timer.deadline_ms(timeout);
         let voters = self.voters();
         let mut missing = peers.ids();
-        let ask = async |id: u64| (id, peers.ask_hash(id, revision, deadline_ms).await);
+        let ask = async |id: MemberId| (id, peers.ask_hash(id, revision, deadline_ms).await);
         let mut asking: FuturesUnordered<_> = missing.iter().copied().map(ask).collect();
         let mut answers = Answers::new();
-        let is_complete = |missing: &[u64]| {
+        let is_complete = |missing: &[MemberId]| {
             let answered = voters.iter().filter(|id| !missing.contains(id)).count();
             let connected = &self.peer_status.get().active_since;
             answered >= quorum(voters.len()) && !missing.iter().any(|id| connected.contains_key(id))
@@ -269,10 +270,11 @@ mod tests {
     fn older_comparison_counts_only_if_it_shows_the_difference_and_has_a_majority() {
         let digests = |members: &[(i64, u32)]| -> Digests {
             let digest = |&(revision, hash)| Digest { revision, compact_revision: -1, hash };
-            (1..).zip(members.iter().map(digest)).collect()
+            (1..).map(MemberId::new).zip(members.iter().map(digest)).collect()
         };
+        let voters = [1, 2, 3].map(MemberId::new);
         let replaces =
-            |older, newest| can_replace(&digests(older), &digests(newest), 1, &[1, 2, 3]);
+            |older, newest| can_replace(&digests(older), &digests(newest), voters[0], &voters);
         assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (9, 4)]));
         assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (8, 4), (5, 1)]));
         assert!(!replaces(&[(5, 1), (5, 2), (5, 2)], &[(9, 3), (9, 4)]), "it is outvoted");

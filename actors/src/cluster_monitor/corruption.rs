@@ -6,6 +6,7 @@ use castd_proto::castdpb::answer;
 
 use super::hashes::Revisions;
 use super::peers::Answers;
+use crate::MemberId;
 use crate::cluster::quorum;
 use crate::framework::Error;
 use crate::mvcc::HashKv;
@@ -14,10 +15,10 @@ use crate::mvcc::HashKv;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitialCheckError {
     /// A majority agrees on other data. The text is etcd's.
-    #[error("{member_id:x} found data inconsistency with peers")]
+    #[error("{member_id} found data inconsistency with peers")]
     Inconsistent {
         /// This member's id.
-        member_id: u64,
+        member_id: MemberId,
     },
     /// The check could not run.
     #[error(transparent)]
@@ -50,11 +51,11 @@ pub(super) enum Comparison {
     Incomplete,
     /// These members differ from a quorum. If no quorum agrees, the list has only the id 0, which
     /// stands for the whole cluster.
-    Corrupt(Vec<u64>),
+    Corrupt(Vec<MemberId>),
 }
 
 /// Compares this member's hash of a compaction with the answers of all peers.
-pub(super) fn compare_compaction(own_id: u64, own: &HashKv, answers: &Answers) -> Comparison {
+pub(super) fn compare_compaction(own_id: MemberId, own: &HashKv, answers: &Answers) -> Comparison {
     let mut members = BTreeMap::from([(own.hash, vec![own_id])]);
     let mut is_complete = true;
     for (id, answer) in answers {
@@ -71,7 +72,7 @@ pub(super) fn compare_compaction(own_id: u64, own: &HashKv, answers: &Answers) -
     let majority = quorum(answers.len() + 1);
     let correct = members.iter().find(|(_, ids)| ids.len() >= majority).map(|(hash, _)| *hash);
     match correct {
-        None => Comparison::Corrupt(vec![0]),
+        None => Comparison::Corrupt(vec![MemberId::NONE]),
         Some(correct) => {
             members.remove(&correct);
             Comparison::Corrupt(members.into_values().flatten().collect())
@@ -125,14 +126,21 @@ mod tests {
     fn members_that_differ_from_a_quorum_are_corrupt() {
         let compare = |answers: &[(u64, Option<u32>)]| {
             let answer = |hash: Option<u32>| hash.map(|hash| answer(hash, 10, 25));
-            let answers =
-                answers.iter().map(|(id, hash)| (*id, answer(*hash).ok_or(Error::Timeout)));
-            compare_compaction(1, &OWN, &answers.collect())
+            let answers = answers
+                .iter()
+                .map(|(id, hash)| (MemberId::new(*id), answer(*hash).ok_or(Error::Timeout)));
+            compare_compaction(MemberId::new(1), &OWN, &answers.collect())
         };
         assert_eq!(compare(&[(2, Some(7)), (3, Some(7))]), Comparison::Equal);
         assert_eq!(compare(&[(2, Some(7)), (3, None)]), Comparison::Incomplete);
-        assert_eq!(compare(&[(2, Some(7)), (3, Some(8))]), Comparison::Corrupt(vec![3]));
-        assert_eq!(compare(&[(2, Some(8)), (3, Some(8))]), Comparison::Corrupt(vec![1]));
-        assert_eq!(compare(&[(2, Some(8)), (3, None)]), Comparison::Corrupt(vec![0]));
+        assert_eq!(
+            compare(&[(2, Some(7)), (3, Some(8))]),
+            Comparison::Corrupt(vec![MemberId::new(3)])
+        );
+        assert_eq!(
+            compare(&[(2, Some(8)), (3, Some(8))]),
+            Comparison::Corrupt(vec![MemberId::new(1)])
+        );
+        assert_eq!(compare(&[(2, Some(8)), (3, None)]), Comparison::Corrupt(vec![MemberId::NONE]));
     }
 }

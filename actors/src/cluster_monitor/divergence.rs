@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 
 use super::Quarantine;
 use super::majority::{Digests, Verdict};
+use crate::MemberId;
 use crate::peer_transport::PeerStatus;
 
 /// The outcome of a comparison.
@@ -37,7 +38,7 @@ pub(super) enum Outcome {
 /// them.
 #[derive(Debug)]
 pub(super) struct Divergence {
-    own_id: u64,
+    own_id: MemberId,
     quarantine: Quarantine,
     /// Whether the initial corruption check is running.
     is_in_initial_check: bool,
@@ -45,16 +46,16 @@ pub(super) struct Divergence {
     /// by the initial corruption check.
     needs_majority: bool,
     /// The verdict and the differing peers of the last comparison.
-    last: Option<(Verdict, BTreeSet<u64>)>,
+    last: Option<(Verdict, BTreeSet<MemberId>)>,
     /// Number of peers whose store equalled this member's in the last comparison.
     agreeing: usize,
     /// The peers whose store differed from this member's at their last comparison.
-    differing: BTreeSet<u64>,
+    differing: BTreeSet<MemberId>,
 }
 
 impl Divergence {
     /// Starts with the quarantine that was `stored` before the restart.
-    pub(super) fn new(own_id: u64, stored: Quarantine, is_taken_over: bool) -> Self {
+    pub(super) fn new(own_id: MemberId, stored: Quarantine, is_taken_over: bool) -> Self {
         Self {
             own_id,
             quarantine: stored,
@@ -104,17 +105,17 @@ impl Divergence {
     }
 
     /// Forgets the differences from members that were removed.
-    pub(super) fn retain_peers(&mut self, is_member: impl Fn(&u64) -> bool) {
+    pub(super) fn retain_peers(&mut self, is_member: impl Fn(&MemberId) -> bool) {
         self.differing.retain(is_member);
     }
 
     /// Records the result of one comparison. `digests` includes this member's digest, unless the
     /// member has no peers.
-    pub(super) fn record(&mut self, digests: &Digests, voters: &[u64]) -> Outcome {
+    pub(super) fn record(&mut self, digests: &Digests, voters: &[MemberId]) -> Outcome {
         let own = digests.get(&self.own_id);
         let verdict = own.map_or(Verdict::Confirmed, |own| Verdict::of(*own, digests, voters));
         let differing = digests.iter().filter(|(_, digest)| Some(*digest) != own);
-        let differing: BTreeSet<u64> = differing.map(|(id, _)| *id).collect();
+        let differing: BTreeSet<MemberId> = differing.map(|(id, _)| *id).collect();
         let previous = self.last.replace((verdict, differing.clone()));
         if !differing.is_empty() && previous != self.last {
             return Outcome::Repeat;
@@ -147,10 +148,10 @@ impl Divergence {
         if verdict.is_decided() { Outcome::Decided } else { Outcome::Open }
     }
 
-    fn log(&self, digests: &Digests, differing: &BTreeSet<u64>, is_first: bool) {
+    fn log(&self, digests: &Digests, differing: &BTreeSet<MemberId>, is_first: bool) {
         let Some(own) = digests.get(&self.own_id) else { return };
         for (peer, digest) in digests.iter().filter(|(peer, _)| **peer != self.own_id) {
-            let id = format_args!("{peer:x}");
+            let id = format_args!("{peer}");
             let revision = own.revision;
             if differing.contains(peer) {
                 tracing::error!(

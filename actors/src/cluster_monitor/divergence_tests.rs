@@ -4,17 +4,21 @@
 use super::super::majority::Digest;
 use super::*;
 
-const THREE: [u64; 3] = [1, 2, 3];
+const fn id(number: u64) -> MemberId {
+    MemberId::new(number)
+}
+
+const THREE: [MemberId; 3] = [id(1), id(2), id(3)];
 
 /// The digests of the members 1, 2, 3 and so on. The hash 0 stands for a member that does not
 /// answer.
 fn digests(hashes: impl IntoIterator<Item = u32>) -> Digests {
-    let answered = (1..).zip(hashes).filter(|(_, hash)| *hash != 0);
+    let answered = (1..).map(id).zip(hashes).filter(|(_, hash)| *hash != 0);
     answered.map(|(id, hash)| (id, Digest { revision: 9, compact_revision: -1, hash })).collect()
 }
 
 /// Records a comparison, and repeats it if a new difference needs confirmation.
-fn settle(divergence: &mut Divergence, digests: &Digests, voters: &[u64]) -> Outcome {
+fn settle(divergence: &mut Divergence, digests: &Digests, voters: &[MemberId]) -> Outcome {
     match divergence.record(digests, voters) {
         Outcome::Repeat => divergence.record(digests, voters),
         outcome => outcome,
@@ -28,7 +32,7 @@ fn after(divergence: &mut Divergence, hashes: [u32; 3]) -> Quarantine {
 
 #[test]
 fn quarantine_needs_two_comparisons_in_a_row_and_lasts_until_a_majority_agrees() {
-    let mut divergence = Divergence::new(1, Quarantine::None, false);
+    let mut divergence = Divergence::new(id(1), Quarantine::None, false);
     for hashes in [[1, 2, 2], [1, 2, 0], [1, 2, 2], [1, 0, 0], [1, 2, 2]] {
         divergence.record(&digests(hashes), &THREE);
         assert_eq!(divergence.quarantine(), Quarantine::None);
@@ -36,14 +40,14 @@ fn quarantine_needs_two_comparisons_in_a_row_and_lasts_until_a_majority_agrees()
     for hashes in [[1, 2, 2], [1, 0, 0], [1, 2, 3]] {
         assert_eq!(after(&mut divergence, hashes), Quarantine::Active);
     }
-    settle(&mut divergence, &digests([1]), &[1]);
+    settle(&mut divergence, &digests([1]), &[id(1)]);
     assert_eq!(divergence.quarantine(), Quarantine::Active, "the others were removed");
     assert_eq!(after(&mut divergence, [2, 2, 0]), Quarantine::None);
 }
 
 #[test]
 fn lifted_quarantine_returns_only_after_an_agreement() {
-    let mut divergence = Divergence::new(1, Quarantine::Lifted, false);
+    let mut divergence = Divergence::new(id(1), Quarantine::Lifted, false);
     assert!(!divergence.begin_initial_check());
     assert_eq!(after(&mut divergence, [1, 2, 0]), Quarantine::Lifted);
     assert_eq!(after(&mut divergence, [1, 2, 2]), Quarantine::Lifted);
@@ -54,7 +58,7 @@ fn lifted_quarantine_returns_only_after_an_agreement() {
 #[test]
 fn initial_check_waits_until_a_majority_decides() {
     let waiting = || {
-        let mut divergence = Divergence::new(1, Quarantine::Undecided, false);
+        let mut divergence = Divergence::new(id(1), Quarantine::Undecided, false);
         assert!(divergence.begin_initial_check());
         assert_eq!(after(&mut divergence, [1, 2, 0]), Quarantine::Undecided);
         assert_eq!(after(&mut divergence, [1, 0, 0]), Quarantine::Undecided);
@@ -62,20 +66,20 @@ fn initial_check_waits_until_a_majority_decides() {
     };
     assert_eq!(after(&mut waiting(), [1, 2, 1]), Quarantine::None);
     assert_eq!(settle(&mut waiting(), &digests([1, 2, 2]), &THREE), Outcome::Exit);
-    let mut restarted = Divergence::new(1, Quarantine::Undecided, false);
+    let mut restarted = Divergence::new(id(1), Quarantine::Undecided, false);
     assert!(restarted.quarantine().withholds_data(), "it could send a snapshot before its check");
     restarted.end_wait();
     assert!(
         restarted.needs_comparison(&<_>::default()) && !restarted.quarantine().withholds_data()
     );
     let mut alone = waiting();
-    settle(&mut alone, &Digests::new(), &[1]);
+    settle(&mut alone, &Digests::new(), &[id(1)]);
     assert_eq!(alone.quarantine(), Quarantine::None);
 }
 
 #[test]
 fn initial_check_without_answers_serves_and_compares_until_a_majority_agrees() {
-    let mut divergence = Divergence::new(1, Quarantine::None, false);
+    let mut divergence = Divergence::new(id(1), Quarantine::None, false);
     let peers = <_>::default();
     divergence.begin_initial_check();
     assert_eq!(divergence.record(&digests([1, 0, 0]), &THREE), Outcome::Open);
@@ -87,12 +91,12 @@ fn initial_check_without_answers_serves_and_compares_until_a_majority_agrees() {
 
 #[test]
 fn learners_are_judged_but_do_not_vote() {
-    let mut voter = Divergence::new(1, Quarantine::None, false);
+    let mut voter = Divergence::new(id(1), Quarantine::None, false);
     voter.begin_initial_check();
-    assert_eq!(settle(&mut voter, &digests([1, 2, 2]), &[1]), Outcome::Decided);
+    assert_eq!(settle(&mut voter, &digests([1, 2, 2]), &[id(1)]), Outcome::Decided);
     assert_eq!((voter.quarantine(), voter.differing_peers()), (Quarantine::None, 2));
-    let mut learner = Divergence::new(2, Quarantine::None, false);
-    settle(&mut learner, &digests([1, 2, 2]), &[1]);
+    let mut learner = Divergence::new(id(2), Quarantine::None, false);
+    settle(&mut learner, &digests([1, 2, 2]), &[id(1)]);
     assert_eq!(learner.quarantine(), Quarantine::Active);
 }
 
@@ -109,7 +113,7 @@ struct Kind {
 
 struct Cluster<'a> {
     kinds: &'a [Kind],
-    voters: Vec<u64>,
+    voters: Vec<MemberId>,
     has_initial_check: bool,
     is_running: Vec<bool>,
     /// The state of each castd that has caught up.
@@ -171,7 +175,7 @@ impl Cluster<'_> {
 fn run_cluster(kinds: &[Kind], has_initial_check: bool) {
     let mut cluster = Cluster {
         kinds,
-        voters: (1..=kinds.len() as u64).collect(),
+        voters: (1..=kinds.len() as u64).map(id).collect(),
         has_initial_check,
         is_running: vec![false; kinds.len()],
         cores: kinds.iter().map(|_| None).collect(),

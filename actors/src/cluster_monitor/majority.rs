@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use castd_proto::castdpb::answer;
 
+use crate::MemberId;
 use crate::cluster::quorum;
 
 /// A hash of a member's data, with the revisions that it covers. Members with equal digests have
@@ -29,7 +30,7 @@ impl Digest {
 }
 
 /// The digests of the members that have answered, by member id.
-pub type Digests = BTreeMap<u64, Digest>;
+pub type Digests = BTreeMap<MemberId, Digest>;
 
 /// What the voters' digests say about one member's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +52,7 @@ impl Verdict {
     }
 
     /// Judges the data with the digest `own`. `digests` includes the member that has this data.
-    pub fn of(own: Digest, digests: &Digests, voters: &[u64]) -> Self {
+    pub fn of(own: Digest, digests: &Digests, voters: &[MemberId]) -> Self {
         let votes = || voters.iter().filter_map(|id| digests.get(id));
         for digest in votes() {
             let agreeing = votes().filter(|other| *other == digest).count();

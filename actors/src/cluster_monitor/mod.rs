@@ -35,7 +35,7 @@ use std::time::Duration;
 use castd_proto::castdpb::answer;
 use tokio::sync::oneshot;
 
-pub use actor::{ClusterMonitor, MonitorEdges, TICK};
+pub use actor::{ClusterMonitor, ComparedPeers, MonitorEdges, TICK};
 pub use corruption::InitialCheckError;
 pub use hashes::StoreHashes;
 pub use majority::{Digest, Digests, Verdict};
@@ -44,8 +44,8 @@ pub(crate) use proposal_check::ProposalCheck;
 pub use quarantine::Quarantine;
 pub use versions::{Version, storage_version};
 
-use crate::EtcdVersion;
 use crate::cluster::ClusterState;
+use crate::{EtcdVersion, MemberId};
 
 /// Messages to ClusterMonitor.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub enum MonitorMessage {
         checks_hashes: bool,
     },
     /// Ask the other members for their versions. `None` stands for a member that does not answer.
-    PeerVersions(oneshot::Sender<Vec<(u64, Option<answer::Info>)>>),
+    PeerVersions(oneshot::Sender<Vec<(MemberId, Option<answer::Info>)>>),
 }
 
 /// ClusterMonitor's settings. A check without an interval is disabled.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
+use crate::MemberId;
 use crate::auth::{AuthState, Caller};
 use crate::cluster::ClusterState;
 use crate::framework::Error;
@@ -14,7 +15,7 @@ use crate::peer_transport::PeerStatus;
 
 /// Checks that all members know an operation, and apply it with the same result as this member.
 pub(super) fn check_members_can_apply(
-    own_id: u64,
+    own_id: MemberId,
     cluster: &ClusterState,
     peers: &PeerStatus,
     caller: &Caller,
@@ -34,7 +35,7 @@ pub(super) fn check_members_can_apply(
 
 /// The rules for the connected peers; `None` if these rules are already in effect.
 pub(super) fn new_peer_rules(
-    own_id: u64,
+    own_id: MemberId,
     cluster: &ClusterState,
     peers: &PeerStatus,
 ) -> Option<PeerRules> {
@@ -60,7 +61,7 @@ pub(super) struct Warnings {
     /// The roles whose permissions etcd may change differently from castd.
     roles: BTreeSet<String>,
     /// The peers that check fewer permissions than castd.
-    peers: BTreeSet<u64>,
+    peers: BTreeSet<MemberId>,
 }
 
 impl Warnings {
@@ -102,7 +103,7 @@ impl Warnings {
             self.peers.insert(*id);
             if !before.contains(id) {
                 tracing::warn!(
-                    { "remote-peer-id" = format!("{id:x}"), %program, "update-to" = %update },
+                    { "remote-peer-id" = %id, %program, "update-to" = %update },
                     "authentication is enabled beside a peer that checks fewer permissions in \
                      transactions; its data may diverge"
                 );

@@ -7,6 +7,7 @@ use castd_proto::castdpb::{answer, question};
 use futures::future::join_all;
 use tokio::sync::Notify;
 
+use crate::MemberId;
 use crate::framework::{Clock, Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, ask_peer};
@@ -17,7 +18,7 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The hashes that other members have answered with, by member id.
-pub(super) type Answers = Vec<(u64, Result<answer::HashKv, Error>)>;
+pub(super) type Answers = Vec<(MemberId, Result<answer::HashKv, Error>)>;
 
 /// Timeouts that end with a tick of the actor. Unlike tokio's timers, they also work in the
 /// simulator.
@@ -52,22 +53,22 @@ impl Timer {
 /// The other members of the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Peers {
-    pub(super) own_id: u64,
+    pub(super) own_id: MemberId,
     pub(super) view: Published<View>,
     pub(super) transport: Mailbox<PeerMessage>,
     pub(super) timer: Timer,
 }
 
 impl Peers {
-    pub(super) fn ids(&self) -> Vec<u64> {
+    pub(super) fn ids(&self) -> Vec<MemberId> {
         let view = self.view.get();
         view.cluster().members.keys().copied().filter(|id| *id != self.own_id).collect()
     }
 
     /// The versions of each other member; `None` for a member that does not answer.
-    pub(super) async fn ask_versions(&self) -> Vec<(u64, Option<answer::Info>)> {
+    pub(super) async fn ask_versions(&self) -> Vec<(MemberId, Option<answer::Info>)> {
         let deadline_ms = self.timer.deadline_ms(INFO_TIMEOUT);
-        let ask = |id: u64| async move {
+        let ask = |id: MemberId| async move {
             match self.ask(id, question::Question::Info(question::Info {}), deadline_ms).await {
                 Ok(answer::Answer::Info(info)) => (id, Some(info)),
                 _ => (id, None),
@@ -79,19 +80,20 @@ impl Peers {
     /// Asks these members for their hash at `revision`.
     pub(super) async fn ask_hashes(
         &self,
-        ids: &[u64],
+        ids: &[MemberId],
         revision: i64,
         timeout: Duration,
     ) -> Answers {
         let deadline_ms = self.timer.deadline_ms(timeout);
-        let ask = |id: u64| async move { (id, self.ask_hash(id, revision, deadline_ms).await) };
+        let ask =
+            |id: MemberId| async move { (id, self.ask_hash(id, revision, deadline_ms).await) };
         join_all(ids.iter().copied().map(ask)).await
     }
 
     /// Asks one member until it answers, or the deadline has passed.
     pub(super) async fn ask_hash(
         &self,
-        member: u64,
+        member: MemberId,
         revision: i64,
         deadline_ms: u64,
     ) -> Result<answer::HashKv, Error> {
@@ -119,7 +121,7 @@ impl Peers {
 
     async fn ask(
         &self,
-        to: u64,
+        to: MemberId,
         question: question::Question,
         deadline_ms: u64,
     ) -> Result<answer::Answer, Error> {

@@ -5,6 +5,7 @@ use castd_proto::etcdserverpb::TxnRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::peer_rules::check_members_can_apply;
+use crate::MemberId;
 use crate::auth::Caller;
 use crate::framework::{Error, Published};
 use crate::mixed::{Difference, check_permissions, has_nested_txn};
@@ -15,7 +16,7 @@ use crate::proposer::Proposer;
 /// The state that the check reads. The check runs in the caller's task.
 #[derive(Debug)]
 pub(crate) struct ProposalCheck<'a> {
-    pub(crate) member_id: u64,
+    pub(crate) member_id: MemberId,
     pub(crate) proposer: &'a Proposer,
     pub(crate) mvcc: &'a MvccHandle,
     pub(crate) view: &'a Published<View>,

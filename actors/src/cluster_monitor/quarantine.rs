@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use crate::MemberId;
 use crate::framework::Error;
 
 /// Whether a member is quarantined. An empty file beside the checkpoints keeps the state across
@@ -84,13 +85,13 @@ impl Quarantine {
     }
 
     /// Logs that the member `id` has entered this state, and what the operator can do.
-    pub(super) fn log(self, id: u64) {
+    pub(super) fn log(self, id: MemberId) {
         match self {
             Self::Active => tracing::error!(
                 "quarantined: the data of this member differs from that of a majority, so it serves no \
                  keys. First save its data with 'castctl snapshot save': it may have the only copy of a key. \
                  Restart no member, and follow QUARANTINE.md: it shows which data is right, \
-                 before you replace member {id:x} with 'castd join'"
+                 before you replace member {id} with 'castd join'"
             ),
             Self::Undecided => tracing::error!(
                 "waiting for a majority: the data of this member differs from that of a peer, and it is \

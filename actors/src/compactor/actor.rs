@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{CompactorMessage, HashRequest, Schedule};
+use crate::MemberId;
 use crate::auth::Caller;
+use crate::cluster::Alarm;
 use crate::framework::{
     Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, Throttle,
 };
@@ -53,7 +55,7 @@ pub struct CompactorSettings {
     /// The member's space quota.
     pub quota: Quota,
     /// The member's id, for its alarms.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// Whether this member is a read replica while it is a learner.
     pub serves_as_learner: bool,
 }
@@ -207,7 +209,7 @@ impl Compactor {
             proposer.read_index().await?;
             let alarm = AlarmType::Nospace as i32;
             let view = view.get();
-            let is_active = view.cluster().alarms.contains(&(alarm, member_id));
+            let is_active = view.cluster().alarms.contains(&Alarm { kind: alarm, member_id });
             if is_active || quota.admits(view.db_sizes(), cost_bytes) {
                 return Ok(());
             }
@@ -216,7 +218,11 @@ impl Compactor {
                 { "quota-size-bytes" = quota.signed_bytes() },
                 "message exceeded backend quota; raising alarm"
             );
-            let request = AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm };
+            let request = AlarmRequest {
+                action: AlarmAction::Activate as i32,
+                member_id: member_id.get(),
+                alarm,
+            };
             proposer.propose(&Caller::internal(), Op::Alarm(request)).await.map(drop)
         };
         context.run_when_ready(raise, move |compactor, _, outcome: Result<(), Error>| {
@@ -262,7 +268,8 @@ impl Compactor {
         // If the mailbox is full, the next check tries again.
         if self.edges.mvcc.try_send(MvccMessage::Defragment { begun }).is_ok() {
             tracing::info!(
-                { "current-db-size-bytes" = sizes.0, "current-db-size-in-use-bytes" = sizes.1 },
+                { "current-db-size-bytes" = sizes.total_bytes,
+                  "current-db-size-in-use-bytes" = sizes.in_use_bytes },
                 "starting automatic defragmentation"
             );
         }
@@ -376,6 +383,7 @@ mod tests {
     use crate::compactor::AutoCompaction;
     use crate::framework::{Credits, Driver, MailboxRegistry, Runtime};
     use crate::mvcc::Store;
+    use crate::{LogIndex, Term};
 
     #[test]
     fn hashes_are_counted_as_dropped_when_queue_is_full() {
@@ -383,8 +391,9 @@ mod tests {
         let (mailbox, inbox) = mailboxes.mailbox("compactor", 16);
         let (raft, _raft_inbox) = mailboxes.mailbox("raft", 1);
         let (mvcc, _mvcc_inbox) = mailboxes.thread_mailbox("mvcc", 1);
-        let member_id = 1;
-        let view = Published::new(Store::default().view(1, 1, Arc::default()));
+        let member_id = MemberId::new(1);
+        let view =
+            Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default()));
         let edges = CompactorEdges {
             proposer: Proposer::new(raft, Credits::new(0), member_id, 1),
             mvcc,

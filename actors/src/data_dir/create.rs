@@ -14,6 +14,7 @@ use crate::checkpointer::{
 use crate::etcd::ImportedMember;
 use crate::mvcc::{Store, StoreMeta};
 use crate::wal_writer::{Append, Identity, SnapshotMarker, Wal, WalOptions};
+use crate::{EntryId, LogIndex};
 
 /// Entries are written in groups of about this size.
 const GROUP_BYTES: usize = 16 << 20;
@@ -31,7 +32,7 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     let options = SledStoreOptions { is_paced: false, ..Default::default() };
     let mut checkpoints = SledStore::open(snap_dir, options, values)?;
     write_checkpoint(&mut checkpoints, &mut store, &meta, applied, Reclaim::Paced)?;
-    let (index, term) = applied;
+    let EntryId { index, term } = applied;
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
     let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
     let (mut wal, _) = create_log(&dir, &marker, identity)?;
@@ -41,7 +42,7 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     };
     // The term and the vote are written before the entries of that term. The commit index is
     // written after the entries.
-    wal.append(&hard_state_at(index))?;
+    wal.append(&hard_state_at(index.get()))?;
     for entry in entries {
         wal.append(&Append { entries: vec![entry], ..Append::default() })?;
         if wal.staged_bytes() > GROUP_BYTES {
@@ -54,19 +55,19 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     Ok(())
 }
 
-/// Writes a checkpoint of `store` at this index and term.
+/// Writes a checkpoint of `store`, which has applied the log up to the entry `applied`.
 pub(super) fn write_checkpoint(
     checkpoints: &mut dyn CheckpointStore,
     store: &mut Store,
     meta: &StoreMeta,
-    (applied_index, applied_term): (u64, u64),
+    applied: EntryId,
     reclaim: Reclaim,
 ) -> Result<(), StoreError> {
     store.seal_blocks();
-    let view = store.view(applied_index, applied_term, Arc::new(meta.cluster.clone()));
+    let view = store.view(applied.index, applied.term, Arc::new(meta.cluster.clone()));
     let job = CheckpointJob {
-        applied_index,
-        applied_term,
+        applied_index: applied.index,
+        applied_term: applied.term,
         meta: meta.to_bytes(),
         reclaim,
         is_urgent: false,
@@ -86,7 +87,7 @@ pub(super) fn create_log(
 ) -> Result<(Wal, Log), OpenError> {
     let mut wal = dir.create_wal(identity)?;
     let mut log = Log::default();
-    if marker.index > 0 {
+    if marker.index > LogIndex::ZERO {
         log.hard_state = wal.restart_at_snapshot(marker)?;
     }
     Ok((wal, log))

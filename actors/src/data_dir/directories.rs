@@ -6,6 +6,7 @@ use std::sync::Arc;
 use castd_storage::block_file::ValueCache;
 use raft::eraftpb::{Entry, HardState};
 
+use crate::LogIndex;
 use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions, StoreError};
 use crate::wal_writer::{self, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
@@ -52,7 +53,7 @@ pub(crate) trait DataDir {
     /// As [`wal_writer::create`].
     fn create_wal(&self, identity: Identity) -> Result<Wal, WalError>;
     /// As [`wal_writer::open`].
-    fn open_wal(&self, after_index: u64) -> Result<(Wal, Recovered), WalError>;
+    fn open_wal(&self, after_index: LogIndex) -> Result<(Wal, Recovered), WalError>;
     /// As [`wal_writer::open_at_snapshot`].
     fn open_wal_at_snapshot(&self, marker: &SnapshotMarker) -> Result<(Wal, Recovered), WalError>;
     /// Opens the checkpoint store, and creates its directory if necessary.
@@ -83,7 +84,7 @@ impl DataDir for RealDataDir {
         wal_writer::create(self.wal.clone(), identity)
     }
 
-    fn open_wal(&self, after_index: u64) -> Result<(Wal, Recovered), WalError> {
+    fn open_wal(&self, after_index: LogIndex) -> Result<(Wal, Recovered), WalError> {
         wal_writer::open(self.wal.clone(), after_index)
     }
 

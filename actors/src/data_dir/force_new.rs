@@ -10,6 +10,7 @@ use crate::cluster::{ClusterState, MemberChange, MemberInfo};
 use crate::log_entry::{conf_change, decode_member_change};
 use crate::mvcc::StoreMeta;
 use crate::wal_writer::{Append, Wal};
+use crate::{LogIndex, MemberId};
 
 /// Appends committed membership changes to the log that leave this member as the only voter. The
 /// changes are durable on return, and a second call appends nothing. `initial` supplies the
@@ -28,7 +29,8 @@ pub(super) fn force_new_cluster(
     meta: &StoreMeta,
     initial: &ClusterState,
 ) -> Result<(), OpenError> {
-    let commit = log.hard_state.commit.max(checkpoint.applied_index);
+    let applied = checkpoint.applied_index.get();
+    let commit = log.hard_state.commit.max(applied);
     if commit == 0 {
         return Err(OpenError::Mismatch(
             "this member has not joined its cluster yet, so it cannot become a new cluster"
@@ -38,7 +40,7 @@ pub(super) fn force_new_cluster(
     let is_uncommitted_change =
         |e: &Entry| e.index > commit && e.entry_type() != EntryType::EntryNormal;
     let kept = log.entries.iter().position(is_uncommitted_change).unwrap_or(log.entries.len());
-    let last = log.entries[..kept].last().map_or(checkpoint.applied_index, |entry| entry.index);
+    let last = log.entries[..kept].last().map_or(applied, |entry| entry.index);
     let truncated = log.entries.len() - kept;
     log.entries.truncate(kept);
     let cluster = members_at(&meta.cluster, &log.entries)?;
@@ -84,7 +86,7 @@ fn members_at(cluster: &ClusterState, entries: &[Entry]) -> Result<ClusterState,
             OpenError::Mismatch(format!("entry {} cannot be read: {error}", entry.index))
         })?;
         // A refused change has no effect, as in ApplyLoop.
-        let _ = cluster.apply_change(entry.index, &change);
+        let _ = cluster.apply_change(LogIndex::new(entry.index), &change);
     }
     Ok(cluster)
 }
@@ -93,12 +95,12 @@ fn members_at(cluster: &ClusterState, entries: &[Entry]) -> Result<ClusterState,
 /// other members, so that there is always a voter.
 fn changes_to_single_member(
     mut cluster: ClusterState,
-    own: u64,
+    own: MemberId,
     initial: &ClusterState,
 ) -> Result<Vec<MemberChange>, OpenError> {
     if cluster.removed.contains(&own) {
         let reason =
-            format!("member {own:x} was removed from its cluster: it cannot become a new one");
+            format!("member {own} was removed from its cluster: it cannot become a new one");
         return Err(OpenError::Mismatch(reason));
     }
     let mut changes = Vec::new();
@@ -117,7 +119,7 @@ fn changes_to_single_member(
     for change in &changes {
         cluster.change(change).map_err(|error| {
             OpenError::Mismatch(format!(
-                "member {own:x} cannot become the only one of its cluster: {error}"
+                "member {own} cannot become the only one of its cluster: {error}"
             ))
         })?;
     }

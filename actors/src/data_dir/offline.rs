@@ -17,6 +17,7 @@ use crate::cluster::ClusterState;
 use crate::mvcc::{Origin, StoreMeta};
 use crate::snapshot::Export;
 use crate::wal_writer::{Identity, WalOptions};
+use crate::{ClusterId, EntryId, LogIndex, MemberId};
 
 /// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;
@@ -56,7 +57,7 @@ pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
 /// As [`open`].
 pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError> {
     // Placeholders: `open` ignores both when the data exists.
-    let identity = Identity { cluster_id: 0, member_id: 0 };
+    let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
     let fail = |reason: &str| resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
     // No cache: each stored value is read only once.
@@ -78,7 +79,7 @@ impl Opened {
             self.store.scrub(SCRUBBED_RECORDS);
         }
         let meta = self.meta();
-        let applied = (self.applied, self.applied_term);
+        let applied = EntryId { index: self.applied, term: self.applied_term };
         self.store.defragment();
         loop {
             let is_done = self.store.scrub(SCRUBBED_RECORDS).done;
@@ -107,7 +108,7 @@ impl Opened {
         let (mut hard_state, mut pending) = self.apply_committed()?;
         // In a cluster with one voter, every written entry is committed, whatever the commit index
         // on disk says.
-        if self.cluster.conf_state().voters == [self.identity.member_id]
+        if self.cluster.conf_state().voters == [self.identity.member_id.get()]
             && pending.iter().all(|entry| entry.entry_type() == EntryType::EntryNormal)
         {
             hard_state.commit = pending.last().map_or(hard_state.commit, |last| last.index);
@@ -124,7 +125,7 @@ impl Opened {
     /// # Errors
     /// When the log cannot be read, or the member has not received its first snapshot.
     pub fn into_backup(mut self) -> Result<Export, String> {
-        if self.applied == 0 {
+        if self.applied == LogIndex::ZERO {
             return Err("this member has not joined its cluster yet, so it has no data".to_owned());
         }
         let (_, pending) = self.apply_committed()?;
@@ -141,7 +142,7 @@ impl Opened {
         let entries = if first > last {
             Ok(Vec::new())
         } else {
-            self.log.entries(first, last + 1, None, GetEntriesContext::empty(false))
+            self.log.entries(first.get(), last.get() + 1, None, GetEntriesContext::empty(false))
         };
         let mut committed = entries.map_err(|error| error.to_string())?;
         let commit = state.hard_state.commit;

@@ -19,9 +19,10 @@ use crate::checkpointer::{
 };
 use crate::cluster::ClusterState;
 use crate::log_entry::decode_request;
-use crate::mvcc::{LogBlock, Origin, Store, StoreMeta};
+use crate::mvcc::{LeaseMeta, LogBlock, Origin, Store, StoreMeta};
 use crate::raft_node::LogStore;
 use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalOptions};
+use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// Number of blocks of a checkpoint that are read ahead while the store is built.
 const BLOCKS_AHEAD: usize = 64;
@@ -48,10 +49,10 @@ impl InitialState {
 
     /// Index and term of the initial state. In a new cluster the initial state counts as entry 1,
     /// so that members that join later with an empty log are sent a snapshot.
-    fn position(&self) -> (u64, u64) {
+    fn position(&self) -> EntryId {
         match self {
-            Self::Bootstrap(_) => (1, 1),
-            Self::Join(_) => (0, 0),
+            Self::Bootstrap(_) => EntryId { index: LogIndex::new(1), term: Term::new(1) },
+            Self::Join(_) => EntryId { index: LogIndex::ZERO, term: Term::ZERO },
         }
     }
 }
@@ -65,20 +66,19 @@ pub struct Opened {
     /// Members, alarms and version at the checkpoint.
     pub cluster: ClusterState,
     /// The checkpoint's raft index.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// The term of that index.
-    pub applied_term: u64,
+    pub applied_term: Term,
     /// Raft's log after the checkpoint.
     pub log: LogStore,
     /// The log on disk, ready for appends.
     pub wal: Wal,
     /// The checkpoint store, ready for the next checkpoint.
     pub checkpoints: Box<dyn CheckpointStore>,
-    /// Leases: id, granted TTL in seconds, and remaining seconds at the lease's last checkpoint
-    /// (0 for none).
-    pub leases: Vec<(i64, i64, i64)>,
+    /// The leases at the checkpoint.
+    pub leases: Vec<LeaseMeta>,
     /// Client URLs by member id, from log entries that may not be committed.
-    pub wal_client_urls: BTreeMap<u64, Vec<String>>,
+    pub wal_client_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
 /// Opens a member's data, with `values` as the value cache. If there is no data, creates it for
@@ -136,7 +136,7 @@ pub(crate) fn open_in(
         // From now on, a missing log is an error.
         mark_log_created(checkpoints.as_mut(), &mut store, &meta, &checkpoint)?;
     } else if is_format1_meta(&checkpoint.meta) {
-        let position = (checkpoint.applied_index, checkpoint.applied_term);
+        let position = last_entry(&checkpoint);
         write_checkpoint(checkpoints.as_mut(), &mut store, &meta, position, Reclaim::Paced)?;
         tracing::info!("converted data directory from format 1");
     }
@@ -144,7 +144,7 @@ pub(crate) fn open_in(
         force_new_cluster(&mut wal, &mut log, &checkpoint, &meta, initial_state.cluster())?;
     }
     tracing::info!(
-        applied_index = checkpoint.applied_index,
+        applied_index = checkpoint.applied_index.get(),
         revision = meta.revision,
         entries = log.entries.len(),
         took = ?started.elapsed(),
@@ -167,7 +167,10 @@ pub(crate) fn open_in(
 
 /// Client URLs by member id that members have published in `entries`. Empty when the cluster
 /// has the client URLs of all members.
-fn client_urls_in_log(entries: &[Entry], cluster: &ClusterState) -> BTreeMap<u64, Vec<String>> {
+fn client_urls_in_log(
+    entries: &[Entry],
+    cluster: &ClusterState,
+) -> BTreeMap<MemberId, Vec<String>> {
     if cluster.members.values().all(|member| !member.client_urls.is_empty()) {
         return BTreeMap::new();
     }
@@ -177,7 +180,7 @@ fn client_urls_in_log(entries: &[Entry], cluster: &ClusterState) -> BTreeMap<u64
             && let Ok((_, Op::ClusterMemberAttrSet(published))) = decode_request(entry.data.clone())
             && let Some(attributes) = published.member_attributes
         {
-            client_urls.insert(published.member_id, attributes.client_urls);
+            client_urls.insert(MemberId::new(published.member_id), attributes.client_urls);
         }
     }
     client_urls
@@ -210,8 +213,13 @@ fn mark_log_created(
     checkpoint: &CheckpointInfo,
 ) -> Result<(), StoreError> {
     let meta = StoreMeta { origin: Origin::Log, ..meta.clone() };
-    let position = (checkpoint.applied_index, checkpoint.applied_term);
+    let position = last_entry(checkpoint);
     write_checkpoint(checkpoints, store, &meta, position, Reclaim::Paced)
+}
+
+/// The last entry that a checkpoint covers.
+fn last_entry(checkpoint: &CheckpointInfo) -> EntryId {
+    EntryId { index: checkpoint.applied_index, term: checkpoint.applied_term }
 }
 
 /// Builds the store from blocks, while another thread reads the next blocks.
@@ -284,7 +292,7 @@ fn check_log(
 ) -> Result<(), OpenError> {
     if recovered.identity != identity {
         return Err(OpenError::Mismatch(format!(
-            "the log in {} belongs to member {:x} of cluster {:x}, the checkpoint to member {:x} of cluster {:x}",
+            "the log in {} belongs to member {} of cluster {}, the checkpoint to member {} of cluster {}",
             dir.display(),
             recovered.identity.member_id,
             recovered.identity.cluster_id,
@@ -312,9 +320,9 @@ fn check_log(
 }
 
 fn log_store(checkpoint: &CheckpointInfo, cluster: &ClusterState, log: Log) -> LogStore {
-    let base = (checkpoint.applied_index, checkpoint.applied_term);
+    let base = last_entry(checkpoint);
     // A joining member belongs to no raft configuration until it receives its first snapshot.
-    let has_joined = checkpoint.applied_index > 0;
+    let has_joined = base.index > LogIndex::ZERO;
     let conf_state = if has_joined { cluster.conf_state() } else { ConfState::default() };
     LogStore::new(base, log.hard_state, conf_state, log.entries)
 }

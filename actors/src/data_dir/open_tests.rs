@@ -16,19 +16,36 @@ use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions};
 use crate::cluster::{ClusterState, MemberChange, MemberInfo};
 use crate::log_entry::{conf_change, decode_member_change};
-use crate::mvcc::{Origin, Store, StoreMeta};
+use crate::mvcc::{LeaseMeta, Origin, Store, StoreMeta};
 use crate::wal_writer::{self, Append, Identity, SnapshotMarker, Wal, WalError, WalOptions};
+use crate::{ClusterId, LogIndex, MemberId, Term};
 
-const OWN: u64 = 2;
-const IDENTITY: Identity = Identity { cluster_id: 9, member_id: OWN };
+const OWN: MemberId = MemberId::new(2);
+const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: OWN };
 
-fn cluster(learners: &[u64]) -> ClusterState {
-    let member = |id: u64| {
-        let peer_urls = vec![format!("http://127.0.0.1:{id}")];
+const fn id(number: u64) -> MemberId {
+    MemberId::new(number)
+}
+
+fn lease() -> LeaseMeta {
+    LeaseMeta { id: 7, ttl_s: 60, remaining_s: 20 }
+}
+
+fn marker(index: u64, term: u64) -> SnapshotMarker {
+    SnapshotMarker {
+        index: LogIndex::new(index),
+        term: Term::new(term),
+        ..SnapshotMarker::default()
+    }
+}
+
+fn cluster(learners: &[MemberId]) -> ClusterState {
+    let member = |id: MemberId| {
+        let peer_urls = vec![format!("http://127.0.0.1:{}", id.get())];
         let is_learner = learners.contains(&id);
         (id, MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() })
     };
-    let members = [1, OWN, 3].map(member).into();
+    let members = [id(1), OWN, id(3)].map(member).into();
     ClusterState { members, ..ClusterState::default() }
 }
 
@@ -87,18 +104,20 @@ impl Dir {
             member_id: IDENTITY.member_id,
             revision: store.revision(),
             compact_revision: store.compact_revision(),
-            leases: vec![(7, 60, 20)],
+            leases: vec![lease()],
             cluster: cluster.clone(),
             origin,
         };
+        let index = LogIndex::new(index);
+        let term = Term::new(5);
         let job = CheckpointJob {
             applied_index: index,
-            applied_term: 5,
+            applied_term: term,
             meta: meta.to_bytes(),
             reclaim: Reclaim::Paced,
             is_urgent: false,
             is_optional: false,
-            view: Arc::new(store.view(index, 5, Arc::new(cluster.clone()))),
+            view: Arc::new(store.view(index, term, Arc::new(cluster.clone()))),
         };
         self.checkpoints().write(&job).unwrap();
     }
@@ -112,7 +131,7 @@ impl Dir {
     fn installed(origin: Origin) -> Self {
         let dir = Self::bootstrapped();
         dir.log(puts(2..=30, 4), hard_state(5, 3, 20));
-        dir.write_checkpoint(50, 10, origin, &cluster(&[3]));
+        dir.write_checkpoint(50, 10, origin, &cluster(&[id(3)]));
         dir
     }
 }
@@ -147,8 +166,8 @@ fn change_entry(index: u64, term: u64, change: &MemberChange) -> Entry {
     }
 }
 
-fn add(id: u64) -> MemberChange {
-    let peer_urls = vec![format!("http://127.0.0.1:{id}")];
+fn add(id: MemberId) -> MemberChange {
+    let peer_urls = vec![format!("http://127.0.0.1:{}", id.get())];
     let member = MemberInfo { id, peer_urls, ..MemberInfo::default() };
     MemberChange::Add { member, max_learners: 0 }
 }
@@ -187,7 +206,7 @@ fn entries(opened: &Opened) -> Vec<Entry> {
 }
 
 /// The members after all changes in the log, with `is_learner`.
-fn members_after_log(opened: &Opened) -> Vec<(u64, bool)> {
+fn members_after_log(opened: &Opened) -> Vec<(MemberId, bool)> {
     let mut cluster = opened.cluster.clone();
     for entry in entries(opened).iter().filter(|e| e.entry_type() == EntryType::EntryConfChange) {
         let change = decode_member_change(&entry.data).unwrap();
@@ -209,7 +228,7 @@ fn log_starts_after_entry_1_in_new_cluster_and_empty_when_joining() {
     let dir = Dir::new();
     for _ in 0..2 {
         let opened = dir.open().unwrap();
-        assert_eq!((opened.applied, opened.applied_term), (1, 1));
+        assert_eq!((opened.applied.get(), opened.applied_term.get()), (1, 1));
         assert_eq!(
             log_state(&opened),
             LogState::new(2, 1, hard_state(1, 0, 1), vec![1, 2, 3], vec![])
@@ -218,7 +237,7 @@ fn log_starts_after_entry_1_in_new_cluster_and_empty_when_joining() {
     let joining = Dir::new();
     for _ in 0..2 {
         let opened = joining.open_as(&InitialState::Join(cluster(&[OWN])), false).unwrap();
-        assert_eq!((opened.applied, opened.applied_term), (0, 0));
+        assert_eq!((opened.applied.get(), opened.applied_term.get()), (0, 0));
         assert_eq!(opened.cluster.members.len(), 3, "the members to connect to");
         assert_eq!(log_state(&opened), LogState::new(1, 0, HardState::default(), vec![], vec![]));
     }
@@ -241,7 +260,7 @@ fn interrupted_first_start_is_completed() {
     let dir = Dir::new();
     dir.write_first_checkpoint();
     let mut wal = wal_writer::create(dir.wal(), IDENTITY).unwrap();
-    wal.restart_at_snapshot(&SnapshotMarker { index: 1, term: 1, ..Default::default() }).unwrap();
+    wal.restart_at_snapshot(&marker(1, 1)).unwrap();
     drop(wal);
     assert_eq!(log_state(&dir.open().unwrap()), expected);
 }
@@ -269,16 +288,16 @@ fn installed_snapshot_restarts_log_after_it() {
     let dir = Dir::installed(Origin::Installed);
     for _ in 0..2 {
         let opened = dir.open().unwrap();
-        assert_eq!((opened.applied, opened.applied_term), (50, 5));
+        assert_eq!((opened.applied.get(), opened.applied_term.get()), (50, 5));
         assert_eq!(
             log_state(&opened),
             LogState::new(51, 50, hard_state(5, 3, 50), vec![1, 2], vec![3])
         );
-        assert_eq!((opened.store.revision(), opened.leases), (11, vec![(7, 60, 20)]));
+        assert_eq!((opened.store.revision(), opened.leases), (11, vec![lease()]));
     }
     dir.log(puts(51..=60, 6), hard_state(6, 0, 55));
     let opened = dir.open().unwrap();
-    assert_eq!((opened.applied, opened.log.last_index()), (50, Ok(60)));
+    assert_eq!((opened.applied.get(), opened.log.last_index()), (50, Ok(60)));
     drop(opened);
     // The next checkpoint comes from applied entries, after the marker in the log.
     dir.write_checkpoint(57, 12, Origin::Log, &cluster(&[]));
@@ -288,11 +307,10 @@ fn installed_snapshot_restarts_log_after_it() {
 
 #[test]
 fn snapshot_marker_restarts_log_with_and_without_later_entries() {
-    let marker = SnapshotMarker { index: 50, term: 5, ..SnapshotMarker::default() };
     // The marker is durable, the hard state after it is not.
     let dir = Dir::installed(Origin::Installed);
-    let (mut wal, _) = wal_writer::open(dir.wal(), 20).unwrap();
-    wal.append_snapshot_marker(&marker).unwrap();
+    let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(20)).unwrap();
+    wal.append_snapshot_marker(&marker(50, 5)).unwrap();
     wal.write().unwrap();
     wal.sync().unwrap();
     drop(wal);
@@ -312,8 +330,8 @@ fn snapshot_marker_restarts_log_with_and_without_later_entries() {
     );
     drop(opened);
     // The marker is newer than the checkpoint, so the snapshot's state is lost.
-    let (mut wal, _) = wal_writer::open(dir.wal(), 55).unwrap();
-    wal.append_snapshot_marker(&SnapshotMarker { index: 90, ..marker }).unwrap();
+    let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(55)).unwrap();
+    wal.append_snapshot_marker(&marker(90, 5)).unwrap();
     wal.write().unwrap();
     drop(wal);
     assert!(matches!(dir.open(), Err(OpenError::Wal(WalError::StartsTooLate { .. }))));
@@ -343,8 +361,8 @@ fn installed_snapshot_replaces_uncommitted_entries() {
 fn force_new_cluster_removes_other_members() {
     let dir = Dir::bootstrapped();
     let mut log = puts(2..=5, 2);
-    log.push(change_entry(6, 2, &add(4)));
-    log.push(change_entry(7, 3, &MemberChange::Remove { id: 3 }));
+    log.push(change_entry(6, 2, &add(id(4))));
+    log.push(change_entry(7, 3, &MemberChange::Remove { id: id(3) }));
     // The disk does not show whether the following entries were committed.
     log.extend(puts(8..=8, 3));
     log.push(change_entry(9, 3, &MemberChange::Remove { id: OWN }));
@@ -389,7 +407,7 @@ fn force_new_cluster_with_single_member_drops_only_uncommitted_change() {
         (6, hard_state(2, 2, 4)),
         "raft commits it"
     );
-    let addition = change_entry(7, 2, &add(4));
+    let addition = change_entry(7, 2, &add(id(4)));
     append(&mut opened.wal, vec![addition], hard_state(2, 2, 5));
     drop(opened);
     for _ in 0..2 {
@@ -416,7 +434,7 @@ fn force_new_cluster_fails_for_removed_or_unjoined_member() {
 fn log_of_another_member_is_an_error() {
     let one = Dir::bootstrapped();
     let other = Dir::new();
-    let other_identity = Identity { member_id: 3, ..IDENTITY };
+    let other_identity = Identity { member_id: id(3), ..IDENTITY };
     let initial_state = InitialState::Bootstrap(cluster(&[]));
     drop(
         open(other.wal(), &other.snap(), values(), other_identity, &initial_state, false).unwrap(),

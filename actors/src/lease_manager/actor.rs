@@ -18,6 +18,7 @@ use crate::mvcc::LeaseChange;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
+use crate::{LogIndex, MemberId, Term};
 
 /// The interval at which the leader looks for expired leases.
 pub const TICK: Duration = Duration::from_millis(100);
@@ -51,7 +52,7 @@ pub struct LeaseManager {
     keep_alives: KeepAliveQueue<KeepAliveReply>,
     follower_batches: FollowerBatches,
     /// The term of the last applied entry; 0 until one is reported.
-    applied_term: u64,
+    applied_term: Term,
     holders: Holders,
     edges: LeaseEdges,
     messages: Inbox<LeaseMessage>,
@@ -77,7 +78,7 @@ impl LeaseManager {
             core,
             keep_alives,
             follower_batches: FollowerBatches::default(),
-            applied_term: 0,
+            applied_term: Term::ZERO,
             holders: Holders::default(),
             edges,
             messages,
@@ -103,7 +104,7 @@ impl LeaseManager {
             Role::Leader(status.term)
         } else if status.is_leader {
             Role::NewLeader
-        } else if status.leader == 0 {
+        } else if status.leader == MemberId::NONE {
             Role::Leaderless
         } else if self.edges.peer_status.get().runs_etcd(status.leader) {
             Role::FollowerOfEtcd(status.leader)
@@ -144,7 +145,7 @@ impl LeaseManager {
         let expired = self.core.take_expired(now_ms);
         let term = match self.core.leader_term() {
             Some(term) => term,
-            None if is_injected(InjectedFault::LeaseEndedByFollower) => 0,
+            None if is_injected(InjectedFault::LeaseEndedByFollower) => Term::ZERO,
             None => return,
         };
         if expired.is_empty() {
@@ -172,7 +173,7 @@ impl LeaseManager {
     fn revoked(
         &mut self,
         context: &mut Context<Self>,
-        committed: u64,
+        committed: LogIndex,
         outcomes: &[(i64, Result<(), Error>)],
     ) {
         self.is_revoking = false;
@@ -189,7 +190,7 @@ impl LeaseManager {
                 }
             }
         }
-        let entries = self.edges.raft.get().committed.saturating_sub(committed);
+        let entries = self.edges.raft.get().committed.entries_since(committed);
         let other_entries = entries.saturating_sub(outcomes.len() as u64);
         self.core.batch_applied(other_entries);
         // After a failure, the next tick retries.
@@ -217,7 +218,7 @@ impl LeaseManager {
     fn propose(
         &self,
         context: &mut Context<Self>,
-        term: u64,
+        term: Term,
         op: Op,
         then: impl FnOnce(&mut Self, &mut Context<Self>, Result<(), Error>) + 'static,
     ) {
@@ -295,7 +296,7 @@ impl LeaseManager {
         &self,
         context: &mut Context<Self>,
         batch_id: u64,
-        term: u64,
+        term: Term,
         ids: &[i64],
     ) {
         let checkpoints = ids.iter().map(|id| LeaseCheckpoint { id: *id, remaining_ttl: 0 });
@@ -307,7 +308,7 @@ impl LeaseManager {
         });
     }
 
-    fn forward(&self, context: &mut Context<Self>, batch_id: u64, to: u64, ids: Vec<i64>) {
+    fn forward(&self, context: &mut Context<Self>, batch_id: u64, to: MemberId, ids: Vec<i64>) {
         let keep_alives = question::KeepAlive { ids, accepts_partial: true };
         let question = Question { question: Some(question::Question::KeepAlive(keep_alives)) };
         let answer =

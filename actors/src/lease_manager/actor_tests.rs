@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
+use crate::mvcc::LeaseMeta;
 
 /// A follower's manager with this number of leases of ten seconds.
 fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseMessage>) {
@@ -19,7 +20,7 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
     let (peers, _) = registry.mailbox("peers", 64);
     let settings = LeaseSettings { leases_per_step, ..LeaseSettings::default() };
     let edges = LeaseEdges {
-        proposer: Proposer::new(raft_requests.clone(), Credits::new(1 << 20), 7, 1),
+        proposer: Proposer::new(raft_requests.clone(), Credits::new(1 << 20), MemberId::new(7), 1),
         raft: Published::new(RaftStatus::default()),
         raft_requests,
         peers,
@@ -27,7 +28,11 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
         own: own.clone(),
     };
     let manager = LeaseManager::new(
-        LeaseCore::new(settings, (1..=leases).map(|id| (id, 10, 0)), 0),
+        LeaseCore::new(
+            settings,
+            (1..=leases).map(|id| LeaseMeta { id, ttl_s: 10, remaining_s: 0 }),
+            0,
+        ),
         KeepAliveQueue::new(KeepAliveSettings::default()),
         edges,
         messages,
@@ -39,16 +44,21 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
 #[test]
 fn new_leader_schedules_leases_in_steps_after_applying_earlier_terms() {
     let (mut manager, own) = manager(1000, 10);
-    let leader = RaftStatus { is_leader: true, leader: 1, term: 2, ..RaftStatus::default() };
+    let leader = RaftStatus {
+        is_leader: true,
+        leader: MemberId::new(1),
+        term: Term::new(2),
+        ..RaftStatus::default()
+    };
     manager.edges.raft = Published::new(leader);
     let clock_ms = Arc::new(AtomicU64::new(0));
     let runtime = Runtime { clock: Clock::manual(Arc::clone(&clock_ms)), ..Runtime::default() };
     let mut driver = Driver::new(manager, &runtime);
-    own.try_send(LeaseMessage::TermApplied(1)).unwrap();
+    own.try_send(LeaseMessage::TermApplied(Term::new(1))).unwrap();
     driver.turn(Waker::noop());
     let core = &driver.actor().core;
     assert_eq!((core.leader_term(), core.has_work()), (None, false), "no TTL has started");
-    own.try_send(LeaseMessage::TermApplied(2)).unwrap();
+    own.try_send(LeaseMessage::TermApplied(Term::new(2))).unwrap();
     let mut finished_ms = None;
     for now_ms in 0..1000 {
         clock_ms.store(now_ms, Relaxed);

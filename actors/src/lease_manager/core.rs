@@ -17,8 +17,9 @@ use castd_proto::etcdserverpb::LeaseCheckpoint;
 use super::Remaining;
 use super::clock::LeaseClock;
 use super::schedule::{Garbage, Lease, LeaseDeadline, Schedule, millis};
+use crate::Term;
 use crate::framework::{InjectedFault, is_injected};
-use crate::mvcc::LeaseChange;
+use crate::mvcc::{LeaseChange, LeaseMeta};
 
 /// The most revocations in a batch while there are no other writes.
 const BATCH_MAX_IDLE: usize = 128;
@@ -103,15 +104,14 @@ pub struct LeaseCore {
     /// The most revocations in the next batch.
     batch_limit: usize,
     /// The term in which this member leads.
-    leader_term: Option<u64>,
+    leader_term: Option<Term>,
 }
 
 impl LeaseCore {
-    /// Starts with the leases of a checkpoint: id, granted TTL in seconds, and remaining
-    /// seconds at its last lease checkpoint (0 for none).
+    /// Starts as a follower, with the leases from the store's checkpoint.
     pub fn new(
         settings: LeaseSettings,
-        leases: impl IntoIterator<Item = (i64, i64, i64)>,
+        leases: impl IntoIterator<Item = LeaseMeta>,
         now_ms: u64,
     ) -> Self {
         let mut core = Self {
@@ -131,12 +131,12 @@ impl LeaseCore {
         core
     }
 
-    /// Replaces all leases, in the form of [`LeaseCore::new`].
-    pub fn reset(&mut self, leases: impl IntoIterator<Item = (i64, i64, i64)>, now_ms: u64) {
+    /// Replaces all leases, after a snapshot was installed.
+    pub fn reset(&mut self, leases: impl IntoIterator<Item = LeaseMeta>, now_ms: u64) {
         let ttl_min_s = self.settings.ttl_min_s;
-        let leases = leases.into_iter().map(|(id, granted_ttl_s, checkpointed_ttl_s)| {
-            let granted_ttl_s = granted_ttl_s.max(ttl_min_s);
-            (id, Lease { granted_ttl_s, checkpointed_ttl_s, ..Lease::default() })
+        let leases = leases.into_iter().map(|LeaseMeta { id, ttl_s, remaining_s }| {
+            let granted_ttl_s = ttl_s.max(ttl_min_s);
+            (id, Lease { granted_ttl_s, checkpointed_ttl_s: remaining_s, ..Lease::default() })
         });
         let replaced = std::mem::replace(&mut self.leases, leases.collect());
         self.garbage.add_leases(replaced);
@@ -267,25 +267,25 @@ impl LeaseCore {
     }
 
     /// The term in which this member leads; `None` when it does not.
-    pub fn leader_term(&self) -> Option<u64> {
+    pub fn leader_term(&self) -> Option<Term> {
         self.leader_term
     }
 
     /// Sets the term in which this member leads. A new leader does not know which leases the
     /// previous leader has renewed. So it gives every lease its whole TTL, or the remaining time of
     /// its last checkpoint. So does a leader that is re-elected in a later term.
-    pub fn set_leader_term(&mut self, term: Option<u64>, now_ms: u64) {
+    pub fn set_leader_term(&mut self, term: Option<Term>, now_ms: u64) {
         self.change_term(term, self.settings.promotion_grace_ms, now_ms);
     }
 
     /// As [`Self::set_leader_term`], for a leader that was elected before the election timeout had
     /// passed. Leases get a second election timeout, so that clients have as long to reconnect as
     /// with etcd.
-    pub fn set_early_leader_term(&mut self, term: Option<u64>, now_ms: u64) {
+    pub fn set_early_leader_term(&mut self, term: Option<Term>, now_ms: u64) {
         self.change_term(term, 2 * self.settings.promotion_grace_ms, now_ms);
     }
 
-    fn change_term(&mut self, term: Option<u64>, grace_ms: u64, now_ms: u64) {
+    fn change_term(&mut self, term: Option<Term>, grace_ms: u64, now_ms: u64) {
         if self.leader_term == term {
             return;
         }

@@ -10,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
+use crate::MemberId;
 use crate::auth::Access;
 use crate::framework::{Error, Mailbox, Published};
 use crate::mvcc::{MvccHandle, MvccMessage, View};
@@ -45,7 +46,7 @@ pub struct LeaseInfo {
 /// Checks requests about leases in the caller's task, and sends them to LeaseManager.
 #[derive(Debug)]
 pub struct LeaseHandle<'a> {
-    pub(crate) member_id: u64,
+    pub(crate) member_id: MemberId,
     pub(crate) request_timeout: Duration,
     pub(crate) proposer: &'a Proposer,
     pub(crate) mvcc: &'a MvccHandle,
@@ -89,7 +90,7 @@ impl LeaseHandle<'_> {
     pub fn stream_keep_alives_max(&self) -> usize {
         let peers = self.peer_status.get();
         let may_go_to_etcd = match self.raft_status.get().leader {
-            0 => peers.oldest_etcd().is_some(),
+            MemberId::NONE => peers.oldest_etcd().is_some(),
             leader => peers.runs_etcd(leader),
         };
         if may_go_to_etcd { STREAM_KEEP_ALIVES_MAX_FOR_ETCD } else { STREAM_KEEP_ALIVES_MAX }
@@ -152,7 +153,7 @@ impl LeaseHandle<'_> {
         loop {
             let leader = self.raft_status.get().leader;
             let answer = match leader {
-                0 => Err(Error::NoLeader),
+                MemberId::NONE => Err(Error::NoLeader),
                 own if own == self.member_id => self.time_to_live_as_leader(id, keys).await,
                 other => tokio::select! {
                     answer = self.ask_time_to_live(other, id, keys) => answer,
@@ -167,7 +168,7 @@ impl LeaseHandle<'_> {
                     let leader_change = self.raft_status.wait_for_leader_change(leader);
                     let _ = timeout(RETRY_INTERVAL, leader_change).await;
                 }
-                Err(_) if leader == 0 => return Err(Error::NoLeader),
+                Err(_) if leader == MemberId::NONE => return Err(Error::NoLeader),
                 Err(_) => return Err(Error::Timeout),
             }
         }
@@ -175,7 +176,7 @@ impl LeaseHandle<'_> {
 
     async fn ask_time_to_live(
         &self,
-        leader: u64,
+        leader: MemberId,
         id: i64,
         keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {

@@ -23,6 +23,7 @@ use std::mem;
 
 use super::core::{KeepAliveOutcome, LeaseCore};
 use crate::framework::{Error, InjectedFault, is_injected};
+use crate::{MemberId, Term};
 
 /// Limits of the queue.
 #[derive(Clone, Copy, Debug)]
@@ -58,13 +59,13 @@ impl Default for KeepAliveSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// This member leads, in this term.
-    Leader(u64),
+    Leader(Term),
     /// This member leads, but has not applied the entries of earlier terms.
     NewLeader,
     /// The member with this id leads.
-    Follower(u64),
+    Follower(MemberId),
     /// The member with this id leads, and runs etcd, which renews one lease for each request.
-    FollowerOfEtcd(u64),
+    FollowerOfEtcd(MemberId),
     /// There is no leader.
     Leaderless,
 }
@@ -86,7 +87,7 @@ pub enum Action {
         /// The batch.
         batch_id: u64,
         /// The proposal is valid in this term only.
-        term: u64,
+        term: Term,
         /// The leases.
         ids: Vec<i64>,
     },
@@ -95,7 +96,7 @@ pub enum Action {
         /// The batch.
         batch_id: u64,
         /// The leader.
-        leader: u64,
+        leader: MemberId,
         /// The leases.
         ids: Vec<i64>,
     },
@@ -130,7 +131,7 @@ struct KeepAlive<R> {
     from_peer: bool,
     /// Set once all entries that were committed before this keep-alive arrived are applied. Holds
     /// the term in which that happened.
-    applied_term: Option<u64>,
+    applied_term: Option<Term>,
 }
 
 /// Keep-alives that wait for the result of one [`Action`].
@@ -152,7 +153,7 @@ enum Request {
     /// The checkpoints of the leases are cleared in the log.
     ClearCheckpoints,
     /// The leader answers with one TTL for each of `ids`, which are in ascending order.
-    Forward { leader: u64, ids: Vec<i64> },
+    Forward { leader: MemberId, ids: Vec<i64> },
 }
 
 /// The queue; see the module's documentation.
@@ -408,7 +409,7 @@ impl<R> KeepAliveQueue<R> {
         &mut self,
         ready: Vec<KeepAlive<R>>,
         core: &mut LeaseCore,
-        term: u64,
+        term: Term,
         now_ms: u64,
         effects: &mut Effects<R>,
     ) -> Waiting<R> {
@@ -450,7 +451,7 @@ impl<R> KeepAliveQueue<R> {
     fn request(
         &mut self,
         waiting: Waiting<R>,
-        term: u64,
+        term: Term,
         may_request: bool,
         now_ms: u64,
         effects: &mut Effects<R>,
@@ -516,7 +517,7 @@ impl<R> KeepAliveQueue<R> {
     }
 
     /// Forwards keep-alives in batches of at most [`KeepAliveSettings::batch_max`].
-    fn forward(&mut self, mut all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+    fn forward(&mut self, mut all: Vec<KeepAlive<R>>, leader: MemberId, effects: &mut Effects<R>) {
         while !all.is_empty() {
             let count = all.len().min(self.settings.batch_max);
             let batch = all.drain(..count).collect();
@@ -527,7 +528,7 @@ impl<R> KeepAliveQueue<R> {
     /// Forwards each lease in a request of its own, so that its answer waits for no other lease. A
     /// lease has one request at a time: clients repeat an unanswered keep-alive, which must not
     /// lengthen the queue for the connections to etcd.
-    fn forward_each(&mut self, all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+    fn forward_each(&mut self, all: Vec<KeepAlive<R>>, leader: MemberId, effects: &mut Effects<R>) {
         let last_sent_batch_id = self.last_batch_id;
         let mut batch_of_lease = BTreeMap::new();
         for (&batch_id, batch) in &self.pending {
@@ -558,7 +559,7 @@ impl<R> KeepAliveQueue<R> {
     fn forward_batch(
         &mut self,
         batch: Vec<KeepAlive<R>>,
-        leader: u64,
+        leader: MemberId,
         effects: &mut Effects<R>,
     ) -> u64 {
         let ids = distinct_ids(&batch);

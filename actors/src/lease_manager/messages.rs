@@ -5,8 +5,9 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::LeaseDeadline;
+use crate::Term;
 use crate::framework::Error;
-use crate::mvcc::LeaseChange;
+use crate::mvcc::{LeaseChange, LeaseMeta};
 
 /// A message to LeaseManager.
 #[derive(Debug)]
@@ -14,10 +15,9 @@ pub enum LeaseMessage {
     /// Changes of leases that Mvcc has applied.
     Changed(Vec<LeaseChange>),
     /// Mvcc has applied the first entry of this term, and has reported all earlier changes.
-    TermApplied(u64),
-    /// A snapshot has replaced the store. These are its leases: id, granted TTL in seconds, and
-    /// remaining seconds at the last checkpoint (0 for none).
-    Reset(Vec<(i64, i64, i64)>),
+    TermApplied(Term),
+    /// A snapshot has replaced the store, and has these leases.
+    Reset(Vec<LeaseMeta>),
     /// Renew a lease. The answer is its TTL in seconds, or 0 when the lease does not exist.
     KeepAlive {
         /// The lease's id.

@@ -29,6 +29,7 @@ use crate::snapshot::Export;
 use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
+use crate::{LogIndex, Term};
 
 /// Maximum size of the key-value pairs that Mvcc reads for one reply. Further pairs are deferred:
 /// the network services read them from a view.
@@ -69,7 +70,7 @@ pub struct MvccSettings {
     pub hash_compactions: bool,
     /// The last index in the raft log when the process started. The quota applies to later entries
     /// only.
-    pub replay_end: u64,
+    pub replay_end: LogIndex,
 }
 
 /// A compaction with `physical`. Its reply waits until the compacted records are freed.
@@ -324,7 +325,7 @@ impl Mvcc {
     fn apply_operations(
         &mut self,
         operations: Vec<Operation>,
-        term: u64,
+        term: Term,
         checks_quota: bool,
     ) -> BatchEffects {
         let mut replies = ReplyBatch::default();

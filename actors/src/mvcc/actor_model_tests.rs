@@ -8,12 +8,13 @@ use castd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutReques
 use castd_storage::block_file::ValueCache;
 use proptest::prelude::*;
 
-use super::actor_tests::{TestActor, next, snapshot_of};
+use super::actor_tests::{TERM, TestActor, next, snapshot_of};
 use super::*;
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions};
 use crate::cluster::ClusterState;
 use crate::raft_node::RaftCompletion;
+use crate::{EntryId, LogIndex};
 
 #[derive(Clone, Copy, Debug)]
 enum Op {
@@ -96,7 +97,7 @@ fn load(checkpoints: &mut SledStore) -> (Store, u64) {
     };
     checkpoints.load(visit).unwrap();
     store.finish_load(&meta);
-    (store, checkpoint.applied_index)
+    (store, checkpoint.applied_index.get())
 }
 
 struct Follower<'a> {
@@ -127,7 +128,7 @@ impl<'a> Follower<'a> {
     fn apply(&mut self, index: u64) {
         let kinds = self.log[index as usize - 1].iter().map(copy).collect();
         self.mvcc.apply(index, kinds);
-        self.wait_for(&RaftCompletion::Applied { index });
+        self.wait_for(&RaftCompletion::Applied { index: LogIndex::new(index) });
     }
 
     fn wait_for(&mut self, expected: &RaftCompletion) {
@@ -158,7 +159,7 @@ fn copy(kind: &OperationKind) -> OperationKind {
 #[expect(clippy::disallowed_methods, reason = "tests run no async tasks")]
 fn check(view: &View, store: &Store) -> Result<(), TestCaseError> {
     let index = view.applied_index();
-    let other = store.view(index, 2, ClusterState::default().into());
+    let other = store.view(index, TERM, ClusterState::default().into());
     prop_assert_eq!(view.revision(), other.revision());
     prop_assert_eq!(view.keys(), other.keys());
     for revision in store.compact_revision().max(1)..=store.revision() {
@@ -194,7 +195,8 @@ proptest! {
                 follower.apply(index);
             } else if number == installed {
                 let cluster = ClusterState::default();
-                follower.mvcc.install(snapshot_of(&leader, index, 2, &cluster));
+                let index = LogIndex::new(index);
+                follower.mvcc.install(snapshot_of(&leader, EntryId { index, term: TERM }, &cluster));
                 follower.wait_for(&RaftCompletion::Installed { index });
             } else {
                 continue;

@@ -27,8 +27,11 @@ use crate::raft_node::RaftCompletion;
 use crate::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
+use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
 
-const IDENTITY: Identity = Identity { cluster_id: 9, member_id: 2 };
+const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
+/// The term of all entries that the tests apply.
+pub(super) const TERM: Term = Term::new(2);
 /// Longest wait for another thread.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of Compactor's mailbox.
@@ -89,7 +92,7 @@ fn settings() -> MvccSettings {
         slow_apply: Duration::MAX,
         quota: Quota::default(),
         hash_compactions: false,
-        replay_end: 0,
+        replay_end: LogIndex::ZERO,
     }
 }
 
@@ -129,7 +132,11 @@ impl TestActor {
         let metrics = CheckpointMetrics::register(&registry).unwrap();
         let (link, writer) = checkpoint_writer(checkpoints, events, metrics, &mailboxes);
         let checkpointer = Checkpointer::run(link.clone(), writer, &Runtime::default()).unwrap();
-        let publisher = Publisher::new(store.view(index, 2, Arc::new(ClusterState::default())));
+        let publisher = Publisher::new(store.view(
+            LogIndex::new(index),
+            TERM,
+            Arc::new(ClusterState::default()),
+        ));
         let view = publisher.reader();
         let edges = MvccEdges {
             raft: raft_mailbox,
@@ -150,7 +157,13 @@ impl TestActor {
         let operation = |kind| Operation { name, kind, access: access.clone(), reply: None };
         let operations = kinds.into_iter().map(operation).collect();
         let cluster = Arc::new(ClusterState::default());
-        let batch = ApplyBatch { index, term: 2, log_bytes: 1, cluster, operations };
+        let batch = ApplyBatch {
+            index: LogIndex::new(index),
+            term: TERM,
+            log_bytes: 1,
+            cluster,
+            operations,
+        };
         self.mvcc.send_blocking(MvccMessage::Apply(batch));
     }
 
@@ -199,7 +212,10 @@ impl World {
         let compaction = CompactionRequest { revision: index as i64, physical: false };
         self.mvcc
             .apply(index, vec![OperationKind::Put(put), OperationKind::Compaction(compaction)]);
-        assert_eq!(next(&mut self.mvcc.raft, &mut Vec::new()), RaftCompletion::Applied { index });
+        assert_eq!(
+            next(&mut self.mvcc.raft, &mut Vec::new()),
+            RaftCompletion::Applied { index: LogIndex::new(index) }
+        );
     }
 
     fn dropped_hashes(&self) -> u64 {
@@ -241,26 +257,26 @@ fn snapshot(revisions: i64) -> ReceivedSnapshot {
     }
     store.finish_batch();
     let cluster = ClusterState { version: Some("3.7.0".to_owned()), ..Default::default() };
-    snapshot_of(&store, 50, 4, &cluster)
+    snapshot_of(&store, EntryId { index: LogIndex::new(50), term: Term::new(4) }, &cluster)
 }
 
 /// A snapshot of another member's `store`, sent and received.
 pub(super) fn snapshot_of(
     store: &Store,
-    index: u64,
-    term: u64,
+    last: EntryId,
     cluster: &ClusterState,
 ) -> ReceivedSnapshot {
     let meta = StoreMeta {
         cluster_id: IDENTITY.cluster_id,
-        member_id: 1,
+        member_id: MemberId::new(1),
         revision: store.revision(),
         compact_revision: store.compact_revision(),
         leases: store.lease_meta(),
         cluster: cluster.clone(),
         origin: Origin::Log,
     };
-    let export = Export::new(meta, Arc::new(store.view(index, term, Arc::new(cluster.clone()))));
+    let export =
+        Export::new(meta, Arc::new(store.view(last.index, last.term, Arc::new(cluster.clone()))));
     let mut receiver = SnapshotReceiver::default();
     for piece in export.into_pieces(1000) {
         receiver.take(&piece).unwrap();
@@ -280,10 +296,13 @@ fn snapshot_checkpoint_waits_for_the_current_checkpoint() {
         world.put(index);
     }
     let ordinary = world.next_checkpoint();
-    assert_eq!((ordinary.applied_index, meta_of(&ordinary).origin), (4, Origin::Log));
+    assert_eq!((ordinary.applied_index.get(), meta_of(&ordinary).origin), (4, Origin::Log));
     world.mvcc.install(snapshot(30));
     for index in 2..=4 {
-        assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::Applied { index });
+        assert_eq!(
+            next(&mut world.mvcc.raft, raft),
+            RaftCompletion::Applied { index: LogIndex::new(index) }
+        );
     }
 
     // Readers and watchers get the snapshot while the old checkpoint is still being written.
@@ -292,40 +311,55 @@ fn snapshot_checkpoint_waits_for_the_current_checkpoint() {
         assert!(matches!(next(&mut world.mvcc.hub, hub), HubMessage::Events(_)));
     }
     let HubMessage::Replaced(view) = next(&mut world.mvcc.hub, hub) else { panic!("not replaced") };
-    assert_eq!((view.applied_index(), view.applied_term(), view.revision()), (50, 4, 30));
+    assert_eq!(
+        (view.applied_index().get(), view.applied_term().get(), view.revision()),
+        (50, 4, 30)
+    );
     assert!(Arc::ptr_eq(&view, &world.mvcc.view.get()));
     assert_eq!(view.cluster().version.as_deref(), Some("3.7.0"));
     let LeaseMessage::Reset(leases) = next(&mut world.mvcc.leases, &mut Vec::new()) else {
         panic!("leases were not reset")
     };
-    assert_eq!(leases, [(7, 60, 20)]);
+    assert_eq!(leases, [LeaseMeta { id: 7, ttl_s: 60, remaining_s: 20 }]);
     assert!(world.started.is_empty(), "one checkpoint is written at a time");
     world.finish_checkpoint();
-    assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::CheckpointWritten { index: 4 });
+    assert_eq!(
+        next(&mut world.mvcc.raft, raft),
+        RaftCompletion::CheckpointWritten { index: LogIndex::new(4) }
+    );
     let installed = world.next_checkpoint();
-    assert_eq!((installed.applied_index, installed.applied_term), (50, 4));
+    assert_eq!((installed.applied_index.get(), installed.applied_term.get()), (50, 4));
     assert!(installed.is_urgent);
     let meta = meta_of(&installed);
-    assert_eq!((meta.origin, meta.member_id, meta.revision), (Origin::Installed, 2, 30));
+    assert_eq!((meta.origin, meta.member_id.get(), meta.revision), (Origin::Installed, 2, 30));
     assert_eq!(meta.leases, leases);
     let early = world.mvcc.raft.next().now_or_never();
     assert!(raft.is_empty() && early.is_none(), "the snapshot is not durable yet");
     world.finish_checkpoint();
-    assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::Installed { index: 50 });
+    assert_eq!(
+        next(&mut world.mvcc.raft, raft),
+        RaftCompletion::Installed { index: LogIndex::new(50) }
+    );
 
     // The log continues after the snapshot, and the next checkpoint is an ordinary one.
     for index in 51..=53 {
         world.put(index);
     }
     for index in 51..=53 {
-        assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::Applied { index });
+        assert_eq!(
+            next(&mut world.mvcc.raft, raft),
+            RaftCompletion::Applied { index: LogIndex::new(index) }
+        );
     }
     let ordinary = world.next_checkpoint();
-    assert_eq!(ordinary.applied_index, 53);
+    assert_eq!(ordinary.applied_index.get(), 53);
     assert_eq!(meta_of(&ordinary).origin, Origin::Log);
     assert_eq!(meta_of(&ordinary).revision, 33);
     world.finish_checkpoint();
-    assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::CheckpointWritten { index: 53 });
+    assert_eq!(
+        next(&mut world.mvcc.raft, raft),
+        RaftCompletion::CheckpointWritten { index: LogIndex::new(53) }
+    );
     world.mvcc.stop();
 }
 
@@ -334,15 +368,15 @@ fn snapshot_checkpoint_is_written_at_once_when_checkpointer_is_idle() {
     let mut world = World::new();
     world.mvcc.install(snapshot(5));
     let installed = world.next_checkpoint();
-    assert_eq!(installed.applied_index, 50);
+    assert_eq!(installed.applied_index.get(), 50);
     world.finish_checkpoint();
     let completion = next(&mut world.mvcc.raft, &mut Vec::new());
-    assert_eq!(completion, RaftCompletion::Installed { index: 50 });
+    assert_eq!(completion, RaftCompletion::Installed { index: LogIndex::new(50) });
 
     // The installed state can be exported again.
     let exporter = MvccHandle::new(world.mvcc.mvcc.clone(), Arc::new(Semaphore::new(1)));
     let export = futures::executor::block_on(exporter.export()).unwrap();
-    assert_eq!((export.index(), export.term()), (50, 4));
+    assert_eq!((export.index().get(), export.term().get()), (50, 4));
     world.mvcc.stop();
 }
 
@@ -352,12 +386,12 @@ fn next_checkpoint_is_ordered_at_once_when_log_grew_during_the_last_one() {
     for index in 2..=4 {
         world.put(index);
     }
-    assert_eq!(world.next_checkpoint().applied_index, 4);
+    assert_eq!(world.next_checkpoint().applied_index.get(), 4);
     for index in 5..=8 {
         world.put(index);
     }
     world.finish_checkpoint();
-    assert_eq!(world.next_checkpoint().applied_index, 8);
+    assert_eq!(world.next_checkpoint().applied_index.get(), 8);
     world.finish_checkpoint();
     world.mvcc.stop();
 }
@@ -368,7 +402,7 @@ fn stop_orders_due_checkpoint_while_another_is_written() {
     for index in 2..=4 {
         world.put(index);
     }
-    assert_eq!(world.next_checkpoint().applied_index, 4);
+    assert_eq!(world.next_checkpoint().applied_index.get(), 4);
     for index in 5..=8 {
         world.put(index);
     }
@@ -376,7 +410,7 @@ fn stop_orders_due_checkpoint_while_another_is_written() {
     mvcc.mvcc.send_blocking(MvccMessage::Stop);
     mvcc.thread.join().unwrap();
     finish.send(()).unwrap();
-    assert_eq!(started.recv_timeout(TIMEOUT).unwrap().applied_index, 8);
+    assert_eq!(started.recv_timeout(TIMEOUT).unwrap().applied_index.get(), 8);
     finish.send(()).unwrap();
     mvcc.checkpointer.stop().unwrap();
 }

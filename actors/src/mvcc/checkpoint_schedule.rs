@@ -10,6 +10,7 @@ use std::time::Duration;
 use prometheus::IntGauge;
 
 use super::{Origin, Store, StoreMeta, View};
+use crate::LogIndex;
 use crate::checkpointer::{CheckpointJob, CheckpointWritten, CheckpointerHandle, Reclaim};
 use crate::framework::{InjectedFault, Mailbox, SendError, is_injected};
 use crate::raft_node::RaftCompletion;
@@ -56,9 +57,9 @@ pub(super) struct CheckpointSchedule {
     /// Time spent applying entries since the last checkpoint was ordered.
     apply_time: Duration,
     /// Raft index of the last checkpoint that was ordered.
-    last_index: u64,
+    last_index: LogIndex,
     /// Raft index of the last snapshot that was installed.
-    installed_index: Option<u64>,
+    installed_index: Option<LogIndex>,
     /// How much disk space the next checkpoint frees. With [`Reclaim::Stepwise`] that checkpoint is
     /// due at once.
     reclaim: Reclaim,
@@ -77,7 +78,7 @@ impl CheckpointSchedule {
         checkpointer: CheckpointerHandle,
         raft: Mailbox<RaftCompletion>,
         installing: IntGauge,
-        last_index: u64,
+        last_index: LogIndex,
     ) -> Self {
         Self {
             identity,
@@ -142,7 +143,7 @@ impl CheckpointSchedule {
     }
 
     fn is_log_long(&self, view: &View) -> bool {
-        let entries = view.applied_index().saturating_sub(self.last_index);
+        let entries = view.applied_index().entries_since(self.last_index);
         self.log_bytes >= self.policy.log_bytes || entries >= self.policy.entries
     }
 
@@ -158,7 +159,7 @@ impl CheckpointSchedule {
         }
     }
 
-    fn restart_counts(&mut self, index: u64) {
+    fn restart_counts(&mut self, index: LogIndex) {
         self.log_bytes = 0;
         self.apply_time = Duration::ZERO;
         self.last_index = index;
@@ -216,7 +217,7 @@ impl CheckpointSchedule {
 
     /// Orders the checkpoint of a snapshot that was installed at `index`, as soon as the current
     /// checkpoint is durable.
-    pub(super) fn installed(&mut self, index: u64, store: &mut Store, view: &View) {
+    pub(super) fn installed(&mut self, index: LogIndex, store: &mut Store, view: &View) {
         self.restart_counts(index);
         self.installed_index = Some(index);
         let job = self.job(store, view, Origin::Installed);

@@ -12,6 +12,7 @@ use crate::cluster::ClusterState;
 use crate::framework::Error;
 use crate::snapshot::Export;
 use crate::watch_hub::EventBlock;
+use crate::{LogIndex, Term};
 
 /// A message to Mvcc.
 #[derive(Debug)]
@@ -82,9 +83,9 @@ impl<T> QueryReply<T> {
 #[derive(Debug)]
 pub struct ApplyBatch {
     /// Raft index of the last entry in the batch, even if that entry holds no operation.
-    pub index: u64,
+    pub index: LogIndex,
     /// Raft term of that entry.
-    pub term: u64,
+    pub term: Term,
     /// Bytes of the batch in the raft log.
     pub log_bytes: u64,
     /// Members and alarms after the batch.

@@ -3,6 +3,8 @@
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 
+use super::DbSizes;
+
 /// Cost of a put in addition to the lengths of its key and value, as in etcd.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 
@@ -23,8 +25,9 @@ pub struct Quota {
 impl Quota {
     /// Whether a store of these sizes has room for a request that costs `cost_bytes`. Requests
     /// without cost are always admitted: deletions must work when the store is full.
-    pub fn admits(self, (size_bytes, in_use_bytes): (u64, u64), cost_bytes: u64) -> bool {
-        let size_bytes = if self.unused_bytes_max.is_some() { in_use_bytes } else { size_bytes };
+    pub fn admits(self, sizes: DbSizes, cost_bytes: u64) -> bool {
+        let size_bytes =
+            if self.unused_bytes_max.is_some() { sizes.in_use_bytes } else { sizes.total_bytes };
         match self.max_bytes {
             Some(max) if cost_bytes > 0 => size_bytes.saturating_add(cost_bytes) < max,
             _ => true,
@@ -34,11 +37,11 @@ impl Quota {
     /// Whether the member should defragment a store of these sizes. It should if the unused bytes
     /// reach [`Self::unused_bytes_max`], or if the store fills 90 % of the quota and has any unused
     /// bytes.
-    pub fn wants_defragmentation(self, (size_bytes, in_use_bytes): (u64, u64)) -> bool {
+    pub fn wants_defragmentation(self, sizes: DbSizes) -> bool {
         let Some(unused_bytes_max) = self.unused_bytes_max else { return false };
-        let is_almost_full = self.max_bytes.is_some_and(|max| size_bytes >= max / 10 * 9);
+        let is_almost_full = self.max_bytes.is_some_and(|max| sizes.total_bytes >= max / 10 * 9);
         let threshold_bytes = if is_almost_full { 1 } else { unused_bytes_max };
-        size_bytes - in_use_bytes >= threshold_bytes
+        sizes.total_bytes - sizes.in_use_bytes >= threshold_bytes
     }
 
     /// The quota in etcd's form: -1 for no limit.
@@ -71,6 +74,10 @@ fn branch_cost_bytes(ops: &[RequestOp]) -> u64 {
 mod tests {
     use super::*;
 
+    fn sizes(total_bytes: u64, in_use_bytes: u64) -> DbSizes {
+        DbSizes { total_bytes, in_use_bytes }
+    }
+
     fn put(value: usize) -> RequestOp {
         let request =
             PutRequest { key: "k".into(), value: vec![0; value].into(), ..PutRequest::default() };
@@ -80,22 +87,25 @@ mod tests {
     #[test]
     fn quota_admits_requests_that_keep_store_below_it() {
         let quota = Quota { max_bytes: Some(10), unused_bytes_max: None };
-        assert!(quota.admits((8, 0), 1));
-        assert!(!quota.admits((9, 0), 1), "the store must stay below the quota");
-        assert!(quota.admits((1000, 0), 0), "no cost");
-        assert!(Quota::default().admits((u64::MAX, 0), u64::MAX));
+        assert!(quota.admits(sizes(8, 0), 1));
+        assert!(!quota.admits(sizes(9, 0), 1), "the store must stay below the quota");
+        assert!(quota.admits(sizes(1000, 0), 0), "no cost");
+        assert!(Quota::default().admits(sizes(u64::MAX, 0), u64::MAX));
     }
 
     #[test]
     fn quota_with_auto_defragmentation_ignores_unused_bytes() {
         let quota = Quota { max_bytes: Some(1000), unused_bytes_max: Some(300) };
-        assert!(quota.admits((2000, 998), 1) && !quota.admits((2000, 999), 1));
-        for (sizes, wanted) in
-            [((500, 201), false), ((500, 200), true), ((900, 899), true), ((900, 900), false)]
-        {
+        assert!(quota.admits(sizes(2000, 998), 1) && !quota.admits(sizes(2000, 999), 1));
+        for (sizes, wanted) in [
+            (sizes(500, 201), false),
+            (sizes(500, 200), true),
+            (sizes(900, 899), true),
+            (sizes(900, 900), false),
+        ] {
             assert_eq!(quota.wants_defragmentation(sizes), wanted, "{sizes:?}");
         }
-        assert!(!Quota::default().wants_defragmentation((u64::MAX, 0)));
+        assert!(!Quota::default().wants_defragmentation(sizes(u64::MAX, 0)));
     }
 
     #[test]

@@ -31,6 +31,7 @@ use crate::framework::{
 use crate::mixed::Program;
 use crate::mvcc::{KeyBudget, View};
 use crate::raft_node::RaftInbound;
+use crate::{ClusterId, MemberId, Term};
 
 /// How often failed links are restarted, and unneeded links are stopped.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +58,7 @@ pub struct PeerEdges {
     /// The reachability of the members is published here.
     pub status: Publisher<PeerStatus>,
     /// Publishes the ids of the calling peers that get their own metric label.
-    pub known_callers: Publisher<BTreeSet<u64>>,
+    pub known_callers: Publisher<BTreeSet<MemberId>>,
     /// The latest view of the store, from which the links read the membership.
     pub view: Published<View>,
     /// Provides the state for snapshots.
@@ -71,7 +72,7 @@ pub struct PeerTransport {
     inbox: Inbox<PeerMessage>,
     pub(super) metrics: PeerMetrics,
     pub(super) cluster: Option<Arc<ClusterState>>,
-    pub(super) links: BTreeMap<u64, LinkHandle>,
+    pub(super) links: BTreeMap<MemberId, LinkHandle>,
     last_link_id: u64,
     removed_links: Vec<RemovedLink>,
     reachability: Reachability,
@@ -83,13 +84,13 @@ pub struct PeerTransport {
     callers: Callers,
     grpc_routes: Option<Routes>,
     /// The latest term in which this member was the leader or followed a leader.
-    term: Publisher<u64>,
-    refusal_logs: HashMap<(u64, Refusal), Throttle>,
+    term: Publisher<Term>,
+    refusal_logs: HashMap<(MemberId, Refusal), Throttle>,
 }
 
 /// The link to a removed member, which stays open for [`REMOVED_LINK_DELAY`].
 struct RemovedLink {
-    peer: u64,
+    peer: MemberId,
     removed_at: Instant,
     /// Dropping the handle stops the link.
     _handle: LinkHandle,
@@ -127,7 +128,7 @@ impl PeerTransport {
             removed_links: Vec::new(),
             callers: Callers::default(),
             grpc_routes: None,
-            term: Publisher::new(0),
+            term: Publisher::new(Term::ZERO),
             refusal_logs: HashMap::new(),
         }
     }
@@ -161,7 +162,7 @@ impl PeerTransport {
         self.reachability.observe_term(&messages, now);
         self.carry_out_effects();
         for message in messages {
-            self.keep_unknown_peer(message.to, now);
+            self.keep_unknown_peer(MemberId::new(message.to), now);
             match Lane::of(message.msg_type()) {
                 Some(Lane::Snapshot) => self.send_snapshot(message),
                 Some(lane) => self.send(lane, message),
@@ -172,7 +173,7 @@ impl PeerTransport {
 
     /// Queues a message of the urgent or the bulk lane, or reports its loss to raft.
     fn send(&self, lane: Lane, message: Message) {
-        let peer = message.to;
+        let peer = MemberId::new(message.to);
         let Some(link) = self.links.get(&peer) else {
             self.metrics.count_undeliverable();
             return;
@@ -201,7 +202,7 @@ impl PeerTransport {
     /// `None` if the message uses the lane's own connection.
     fn etcd_stream_for<'a>(
         &self,
-        peer: u64,
+        peer: MemberId,
         link: &'a LinkHandle,
         lane: Lane,
         message: MessageType,
@@ -216,13 +217,14 @@ impl PeerTransport {
     fn learner_queue_bytes(&self, message: &Message) -> Option<usize> {
         let members = &self.cluster.as_ref()?.members;
         let is_append = message.msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
-        if !is_append || !members.get(&message.to)?.is_learner {
+        let to = MemberId::new(message.to);
+        if !is_append || !members.get(&to)?.is_learner {
             return None;
         }
         let mut other_learners = 0;
         let mut used_bytes = 0;
         for member in members.values() {
-            if !member.is_learner || member.id == message.to {
+            if !member.is_learner || member.id == to {
                 continue;
             }
             other_learners += 1;
@@ -239,7 +241,7 @@ impl PeerTransport {
     }
 
     fn send_snapshot(&self, message: Message) {
-        let to = message.to;
+        let to = MemberId::new(message.to);
         // Dropping an `OutgoingSnapshot` reports its failure to raft.
         let snapshot = OutgoingSnapshot::new(message, self.edges.raft.clone());
         let Some(link) = self.links.get(&to) else {
@@ -257,7 +259,7 @@ impl PeerTransport {
         let _ = request.reply.send(delay);
     }
 
-    fn ask(&self, to: u64, question: PendingQuestion) {
+    fn ask(&self, to: MemberId, question: PendingQuestion) {
         let Some(link) = self.links.get(&to) else {
             question.refuse();
             return;
@@ -274,8 +276,9 @@ impl PeerTransport {
         let members = &cluster.members;
         let removed = &cluster.removed;
         self.unknown_peers.retain(|id| !members.contains_key(&id) && !removed.contains(&id));
-        let is_unneeded = |id: &u64| !members.contains_key(id) && !self.unknown_peers.contains(*id);
-        let unneeded: Vec<u64> = self.links.keys().copied().filter(is_unneeded).collect();
+        let is_unneeded =
+            |id: &MemberId| !members.contains_key(id) && !self.unknown_peers.contains(*id);
+        let unneeded: Vec<MemberId> = self.links.keys().copied().filter(is_unneeded).collect();
         for peer in unneeded {
             let Some(link) = self.remove_link(peer, "removed from the cluster") else { continue };
             // A joining member replays etcd's log from the start. Its membership then lacks the
@@ -297,7 +300,7 @@ impl PeerTransport {
         self.publish_status();
     }
 
-    pub(super) fn start_link(&mut self, peer: u64, urls: Vec<String>) {
+    pub(super) fn start_link(&mut self, peer: MemberId, urls: Vec<String>) {
         let metrics = self.metrics.link(self.settings.identity.member_id, peer);
         metrics.known.set(1);
         self.last_link_id += 1;
@@ -325,7 +328,7 @@ impl PeerTransport {
         };
         let link = link::start(context, dial_urls, Arc::clone(&self.edges.snapshots));
         tracing::info!(
-            { "remote-peer-id" = format!("{peer:x}"),
+            { "remote-peer-id" = %peer,
               "remote-peer-urls" = format!("{:?}", link.urls) },
             "started link to peer"
         );
@@ -343,13 +346,13 @@ impl PeerTransport {
     }
 
     /// Removes a link. The link stops when the returned handle is dropped.
-    pub(super) fn remove_link(&mut self, peer: u64, reason: &str) -> Option<LinkHandle> {
+    pub(super) fn remove_link(&mut self, peer: MemberId, reason: &str) -> Option<LinkHandle> {
         self.reachability.remove_link(peer, reason);
         self.carry_out_effects();
         let link = self.links.remove(&peer)?;
         link.metrics.known.set(0);
         link.metrics.set_blocked(None);
-        tracing::info!({ "remote-peer-id" = format!("{peer:x}"), reason }, "stopped link to peer");
+        tracing::info!({ "remote-peer-id" = %peer, reason }, "stopped link to peer");
         Some(link)
     }
 
@@ -440,7 +443,7 @@ impl PeerTransport {
     }
 
     /// Handles a request from a peer. The peer is running, so its link reconnects at once.
-    fn handle_call(&mut self, from: u64, urls: Vec<String>, now: Instant) {
+    fn handle_call(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         let Some(link) = self.links.get_mut(&from) else {
             self.link_unknown_peer(from, urls, now);
             return;
@@ -454,20 +457,20 @@ impl PeerTransport {
         self.refresh_unknown_peer(from, urls, now);
     }
 
-    fn set_key_budget(&mut self, peer: u64, budget: Option<KeyBudget>) {
+    fn set_key_budget(&mut self, peer: MemberId, budget: Option<KeyBudget>) {
         self.reachability.set_key_budget(peer, budget, |id| self.callers.has_stream(id));
         self.carry_out_effects();
     }
 
     /// Lets the core decide, with the peer's current streams, whether the peer is active or gone.
-    fn update_reachability(&mut self, peer: u64, now: Instant) {
+    fn update_reachability(&mut self, peer: MemberId, now: Instant) {
         let Some(link) = self.links.get(&peer) else { return };
         let streams = self.open_streams(peer, link);
         self.reachability.update_peer(peer, streams, now);
         self.carry_out_effects();
     }
 
-    fn open_streams(&self, peer: u64, link: &LinkHandle) -> OpenStreams {
+    fn open_streams(&self, peer: MemberId, link: &LinkHandle) -> OpenStreams {
         let streams = &link.etcd_streams;
         let etcd_protocol = if streams.is_open() { streams.program() } else { None };
         OpenStreams { has_grpc: self.callers.has_stream(peer), etcd_protocol }
@@ -502,26 +505,26 @@ impl PeerTransport {
         }
     }
 
-    fn report_active(&mut self, peer: u64, program: Program) {
+    fn report_active(&mut self, peer: MemberId, program: Program) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.metrics.active.set(1);
         link.etcd_streams.keep_only(program);
         log_connection(self.settings.identity.member_id, peer, program);
     }
 
-    fn report_inactive(&self, peer: u64, reason: &str) {
+    fn report_inactive(&self, peer: MemberId, reason: &str) {
         if let Some(link) = self.links.get(&peer) {
             link.metrics.active.set(0);
             link.metrics.latency.set(0.0);
             link.metrics.disconnected.inc();
         }
         tracing::warn!(
-            { "remote-peer-id" = format!("{peer:x}"), error = reason },
+            { "remote-peer-id" = %peer, error = reason },
             "peer became inactive"
         );
     }
 
-    fn report_gone(&self, peer: u64, runs_etcd: bool) {
+    fn report_gone(&self, peer: MemberId, runs_etcd: bool) {
         let Some(link) = self.links.get(&peer) else { return };
         // Raft may now fail the queued proposals. They must not reach the peer after its restart,
         // because it may then run a program that forwards them to the new leader.
@@ -530,10 +533,10 @@ impl PeerTransport {
         let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
     }
 
-    fn report_one_way(&self, peer: u64, blocked: Blocked) {
+    fn report_one_way(&self, peer: MemberId, blocked: Blocked) {
         let Some(link) = self.links.get(&peer) else { return };
         link.metrics.set_blocked(Some(blocked));
-        let peer = format!("{peer:x}");
+        let peer = peer.to_string();
         match blocked {
             Blocked::ToPeer => tracing::warn!(
                 { "remote-peer-id" = peer, "remote-peer-urls" = format!("{:?}", link.urls) },
@@ -546,44 +549,44 @@ impl PeerTransport {
         }
     }
 
-    fn report_one_way_ended(&self, peer: u64, works_both_ways: bool) {
+    fn report_one_way_ended(&self, peer: MemberId, works_both_ways: bool) {
         let Some(link) = self.links.get(&peer) else { return };
         link.metrics.set_blocked(None);
         if works_both_ways {
-            let peer = format!("{peer:x}");
+            let peer = peer.to_string();
             tracing::info!({ "remote-peer-id" = peer }, "link works in both directions");
         }
     }
 
     /// Handles a peer's refusal of this member's call.
-    fn handle_refusal(&mut self, peer: u64, refusal: Refusal) {
+    fn handle_refusal(&mut self, peer: MemberId, refusal: Refusal) {
         if refusal == Refusal::Removed {
             self.reachability.set_removed();
             self.carry_out_effects();
         }
         if self.should_log(peer, refusal) {
             tracing::error!(
-                { "remote-peer-id" = format!("{peer:x}"), error = %refusal },
+                { "remote-peer-id" = %peer, error = %refusal },
                 "peer refused the connection"
             );
         }
     }
 
     /// Logs that this member refused a call.
-    fn log_refused_call(&mut self, from: u64, cluster_id: u64, refusal: Refusal) {
+    fn log_refused_call(&mut self, from: MemberId, cluster_id: ClusterId, refusal: Refusal) {
         if self.should_log(from, refusal) {
             tracing::warn!(
-                { "remote-peer-id" = format!("{from:x}"),
-                  "local-member-id" = format!("{:x}", self.settings.identity.member_id),
-                  "local-member-cluster-id" = format!("{:x}", self.settings.identity.cluster_id),
-                  "remote-peer-cluster-id" = format!("{cluster_id:x}"),
+                { "remote-peer-id" = %from,
+                  "local-member-id" = %self.settings.identity.member_id,
+                  "local-member-cluster-id" = %self.settings.identity.cluster_id,
+                  "remote-peer-cluster-id" = %cluster_id,
                   error = %refusal },
                 "refused call from peer"
             );
         }
     }
 
-    fn should_log(&mut self, peer: u64, refusal: Refusal) -> bool {
+    fn should_log(&mut self, peer: MemberId, refusal: Refusal) -> bool {
         if self.refusal_logs.len() >= REFUSAL_LOGS_MAX {
             self.refusal_logs.clear();
         }
@@ -603,7 +606,7 @@ impl PeerTransport {
             }
         }
         for (peer, urls) in failed {
-            tracing::error!({ "remote-peer-id" = format!("{peer:x}") }, "restarting link to peer");
+            tracing::error!({ "remote-peer-id" = %peer }, "restarting link to peer");
             self.metrics.count_restart();
             self.reachability.clear_connection(peer, "the link failed");
             self.carry_out_effects();
@@ -626,12 +629,12 @@ impl PeerTransport {
     }
 }
 
-fn log_connection(own_id: u64, peer: u64, program: Program) {
-    let peer = format!("{peer:x}");
+fn log_connection(own_id: MemberId, peer: MemberId, program: Program) {
+    let peer = peer.to_string();
     tracing::info!({ "remote-peer-id" = peer, %program }, "peer became active");
     // Scripts wait for this message.
     tracing::info!(
-        { "local-member-id" = format!("{own_id:x}"), "remote-peer-id" = peer },
+        { "local-member-id" = %own_id, "remote-peer-id" = peer },
         "established TCP streaming connection with remote peer"
     );
     if let Program::Etcd(release) = program

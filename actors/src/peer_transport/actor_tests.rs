@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use prometheus::Registry;
 
 use super::*;
+use crate::LogIndex;
 use crate::cluster::MemberInfo;
 use crate::framework::{Error, MailboxRegistry};
 use crate::mvcc::Store;
@@ -21,6 +22,10 @@ impl SnapshotSource for NoSnapshots {
 
 const SECOND: Duration = Duration::from_secs(1);
 
+const fn id(number: u64) -> MemberId {
+    MemberId::new(number)
+}
+
 /// The transport of member 1 in a cluster with member 2. Unknown peers expire after six seconds.
 fn transport() -> (PeerTransport, Registry) {
     let mailboxes = MailboxRegistry::default();
@@ -34,10 +39,10 @@ fn transport() -> (PeerTransport, Registry) {
         transport: mailbox,
         status: Publisher::new(PeerStatus::default()),
         known_callers,
-        view: Published::new(Store::default().view(1, 1, Arc::default())),
+        view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
         snapshots: Arc::new(NoSnapshots),
     };
-    let identity = Identity { cluster_id: 1, member_id: 1 };
+    let identity = Identity { cluster_id: ClusterId::new(1), member_id: id(1) };
     let mut settings = PeerSettings::new(identity, "3.7.0", SECOND / 10, SECOND);
     settings.keepalive_timeout = 2 * SECOND;
     let mut transport = PeerTransport::new(settings, edges, messages, metrics);
@@ -46,17 +51,21 @@ fn transport() -> (PeerTransport, Registry) {
 }
 
 fn cluster<const N: usize>(ids: [u64; N]) -> ClusterState {
-    let member = |id| MemberInfo { id, peer_urls: unreachable_urls(id), ..MemberInfo::default() };
-    let members = ids.map(|id| (id, member(id))).into();
+    let member = |number| MemberInfo {
+        id: id(number),
+        peer_urls: unreachable_urls(number),
+        ..MemberInfo::default()
+    };
+    let members = ids.map(|number| (id(number), member(number))).into();
     ClusterState { members, ..ClusterState::default() }
 }
 
-fn unreachable_urls(id: u64) -> Vec<String> {
-    vec![format!("http://127.0.0.1:1/{id}")]
+fn unreachable_urls(number: u64) -> Vec<String> {
+    vec![format!("http://127.0.0.1:1/{number}")]
 }
 
 fn linked_peers(transport: &PeerTransport) -> Vec<u64> {
-    transport.links.keys().copied().collect()
+    transport.links.keys().map(|peer| peer.get()).collect()
 }
 
 /// The distinct values of all metric labels that name a peer. They always include member 1.
@@ -75,12 +84,12 @@ fn peer_labels(registry: &Registry) -> Vec<String> {
 async fn idle_unknown_peer_is_removed_with_its_metrics() {
     let (mut transport, registry) = transport();
     let start = Instant::now();
-    transport.handle_call(0xa, unreachable_urls(0xa), start);
-    transport.handle_call(0xb, unreachable_urls(0xb), start);
-    transport.metrics.caller(0xa).received_bytes.inc_by(10);
+    transport.handle_call(id(0xa), unreachable_urls(0xa), start);
+    transport.handle_call(id(0xb), unreachable_urls(0xb), start);
+    transport.metrics.caller(id(0xa)).received_bytes.inc_by(10);
     assert_eq!(linked_peers(&transport), [2, 0xa, 0xb]);
     assert_eq!(peer_labels(&registry), ["1", "2", "a", "b"]);
-    transport.handle_call(0xa, unreachable_urls(0xa), start + 5 * SECOND);
+    transport.handle_call(id(0xa), unreachable_urls(0xa), start + 5 * SECOND);
     transport.expire_unknown_peers(start + 7 * SECOND);
     assert_eq!(linked_peers(&transport), [2, 0xa]);
     assert_eq!(peer_labels(&registry), ["1", "2", "a"]);
@@ -93,11 +102,11 @@ async fn idle_unknown_peer_is_removed_with_its_metrics() {
 async fn new_unknown_peer_gets_a_link_when_there_are_too_many() {
     let (mut transport, registry) = transport();
     let start = Instant::now();
-    for id in 100..200 {
-        transport.handle_call(id, unreachable_urls(id), start);
+    for number in 100..200 {
+        transport.handle_call(id(number), unreachable_urls(number), start);
     }
-    transport.handle_call(0xa, unreachable_urls(0xa), start + SECOND);
-    assert!(transport.links.contains_key(&0xa));
+    transport.handle_call(id(0xa), unreachable_urls(0xa), start + SECOND);
+    assert!(transport.links.contains_key(&id(0xa)));
     assert_eq!((transport.links.len(), peer_labels(&registry).len()), (17, 18));
 }
 
@@ -105,16 +114,16 @@ async fn new_unknown_peer_gets_a_link_when_there_are_too_many() {
 async fn unknown_peer_keeps_its_link_while_raft_sends_to_it() {
     let (mut transport, _) = transport();
     let start = Instant::now();
-    transport.handle_call(0xa, unreachable_urls(0xa), start);
-    transport.keep_unknown_peer(0xa, start + 5 * SECOND);
+    transport.handle_call(id(0xa), unreachable_urls(0xa), start);
+    transport.keep_unknown_peer(id(0xa), start + 5 * SECOND);
     transport.expire_unknown_peers(start + 10 * SECOND);
     assert_eq!(linked_peers(&transport), [2, 0xa]);
     transport.expire_unknown_peers(start + 20 * SECOND);
     assert_eq!(linked_peers(&transport), [2]);
-    transport.keep_unknown_peer(0xb, start + 30 * SECOND);
-    transport.keep_unknown_peer(0xa, start + 30 * SECOND);
+    transport.keep_unknown_peer(id(0xb), start + 30 * SECOND);
+    transport.keep_unknown_peer(id(0xa), start + 30 * SECOND);
     assert_eq!(linked_peers(&transport), [2, 0xa]);
-    assert_eq!(transport.links[&0xa].urls, unreachable_urls(0xa));
+    assert_eq!(transport.links[&id(0xa)].urls, unreachable_urls(0xa));
     // The link to a member does not expire.
     transport.handle(PeerMessage::Members(Arc::new(cluster([1, 2, 0xa]))));
     transport.expire_unknown_peers(start + 60 * SECOND);
@@ -125,24 +134,24 @@ async fn unknown_peer_keeps_its_link_while_raft_sends_to_it() {
 async fn unknown_peer_that_calls_again_updates_its_urls() {
     let (mut transport, _) = transport();
     let start = Instant::now();
-    transport.handle_call(0xa, unreachable_urls(1), start);
-    transport.handle_call(0xa, unreachable_urls(0xa), start);
-    assert_eq!(transport.links[&0xa].urls, unreachable_urls(0xa));
-    transport.handle_call(2, unreachable_urls(7), start);
-    assert_eq!(transport.links[&2].urls, unreachable_urls(2), "set by the cluster");
+    transport.handle_call(id(0xa), unreachable_urls(1), start);
+    transport.handle_call(id(0xa), unreachable_urls(0xa), start);
+    assert_eq!(transport.links[&id(0xa)].urls, unreachable_urls(0xa));
+    transport.handle_call(id(2), unreachable_urls(7), start);
+    assert_eq!(transport.links[&id(2)].urls, unreachable_urls(2), "set by the cluster");
 }
 
 #[actix::test]
 async fn callers_without_a_link_share_one_label() {
     let (transport, registry) = transport();
-    let early = transport.metrics.caller(3);
-    for id in 100..200 {
-        transport.metrics.caller(id).received_bytes.inc_by(1);
+    let early = transport.metrics.caller(id(3));
+    for number in 100..200 {
+        transport.metrics.caller(id(number)).received_bytes.inc_by(1);
     }
     early.received_bytes.inc_by(1);
     assert_eq!(peer_labels(&registry), ["1", "2", "unknown"]);
     // When the caller becomes known, its open stream switches to its own label.
-    transport.edges.known_callers.set(Arc::new([2, 3].into()));
+    transport.edges.known_callers.set(Arc::new([id(2), id(3)].into()));
     early.received_bytes.inc_by(5);
     early.receive_failures.inc();
     assert_eq!(peer_labels(&registry), ["1", "2", "3", "unknown"]);

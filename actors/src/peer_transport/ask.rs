@@ -4,6 +4,7 @@ use castd_proto::castdpb::{Answer, Question, question};
 
 use super::PeerMessage;
 use super::connect::error::LinkError;
+use crate::MemberId;
 use crate::auth::Secret;
 use crate::framework::{Error, Mailbox};
 
@@ -11,7 +12,7 @@ use crate::framework::{Error, Mailbox};
 /// client's token, if the question is asked on behalf of a client.
 pub(crate) async fn ask_peer(
     transport: &Mailbox<PeerMessage>,
-    to: u64,
+    to: MemberId,
     question: question::Question,
     token: Option<Secret>,
 ) -> Result<Answer, Error> {

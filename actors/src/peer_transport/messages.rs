@@ -18,6 +18,7 @@ use crate::etcd::StreamKind;
 use crate::framework::Error;
 use crate::mixed::Program;
 use crate::mvcc::KeyBudget;
+use crate::{ClusterId, MemberId, Term};
 
 /// Messages to PeerTransport.
 #[derive(Debug)]
@@ -28,12 +29,12 @@ pub enum PeerMessage {
     /// The current and the removed members of the cluster.
     Members(Arc<ClusterState>),
     /// A request to another member. There is always a reply, at the latest after
-    /// [`PeerSettings::ask_timeout`](super::PeerSettings). Without an answer, the reply is
-    /// [`Error::NoLeader`] if the question was not sent, and [`Error::Timeout`] if the member may
-    /// have handled it.
+    /// [`PeerSettings::ask_timeout`](super::PeerSettings); only a hash from etcd may take longer.
+    /// Without an answer, the reply is [`Error::NoLeader`] if the question was not sent, and
+    /// [`Error::Timeout`] if the member may have handled it.
     Ask {
         /// Id of the member.
-        to: u64,
+        to: MemberId,
         /// The question.
         question: Question,
         /// The token of the client on whose behalf the question is asked. etcd checks the token
@@ -53,7 +54,7 @@ pub enum PeerMessage {
 /// An event of the incoming connections from one peer.
 #[derive(Debug)]
 pub struct CallerMessage {
-    pub(super) peer: u64,
+    pub(super) peer: MemberId,
     pub(super) event: CallerEvent,
 }
 
@@ -69,7 +70,7 @@ pub(super) enum CallerEvent {
 }
 
 impl CallerEvent {
-    pub(super) fn about(self, peer: u64) -> PeerMessage {
+    pub(super) fn about(self, peer: MemberId) -> PeerMessage {
         PeerMessage::Caller(CallerMessage { peer, event: self })
     }
 }
@@ -86,7 +87,7 @@ pub(super) struct CallerStream {
 /// A stream of etcd's protocol that another member has opened.
 #[derive(Debug)]
 pub struct EtcdStream {
-    pub(super) from: u64,
+    pub(super) from: MemberId,
     /// The peer URLs that the caller claims to have.
     pub(super) urls: Vec<String>,
     pub(super) program: Program,
@@ -111,7 +112,7 @@ pub enum Notice {
     /// The urgent lane of a link is connected.
     Connected {
         /// The member that the link leads to.
-        peer: u64,
+        peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The program that the member runs.
@@ -122,7 +123,7 @@ pub enum Notice {
     /// The urgent lane of a link could not connect.
     DialFailed {
         /// The member that the link leads to.
-        peer: u64,
+        peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// True if the connection was refused or reset. False if nothing answered, or if the peer
@@ -132,7 +133,7 @@ pub enum Notice {
     /// The urgent lane of a link lost its connection.
     Disconnected {
         /// The member that the link leads to.
-        peer: u64,
+        peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The reason.
@@ -141,7 +142,7 @@ pub enum Notice {
     /// The urgent or the bulk lane has connected or disconnected.
     LaneChanged {
         /// The member that the link leads to.
-        peer: u64,
+        peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The lane.
@@ -152,24 +153,24 @@ pub enum Notice {
     /// The bulk lane got stuck, so that entries do not reach the peer; or the lane works again.
     Stuck {
         /// The member that the link leads to.
-        peer: u64,
+        peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The term in which the lane got stuck; `None` if it works again.
-        term: Option<u64>,
+        term: Option<Term>,
     },
     /// The bulk lane cannot carry proposals, or the entries of an etcd peer. Unlike
     /// [`Self::Stuck`], this takes the link down only long enough for an election.
     Stalled {
         /// The member that the link leads to.
-        peer: u64,
+        peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
     },
     /// Another member refused this member's call.
     Refused {
         /// The member that refused.
-        peer: u64,
+        peer: MemberId,
         /// The reason.
         refusal: Refusal,
     },
@@ -177,16 +178,16 @@ pub enum Notice {
     /// link too: it may have joined in an entry that this member has not applied yet.
     IncomingCall {
         /// Id of the caller.
-        from: u64,
+        from: MemberId,
         /// The peer URLs that the caller claims to have.
         urls: Vec<String>,
     },
     /// This member refused a call.
     CallRefused {
-        /// The member id that the caller claimed to have; 0 if missing.
-        from: u64,
+        /// The member id that the caller claimed to have; [`MemberId::NONE`] if missing.
+        from: MemberId,
         /// The cluster id that the caller claimed to have; 0 if missing.
-        cluster_id: u64,
+        cluster_id: ClusterId,
         /// The reason.
         refusal: Refusal,
     },
@@ -196,14 +197,14 @@ pub enum Notice {
 #[derive(Clone, Debug, Default)]
 pub struct PeerStatus {
     /// The connected members, and when they were connected.
-    pub active_since: BTreeMap<u64, Instant>,
+    pub active_since: BTreeMap<MemberId, Instant>,
     /// The program (castd or etcd) that each peer ran when it was last connected. The programs may
     /// decide what is proposed, but never how an entry is applied.
-    pub programs: BTreeMap<u64, Program>,
+    pub programs: BTreeMap<MemberId, Program>,
     /// The memory limit for keys that each peer announced when it last connected.
-    pub key_budgets: BTreeMap<u64, KeyBudget>,
+    pub key_budgets: BTreeMap<MemberId, KeyBudget>,
     /// For each member whose link cannot carry entries, the last term whose messages are dropped.
-    pub down_until_term: BTreeMap<u64, u64>,
+    pub down_until_term: BTreeMap<MemberId, Term>,
     /// Whether a peer has reported that this member was removed from the cluster.
     pub removed: bool,
 }
@@ -212,12 +213,12 @@ impl PeerStatus {
     /// Whether a message to or from `peer` is dropped, because the link is down. Election messages
     /// have a higher term, so they pass. In etcd's protocol only the receiver notices a stuck lane,
     /// so incoming messages are dropped too.
-    pub(super) fn drops(&self, peer: u64, message: &Message) -> bool {
-        self.down_until_term.get(&peer).is_some_and(|term| message.term <= *term)
+    pub(super) fn drops(&self, peer: MemberId, message: &Message) -> bool {
+        self.down_until_term.get(&peer).is_some_and(|term| Term::new(message.term) <= *term)
     }
 
     /// Whether this peer ran etcd when it was last connected.
-    pub fn runs_etcd(&self, peer: u64) -> bool {
+    pub fn runs_etcd(&self, peer: MemberId) -> bool {
         matches!(self.programs.get(&peer), Some(Program::Etcd(_)))
     }
 

@@ -13,6 +13,7 @@ use prometheus::{
 };
 
 use super::link::directions::Blocked;
+use crate::MemberId;
 use crate::framework::Published;
 
 /// The label of callers without a link.
@@ -43,7 +44,7 @@ pub struct PeerMetrics {
     restarts: IntCounter,
     undeliverable: IntCounter,
     /// The callers whose metrics are labelled with their ids.
-    known_callers: Published<BTreeSet<u64>>,
+    known_callers: Published<BTreeSet<MemberId>>,
 }
 
 impl PeerMetrics {
@@ -53,7 +54,7 @@ impl PeerMetrics {
     /// When a name is already registered.
     pub fn new(
         registry: &Registry,
-        known_callers: Published<BTreeSet<u64>>,
+        known_callers: Published<BTreeSet<MemberId>>,
     ) -> Result<Self, prometheus::Error> {
         let counters = |name: &str, help: &str, labels: &[&str]| {
             registered(registry, IntCounterVec::new(Opts::new(name, help), labels)?)
@@ -143,9 +144,9 @@ impl PeerMetrics {
     }
 
     /// The metrics of the link from `local_id` to `remote_id`.
-    pub(super) fn link(&self, local_id: u64, remote_id: u64) -> LinkMetrics {
-        let local = format!("{local_id:x}");
-        let remote = format!("{remote_id:x}");
+    pub(super) fn link(&self, local_id: MemberId, remote_id: MemberId) -> LinkMetrics {
+        let local = local_id.to_string();
+        let remote = remote_id.to_string();
         let pair = [local.as_str(), remote.as_str()];
         let one = [remote.as_str()];
         // Creates the counter at 0, so that a rate query shows the first failure.
@@ -172,14 +173,14 @@ impl PeerMetrics {
 
     /// The gauge that is 1 if `remote` is in the list of members of `local`. A member lists itself
     /// too.
-    pub(super) fn known(&self, local: u64, remote: u64) -> IntGauge {
-        self.known.with_label_values(&[format!("{local:x}"), format!("{remote:x}")])
+    pub(super) fn known(&self, local: MemberId, remote: MemberId) -> IntGauge {
+        self.known.with_label_values(&[local.to_string(), remote.to_string()])
     }
 
     /// Removes the metrics of the link from `local` to `remote`, and of the peer's calls.
-    pub(super) fn remove_peer(&self, local: u64, remote: u64) {
-        let local = format!("{local:x}");
-        let remote = format!("{remote:x}");
+    pub(super) fn remove_peer(&self, local: MemberId, remote: MemberId) {
+        let local = local.to_string();
+        let remote = remote.to_string();
         let pair = [local.as_str(), remote.as_str()];
         let one = [remote.as_str()];
         // Fails for metrics that were never used.
@@ -202,7 +203,7 @@ impl PeerMetrics {
     }
 
     /// The metrics of calls from `from`.
-    pub(super) fn caller(&self, from: u64) -> CallerMetrics {
+    pub(super) fn caller(&self, from: MemberId) -> CallerMetrics {
         let counter = |counters: &IntCounterVec| CallerCounter {
             from,
             counters: counters.clone(),
@@ -210,7 +211,7 @@ impl PeerMetrics {
             by_id: OnceLock::new(),
         };
         let is_known = self.known_callers.get().contains(&from);
-        let name = if is_known { format!("{from:x}") } else { UNKNOWN_CALLER.to_owned() };
+        let name = if is_known { from.to_string() } else { UNKNOWN_CALLER.to_owned() };
         CallerMetrics {
             received_bytes: counter(&self.received_bytes),
             appends_received: self.appends_received.clone(),
@@ -275,9 +276,9 @@ pub(super) struct CallerMetrics {
 /// peer may call before this member has received the list of members.
 #[derive(Clone, Debug)]
 pub(super) struct CallerCounter {
-    from: u64,
+    from: MemberId,
     counters: IntCounterVec,
-    known_callers: Published<BTreeSet<u64>>,
+    known_callers: Published<BTreeSet<MemberId>>,
     /// The counter with the caller's id, once the caller is known.
     by_id: OnceLock<IntCounter>,
 }
@@ -291,7 +292,7 @@ impl CallerCounter {
         if let Some(counter) = self.by_id.get() {
             counter.inc_by(value);
         } else if self.known_callers.get().contains(&self.from) {
-            let counter = || self.counters.with_label_values(&[&format!("{:x}", self.from)]);
+            let counter = || self.counters.with_label_values(&[&self.from.to_string()]);
             self.by_id.get_or_init(counter).inc_by(value);
         } else {
             self.counters.with_label_values(&[UNKNOWN_CALLER]).inc_by(value);

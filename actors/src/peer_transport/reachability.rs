@@ -19,6 +19,7 @@ use super::link::queue::Lane;
 use super::messages::{PeerStatus, Protocol};
 use crate::mixed::Program;
 use crate::mvcc::KeyBudget;
+use crate::{MemberId, Term};
 
 /// The reason that is logged when a link is down although heartbeats would pass.
 const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";
@@ -29,17 +30,17 @@ pub(super) enum Effect {
     /// Publish [`Reachability::status`].
     PublishStatus,
     /// Publish the term of a new leader to the lanes.
-    PublishTerm(u64),
+    PublishTerm(Term),
     /// The peer has become active, or now runs another program.
-    Active { peer: u64, program: Program },
+    Active { peer: MemberId, program: Program },
     /// The peer is no longer active.
-    Inactive { peer: u64, reason: String },
+    Inactive { peer: MemberId, reason: String },
     /// The peer's process has probably exited. Raft must be told.
-    Gone { peer: u64, runs_etcd: bool },
+    Gone { peer: MemberId, runs_etcd: bool },
     /// Connections can be opened in one direction only.
-    OneWay { peer: u64, blocked: Blocked },
+    OneWay { peer: MemberId, blocked: Blocked },
     /// The link is no longer one-way: both directions work, or the blocked direction is unknown.
-    OneWayEnded { peer: u64, works_both_ways: bool },
+    OneWayEnded { peer: MemberId, works_both_ways: bool },
 }
 
 /// The streams that a peer currently has open to this member.
@@ -72,8 +73,8 @@ pub(super) struct Reachability {
     /// See [`PeerSettings::lane_timeout`](super::PeerSettings::lane_timeout).
     lane_timeout: Duration,
     /// The latest term in which this member was the leader or followed a leader.
-    term: u64,
-    links: BTreeMap<u64, LinkState>,
+    term: Term,
+    links: BTreeMap<MemberId, LinkState>,
     status: PeerStatus,
     effects: Vec<Effect>,
 }
@@ -82,7 +83,7 @@ impl Reachability {
     pub(super) fn new(lane_timeout: Duration) -> Self {
         Self {
             lane_timeout,
-            term: 0,
+            term: Term::ZERO,
             links: BTreeMap::new(),
             status: PeerStatus::default(),
             effects: Vec::new(),
@@ -101,7 +102,7 @@ impl Reachability {
     /// Whether a raft message must be dropped instead of queued. `uses_etcd_stream` is whether a
     /// stream of etcd's protocol would carry the message.
     pub(super) fn drops(&self, message: &Message, uses_etcd_stream: bool) -> bool {
-        let peer = message.to;
+        let peer = MemberId::new(message.to);
         // Entries do not wait for a connection. Raft must learn of the loss, and then retransmits.
         let is_append = message.msg_type() == MessageType::MsgAppend;
         if is_append && !uses_etcd_stream && self.is_unreachable(peer) {
@@ -111,7 +112,7 @@ impl Reachability {
     }
 
     /// Whether the peer is inactive, and the last attempt to dial it has failed.
-    fn is_unreachable(&self, peer: u64) -> bool {
+    fn is_unreachable(&self, peer: MemberId) -> bool {
         let Some(link) = self.links.get(&peer) else { return false };
         link.directions.dialling.has_failed() && !self.status.active_since.contains_key(&peer)
     }
@@ -120,7 +121,7 @@ impl Reachability {
     /// lane's own connection. `opened_by` is the program that opened the stream.
     pub(super) fn prefers_etcd_stream(
         &self,
-        peer: u64,
+        peer: MemberId,
         lane: Lane,
         opened_by: Option<Program>,
     ) -> bool {
@@ -136,7 +137,7 @@ impl Reachability {
     }
 
     /// Records a new link without connections. It replaces an earlier link to the peer.
-    pub(super) fn add_link(&mut self, peer: u64, now: Instant) {
+    pub(super) fn add_link(&mut self, peer: MemberId, now: Instant) {
         let link = LinkState {
             connected_to: None,
             lanes: LaneStates::new(now),
@@ -145,7 +146,7 @@ impl Reachability {
         self.links.insert(peer, link);
     }
 
-    pub(super) fn remove_link(&mut self, peer: u64, reason: &str) {
+    pub(super) fn remove_link(&mut self, peer: MemberId, reason: &str) {
         self.status.programs.remove(&peer);
         self.status.down_until_term.remove(&peer);
         self.clear_connection(peer, reason);
@@ -165,7 +166,7 @@ impl Reachability {
         let mut term = self.term;
         for message in messages {
             if matches!(message.msg_type(), MsgAppend | MsgHeartbeat | MsgHeartbeatResponse) {
-                term = term.max(message.term);
+                term = term.max(Term::new(message.term));
             }
         }
         if term > self.term {
@@ -178,7 +179,7 @@ impl Reachability {
     /// Records that the urgent lane has connected. `is_dialled` is false if the peer called back.
     pub(super) fn connected(
         &mut self,
-        peer: u64,
+        peer: MemberId,
         program: Program,
         is_dialled: bool,
         now: Instant,
@@ -195,7 +196,7 @@ impl Reachability {
     }
 
     /// Records that the urgent lane has lost its connection.
-    pub(super) fn disconnected(&mut self, peer: u64, reason: &str) {
+    pub(super) fn disconnected(&mut self, peer: MemberId, reason: &str) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.directions.dialling = Dialling::Pending;
         link.directions.has_called = false;
@@ -203,14 +204,14 @@ impl Reachability {
     }
 
     /// Records that the urgent lane could not connect. [`Self::update_peer`] must follow.
-    pub(super) fn dial_failed(&mut self, peer: u64, is_turned_away: bool) {
+    pub(super) fn dial_failed(&mut self, peer: MemberId, is_turned_away: bool) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.directions.dialling =
             if is_turned_away { Dialling::TurnedAway } else { Dialling::Unanswered };
     }
 
     /// Records a request from the peer. [`Self::update_peer`] must follow.
-    pub(super) fn called(&mut self, peer: u64) {
+    pub(super) fn called(&mut self, peer: MemberId) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.directions.has_called = true;
         // The peer is running, so it does not count as gone before the next attempt has failed.
@@ -220,7 +221,7 @@ impl Reachability {
     }
 
     /// Records that the peer has opened a stream of etcd's protocol.
-    pub(super) fn etcd_stream_opened(&mut self, peer: u64, program: Program, now: Instant) {
+    pub(super) fn etcd_stream_opened(&mut self, peer: MemberId, program: Program, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         // A peer that now runs etcd cannot confirm that a stuck lane works again.
         if program != Program::Castd && link.lanes.stuck_in_term.is_some() {
@@ -232,7 +233,7 @@ impl Reachability {
     /// Records the protocol of a lane's connection; `None` if the lane has lost its connection.
     pub(super) fn lane_changed(
         &mut self,
-        peer: u64,
+        peer: MemberId,
         lane: Lane,
         protocol: Option<Protocol>,
         now: Instant,
@@ -243,7 +244,7 @@ impl Reachability {
     }
 
     /// Records the term in which the bulk lane got stuck; `None` if the lane works again.
-    pub(super) fn set_stuck(&mut self, peer: u64, term: Option<u64>, now: Instant) {
+    pub(super) fn set_stuck(&mut self, peer: MemberId, term: Option<Term>, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.lanes.stuck_in_term = term;
         link.lanes.last_stall = None;
@@ -251,7 +252,7 @@ impl Reachability {
     }
 
     /// Records a stall of the bulk lane, which takes the link down for `lane_timeout`.
-    pub(super) fn stalled(&mut self, peer: u64, now: Instant) {
+    pub(super) fn stalled(&mut self, peer: MemberId, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.lanes.last_stall = Some(LastStall { term: self.term, at: now });
         self.update_down_links(now);
@@ -269,9 +270,9 @@ impl Reachability {
     /// or an open gRPC stream, even if the peer is inactive.
     pub(super) fn set_key_budget(
         &mut self,
-        peer: u64,
+        peer: MemberId,
         budget: Option<KeyBudget>,
-        has_grpc_stream: impl Fn(u64) -> bool,
+        has_grpc_stream: impl Fn(MemberId) -> bool,
     ) {
         let budgets = &mut self.status.key_budgets;
         if budgets.get(&peer) == budget.as_ref() {
@@ -287,7 +288,7 @@ impl Reachability {
 
     /// Decides whether a peer that cannot be dialled is active through its streams of etcd's
     /// protocol, or is gone. The cases are in [`super::link::directions`].
-    pub(super) fn update_peer(&mut self, peer: u64, streams: OpenStreams, now: Instant) {
+    pub(super) fn update_peer(&mut self, peer: MemberId, streams: OpenStreams, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let directions = &mut link.directions;
         let relied_on_streams = directions.relies_on_streams;
@@ -323,7 +324,7 @@ impl Reachability {
             return;
         }
         self.status.down_until_term = down_until_term;
-        let peers: Vec<u64> = self.links.keys().copied().collect();
+        let peers: Vec<MemberId> = self.links.keys().copied().collect();
         for peer in peers {
             if let Some(program) = self.links[&peer].connected_to {
                 self.set_connection(peer, program, now);
@@ -333,7 +334,7 @@ impl Reachability {
     }
 
     /// Reports a link that has become one-way, or is no longer one-way.
-    pub(super) fn check_directions(&mut self, peer: u64, streams: OpenStreams, now: Instant) {
+    pub(super) fn check_directions(&mut self, peer: MemberId, streams: OpenStreams, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let has_stream = streams.has_any();
         let Some(blocked) = link.directions.check(has_stream, now) else { return };
@@ -346,7 +347,7 @@ impl Reachability {
     }
 
     /// Records a connection for heartbeats. The peer is active unless its link is down.
-    fn set_connection(&mut self, peer: u64, program: Program, now: Instant) {
+    fn set_connection(&mut self, peer: MemberId, program: Program, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.connected_to = Some(program);
         if self.status.down_until_term.contains_key(&peer) {
@@ -357,14 +358,14 @@ impl Reachability {
     }
 
     /// Records that the peer has no connection for heartbeats, so it is inactive.
-    pub(super) fn clear_connection(&mut self, peer: u64, reason: &str) {
+    pub(super) fn clear_connection(&mut self, peer: MemberId, reason: &str) {
         if let Some(link) = self.links.get_mut(&peer) {
             link.connected_to = None;
         }
         self.deactivate(peer, reason);
     }
 
-    fn activate(&mut self, peer: u64, program: Program, now: Instant) {
+    fn activate(&mut self, peer: MemberId, program: Program, now: Instant) {
         let is_active = self.status.active_since.contains_key(&peer);
         if is_active && self.status.programs.get(&peer) == Some(&program) {
             return;
@@ -375,7 +376,7 @@ impl Reachability {
         self.effects.push(Effect::PublishStatus);
     }
 
-    fn deactivate(&mut self, peer: u64, reason: &str) {
+    fn deactivate(&mut self, peer: MemberId, reason: &str) {
         if self.status.active_since.remove(&peer).is_none() {
             return;
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const PEER: u64 = 2;
+const PEER: MemberId = MemberId::new(2);
 const LANE_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_STREAMS: OpenStreams = OpenStreams { has_grpc: false, etcd_protocol: None };
 const ACTIVE: Effect = Effect::Active { peer: PEER, program: Program::Castd };
@@ -14,12 +14,15 @@ fn with_active_peer(is_dialled: bool, now: Instant) -> Reachability {
     core.add_link(PEER, now);
     core.observe_term(&[message(MessageType::MsgHeartbeat, 3)], now);
     core.connected(PEER, Program::Castd, is_dialled, now);
-    assert_eq!(core.take_effects(), [Effect::PublishTerm(3), ACTIVE, Effect::PublishStatus]);
+    assert_eq!(
+        core.take_effects(),
+        [Effect::PublishTerm(Term::new(3)), ACTIVE, Effect::PublishStatus]
+    );
     core
 }
 
 fn message(kind: MessageType, term: u64) -> Message {
-    Message { msg_type: kind.into(), to: PEER, term, ..Message::default() }
+    Message { msg_type: kind.into(), to: PEER.get(), term, ..Message::default() }
 }
 
 fn inactive(reason: &str) -> Effect {
@@ -81,7 +84,7 @@ fn peer_that_cannot_be_dialled_is_active_while_its_etcd_stream_is_open() {
 fn stuck_link_passes_only_elections_until_the_next_leader() {
     let now = Instant::now();
     let mut core = with_active_peer(true, now);
-    core.set_stuck(PEER, Some(3), now);
+    core.set_stuck(PEER, Some(Term::new(3)), now);
     assert_eq!(core.take_effects()[0], inactive(NO_ENTRIES));
     assert!(core.drops(&message(MessageType::MsgHeartbeat, 3), false));
 
@@ -91,6 +94,6 @@ fn stuck_link_passes_only_elections_until_the_next_leader() {
     assert_eq!(core.take_effects(), [], "a candidate is not a leader");
 
     core.observe_term(&[message(MessageType::MsgAppend, 4)], now);
-    assert_eq!(core.take_effects()[..2], [Effect::PublishTerm(4), ACTIVE]);
+    assert_eq!(core.take_effects()[..2], [Effect::PublishTerm(Term::new(4)), ACTIVE]);
     assert!(core.status().down_until_term.is_empty());
 }

@@ -9,10 +9,10 @@ use castd_storage::block_file::BlockFiles;
 use tokio::sync::Semaphore;
 
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
-use crate::EtcdVersion;
 use crate::framework::request_timeout;
 use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
+use crate::{EtcdVersion, LogIndex};
 
 /// Maximum size of a message, as in etcd. It must exceed the largest entry that any member accepts
 /// from its clients, plus the rest of the message that carries the entry.
@@ -114,10 +114,10 @@ impl Default for EtcdLimits {
 impl PeerSettings {
     /// The answer to a peer that asks for this member's versions. `held` is a lower version to
     /// report instead of the real one; see `MonitorStatus::held_version`.
-    pub fn info(&self, held: Option<EtcdVersion>, applied_index: u64) -> Answer {
+    pub fn info(&self, held: Option<EtcdVersion>, applied_index: LogIndex) -> Answer {
         let version = held.map_or_else(|| self.version.clone(), |held| held.to_string());
         let cluster_version = self.cluster_version.clone();
-        let info = answer::Info { version, cluster_version, applied_index };
+        let info = answer::Info { version, cluster_version, applied_index: applied_index.get() };
         Answer { answer: Some(answer::Answer::Info(info)) }
     }
 

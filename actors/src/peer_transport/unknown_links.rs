@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::actor::PeerTransport;
+use crate::MemberId;
 
 impl PeerTransport {
     /// Starts a link to a caller that is not in the list of members. This member may be behind, and
     /// the caller may be the leader, which needs this member's responses.
-    pub(super) fn link_unknown_peer(&mut self, from: u64, urls: Vec<String>, now: Instant) {
+    pub(super) fn link_unknown_peer(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         let Some(cluster) = &self.cluster else { return };
         if cluster.removed.contains(&from) || urls.is_empty() {
             return;
@@ -25,7 +26,7 @@ impl PeerTransport {
 
     /// Keeps or restarts the link to an unknown peer that raft sends to. Waiting for the peer's
     /// next call would not work: a peer with an open stream does not call again.
-    pub(super) fn keep_unknown_peer(&mut self, to: u64, now: Instant) {
+    pub(super) fn keep_unknown_peer(&mut self, to: MemberId, now: Instant) {
         if self.unknown_peers.contains(to) {
             self.unknown_peers.touch(to, now);
         } else if !self.links.contains_key(&to)
@@ -36,7 +37,7 @@ impl PeerTransport {
     }
 
     /// If the caller is an unknown peer with a link, keeps the link and updates its URLs.
-    pub(super) fn refresh_unknown_peer(&mut self, from: u64, urls: Vec<String>, now: Instant) {
+    pub(super) fn refresh_unknown_peer(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         if !self.unknown_peers.contains(from) {
             return;
         }
@@ -62,7 +63,7 @@ impl PeerTransport {
 
     /// Removes the link to an unknown peer. Its metrics are removed too, because callers can claim
     /// any number of ids.
-    fn remove_unknown_peer(&mut self, id: u64, reason: &str) {
+    fn remove_unknown_peer(&mut self, id: MemberId, reason: &str) {
         if let Some(link) = self.links.get(&id) {
             self.unknown_peers.keep_urls(id, link.urls.clone());
         }

@@ -8,6 +8,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use crate::MemberId;
+
 /// Maximum number of unknown peers with a link.
 const LINKED_MAX: usize = 16;
 /// Maximum number of peers whose URLs are kept after their links have stopped.
@@ -17,9 +19,9 @@ const REMOVED_MAX: usize = 64;
 pub(super) struct UnknownPeers {
     idle_timeout: Duration,
     /// Peers with a link, and the time of the last message from or to each.
-    last_active: BTreeMap<u64, Instant>,
+    last_active: BTreeMap<MemberId, Instant>,
     /// The URLs of peers whose links have stopped, oldest first.
-    removed: VecDeque<(u64, Vec<String>)>,
+    removed: VecDeque<(MemberId, Vec<String>)>,
 }
 
 impl UnknownPeers {
@@ -27,16 +29,16 @@ impl UnknownPeers {
         Self { idle_timeout, last_active: BTreeMap::new(), removed: VecDeque::new() }
     }
 
-    pub(super) fn contains(&self, id: u64) -> bool {
+    pub(super) fn contains(&self, id: MemberId) -> bool {
         self.last_active.contains_key(&id)
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn ids(&self) -> impl Iterator<Item = MemberId> {
         self.last_active.keys().copied()
     }
 
     /// Adds a peer. If there are too many, removes and returns the peer that was idle longest.
-    pub(super) fn insert(&mut self, id: u64, now: Instant) -> Option<u64> {
+    pub(super) fn insert(&mut self, id: MemberId, now: Instant) -> Option<MemberId> {
         let is_full = self.last_active.len() >= LINKED_MAX && !self.contains(id);
         let mut evicted = None;
         if is_full && let Some((&oldest, _)) = self.last_active.iter().min_by_key(|(_, at)| **at) {
@@ -48,20 +50,20 @@ impl UnknownPeers {
     }
 
     /// Records a message from or to the peer, if it has a link.
-    pub(super) fn touch(&mut self, id: u64, now: Instant) {
+    pub(super) fn touch(&mut self, id: MemberId, now: Instant) {
         if let Some(last_active) = self.last_active.get_mut(&id) {
             *last_active = now;
         }
     }
 
     /// Removes and returns the peers that were idle for too long.
-    pub(super) fn expire(&mut self, now: Instant) -> Vec<u64> {
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<MemberId> {
         let is_idle = |at: &Instant| now.saturating_duration_since(*at) > self.idle_timeout;
         self.last_active.extract_if(.., |_, at| is_idle(at)).map(|(id, _)| id).collect()
     }
 
     /// Keeps the URLs of a peer whose link has stopped.
-    pub(super) fn keep_urls(&mut self, id: u64, urls: Vec<String>) {
+    pub(super) fn keep_urls(&mut self, id: MemberId, urls: Vec<String>) {
         self.removed.push_back((id, urls));
         if self.removed.len() > REMOVED_MAX {
             self.removed.pop_front();
@@ -69,13 +71,13 @@ impl UnknownPeers {
     }
 
     /// Removes and returns the kept URLs of a peer.
-    pub(super) fn take_urls(&mut self, id: u64) -> Option<Vec<String>> {
+    pub(super) fn take_urls(&mut self, id: MemberId) -> Option<Vec<String>> {
         let at = self.removed.iter().position(|(removed, _)| *removed == id)?;
         self.removed.remove(at).map(|(_, urls)| urls)
     }
 
     /// Removes the peers that are no longer unknown.
-    pub(super) fn retain(&mut self, is_unknown: impl Fn(u64) -> bool) {
+    pub(super) fn retain(&mut self, is_unknown: impl Fn(MemberId) -> bool) {
         self.last_active.retain(|id, _| is_unknown(*id));
     }
 
@@ -90,47 +92,51 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
+    const fn id(number: u64) -> MemberId {
+        MemberId::new(number)
+    }
+
     #[test]
     fn idle_peers_expire() {
         let start = Instant::now();
         let mut peers = UnknownPeers::new(6 * SECOND);
-        for id in 1..=3 {
-            assert_eq!(peers.insert(id, start), None);
+        for number in 1..=3 {
+            assert_eq!(peers.insert(id(number), start), None);
         }
-        peers.touch(1, start + 4 * SECOND);
-        peers.insert(2, start + 5 * SECOND);
-        peers.touch(9, start + 5 * SECOND);
-        assert_eq!(peers.expire(start + 6 * SECOND), [0; 0]);
-        assert_eq!(peers.expire(start + 7 * SECOND), [3]);
-        assert_eq!(peers.ids().collect::<Vec<_>>(), [1, 2]);
-        assert_eq!(peers.expire(start + 11 * SECOND), [1]);
-        assert_eq!(peers.expire(start + 3600 * SECOND), [2]);
+        peers.touch(id(1), start + 4 * SECOND);
+        peers.insert(id(2), start + 5 * SECOND);
+        peers.touch(id(9), start + 5 * SECOND);
+        assert_eq!(peers.expire(start + 6 * SECOND), []);
+        assert_eq!(peers.expire(start + 7 * SECOND), [id(3)]);
+        assert_eq!(peers.ids().collect::<Vec<_>>(), [id(1), id(2)]);
+        assert_eq!(peers.expire(start + 11 * SECOND), [id(1)]);
+        assert_eq!(peers.expire(start + 3600 * SECOND), [id(2)]);
     }
 
     #[test]
     fn urls_of_the_last_removed_peers_are_kept() {
         let mut peers = UnknownPeers::new(SECOND);
-        for id in 0..70 {
-            peers.keep_urls(id, vec![id.to_string()]);
+        for number in 0..70 {
+            peers.keep_urls(id(number), vec![number.to_string()]);
         }
-        assert_eq!(peers.take_urls(5), None);
-        assert_eq!(peers.take_urls(6), Some(vec!["6".to_owned()]));
-        assert_eq!(peers.take_urls(6), None);
-        assert_eq!(peers.take_urls(69), Some(vec!["69".to_owned()]));
+        assert_eq!(peers.take_urls(id(5)), None);
+        assert_eq!(peers.take_urls(id(6)), Some(vec!["6".to_owned()]));
+        assert_eq!(peers.take_urls(id(6)), None);
+        assert_eq!(peers.take_urls(id(69)), Some(vec!["69".to_owned()]));
     }
 
     #[test]
     fn new_peer_when_full_evicts_the_longest_idle() {
         let start = Instant::now();
         let mut peers = UnknownPeers::new(6 * SECOND);
-        for id in 0..16 {
-            assert_eq!(peers.insert(id, start), None);
+        for number in 0..16 {
+            assert_eq!(peers.insert(id(number), start), None);
         }
-        peers.touch(0, start + SECOND);
-        assert_eq!(peers.insert(7, start + SECOND), None, "it is in the set already");
-        assert_eq!(peers.insert(16, start + SECOND), Some(1));
-        assert_eq!(peers.insert(17, start + 2 * SECOND), Some(2));
-        assert!(peers.contains(0) && peers.contains(7) && !peers.contains(1));
+        peers.touch(id(0), start + SECOND);
+        assert_eq!(peers.insert(id(7), start + SECOND), None, "it is in the set already");
+        assert_eq!(peers.insert(id(16), start + SECOND), Some(id(1)));
+        assert_eq!(peers.insert(id(17), start + 2 * SECOND), Some(id(2)));
+        assert!(peers.contains(id(0)) && peers.contains(id(7)) && !peers.contains(id(1)));
         assert_eq!(peers.ids().count(), 16);
     }
 }

@@ -16,6 +16,7 @@ use crate::cluster::ClusterState;
 use crate::framework::Error;
 use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
+use crate::{ClusterId, MemberId};
 
 const CLUSTER_ID: &str = "castd-cluster-id";
 const FROM: &str = "castd-from";
@@ -139,15 +140,15 @@ pub(super) struct CallMetadata {
 impl CallMetadata {
     /// `peer_urls` are this member's own URLs. A peer that does not know this member yet needs
     /// them.
-    pub(super) fn new(settings: &PeerSettings, to: u64, peer_urls: &[String]) -> Self {
+    pub(super) fn new(settings: &PeerSettings, to: MemberId, peer_urls: &[String]) -> Self {
         let ascii = |text: String| {
             // An invalid version is sent as an empty one, and refused.
             text.parse().unwrap_or_else(|_| AsciiMetadataValue::from_static(""))
         };
         Self {
-            cluster_id: ascii(format!("{:016x}", settings.identity.cluster_id)),
-            from: ascii(format!("{:016x}", settings.identity.member_id)),
-            to: ascii(format!("{to:016x}")),
+            cluster_id: ascii(format!("{:016}", settings.identity.cluster_id)),
+            from: ascii(format!("{:016}", settings.identity.member_id)),
+            to: ascii(format!("{to:016}")),
             version: ascii(settings.version.clone()),
             peer_urls: ascii(peer_urls.join(",")),
             key_budget: settings
@@ -185,17 +186,17 @@ pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
 
 /// Whether a message of a peer may be passed to raft: it has the right sender and receiver, and is
 /// neither a snapshot nor a local message.
-pub(super) fn is_valid(message: &Message, from: u64, to: u64) -> bool {
+pub(super) fn is_valid(message: &Message, from: MemberId, to: MemberId) -> bool {
     matches!(Lane::of(message.msg_type()), Some(Lane::Urgent | Lane::Bulk))
-        && message.from == from
-        && message.to == to
+        && message.from == from.get()
+        && message.to == to.get()
 }
 
 /// The member id and cluster id that a caller claims to have; 0 if missing.
 pub(super) fn claimed_ids(metadata: &MetadataMap) -> Identity {
     Identity {
-        member_id: id(metadata, FROM).unwrap_or(0),
-        cluster_id: id(metadata, CLUSTER_ID).unwrap_or(0),
+        member_id: MemberId::new(id(metadata, FROM).unwrap_or(0)),
+        cluster_id: ClusterId::new(id(metadata, CLUSTER_ID).unwrap_or(0)),
     }
 }
 
@@ -221,15 +222,15 @@ pub(super) fn check_call(
     identity: Identity,
     version: &str,
     cluster: &ClusterState,
-) -> Result<u64, Refusal> {
-    let from = id(metadata, FROM).unwrap_or(0);
-    if from == 0 {
+) -> Result<MemberId, Refusal> {
+    let from = MemberId::new(id(metadata, FROM).unwrap_or(0));
+    if from == MemberId::NONE {
         return Err(Refusal::MissingMemberId);
     }
-    if id(metadata, CLUSTER_ID) != Some(identity.cluster_id) {
+    if id(metadata, CLUSTER_ID) != Some(identity.cluster_id.get()) {
         return Err(Refusal::ClusterMismatch);
     }
-    if id(metadata, TO) != Some(identity.member_id) || from == identity.member_id {
+    if id(metadata, TO) != Some(identity.member_id.get()) || from == identity.member_id {
         return Err(Refusal::MemberMismatch);
     }
     if cluster.removed.contains(&from) {

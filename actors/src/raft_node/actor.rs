@@ -130,10 +130,17 @@ impl RaftNode {
 
     /// Index and term of every entry of the log that is not compacted.
     #[cfg(feature = "sim")]
-    pub fn log_terms(&self) -> Vec<(u64, u64)> {
+    pub fn log_terms(&self) -> Vec<crate::EntryId> {
+        use crate::{EntryId, LogIndex, Term};
+
         let log = &self.core.node.raft.raft_log;
-        let entries = log.first_index()..=log.last_index();
-        entries.filter_map(|index| Some((index, log.term(index).ok()?))).collect()
+        let mut ids = Vec::new();
+        for index in log.first_index()..=log.last_index() {
+            if let Ok(term) = log.term(index) {
+                ids.push(EntryId { index: LogIndex::new(index), term: Term::new(term) });
+            }
+        }
+        ids
     }
 
     fn tick(&mut self, context: &mut Context<Self>) {

@@ -40,6 +40,7 @@ use crate::framework::{Error, InjectedFault, is_injected};
 use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::Append;
+use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// raft-rs and the state machines around it. `S` is the state of a received snapshot.
 pub struct RaftCore<S = ReceivedSnapshot> {
@@ -51,9 +52,9 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// The last tick at which this member had a live leader, or [`Tick::START`].
     leader_seen_at: Tick,
     /// The last index that the state machine has applied.
-    applied: u64,
+    applied: LogIndex,
     /// The connected members, each with the tick at which it connected.
-    connected_since: BTreeMap<u64, Tick>,
+    connected_since: BTreeMap<MemberId, Tick>,
     elections: Elections,
     disk_watchdog: DiskWatchdog,
     quarantine: Option<Quarantine>,
@@ -110,13 +111,13 @@ impl<S> RaftCore<S> {
     /// # Errors
     /// When the settings or the log contradict each other.
     pub fn new(mut settings: RaftSettings, store: LogStore) -> Result<Self, raft::Error> {
-        settings.election_ticks = settings.election_ticks.max(2);
+        settings.election_ticks = settings.election_ticks.max(Ticks::new(2));
         validation::check_recovered(&store, settings.applied)?;
         let config = Config {
-            id: settings.member_id,
-            election_tick: settings.election_ticks,
+            id: settings.member_id.get(),
+            election_tick: settings.election_ticks.to_raft(),
             heartbeat_tick: 1,
-            applied: settings.applied,
+            applied: settings.applied.get(),
             max_size_per_msg: MESSAGE_BYTES_MAX,
             max_inflight_msgs: inflight_max(&settings),
             check_quorum: true,
@@ -128,7 +129,7 @@ impl<S> RaftCore<S> {
             ..Config::default()
         };
         let hard_state = store.initial_state()?.hard_state;
-        let durability = Durability::new(&hard_state, store.last_index()?);
+        let durability = Durability::new(&hard_state, store.last());
         let mut node = RawNode::new(&config, store, &logger())?;
         if settings.campaign_at_once && may_campaign(&node.raft, Health::default(), Reason::Start) {
             node.campaign()?;
@@ -202,8 +203,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    fn propose(&mut self, id: u64, entry: Entry, only_in_term: Option<u64>, reply: Reply) {
-        let has_leader = self.elections.presumed_leader(&self.node.raft) != raft::INVALID_ID;
+    fn propose(&mut self, id: u64, entry: Entry, only_in_term: Option<Term>, reply: Reply) {
+        let has_leader = self.elections.presumed_leader(&self.node.raft) != MemberId::NONE;
         self.proposals.add(id, entry, only_in_term, reply, self.now, has_leader);
     }
 
@@ -219,7 +220,7 @@ impl<S> RaftCore<S> {
                 RaftInbound::Snapshot { message, state, hold } => {
                     self.step_snapshot(message, state, hold, effects);
                 }
-                RaftInbound::Unreachable(id) => self.node.report_unreachable(id),
+                RaftInbound::Unreachable(id) => self.node.report_unreachable(id.get()),
                 RaftInbound::Gone { peer, runs_etcd } => {
                     let failover = &mut self.elections.failover;
                     let was_leader =
@@ -227,7 +228,7 @@ impl<S> RaftCore<S> {
                     // The peer may only be behind a firewall. If it runs etcd, it can still forward
                     // this member's proposals to the next leader, so they must not fail early.
                     if was_leader && !runs_etcd {
-                        self.proposals.record_leader_gone(self.node.raft.term);
+                        self.proposals.record_leader_gone(self.node.raft.current_term());
                     }
                 }
                 RaftInbound::SnapshotSent { to, arrived } => {
@@ -243,8 +244,8 @@ impl<S> RaftCore<S> {
         match validation::validate(&self.node.raft, &message, self.now - self.leader_seen_at) {
             Verdict::Accept => {}
             Verdict::Drop(reason) => {
-                let from = format!("{:x}", message.from);
-                tracing::warn!(from, ?kind, reason, "dropped a message of another member");
+                let from = MemberId::new(message.from);
+                tracing::warn!(%from, ?kind, reason, "dropped a message of another member");
                 return;
             }
             Verdict::Fatal(reason) => {
@@ -351,7 +352,7 @@ impl<S> RaftCore<S> {
         self.elections.advance_first(&mut self.node, &self.connected_since);
         let health = self.health();
         self.elections.tick(&mut self.node, health);
-        self.outgoing.extend(self.removal.heartbeats(self.now, self.node.raft.term));
+        self.outgoing.extend(self.removal.heartbeats(self.now, self.node.raft.current_term()));
         self.reads.allow_overlap();
         self.proposals.fail_withdrawn();
         self.expire_requests();
@@ -370,7 +371,7 @@ impl<S> RaftCore<S> {
     }
 
     /// Sets the members that are connected now.
-    pub fn set_connected(&mut self, connected: impl IntoIterator<Item = u64>) {
+    pub fn set_connected(&mut self, connected: impl IntoIterator<Item = MemberId>) {
         let before = std::mem::take(&mut self.connected_since);
         for id in connected {
             let since = before.get(&id).copied().unwrap_or(self.now);
@@ -381,7 +382,7 @@ impl<S> RaftCore<S> {
     /// Handles messages that PeerTransport's mailbox had no room for.
     pub fn report_unsent(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgSnapshot) {
-            self.snapshots.finish_send(&mut self.node, message.to, false, self.now);
+            self.snapshots.finish_send(&mut self.node, MemberId::new(message.to), false, self.now);
         }
         let receivers: BTreeSet<u64> = messages.iter().map(|message| message.to).collect();
         for id in receivers {
@@ -414,12 +415,12 @@ impl<S> RaftCore<S> {
         self.take_urgent_messages();
         // Like urgent messages, read indexes do not wait for room in the append window.
         for state in internals::take_read_states(&mut self.node) {
-            self.reads.confirm(&state.request_ctx, state.index);
+            self.reads.confirm(&state.request_ctx, LogIndex::new(state.index));
         }
         self.send_committed(effects);
         self.proposals.fail_sent_to_gone_leader(&self.node.raft);
         let waits = !is_injected(InjectedFault::ReadNotAwaited);
-        self.reads.answer(if waits { self.applied } else { u64::MAX });
+        self.reads.answer(if waits { self.applied } else { LogIndex::MAX });
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
@@ -436,7 +437,7 @@ impl<S> RaftCore<S> {
         assert!(self.appending.len() <= APPEND_WINDOW, "too many appends are not confirmed");
         assert!(self.applying.len() <= COMMIT_WINDOW, "too many batches are not applied");
         debug_assert!(
-            self.applied <= self.node.raft.raft_log.committed,
+            self.applied <= self.node.raft.committed_index(),
             "entry {} is applied but not committed",
             self.applied
         );
@@ -466,9 +467,10 @@ impl<S> RaftCore<S> {
     /// Drops the outgoing snapshots of a quarantined member, and treats each as a failed send.
     fn withhold_snapshots(&mut self) {
         let is_snapshot = |message: &mut Message| message.msg_type() == MessageType::MsgSnapshot;
-        for Message { to, .. } in self.outgoing.extract_if(.., is_snapshot) {
+        for message in self.outgoing.extract_if(.., is_snapshot) {
+            let to = MemberId::new(message.to);
             tracing::warn!(
-                to = format!("{to:x}"),
+                to = %to,
                 "data differs from other members: not sending a snapshot. Let a member with the right data \
                  lead, or see QUARANTINE.md"
             );
@@ -493,7 +495,7 @@ impl<S> RaftCore<S> {
         let ready_number = ready.number();
         self.outgoing.extend(ready.take_messages());
         for state in ready.take_read_states() {
-            self.reads.confirm(&state.request_ctx, state.index);
+            self.reads.confirm(&state.request_ctx, LogIndex::new(state.index));
         }
         if !ready.snapshot().is_empty() {
             self.begin_install(ready.snapshot(), effects);
@@ -529,7 +531,7 @@ impl<S> RaftCore<S> {
         self.held_messages.push_back(HeldMessages { ready_number, messages });
         self.appending.push_back(Appending { ready_number, since: self.now });
         let raft = &self.node.raft;
-        self.durability.record_append(ready_number, &raft.hard_state(), raft.raft_log.last_index());
+        self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
         effects.appends.extend(self.snapshots.hold_append(append));
     }
@@ -584,7 +586,7 @@ impl<S> RaftCore<S> {
     fn send_committed(&mut self, effects: &mut Effects<S>) {
         while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
             let committed: Vec<Entry> = self.committed.drain(..size.entries).collect();
-            let last = committed.last().map_or(0, |entry| entry.index);
+            let last = committed.last().map_or(LogIndex::ZERO, |entry| LogIndex::new(entry.index));
             let previous = self.applying.back().map_or(self.applied, |batch| batch.last_index);
             debug_assert!(
                 self.snapshots.is_busy() || last == previous + size.entries as u64,
@@ -603,7 +605,7 @@ impl<S> RaftCore<S> {
         }
     }
 
-    fn finish_apply(&mut self, index: u64) {
+    fn finish_apply(&mut self, index: LogIndex) {
         while self.applying.front().is_some_and(|batch| batch.last_index <= index) {
             self.applying.pop_front();
         }
@@ -614,13 +616,13 @@ impl<S> RaftCore<S> {
     /// Tells raft the applied index, capped at the last durable index. After a snapshot is
     /// installed, the WAL must have stored its marker first.
     fn advance_apply(&mut self) {
-        let log = &self.node.raft.raft_log;
-        self.snapshots.log_persisted(log.persisted);
-        let applied = self.applied.min(log.committed).min(log.persisted);
-        if applied <= log.applied {
+        let raft = &self.node.raft;
+        self.snapshots.log_persisted(raft.persisted_index());
+        let applied = self.applied.min(raft.committed_index()).min(raft.persisted_index());
+        if applied <= raft.applied_index() {
             return;
         }
-        self.node.advance_apply_to(applied);
+        self.node.advance_apply_to(applied.get());
         let conf_state = self.membership.conf_state_at(applied);
         self.node.mut_store().set_applied(applied, conf_state);
         compact_log(&mut self.node, &self.settings, &mut self.snapshots.sent);
@@ -629,14 +631,14 @@ impl<S> RaftCore<S> {
     /// Replaces the log in memory by a snapshot, and has ApplyLoop install its state.
     fn begin_install(&mut self, snapshot: &Snapshot, effects: &mut Effects<S>) {
         let metadata = snapshot.get_metadata();
-        let index = metadata.index;
-        let term = metadata.term;
+        let index = LogIndex::new(metadata.index);
+        let term = Term::new(metadata.term);
         let Some(state) = self.snapshots.begin_install(metadata) else {
             effects.fatal = Some(format!("raft installs a snapshot at {index} without a state"));
             return;
         };
-        tracing::info!(index, term, "applying snapshot");
-        self.node.mut_store().reset((index, term), metadata.get_conf_state().clone());
+        tracing::info!(index = index.get(), term = term.get(), "applying snapshot");
+        self.node.mut_store().reset(EntryId { index, term }, metadata.get_conf_state().clone());
         // The snapshot covers the committed entries and membership changes that still wait.
         self.committed.clear();
         self.membership.clear();
@@ -645,12 +647,12 @@ impl<S> RaftCore<S> {
     }
 
     /// Handles the installation of the snapshot at `index`: the WAL now continues after it.
-    fn finish_install(&mut self, index: u64, effects: &mut Effects<S>) {
+    fn finish_install(&mut self, index: LogIndex, effects: &mut Effects<S>) {
         let Some((marker, appends)) = self.snapshots.finish_install(index) else {
-            tracing::warn!(index, "ignored an unexpected snapshot installation");
+            tracing::warn!(index = index.get(), "ignored an unexpected snapshot installation");
             return;
         };
-        tracing::info!(index, "applied snapshot");
+        tracing::info!(index = index.get(), "applied snapshot");
         self.applied = self.applied.max(index);
         self.applying.clear();
         if !is_injected(InjectedFault::SnapshotWithoutMarker) {
@@ -676,10 +678,10 @@ impl<S> RaftCore<S> {
         }
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader && !raft.promotable() {
-            let index = self.membership.newest_index().unwrap_or(raft.raft_log.committed);
-            let deadline = self.now + Ticks::new(self.settings.request_timeout_ticks);
+            let index = self.membership.newest_index().unwrap_or(raft.committed_index());
+            let deadline = self.now + self.settings.request_timeout_ticks;
             self.removal = Removal::new(raft, index, deadline);
-            self.outgoing.extend(self.removal.heartbeats(self.now, raft.term));
+            self.outgoing.extend(self.removal.heartbeats(self.now, raft.current_term()));
             self.outgoing.extend(step_down_after_removal(&mut self.node, &self.connected_since));
         }
         self.elections.must_campaign |= is_only_voter(&self.node.raft);
@@ -705,16 +707,16 @@ impl<S> RaftCore<S> {
     fn watch_disk(&mut self) {
         let lag = self.disk_lag();
         let raft = &self.node.raft;
-        let log = &raft.raft_log;
-        let is_outrun = raft.state == StateRole::Leader && log.committed > log.persisted;
-        let outrun_at = is_outrun.then_some(log.persisted);
+        let persisted = raft.persisted_index();
+        let is_outrun = raft.state == StateRole::Leader && raft.committed_index() > persisted;
+        let outrun_at = is_outrun.then_some(persisted);
         match self.disk_watchdog.check(lag, raft.timeout_ticks(), outrun_at) {
             Some(StallAction::TransferLeadership) => {
                 let successor = best_successor(raft, &self.connected_since);
-                let to = successor.map(|id| format!("{id:x}"));
+                let to = successor.map(|id| id.to_string());
                 tracing::warn!(to, "the disk stalls: transferring the leadership");
                 if let Some(successor) = successor {
-                    self.node.transfer_leader(successor);
+                    self.node.transfer_leader(successor.get());
                 }
             }
             Some(StallAction::StepDown) => {
@@ -727,8 +729,7 @@ impl<S> RaftCore<S> {
 
     /// Fails proposals and reads that have no outcome in time.
     fn expire_requests(&mut self) {
-        let Some(deadline) = self.now.checked_sub(Ticks::new(self.settings.request_timeout_ticks))
-        else {
+        let Some(deadline) = self.now.checked_sub(self.settings.request_timeout_ticks) else {
             return;
         };
         let timeout =

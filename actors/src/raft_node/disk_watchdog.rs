@@ -8,6 +8,7 @@
 //! leader stays.
 
 use super::tick::Ticks;
+use crate::LogIndex;
 
 /// What a leader has to do because its disk stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub(super) struct DiskWatchdog {
 #[derive(Clone, Copy, Debug)]
 struct Outrun {
     /// The leader's last durable index.
-    persisted: u64,
+    persisted: LogIndex,
     /// How long that index has not changed.
     duration: Ticks,
 }
@@ -39,7 +40,7 @@ impl DiskWatchdog {
         &mut self,
         lag: Ticks,
         election_timeout: Ticks,
-        outrun_at: Option<u64>,
+        outrun_at: Option<LogIndex>,
     ) -> Option<StallAction> {
         let was_stalled = self.is_stalled;
         self.is_stalled = lag >= election_timeout;
@@ -80,8 +81,8 @@ mod tests {
         let mut watchdog = DiskWatchdog::default();
         let mut actions = Vec::new();
         for tick in 1..=30 {
-            if let Some(action) = watchdog.check(Ticks::new(tick), Ticks::new(10), outrun_at(tick))
-            {
+            let persisted = outrun_at(tick).map(LogIndex::new);
+            if let Some(action) = watchdog.check(Ticks::new(tick), Ticks::new(10), persisted) {
                 actions.push((tick, action));
             }
         }

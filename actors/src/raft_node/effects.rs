@@ -6,6 +6,7 @@ use super::status::RaftStatus;
 use crate::apply_loop::Committed;
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{Append, SnapshotMarker};
+use crate::{LogIndex, Term};
 
 /// What RaftNode has to do after a step. `S` is the state of a received snapshot.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub struct Effects<S = ReceivedSnapshot> {
     /// For the peers.
     pub messages: Vec<Message>,
     /// For the WAL: the log up to this index is no longer needed.
-    pub release: Option<u64>,
+    pub release: Option<LogIndex>,
     /// The new status, if it changed.
     pub status: Option<RaftStatus>,
     /// The reason for a fatal error, after which this member must exit.
@@ -47,9 +48,9 @@ impl<S> Default for Effects<S> {
 #[derive(Debug)]
 pub struct AcceptedSnapshot<S> {
     /// The last index that the snapshot covers.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of that index.
-    pub term: u64,
+    pub term: Term,
     /// The state.
     pub state: S,
 }

@@ -17,6 +17,7 @@ use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::voters::{is_only_voter, rank, voters};
+use crate::MemberId;
 use crate::framework::Error;
 
 /// A read replica reports no leader after this many election timeouts without a message from the
@@ -26,8 +27,8 @@ const REPLICA_SILENCE_TIMEOUTS: u64 = 2;
 /// A requested leadership transfer that is still pending.
 #[derive(Debug)]
 struct Transfer {
-    /// The new leader's id; 0 for any other member.
-    to: u64,
+    /// The new leader's id; [`MemberId::NONE`] for any other member.
+    to: MemberId,
     /// The tick at which the transfer times out.
     deadline: Tick,
     reply: oneshot::Sender<Result<(), Error>>,
@@ -96,13 +97,13 @@ impl Elections {
     /// The leader that is reported to clients. A leader that `failover` has forgotten is reported
     /// until it is replaced or times out, so that a false alarm fails no health check and cancels
     /// no watch.
-    pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> u64 {
+    pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> MemberId {
         // raft clears its leader only in a campaign, and a learner never campaigns.
         let is_silent = raft.elapsed_ticks() >= REPLICA_SILENCE_TIMEOUTS * raft.timeout_ticks();
         if self.serves_as_learner && !raft.promotable() && is_silent {
-            return raft::INVALID_ID;
+            return MemberId::NONE;
         }
-        self.failover.forgotten_leader(raft).unwrap_or(raft.leader_id)
+        self.failover.forgotten_leader(raft).unwrap_or(raft.leader())
     }
 
     /// The next election timeout: between one and two times the configured timeout. It replaces
@@ -113,7 +114,7 @@ impl Elections {
     fn election_timeout(&self, raft: &Raft<LogStore>) -> Ticks {
         let configured = raft.timeout_ticks();
         let leader = self.presumed_leader(raft);
-        if leader != raft::INVALID_ID || self.timeouts == 0 {
+        if leader != MemberId::NONE || self.timeouts == 0 {
             return configured + turn(raft, leader);
         }
         let mut seed = self.timeouts;
@@ -129,10 +130,10 @@ impl Elections {
     pub(super) fn advance_first(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, Tick>,
+        connected_since: &BTreeMap<MemberId, Tick>,
     ) {
         let raft = &node.raft;
-        self.is_first_advanced |= raft.leader_id != raft::INVALID_ID || self.timeouts > 0;
+        self.is_first_advanced |= raft.leader() != MemberId::NONE || self.timeouts > 0;
         if self.is_first_advanced {
             return;
         }
@@ -193,18 +194,19 @@ impl Elections {
         }
     }
 
-    /// Transfers the leadership to a member, or to the most up-to-date voter if `to` is 0.
+    /// Transfers the leadership to a member, or to the most up-to-date voter if `to` is
+    /// [`MemberId::NONE`].
     pub(super) fn transfer(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, Tick>,
-        to: u64,
+        connected_since: &BTreeMap<MemberId, Tick>,
+        to: MemberId,
         reply: oneshot::Sender<Result<(), Error>>,
         now: Tick,
     ) {
         let outcome = match transfer_target(&node.raft, connected_since, to) {
-            Ok(target) if target != node.raft.id => {
-                node.transfer_leader(target);
+            Ok(target) if target != node.raft.own_id() => {
+                node.transfer_leader(target.get());
                 let deadline = now + 2 * node.raft.timeout_ticks();
                 self.transfers.push(Transfer { to, deadline, reply });
                 return;
@@ -222,13 +224,13 @@ impl Elections {
     pub(super) fn redirect_transfer(
         &self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, Tick>,
+        connected_since: &BTreeMap<MemberId, Tick>,
     ) {
-        let is_lost =
-            node.raft.lead_transferee.is_some_and(|to| !connected_since.contains_key(&to));
-        if is_lost && self.transfers.iter().any(|transfer| transfer.to == raft::INVALID_ID) {
+        let transferee = node.raft.lead_transferee.map(MemberId::new);
+        let is_lost = transferee.is_some_and(|to| !connected_since.contains_key(&to));
+        if is_lost && self.transfers.iter().any(|transfer| transfer.to == MemberId::NONE) {
             match best_successor(&node.raft, connected_since) {
-                Some(successor) => node.transfer_leader(successor),
+                Some(successor) => node.transfer_leader(successor.get()),
                 None => internals::abort_transfer(node),
             }
         }
@@ -236,11 +238,11 @@ impl Elections {
 
     /// Answers the transfers that have an outcome.
     pub(super) fn answer_transfers(&mut self, raft: &Raft<LogStore>, now: Tick) {
-        let leader = raft.leader_id;
-        let has_other_leader = leader != raft::INVALID_ID && leader != raft.id;
+        let leader = raft.leader();
+        let has_other_leader = leader != MemberId::NONE && leader != raft.own_id();
         let is_aborted = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
         for transfer in std::mem::take(&mut self.transfers) {
-            let accepts_any = transfer.to == raft::INVALID_ID;
+            let accepts_any = transfer.to == MemberId::NONE;
             let outcome = if leader == transfer.to || (accepts_any && has_other_leader) {
                 Ok(())
             } else if is_aborted || now >= transfer.deadline {
@@ -258,17 +260,17 @@ impl Elections {
     pub(super) fn timeout_error(
         &self,
         raft: &Raft<LogStore>,
-        connected_since: &BTreeMap<u64, Tick>,
+        connected_since: &BTreeMap<MemberId, Tick>,
         since: Tick,
     ) -> Error {
         let lost_at = self.elected_at.saturating_sub(2 * raft.timeout_ticks());
         if (lost_at..self.elected_at).contains(&since) {
             return Error::TimeoutLeaderFailed;
         }
-        let was_connected = |id: u64| connected_since.get(&id).is_some_and(|at| *at <= since);
-        let is_connected = match raft.leader_id {
-            raft::INVALID_ID => true,
-            leader if leader == raft.id => {
+        let was_connected = |id: MemberId| connected_since.get(&id).is_some_and(|at| *at <= since);
+        let is_connected = match raft.leader() {
+            MemberId::NONE => true,
+            leader if leader == raft.own_id() => {
                 let voters = voters(raft);
                 let connected =
                     voters.iter().filter(|id| **id == leader || was_connected(**id)).count();
@@ -283,16 +285,16 @@ impl Elections {
 /// The member that is to lead after a transfer to `to`. It may be this member.
 fn transfer_target(
     raft: &Raft<LogStore>,
-    connected_since: &BTreeMap<u64, Tick>,
-    to: u64,
-) -> Result<u64, Error> {
+    connected_since: &BTreeMap<MemberId, Tick>,
+    to: MemberId,
+) -> Result<MemberId, Error> {
     if raft.state != StateRole::Leader {
         return Err(Error::NotLeader);
     }
-    if to == raft::INVALID_ID {
+    if to == MemberId::NONE {
         return best_successor(raft, connected_since).ok_or(Error::Unhealthy);
     }
-    if to != raft.id && !voters(raft).contains(&to) {
+    if to != raft.own_id() && !voters(raft).contains(&to) {
         return Err(Error::BadLeaderTransferee);
     }
     Ok(to)
@@ -301,18 +303,21 @@ fn transfer_target(
 /// The most up-to-date of the other voters that are connected.
 pub(super) fn best_successor(
     raft: &Raft<LogStore>,
-    connected_since: &BTreeMap<u64, Tick>,
-) -> Option<u64> {
+    connected_since: &BTreeMap<MemberId, Tick>,
+) -> Option<MemberId> {
     successors(raft, connected_since).first().copied()
 }
 
 /// The other voters that are connected, the most up-to-date first.
-pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>) -> Vec<u64> {
+pub(super) fn successors(
+    raft: &Raft<LogStore>,
+    connected_since: &BTreeMap<MemberId, Tick>,
+) -> Vec<MemberId> {
     let mut ranked = BTreeSet::new();
     for id in voters(raft) {
-        if id != raft.id
+        if id != raft.own_id()
             && connected_since.contains_key(&id)
-            && let Some(progress) = raft.prs().get(id)
+            && let Some(progress) = raft.progress(id)
         {
             // Recently active voters come first, then longer logs, then lower ids.
             ranked.insert((Reverse((progress.recent_active, progress.matched)), id));
@@ -325,7 +330,7 @@ pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, 
 /// caller. Returns the leader's last messages, which must be sent without waiting for the disk.
 pub(super) fn step_down_after_removal(
     node: &mut RawNode<LogStore>,
-    connected_since: &BTreeMap<u64, Tick>,
+    connected_since: &BTreeMap<MemberId, Tick>,
 ) -> Vec<Message> {
     tracing::info!("stepping down: this member was removed or has no vote any more");
     // A single remaining voter campaigns by itself. `MsgTimeoutNow` could make it campaign before
@@ -342,10 +347,10 @@ pub(super) fn step_down_after_removal(
 /// The delay that lets the voters of a lower rank campaign before this member. The ranks rotate
 /// with the term. The delay is at least one tick, because peers that heard from the leader a little
 /// later still ignore vote requests.
-fn turn(raft: &Raft<LogStore>, leader: u64) -> Ticks {
+fn turn(raft: &Raft<LogStore>, leader: MemberId) -> Ticks {
     let candidates = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
     let longest = raft.election_timeout() - 1;
     let spacing = (longest / candidates).max(1);
-    let delay = 1 + rank(raft, raft.id, leader) * spacing;
+    let delay = 1 + rank(raft, raft.own_id(), leader) * spacing;
     Ticks::from_raft(delay.min(longest))
 }

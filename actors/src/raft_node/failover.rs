@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
-use raft::{INVALID_ID, Raft, RawNode, StateRole};
+use raft::{Raft, RawNode, StateRole};
 
 use super::campaign::{Health, Reason, may_campaign};
 use super::internals;
@@ -21,6 +21,7 @@ use super::log_store::LogStore;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::voters::{rank, voters};
+use crate::{MemberId, Term};
 
 /// The time between the turns of two followers. It is two ticks, because the first tick may come at
 /// once.
@@ -31,8 +32,8 @@ const KEPT_TICKS: Ticks = Ticks::new(3);
 /// A leader that PeerTransport has reported as gone.
 #[derive(Clone, Copy, Debug)]
 struct Forgotten {
-    leader: u64,
-    term: u64,
+    leader: MemberId,
+    term: Term,
     /// The tick of this member's turn. `None` once it has campaigned, or has left the election to
     /// another member.
     campaign_at: Option<Tick>,
@@ -53,7 +54,7 @@ pub(super) struct Failover {
     timeout_at: Tick,
     /// Ignored pre-vote requests, by sender. A sender may have noticed that the leader is gone a
     /// moment before this member.
-    kept: BTreeMap<u64, KeptRequest>,
+    kept: BTreeMap<MemberId, KeptRequest>,
 }
 
 impl Failover {
@@ -61,22 +62,22 @@ impl Failover {
     pub(super) fn forget(
         &mut self,
         node: &mut RawNode<LogStore>,
-        peer: u64,
-        connected_since: &BTreeMap<u64, Tick>,
+        peer: MemberId,
+        connected_since: &BTreeMap<MemberId, Tick>,
         now: Tick,
     ) -> bool {
         let raft = &node.raft;
-        if !raft.pre_vote || raft.state != StateRole::Follower || raft.leader_id != peer {
+        if !raft.pre_vote || raft.state != StateRole::Follower || raft.leader() != peer {
             return false;
         }
-        tracing::info!(leader = format!("{peer:x}"), "the leader refuses connections");
-        let own_rank = rank(raft, raft.id, peer);
-        let is_before = |id: &u64| {
+        tracing::info!(leader = %peer, "the leader refuses connections");
+        let own_rank = rank(raft, raft.own_id(), peer);
+        let is_before = |id: &MemberId| {
             *id != peer && connected_since.contains_key(id) && rank(raft, *id, peer) < own_rank
         };
         let turn = voters(raft).into_iter().filter(is_before).count() as u64;
         let campaign_at = raft.promotable().then_some(now + turn * TURN_TICKS);
-        self.forgotten = Some(Forgotten { leader: peer, term: raft.term, campaign_at });
+        self.forgotten = Some(Forgotten { leader: peer, term: raft.current_term(), campaign_at });
         self.timeout_at = now + raft.timeout_ticks();
         internals::forget_leader(node);
         for KeptRequest { request, since } in std::mem::take(&mut self.kept).into_values() {
@@ -88,9 +89,9 @@ impl Failover {
     }
 
     /// The forgotten leader, while there is neither a leader nor a new term.
-    pub(super) fn forgotten_leader(&self, raft: &Raft<LogStore>) -> Option<u64> {
+    pub(super) fn forgotten_leader(&self, raft: &Raft<LogStore>) -> Option<MemberId> {
         let forgotten = self.forgotten?;
-        let is_current = forgotten.term == raft.term && raft.leader_id == INVALID_ID;
+        let is_current = forgotten.term == raft.current_term() && raft.leader() == MemberId::NONE;
         is_current.then_some(forgotten.leader)
     }
 
@@ -135,8 +136,9 @@ impl Failover {
         now: Tick,
     ) {
         let raft = &node.raft;
-        if raft.leader_id != INVALID_ID && raft.prs().get(request.from).is_some() {
-            self.kept.insert(request.from, KeptRequest { request: request.clone(), since: now });
+        let sender = MemberId::new(request.from);
+        if raft.leader() != MemberId::NONE && raft.progress(sender).is_some() {
+            self.kept.insert(sender, KeptRequest { request: request.clone(), since: now });
         }
         let is_rival = self.forgotten_leader(raft).is_some() && request.term > raft.term;
         if is_rival && let Some(forgotten) = &mut self.forgotten {
@@ -148,7 +150,7 @@ impl Failover {
                 // A rival with a shorter log may lose, so its turn passes to this member.
                 let takes_turn = forgotten.campaign_at.is_some() && rival_log < own_log;
                 forgotten.campaign_at = takes_turn.then_some(now);
-            } else if priority(rival_log, request.from) > priority(own_log, raft.id) {
+            } else if priority(rival_log, sender) > priority(own_log, raft.own_id()) {
                 let elapsed = raft.elapsed_ticks();
                 internals::step_down(node);
                 internals::advance_election_timer(node, elapsed);

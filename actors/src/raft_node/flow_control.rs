@@ -12,6 +12,7 @@ use super::log_store::LogStore;
 use super::settings::{RaftBudgets, RaftSettings};
 use super::tick::Tick;
 use super::typed::TypedRaft;
+use crate::{LogIndex, MemberId};
 
 /// Maximum number of appends that were sent to WalWriter and are not durable yet.
 pub(crate) const APPEND_WINDOW: usize = 64;
@@ -35,7 +36,7 @@ pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 /// A batch of committed entries that was sent to ApplyLoop and is not applied yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Applying {
-    pub(super) last_index: u64,
+    pub(super) last_index: LogIndex,
     /// Bytes of the entries' data.
     pub(super) bytes: u64,
 }
@@ -53,7 +54,7 @@ pub(super) struct BatchSize {
 pub(super) struct FlowControl {
     budgets: RaftBudgets,
     /// Followers that have responded to a heartbeat in this tick.
-    pub(super) responded: BTreeSet<u64>,
+    pub(super) responded: BTreeSet<MemberId>,
     /// Number of append messages dropped because the backlog was full.
     pub(super) refused_appends: u64,
     /// The tick at which an append message was last dropped.
@@ -101,7 +102,7 @@ impl FlowControl {
     /// The bytes of entries that may be proposed now. The followers can commit without the leader's
     /// disk, so only this limit slows clients down while the leader's disk or state machine is
     /// behind.
-    pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: u64) -> usize {
+    pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: LogIndex) -> usize {
         if raft.state != StateRole::Leader {
             return usize::MAX;
         }
@@ -115,7 +116,7 @@ impl FlowControl {
         &mut self,
         append: &Message,
         raft: &Raft<LogStore>,
-        applied: u64,
+        applied: LogIndex,
         now: Tick,
     ) -> bool {
         if append.entries.is_empty() || backlog_bytes(raft, applied) <= self.budgets.backlog_bytes {
@@ -138,11 +139,11 @@ impl FlowControl {
         node: &mut RawNode<LogStore>,
         response: Message,
     ) {
-        let from = response.from;
+        let from = MemberId::new(response.from);
         let raft = &node.raft;
         let is_counted = raft.state == StateRole::Leader
             && raft.term == response.term
-            && raft.prs().get(from).is_some();
+            && raft.progress(from).is_some();
         if is_counted {
             let is_first_in_tick = self.responded.insert(from);
             if !is_first_in_tick {
@@ -151,7 +152,7 @@ impl FlowControl {
             }
         }
         let is_probing = |it: &Progress| it.state == ProgressState::Probe && it.paused;
-        let has_probe = node.raft.prs().get(from).is_some_and(is_probing);
+        let has_probe = node.raft.progress(from).is_some_and(is_probing);
         let earlier_messages = node.raft.msgs.len();
         // Ignore step errors: raft retransmits.
         let _ = node.step(response);
@@ -170,14 +171,15 @@ impl FlowControl {
 /// Passes an append response to raft. A follower that acknowledges only an empty probe has lost the
 /// earlier probe with entries, so the next probe has entries again.
 pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
+    let from = MemberId::new(response.from);
     let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
-    if let Some(progress) = node.raft.prs().get(response.from)
+    if let Some(progress) = node.raft.progress(from)
         && is_current
         && progress.state == ProgressState::Probe
         && !response.reject
         && response.index == progress.matched
     {
-        internals::resume_probing(node, response.from);
+        internals::resume_probing(node, from);
     }
     // Ignore step errors: raft retransmits.
     let _ = node.step(response);
@@ -185,10 +187,10 @@ pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Messa
 
 /// Bytes of entries that wait for this member's disk or state machine. Entries that are durable
 /// and not committed do not count: only further messages of the leader can commit them.
-fn backlog_bytes(raft: &Raft<LogStore>, applied: u64) -> u64 {
+fn backlog_bytes(raft: &Raft<LogStore>, applied: LogIndex) -> u64 {
     let log = &raft.raft_log;
-    let unapplied = log.store.bytes_between(applied, log.committed);
-    let durable = log.persisted.max(log.committed).max(applied);
+    let unapplied = log.store.bytes_between(applied, raft.committed_index());
+    let durable = raft.persisted_index().max(raft.committed_index()).max(applied);
     let unsaved = log.store.bytes_between(durable, log.store.last());
     unapplied + unsaved + log.unstable.entries_size as u64
 }
@@ -210,11 +212,11 @@ const BYTES_WITHOUT_FOLLOWERS: u64 = 4 << 20;
 pub(super) fn compact_log(
     node: &mut RawNode<LogStore>,
     settings: &RaftSettings,
-    sent_snapshots: &mut BTreeMap<u64, u64>,
+    sent_snapshots: &mut BTreeMap<MemberId, LogIndex>,
 ) {
-    let applied = node.raft.raft_log.applied;
+    let applied = node.raft.applied_index();
     let store = node.store();
-    let held = applied.saturating_sub(store.first());
+    let held = applied.entries_since(store.first());
     let is_alone = node.raft.prs().iter().all(|(id, _)| *id == node.raft.id);
     let has_many = held > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
     let index = if is_alone && has_many {
@@ -234,26 +236,25 @@ pub(super) fn compact_log(
 /// memory exceeds its budget.
 fn replicated_index(
     raft: &Raft<LogStore>,
-    sent_snapshots: &mut BTreeMap<u64, u64>,
+    sent_snapshots: &mut BTreeMap<MemberId, LogIndex>,
     settings: &RaftSettings,
-) -> u64 {
+) -> LogIndex {
     if raft.state != StateRole::Leader {
         sent_snapshots.clear();
-        return u64::MAX;
+        return LogIndex::MAX;
     }
-    let prs = raft.prs();
     sent_snapshots.retain(|id, index| {
-        let Some(progress) = prs.get(*id) else { return false };
+        let Some(progress) = raft.progress(*id) else { return false };
         let has_caught_up =
-            progress.state == ProgressState::Replicate && progress.matched >= *index;
+            progress.state == ProgressState::Replicate && progress.matched >= index.get();
         !has_caught_up
     });
     let bytes = raft.store().bytes();
-    let mut replicated = u64::MAX;
+    let mut replicated = LogIndex::MAX;
     if bytes <= settings.budgets.applied_log_bytes {
-        for (id, progress) in prs.iter() {
+        for (id, progress) in raft.prs().iter() {
             if *id != raft.id && progress.state == ProgressState::Replicate {
-                replicated = replicated.min(progress.matched);
+                replicated = replicated.min(LogIndex::new(progress.matched));
             }
         }
     }

@@ -16,6 +16,7 @@ use crate::mixed;
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
 use crate::proposer::Proposer;
+use crate::{LogIndex, MemberId};
 
 /// A member counts as connected when its link has been active for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -50,7 +51,7 @@ impl Default for MembershipRules {
 /// Checks changes of the members or of the leader in the caller's task, and sends them to RaftNode.
 #[derive(Debug)]
 pub struct RaftHandle<'a> {
-    pub(crate) member_id: u64,
+    pub(crate) member_id: MemberId,
     pub(crate) request_timeout: Duration,
     pub(crate) rules: MembershipRules,
     pub(crate) proposer: &'a Proposer,
@@ -67,7 +68,7 @@ impl RaftHandle<'_> {
     ///
     /// # Errors
     /// [`Error::NotLeader`]: only the leader tracks the progress.
-    pub async fn progress(&self) -> Result<Vec<(u64, u64)>, Error> {
+    pub async fn progress(&self) -> Result<Vec<(MemberId, LogIndex)>, Error> {
         self.raft_requests.try_ask(|reply| RaftMessage::Progress { reply }).await?
     }
 
@@ -77,13 +78,13 @@ impl RaftHandle<'_> {
         let _ = self.raft_requests.try_ask(RaftMessage::WriteCommit).await;
     }
 
-    /// Transfers leadership to the member `to`, or to the connected member with the longest
-    /// log when `to` is 0. Returns when that member leads.
+    /// Transfers leadership to the member `to`, or to the connected member with the longest log
+    /// when `to` is [`MemberId::NONE`]. Returns when that member leads.
     ///
     /// # Errors
     /// [`Error::NotLeader`], [`Error::BadLeaderTransferee`],
     /// [`Error::Unhealthy`] when no member can take over, [`Error::Timeout`].
-    pub async fn transfer_leader(&self, to: u64) -> Result<(), Error> {
+    pub async fn transfer_leader(&self, to: MemberId) -> Result<(), Error> {
         self.raft_requests.try_ask(|reply| RaftMessage::TransferLeader { to, reply }).await?
     }
 
@@ -102,7 +103,7 @@ impl RaftHandle<'_> {
     /// [`Error::MemberNotEnoughStarted`] and [`Error::Unhealthy`].
     pub async fn add_member(
         &self,
-        id: u64,
+        id: MemberId,
         peer_urls: Vec<String>,
         is_learner: bool,
     ) -> Result<(), Error> {
@@ -123,7 +124,7 @@ impl RaftHandle<'_> {
     fn check_addition(&self, is_learner: bool) -> Result<(), Error> {
         let view = self.view.get();
         let cluster = view.cluster();
-        let refused = |error| refusal("add", 0, error);
+        let refused = |error| refusal("add", MemberId::NONE, error);
         if !is_learner && !cluster.may_add_voter() {
             return Err(refused(Error::MemberNotEnoughStarted));
         }
@@ -140,7 +141,7 @@ impl RaftHandle<'_> {
     /// # Errors
     /// As [`Self::change_members`]; with strict rules
     /// [`Error::MemberNotEnoughStarted`] and [`Error::Unhealthy`].
-    pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
+    pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
         if self.rules.strict {
             self.check_removal(id)?;
         }
@@ -194,15 +195,15 @@ impl RaftHandle<'_> {
 
     /// Transfers leadership if this member leads and `id` is its own, which saves the others an
     /// election. The removal goes on if the transfer fails.
-    async fn transfer_before_removal(&self, id: u64) {
+    async fn transfer_before_removal(&self, id: MemberId) {
         let leads = id == self.member_id && self.raft_status.get().is_leader;
         if leads && self.view.get().cluster().voters().count() > 1 {
-            let outcome = timeout(TRANSFER_TIMEOUT, self.transfer_leader(0)).await;
+            let outcome = timeout(TRANSFER_TIMEOUT, self.transfer_leader(MemberId::NONE)).await;
             tracing::info!(?outcome, "leadership transfer before the leader's removal");
         }
     }
 
-    fn check_removal(&self, id: u64) -> Result<(), Error> {
+    fn check_removal(&self, id: MemberId) -> Result<(), Error> {
         let view = self.view.get();
         let cluster = view.cluster();
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
@@ -228,7 +229,7 @@ impl RaftHandle<'_> {
         let view = self.view.get();
         let peers = self.peer_status.get();
         let now = Instant::now();
-        let is_healthy = |id: &u64| {
+        let is_healthy = |id: &MemberId| {
             let since = peers.active_since.get(id);
             since.is_some_and(|since| now.saturating_duration_since(*since) > HEALTHY_AFTER)
         };
@@ -241,7 +242,7 @@ impl RaftHandle<'_> {
     /// # Errors
     /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], [`Error::LearnerUpdateUnsafe`], or the
     /// errors of the proposal.
-    pub async fn update_member(&self, id: u64, peer_urls: Vec<String>) -> Result<(), Error> {
+    pub async fn update_member(&self, id: MemberId, peer_urls: Vec<String>) -> Result<(), Error> {
         self.proposer.read_index().await?;
         let view = self.view.get();
         // This also refuses the id 0, whose entry would crash a member that runs an earlier castd.
@@ -262,11 +263,11 @@ impl RaftHandle<'_> {
     /// # Errors
     /// [`Error::MemberNotFound`], [`Error::MemberNotLearner`], [`Error::LearnerNotReady`],
     /// [`Error::MemberNotEnoughStarted`], or the errors of the proposal.
-    pub async fn promote_member(&self, id: u64, token: Option<&Secret>) -> Result<(), Error> {
+    pub async fn promote_member(&self, id: MemberId, token: Option<&Secret>) -> Result<(), Error> {
         loop {
             let leader = self.raft_status.get().leader;
             let outcome = match leader {
-                0 => Err(Error::NotLeader),
+                MemberId::NONE => Err(Error::NotLeader),
                 own if own == self.member_id => self.promote_as_leader(id).await,
                 other => self.ask_to_promote(other, id, token.cloned()).await,
             };
@@ -281,11 +282,11 @@ impl RaftHandle<'_> {
 
     async fn ask_to_promote(
         &self,
-        leader: u64,
-        id: u64,
+        leader: MemberId,
+        id: MemberId,
         token: Option<Secret>,
     ) -> Result<(), Error> {
-        let question = question::Question::Promote(question::Promote { member_id: id });
+        let question = question::Question::Promote(question::Promote { member_id: id.get() });
         let outcome = ask_peer(self.peer_transport, leader, question, token).await;
         match outcome.map(|answer| answer.answer) {
             // Waits until this member has applied the promotion, too.
@@ -300,18 +301,18 @@ impl RaftHandle<'_> {
     ///
     /// # Errors
     /// As [`Self::promote_member`], and [`Error::NotLeader`].
-    pub async fn promote_as_leader(&self, id: u64) -> Result<(), Error> {
+    pub async fn promote_as_leader(&self, id: MemberId) -> Result<(), Error> {
         let outcome = self.promote(id).await;
         self.promotion_metrics.count(outcome);
         outcome
     }
 
-    async fn promote(&self, id: u64) -> Result<(), Error> {
+    async fn promote(&self, id: MemberId) -> Result<(), Error> {
         self.check_promotion(id).await?;
         self.change_members(&MemberChange::Promote { id }).await
     }
 
-    async fn check_promotion(&self, id: u64) -> Result<(), Error> {
+    async fn check_promotion(&self, id: MemberId) -> Result<(), Error> {
         // The learner's addition may be committed, but not applied here yet.
         self.proposer.read_index().await?;
         let progress = self.progress().await?;
@@ -321,12 +322,12 @@ impl RaftHandle<'_> {
         if !member.is_learner {
             return Err(Error::MemberNotLearner);
         }
-        let learner_index =
-            progress.iter().find(|(other, _)| *other == id).map_or(0, |(_, index)| *index);
-        let leader_index = self.raft_status.get().committed.max(view.applied_index());
+        let learner = progress.iter().find(|(other, _)| *other == id);
+        let learner_index = learner.map_or(0, |(_, index)| index.get());
+        let leader_index = self.raft_status.get().committed.max(view.applied_index()).get();
         if learner_index.saturating_mul(100) < leader_index.saturating_mul(READY_PERCENT) {
             tracing::error!(
-                { "member-id" = format!("{id:x}"), learner_index, leader_index },
+                { "member-id" = %id, learner_index, leader_index },
                 "rejecting promote learner: learner is not ready"
             );
             return Err(Error::LearnerNotReady);
@@ -339,9 +340,9 @@ impl RaftHandle<'_> {
 }
 
 /// Logs why a change is refused, and returns the error.
-fn refusal(change: &'static str, id: u64, error: Error) -> Error {
+fn refusal(change: &'static str, id: MemberId, error: Error) -> Error {
     tracing::warn!(
-        { "requested-member" = format!("{id:x}"), change, %error },
+        { "requested-member" = %id, change, %error },
         "rejecting membership change"
     );
     error

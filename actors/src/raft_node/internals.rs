@@ -9,6 +9,7 @@ use raft::{INVALID_ID, ProgressState, RawNode, ReadState};
 
 use super::log_store::LogStore;
 use super::tick::Ticks;
+use crate::MemberId;
 
 type Node = RawNode<LogStore>;
 
@@ -50,8 +51,8 @@ pub(super) fn step_down(node: &mut Node) {
 /// Tells a voter to campaign at once.
 ///
 /// Relies on: `MsgTimeoutNow` is sent even if the voter lacks entries, unlike in a transfer.
-pub(super) fn order_campaign(node: &mut Node, voter: u64) {
-    node.raft.send_timeout_now(voter);
+pub(super) fn order_campaign(node: &mut Node, voter: MemberId) {
+    node.raft.send_timeout_now(voter.get());
 }
 
 /// Ends a transfer of the leadership.
@@ -102,8 +103,8 @@ pub(super) fn step_without_resending(node: &mut Node, response: Message) {
 /// Lets a leader send its next probe to a follower.
 ///
 /// Relies on: only `paused` holds a probe back.
-pub(super) fn resume_probing(node: &mut Node, follower: u64) {
-    if let Some(progress) = node.raft.mut_prs().get_mut(follower) {
+pub(super) fn resume_probing(node: &mut Node, follower: MemberId) {
+    if let Some(progress) = node.raft.mut_prs().get_mut(follower.get()) {
         progress.resume();
     }
 }

@@ -5,6 +5,7 @@ use raft::eraftpb::{ConfState, HardState};
 use raft::{Config, StateRole};
 
 use super::*;
+use crate::EntryId;
 use crate::raft_node::logger::logger;
 
 fn message(kind: MessageType, from: u64, term: u64) -> Message {
@@ -18,7 +19,7 @@ fn sent(node: &mut Node) -> Vec<(MessageType, u64)> {
 /// A follower of member 2 in term 1.
 fn follower() -> Node {
     let voters = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-    let log = LogStore::new((0, 0), HardState::default(), voters, Vec::new());
+    let log = LogStore::new(EntryId::default(), HardState::default(), voters, Vec::new());
     let config = Config { election_tick: 10, check_quorum: true, pre_vote: true, ..Config::new(1) };
     let mut node = RawNode::new(&config, log, &logger()).unwrap();
     node.step(message(MsgHeartbeat, 2, 1)).unwrap();
@@ -88,8 +89,8 @@ fn leader_that_steps_down_keeps_term_and_vote() {
 #[test]
 fn orders_to_campaign_are_sent_in_order_and_once() {
     let mut node = leader();
-    order_campaign(&mut node, 3);
-    order_campaign(&mut node, 2);
+    order_campaign(&mut node, MemberId::new(3));
+    order_campaign(&mut node, MemberId::new(2));
     assert_eq!(sent(&mut node), [(MsgTimeoutNow, 3), (MsgTimeoutNow, 2)]);
     assert!(node.ready().messages().is_empty());
 }
@@ -122,6 +123,6 @@ fn resumed_follower_gets_the_next_probe() {
     for is_resumed in [false, true] {
         node.propose(Vec::new(), vec![1]).unwrap();
         assert_eq!(sent(&mut node).contains(&(MsgAppend, 3)), is_resumed);
-        resume_probing(&mut node, 3);
+        resume_probing(&mut node, MemberId::new(3));
     }
 }

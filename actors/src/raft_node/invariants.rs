@@ -8,13 +8,25 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{HardState, Message, MessageType};
 
+use crate::{LogIndex, MemberId, Term};
+
 /// The part of raft's state that messages make promises about.
 #[derive(Clone, Copy, Debug)]
 struct Promises {
-    term: u64,
-    vote: u64,
+    term: Term,
+    vote: MemberId,
     /// The highest index that the log has reached.
-    index: u64,
+    index: LogIndex,
+}
+
+impl Promises {
+    fn new(hard_state: &HardState, last_index: LogIndex) -> Self {
+        Self {
+            term: Term::new(hard_state.term),
+            vote: MemberId::new(hard_state.vote),
+            index: last_index,
+        }
+    }
 }
 
 /// An append that the WAL has not confirmed yet.
@@ -34,16 +46,19 @@ pub(super) struct Durability {
 
 impl Durability {
     /// Starts with the recovered log.
-    pub(super) fn new(hard_state: &HardState, last_index: u64) -> Self {
-        let synced = Promises { term: hard_state.term, vote: hard_state.vote, index: last_index };
-        Self { synced, pending: VecDeque::new() }
+    pub(super) fn new(hard_state: &HardState, last_index: LogIndex) -> Self {
+        Self { synced: Promises::new(hard_state, last_index), pending: VecDeque::new() }
     }
 
     /// Records an append after which the log has this hard state and ends at `last_index`.
-    pub(super) fn record_append(&mut self, ready: u64, hard_state: &HardState, last_index: u64) {
+    pub(super) fn record_append(
+        &mut self,
+        ready: u64,
+        hard_state: &HardState,
+        last_index: LogIndex,
+    ) {
         if cfg!(debug_assertions) {
-            let HardState { term, vote, .. } = *hard_state;
-            let promises = Promises { term, vote, index: last_index };
+            let promises = Promises::new(hard_state, last_index);
             self.pending.push_back(PendingAppend { ready_number: ready, promises });
         }
     }
@@ -59,7 +74,8 @@ impl Durability {
     /// Panics if a message acknowledges an entry, or casts a vote, that is not synced.
     pub(super) fn check(&self, messages: &[Message]) {
         let synced = self.synced;
-        let has_voted = |term: u64, vote: u64| {
+        let has_voted = |message: &Message, vote: MemberId| {
+            let term = Term::new(message.term);
             synced.term > term || (synced.term == term && synced.vote == vote)
         };
         let is_backed = |message: &Message| match message.msg_type() {
@@ -67,10 +83,10 @@ impl Durability {
             // The response to a stale leader acknowledges no entry.
             MessageType::MsgAppendResponse if message.index == 0 => true,
             MessageType::MsgAppendResponse => {
-                message.index <= synced.index && message.term <= synced.term
+                message.index <= synced.index.get() && message.term <= synced.term.get()
             }
-            MessageType::MsgRequestVoteResponse => has_voted(message.term, message.to),
-            MessageType::MsgRequestVote => has_voted(message.term, message.from),
+            MessageType::MsgRequestVoteResponse => has_voted(message, MemberId::new(message.to)),
+            MessageType::MsgRequestVote => has_voted(message, MemberId::new(message.from)),
             _ => true,
         };
         debug_assert_eq!(
@@ -90,8 +106,9 @@ mod tests {
     #[test]
     #[cfg(debug_assertions)]
     fn acknowledgement_and_vote_pass_only_after_their_sync() {
-        let mut durability = Durability::new(&HardState { term: 1, vote: 0, commit: 5 }, 5);
-        durability.record_append(3, &HardState { term: 2, vote: 8, commit: 5 }, 6);
+        let mut durability =
+            Durability::new(&HardState { term: 1, vote: 0, commit: 5 }, LogIndex::new(5));
+        durability.record_append(3, &HardState { term: 2, vote: 8, commit: 5 }, LogIndex::new(6));
         let messages =
             [MessageType::MsgAppendResponse, MessageType::MsgRequestVoteResponse].map(|kind| {
                 Message { msg_type: kind.into(), to: 8, term: 2, index: 6, ..<_>::default() }

@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
+use crate::{EntryId, LogIndex, Term};
+
 /// The entries that are not compacted, and the state that raft starts with. The WAL stores both on
 /// disk.
 #[derive(Debug, Default)]
@@ -12,22 +14,22 @@ pub struct LogStore {
     hard_state: HardState,
     conf_state: ConfState,
     /// Index and term of the last compacted entry.
-    base: (u64, u64),
+    base: EntryId,
     entries: VecDeque<Entry>,
     /// Total bytes of the log up to and including each entry.
     end_bytes: VecDeque<u64>,
     /// Total bytes of the log up to `base`.
     base_bytes: u64,
     /// The last applied index. A snapshot that is taken now ends there.
-    applied: u64,
+    applied: LogIndex,
     /// The configuration at `applied`.
     applied_conf_state: ConfState,
 }
 
 impl LogStore {
-    /// A log that continues after the entry at `base` (index and term).
+    /// A log that continues after the entry `base`.
     pub fn new(
-        base: (u64, u64),
+        base: EntryId,
         hard_state: HardState,
         conf_state: ConfState,
         entries: Vec<Entry>,
@@ -37,7 +39,7 @@ impl LogStore {
             hard_state,
             conf_state,
             base,
-            applied: base.0,
+            applied: base.index,
             applied_conf_state,
             ..Self::default()
         };
@@ -50,12 +52,13 @@ impl LogStore {
     pub fn append(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
         let mut overwritten = Vec::new();
         let Some(first) = entries.first() else { return overwritten };
-        while self.last() >= first.index.max(self.base.0 + 1) {
+        let first_index = LogIndex::new(first.index);
+        while self.last() >= first_index.max(self.base.index + 1) {
             let Some(entry) = self.entries.pop_back() else { break };
             self.end_bytes.pop_back();
             overwritten.push(entry);
         }
-        assert_eq!(first.index, self.last() + 1, "entries continue the log without a gap");
+        assert_eq!(first_index, self.last() + 1, "entries continue the log without a gap");
         let mut end = self.bytes_up_to(self.last());
         self.end_bytes.reserve(entries.len());
         for entry in &entries {
@@ -67,17 +70,17 @@ impl LogStore {
     }
 
     /// Replaces the log by a snapshot, whose last index and term are `base`.
-    pub fn reset(&mut self, base: (u64, u64), conf_state: ConfState) {
+    pub fn reset(&mut self, base: EntryId, conf_state: ConfState) {
         self.base = base;
         self.entries.clear();
         self.end_bytes.clear();
-        self.applied = base.0;
+        self.applied = base.index;
         self.applied_conf_state = conf_state;
     }
 
     /// Records that the log is applied up to `index`. `conf_state` is the configuration there,
     /// if it changed.
-    pub fn set_applied(&mut self, index: u64, conf_state: Option<ConfState>) {
+    pub fn set_applied(&mut self, index: LogIndex, conf_state: Option<ConfState>) {
         self.applied = index;
         if let Some(conf_state) = conf_state {
             self.applied_conf_state = conf_state;
@@ -85,11 +88,11 @@ impl LogStore {
     }
 
     /// Drops the entries up to `index`.
-    pub fn compact(&mut self, index: u64) {
+    pub fn compact(&mut self, index: LogIndex) {
         while let Some(entry) = self.entries.front()
-            && entry.index <= index
+            && entry.index <= index.get()
         {
-            self.base = (entry.index, entry.term);
+            self.base = EntryId { index: LogIndex::new(entry.index), term: Term::new(entry.term) };
             self.entries.pop_front();
             self.base_bytes = self.end_bytes.pop_front().unwrap_or(self.base_bytes);
         }
@@ -102,17 +105,17 @@ impl LogStore {
 
     /// Bytes of all entries.
     pub fn bytes(&self) -> u64 {
-        self.bytes_between(self.base.0, self.last())
+        self.bytes_between(self.base.index, self.last())
     }
 
     /// Bytes of the entries after index `after`, up to and including `last`.
-    pub fn bytes_between(&self, after: u64, last: u64) -> u64 {
+    pub fn bytes_between(&self, after: LogIndex, last: LogIndex) -> u64 {
         self.bytes_up_to(last).saturating_sub(self.bytes_up_to(after))
     }
 
     /// Total bytes of the log up to `index`, compacted entries included.
-    fn bytes_up_to(&self, index: u64) -> u64 {
-        let count = index.saturating_sub(self.base.0).min(self.entries.len() as u64);
+    fn bytes_up_to(&self, index: LogIndex) -> u64 {
+        let count = index.entries_since(self.base.index).min(self.entries.len() as u64);
         if count == 0 {
             return self.base_bytes;
         }
@@ -120,20 +123,20 @@ impl LogStore {
     }
 
     /// Index of the first entry.
-    pub fn first(&self) -> u64 {
-        self.base.0 + 1
+    pub fn first(&self) -> LogIndex {
+        self.base.index + 1
     }
 
     /// Index of the last entry, or of the last compacted entry if the log is empty.
-    pub fn last(&self) -> u64 {
-        self.base.0 + self.entries.len() as u64
+    pub fn last(&self) -> LogIndex {
+        self.base.index + self.entries.len() as u64
     }
 
-    fn position(&self, index: u64) -> Result<usize> {
-        if index <= self.base.0 {
+    fn position(&self, index: LogIndex) -> Result<usize> {
+        if index <= self.base.index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        usize::try_from(index - self.base.0 - 1)
+        usize::try_from(index.entries_since(self.first()))
             .map_err(|_| Error::Store(StorageError::Unavailable))
     }
 }
@@ -154,8 +157,8 @@ impl Storage for LogStore {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        let start = self.position(low)?;
-        let end = self.position(high)?;
+        let start = self.position(LogIndex::new(low))?;
+        let end = self.position(LogIndex::new(high))?;
         assert!(end <= self.entries.len(), "raft asks for entries up to the last one only");
         let limit = max_size.into().unwrap_or(u64::MAX);
         let mut size = 0;
@@ -172,25 +175,26 @@ impl Storage for LogStore {
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        if index == self.base.0 {
-            return Ok(self.base.1);
+        let index = LogIndex::new(index);
+        if index == self.base.index {
+            return Ok(self.base.term.get());
         }
         let entry = self.entries.get(self.position(index)?);
         entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> Result<u64> {
-        Ok(self.first())
+        Ok(self.first().get())
     }
 
     fn last_index(&self) -> Result<u64> {
-        Ok(self.last())
+        Ok(self.last().get())
     }
 
     /// The metadata of a snapshot at the last applied entry. PeerTransport adds the state when
     /// it sends the message.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
-        let index = self.applied;
+        let index = self.applied.get();
         if index == 0 || index < request_index {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
@@ -211,9 +215,13 @@ mod tests {
         Entry { index, term, data: vec![0; 10].into(), ..Entry::default() }
     }
 
+    fn entry_id(index: u64, term: u64) -> EntryId {
+        EntryId { index: LogIndex::new(index), term: Term::new(term) }
+    }
+
     fn store() -> LogStore {
         let entries = (5..=9).map(|index| entry(index, 2)).collect();
-        LogStore::new((4, 1), HardState::default(), ConfState::default(), entries)
+        LogStore::new(entry_id(4, 1), HardState::default(), ConfState::default(), entries)
     }
 
     fn indexes(entries: &[Entry]) -> Vec<(u64, u64)> {
@@ -246,13 +254,13 @@ mod tests {
     fn snapshot_covers_the_last_applied_entry() {
         let mut store = store();
         let voters = ConfState::from((vec![1, 2], vec![3]));
-        store.set_applied(7, Some(voters.clone()));
+        store.set_applied(LogIndex::new(7), Some(voters.clone()));
         let metadata = store.snapshot(0, 2).unwrap().take_metadata();
         assert_eq!((metadata.index, metadata.term), (7, 2));
         assert_eq!(metadata.get_conf_state(), &voters);
         assert!(store.snapshot(8, 2).is_err(), "no newer entry is applied");
 
-        store.reset((20, 5), voters);
+        store.reset(entry_id(20, 5), voters);
         assert_eq!(
             (store.first_index(), store.last_index(), store.term(20)),
             (Ok(21), Ok(20), Ok(5))
@@ -263,8 +271,9 @@ mod tests {
     #[test]
     fn compaction_frees_memory_of_replayed_log() {
         let entries = (1..=10_000).map(|index| entry(index, 1)).collect();
-        let mut store = LogStore::new((0, 0), HardState::default(), ConfState::default(), entries);
-        store.compact(9900);
+        let mut store =
+            LogStore::new(EntryId::default(), HardState::default(), ConfState::default(), entries);
+        store.compact(LogIndex::new(9900));
         assert!(store.entries.capacity() <= 400, "{}", store.entries.capacity());
         assert!(store.end_bytes.capacity() <= 400, "{}", store.end_bytes.capacity());
     }
@@ -272,9 +281,9 @@ mod tests {
     #[test]
     fn compaction_keeps_term_of_last_compacted_entry() {
         let mut store = store();
-        store.compact(7);
+        store.compact(LogIndex::new(7));
         assert_eq!((store.first_index(), store.term(7), store.entries.len()), (Ok(8), Ok(2), 2));
-        store.compact(100);
+        store.compact(LogIndex::new(100));
         assert_eq!((store.first_index(), store.last_index(), store.bytes()), (Ok(10), Ok(9), 0));
         store.append(vec![entry(10, 4)]);
         assert_eq!(store.term(10), Ok(4));

@@ -6,20 +6,21 @@ use raft::RawNode;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 
 use super::log_store::LogStore;
+use crate::LogIndex;
 use crate::framework::{InjectedFault, is_injected};
 
 /// The configuration that results from a membership change.
 #[derive(Debug)]
 struct Configuration {
     /// The index of the change.
-    index: u64,
+    index: LogIndex,
     conf_state: ConfState,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Membership {
     /// Indexes of the changes that were sent to ApplyLoop and are not validated yet.
-    validating: VecDeque<u64>,
+    validating: VecDeque<LogIndex>,
     /// Configurations that raft already uses, but whose entries are not reported as applied yet.
     /// Oldest first.
     unapplied: VecDeque<Configuration>,
@@ -29,7 +30,7 @@ impl Membership {
     /// Remembers the changes among committed entries that are sent to ApplyLoop.
     pub(super) fn record_committed(&mut self, entries: &[Entry]) {
         let changes = entries.iter().filter(|e| e.entry_type() != EntryType::EntryNormal);
-        self.validating.extend(changes.map(|entry| entry.index));
+        self.validating.extend(changes.map(|entry| LogIndex::new(entry.index)));
     }
 
     /// Forgets all changes: a snapshot brings its own configuration.
@@ -40,12 +41,12 @@ impl Membership {
 
     /// The index of the newest change that raft has applied. `None` once the state machine has
     /// applied that index too.
-    pub(super) fn newest_index(&self) -> Option<u64> {
+    pub(super) fn newest_index(&self) -> Option<LogIndex> {
         self.unapplied.back().map(|newest| newest.index)
     }
 
     /// The configuration at `applied`, if it changed since the last call.
-    pub(super) fn conf_state_at(&mut self, applied: u64) -> Option<ConfState> {
+    pub(super) fn conf_state_at(&mut self, applied: LogIndex) -> Option<ConfState> {
         let mut newest = None;
         while let Some(next) = self.unapplied.pop_front_if(|next| next.index <= applied) {
             newest = Some(next.conf_state);
@@ -61,7 +62,7 @@ impl Membership {
         &mut self,
         node: &mut RawNode<LogStore>,
         changes: &[ConfChange],
-        applied: u64,
+        applied: LogIndex,
     ) -> Result<(), String> {
         for change in changes {
             let index = self.validating.pop_front().unwrap_or(applied);

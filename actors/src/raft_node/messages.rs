@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use crate::framework::Error;
 use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
+use crate::{LogIndex, MemberId, Term};
 
 /// A request of this member's services or of another actor.
 #[derive(Debug)]
@@ -21,8 +22,8 @@ pub enum RaftMessage {
     ChangeMembers(ProposeMembers),
     /// Transfer the leadership from this member to another member.
     TransferLeader {
-        /// The new leader's id; 0 for the most up-to-date voter that is reachable.
-        to: u64,
+        /// The new leader's id; [`MemberId::NONE`] for the most up-to-date voter that is reachable.
+        to: MemberId,
         /// The outcome.
         reply: oneshot::Sender<Result<(), Error>>,
     },
@@ -34,7 +35,7 @@ pub enum RaftMessage {
     Progress {
         /// The last index that each other member is known to have, by id;
         /// [`Error::NotLeader`] when this member does not lead.
-        reply: oneshot::Sender<Result<Vec<(u64, u64)>, Error>>,
+        reply: oneshot::Sender<Result<Vec<(MemberId, LogIndex)>, Error>>,
     },
 }
 
@@ -54,19 +55,19 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
         hold: SnapshotHold,
     },
     /// Messages to this peer are being lost.
-    Unreachable(u64),
+    Unreachable(MemberId),
     /// All connections to and from a peer are closed, and it refuses new connections. Its process
     /// has probably ended, but a firewall or a proxy looks the same.
     Gone {
         /// The member's id.
-        peer: u64,
+        peer: MemberId,
         /// Whether the peer ran etcd when it was last connected.
         runs_etcd: bool,
     },
     /// The outcome of sending a snapshot.
     SnapshotSent {
         /// The receiver's id.
-        to: u64,
+        to: MemberId,
         /// Whether the snapshot was received.
         arrived: bool,
     },
@@ -104,7 +105,7 @@ pub struct Propose {
     /// The encoded request, with this id.
     pub data: Bytes,
     /// Fails the proposal unless this member appends it to the log as the leader of this term.
-    pub only_in_term: Option<u64>,
+    pub only_in_term: Option<Term>,
     /// Receives the outcome.
     pub reply: Reply,
 }
@@ -132,17 +133,17 @@ pub enum RaftCompletion {
     /// The state machine has applied the log up to here.
     Applied {
         /// The last applied index.
-        index: u64,
+        index: LogIndex,
     },
     /// A complete checkpoint covers the log up to here.
     CheckpointWritten {
         /// The last index that the checkpoint covers.
-        index: u64,
+        index: LogIndex,
     },
     /// The snapshot at this index has durably replaced the state machine.
     Installed {
         /// The snapshot's index.
-        index: u64,
+        index: LogIndex,
     },
     /// Committed membership changes that ApplyLoop has validated. Rejected changes have node id 0.
     /// ApplyLoop sends this before it passes the batch to Mvcc, so it arrives before the batch's

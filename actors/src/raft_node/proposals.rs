@@ -20,9 +20,11 @@ use super::flow_control::{MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX};
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
 use super::tick::Tick;
+use super::typed::TypedRaft;
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::proposal_id;
 use crate::mvcc::Reply;
+use crate::{LogIndex, MemberId, Term};
 
 /// Approximate overhead of an entry, in addition to its data.
 const ENTRY_BYTES: usize = 48;
@@ -36,7 +38,7 @@ struct Pending {
     /// Whether there was a leader at that time.
     had_leader: bool,
     /// See [`Propose`](super::Propose).
-    only_in_term: Option<u64>,
+    only_in_term: Option<Term>,
     stage: Stage,
 }
 
@@ -46,7 +48,7 @@ enum Stage {
     /// The proposal waits for a leader.
     Queued,
     /// The proposal was sent to the leader of this term.
-    Forwarded(u64),
+    Forwarded(Term),
     /// The proposal is or was in this member's log.
     Logged,
 }
@@ -84,15 +86,15 @@ enum Origin {
 /// A member that has forwarded proposals to the leader of a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Forwarder {
-    member: u64,
+    member: MemberId,
     /// Only the leader of this term may append the proposals. 0 allows any leader.
-    term: u64,
+    term: Term,
 }
 
 /// The queues of proposals, and the replies to this member's proposals.
 #[derive(Debug)]
 pub(super) struct Proposals {
-    member_id: u64,
+    member_id: MemberId,
     /// This member's proposals without an outcome, by id.
     pending: HashMap<u64, Pending>,
     queue: VecDeque<Queued>,
@@ -103,14 +105,14 @@ pub(super) struct Proposals {
     forwarded_bytes_max: usize,
     /// Ids of this member's proposals that a new leader has overwritten, by log index. Another
     /// leader may restore them until the entries that replaced them are committed.
-    overwritten: BTreeMap<u64, Vec<u64>>,
+    overwritten: BTreeMap<LogIndex, Vec<u64>>,
     /// Forwarded proposals that must be sent back, because they were meant for another leader.
     returning: BTreeMap<Forwarder, Vec<Entry>>,
     /// The last term whose leader has sent a proposal back. Nothing more is proposed in this term,
     /// since it would be sent back too.
-    ended_term: u64,
+    ended_term: Term,
     /// The term of a leader that is gone, until the proposals that were sent to it are failed.
-    gone_term: Option<u64>,
+    gone_term: Option<Term>,
 }
 
 impl Proposals {
@@ -124,7 +126,7 @@ impl Proposals {
             forwarded_bytes_max: settings.budgets.forwarded_bytes as usize,
             overwritten: BTreeMap::new(),
             returning: BTreeMap::new(),
-            ended_term: 0,
+            ended_term: Term::ZERO,
             gone_term: None,
         }
     }
@@ -134,7 +136,7 @@ impl Proposals {
         &mut self,
         id: u64,
         entry: Entry,
-        only_in_term: Option<u64>,
+        only_in_term: Option<Term>,
         reply: Reply,
         now: Tick,
         had_leader: bool,
@@ -146,17 +148,17 @@ impl Proposals {
 
     /// Queues the proposals of a `MsgPropose`.
     pub(super) fn receive(&mut self, message: Message, now: Tick) {
-        let term = message.log_term;
+        let term = Term::new(message.log_term);
         if message.reject {
             self.add_returned(message.entries, term, now);
         } else {
-            let forwarder = Forwarder { member: message.from, term };
+            let forwarder = Forwarder { member: MemberId::new(message.from), term };
             self.add_forwarded(message.entries, forwarder, now);
         }
     }
 
     /// Requeues proposals of this member that the former leader of `term` has sent back.
-    fn add_returned(&mut self, entries: Vec<Entry>, term: u64, now: Tick) {
+    fn add_returned(&mut self, entries: Vec<Entry>, term: Term, now: Tick) {
         for entry in entries {
             if let Some(id) = self.own_id(&entry)
                 && let Some(pending) = self.pending.get_mut(&id)
@@ -194,11 +196,11 @@ impl Proposals {
     pub(super) fn propose(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, Tick>,
+        connected_since: &BTreeMap<MemberId, Tick>,
         mut room_bytes: usize,
         outgoing: &mut Vec<Message>,
     ) {
-        if node.raft.term == self.ended_term {
+        if node.raft.current_term() == self.ended_term {
             return;
         }
         while !self.queue.is_empty()
@@ -227,12 +229,17 @@ impl Proposals {
         outgoing: &mut Vec<Message>,
     ) {
         let msg_type = MessageType::MsgPropose.into();
-        let from = self.member_id;
-        let proposal =
-            |log_term, entries| Message { msg_type, from, log_term, entries, ..Message::default() };
+        let from = self.member_id.get();
+        let proposal = |term: Term, entries| Message {
+            msg_type,
+            from,
+            log_term: term.get(),
+            entries,
+            ..Message::default()
+        };
         while let Some((forwarder, returned)) = self.returning.pop_first() {
             outgoing.push(Message {
-                to: forwarder.member,
+                to: forwarder.member.get(),
                 reject: true,
                 ..proposal(forwarder.term, returned)
             });
@@ -240,7 +247,7 @@ impl Proposals {
         if entries.is_empty() {
             return;
         }
-        if let Err(error) = node.raft.step(proposal(node.raft.term, entries)) {
+        if let Err(error) = node.raft.step(proposal(node.raft.current_term(), entries)) {
             // The client gets a timeout error.
             tracing::warn!(%error, "raft dropped proposals");
         }
@@ -280,7 +287,7 @@ impl Proposals {
     ) -> Option<Entry> {
         self.forwarded_bytes -= entry_bytes(&entry);
         let is_for_any_leader =
-            forwarder.term == 0 || is_injected(InjectedFault::FailedWritePassedOn);
+            forwarder.term == Term::ZERO || is_injected(InjectedFault::FailedWritePassedOn);
         if is_for_any_leader || leads_in(raft, forwarder.term) {
             return Some(entry);
         }
@@ -308,7 +315,7 @@ impl Proposals {
             return None;
         }
         let leads = raft.state == StateRole::Leader;
-        pending.stage = if leads { Stage::Logged } else { Stage::Forwarded(raft.term) };
+        pending.stage = if leads { Stage::Logged } else { Stage::Forwarded(raft.current_term()) };
         Some(entry)
     }
 
@@ -326,7 +333,7 @@ impl Proposals {
         }
     }
 
-    pub(super) fn record_leader_gone(&mut self, term: u64) {
+    pub(super) fn record_leader_gone(&mut self, term: Term) {
         self.gone_term = Some(term);
     }
 
@@ -334,17 +341,17 @@ impl Proposals {
     /// successor. They are not retried, because a snapshot may have covered them.
     pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
         if is_injected(InjectedFault::FailedWritePassedOn) {
-            self.gone_term = raft.term.checked_sub(1);
+            self.gone_term = raft.term.checked_sub(1).map(Term::new);
         }
         let Some(term) = self.gone_term else { return };
         // Once a leader has committed an entry of its term, no older entry can be added to the log.
-        let is_settled = raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
+        let is_settled = raft.leader() != MemberId::NONE && raft.commit_to_current_term();
         if !is_settled {
             return;
         }
         self.gone_term = None;
         // In the same term the leader is still there: the report was false.
-        if term >= raft.term {
+        if term >= raft.current_term() {
             return;
         }
         for lost in self.remove_pending(|pending| pending.stage == Stage::Forwarded(term)) {
@@ -395,14 +402,14 @@ impl Proposals {
             if let Some(id) = self.own_id(entry)
                 && self.pending.contains_key(&id)
             {
-                self.overwritten.entry(entry.index).or_default().push(id);
+                self.overwritten.entry(LogIndex::new(entry.index)).or_default().push(id);
             }
         }
     }
 
     /// Fails overwritten proposals up to the committed index `index`: they will never be
     /// applied.
-    pub(super) fn fail_overwritten(&mut self, index: u64) {
+    pub(super) fn fail_overwritten(&mut self, index: LogIndex) {
         while let Some(first) = self.overwritten.first_entry()
             && *first.key() <= index
         {
@@ -416,7 +423,7 @@ impl Proposals {
 
     /// Forgets the overwritten proposals up to `index`. A snapshot replaces the log there, so their
     /// outcome is unknown.
-    pub(super) fn forget_overwritten(&mut self, index: u64) {
+    pub(super) fn forget_overwritten(&mut self, index: LogIndex) {
         self.overwritten = self.overwritten.split_off(&(index + 1));
     }
 
@@ -439,18 +446,21 @@ impl Proposals {
 }
 
 /// Whether this member is the leader of `term`.
-fn leads_in(raft: &Raft<LogStore>, term: u64) -> bool {
-    raft.state == StateRole::Leader && raft.term == term
+fn leads_in(raft: &Raft<LogStore>, term: Term) -> bool {
+    raft.state == StateRole::Leader && raft.current_term() == term
 }
 
 /// Bytes of entries that may be proposed now; `None` while proposals have to wait.
-fn proposable_bytes(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>) -> Option<usize> {
-    if raft.leader_id == raft::INVALID_ID {
+fn proposable_bytes(
+    raft: &Raft<LogStore>,
+    connected_since: &BTreeMap<MemberId, Tick>,
+) -> Option<usize> {
+    if raft.leader() == MemberId::NONE {
         return None;
     }
     if raft.state != StateRole::Leader {
         // Without a connection to the leader the message would be lost.
-        return connected_since.contains_key(&raft.leader_id).then_some(usize::MAX);
+        return connected_since.contains_key(&raft.leader()).then_some(usize::MAX);
     }
     let uncommitted = raft.uncommitted_size();
     let room = (UNCOMMITTED_BYTES_MAX as usize).saturating_sub(uncommitted);
@@ -461,7 +471,10 @@ fn proposable_bytes(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>
 
 /// Whether a membership change can be proposed. While an earlier change is not applied, a leader
 /// replaces a new change with an empty entry.
-fn accepts_membership_change(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>) -> bool {
+fn accepts_membership_change(
+    raft: &Raft<LogStore>,
+    connected_since: &BTreeMap<MemberId, Tick>,
+) -> bool {
     let has_pending = raft.state == StateRole::Leader && raft.has_pending_conf();
     !has_pending && proposable_bytes(raft, connected_since).is_some()
 }

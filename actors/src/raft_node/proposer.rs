@@ -15,6 +15,7 @@ use crate::framework::{Credits, Error, Mailbox, Permit, Share};
 use crate::log_entry::{conf_change, encode_request};
 use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
+use crate::{MemberId, Term};
 
 /// Answers a read when its index is applied.
 pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;
@@ -26,7 +27,7 @@ pub struct Proposer {
     credits: Credits,
     /// Set if the calls come from one connection.
     share: Option<Arc<Share>>,
-    member_id: u64,
+    member_id: MemberId,
     next_id: Arc<AtomicU64>,
     /// Batches the replies, if the calls come from a network thread.
     reply_sender: Option<ReplySender>,
@@ -42,7 +43,7 @@ impl Proposer {
     pub fn new(
         raft: Mailbox<RaftMessage>,
         credits: Credits,
-        member_id: u64,
+        member_id: MemberId,
         first_id: u64,
     ) -> Self {
         let next_id = Arc::new(AtomicU64::new(first_id));
@@ -114,7 +115,7 @@ impl Proposer {
     ///
     /// # Errors
     /// As [`Self::propose`]; [`Error::LeaderChanged`] when this member no longer leads.
-    pub async fn propose_in_term(&self, term: u64, op: Op) -> Result<Applied, Error> {
+    pub async fn propose_in_term(&self, term: Term, op: Op) -> Result<Applied, Error> {
         let (id, data) = self.encode(&Caller::internal(), op);
         self.send(None, |reply| {
             RaftMessage::Propose(Propose { id, data, only_in_term: Some(term), reply })
@@ -157,7 +158,7 @@ impl Proposer {
         let id = self.next_id();
         let username = caller.username.to_string();
         let auth_revision = caller.revision;
-        let header = RequestHeader { id, username, auth_revision, proposer: self.member_id };
+        let header = RequestHeader { id, username, auth_revision, proposer: self.member_id.get() };
         (id, encode_request(&header, op))
     }
 
@@ -187,7 +188,7 @@ mod tests {
     #[test]
     fn write_is_admitted_while_another_connection_floods() {
         let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 10_000);
-        let proposer = Proposer::new(raft, Credits::new(16 << 20), 7, 1);
+        let proposer = Proposer::new(raft, Credits::new(16 << 20), MemberId::new(7), 1);
         let flooding = proposer.for_connection();
         let other = proposer.for_connection();
         let caller = Caller::default();
@@ -205,11 +206,15 @@ mod tests {
     #[test]
     fn leader_proposal_needs_no_credits() {
         let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 2);
-        let proposer = Proposer::new(raft, Credits::new(0), 7, 1);
+        let proposer = Proposer::new(raft, Credits::new(0), MemberId::new(7), 1);
         let revoke = || Op::LeaseRevoke(LeaseRevokeRequest { id: 7 });
         let refused = proposer.propose(&Caller::default(), revoke()).now_or_never();
         assert_eq!(refused, Some(Err(Error::TooManyRequests)));
-        assert_eq!(proposer.propose_in_term(1, revoke()).now_or_never(), None, "it is pending");
+        assert_eq!(
+            proposer.propose_in_term(Term::new(1), revoke()).now_or_never(),
+            None,
+            "it is pending"
+        );
         assert_eq!(proposals.try_take().map(|proposals| proposals.len()), Some(1));
     }
 }

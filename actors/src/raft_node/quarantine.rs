@@ -15,6 +15,7 @@ use super::log_store::LogStore;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::validation::has_live_leader;
+use crate::MemberId;
 
 /// Number of election timeouts between attempts to transfer the leadership. raft drops proposals
 /// during the first timeout of each attempt.
@@ -43,7 +44,7 @@ impl Quarantine {
     pub(super) fn tick(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, Tick>,
+        connected_since: &BTreeMap<MemberId, Tick>,
         now: Tick,
     ) {
         let raft = &node.raft;
@@ -62,10 +63,10 @@ impl Quarantine {
         let successors = successors(raft, connected_since);
         if let Some(to) = successors.get(self.handovers % successors.len().max(1)) {
             tracing::warn!(
-                to = format!("{to:x}"),
+                to = %to,
                 "data differs from other members: transferring the leadership"
             );
-            node.transfer_leader(*to);
+            node.transfer_leader(to.get());
             self.handovers += 1;
             self.next_handover_at = now + HANDOVER_TIMEOUTS * node.raft.timeout_ticks();
         }

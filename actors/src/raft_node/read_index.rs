@@ -13,7 +13,9 @@ use super::log_store::LogStore;
 use super::messages::ReadReply;
 use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
+use super::typed::TypedRaft;
 use crate::framework::{Error, InjectedFault, is_injected};
+use crate::{LogIndex, MemberId, Term};
 
 /// The time between the starts of two overlapping read index requests. It grows with the requests
 /// that are `under_way`, which limits their number to about 10 for a round trip of 50 ms, and 35
@@ -56,8 +58,8 @@ struct Round {
     /// Numbers of the contexts of the request and its retries. An answer to any of them is valid,
     /// because each was sent after the reads had arrived.
     contexts: Vec<u64>,
-    leader: u64,
-    term: u64,
+    leader: MemberId,
+    term: Term,
     /// The tick at which the request was last sent.
     sent_at: Tick,
     reads: Vec<Read>,
@@ -65,7 +67,7 @@ struct Round {
 
 #[derive(Debug)]
 pub(super) struct ReadRequests {
-    member_id: u64,
+    member_id: MemberId,
     run: u64,
     retry_ticks: Ticks,
     /// Number of the last context. A context is never used twice: raft identifies requests by their
@@ -77,7 +79,7 @@ pub(super) struct ReadRequests {
     may_overlap: bool,
     rounds: Vec<Round>,
     /// Reads by the index that must be applied before they are answered.
-    confirmed: BTreeMap<u64, Vec<Read>>,
+    confirmed: BTreeMap<LogIndex, Vec<Read>>,
     /// See [`RaftStatus::slow_read_indexes`](super::RaftStatus).
     pub(super) slow: u64,
     /// Number of requests that failed because the leader changed.
@@ -89,7 +91,7 @@ impl ReadRequests {
         Self {
             member_id: settings.member_id,
             run: settings.run,
-            retry_ticks: Ticks::new(settings.read_retry_ticks),
+            retry_ticks: settings.read_retry_ticks,
             last_context: 0,
             new: Vec::new(),
             may_overlap: false,
@@ -125,11 +127,11 @@ impl ReadRequests {
             return;
         }
         let raft = &node.raft;
-        let leader = raft.leader_id;
-        let term = raft.term;
+        let leader = raft.leader();
+        let term = raft.current_term();
         self.fail_rounds_of_old_leader(leader);
         // A leader does not answer before it has committed an entry of its term.
-        if leader == raft::INVALID_ID || !raft.commit_to_current_term() || is_installing {
+        if leader == MemberId::NONE || !raft.commit_to_current_term() || is_installing {
             return;
         }
         for at in (0..self.rounds.len()).rev() {
@@ -153,19 +155,19 @@ impl ReadRequests {
             self.last_context += 1;
         }
         round.contexts.push(self.last_context);
-        round.term = raft.term;
+        round.term = raft.current_term();
         round.sent_at = now;
 
         let context = self.encode_context(self.last_context);
         if is_injected(InjectedFault::ReadUnconfirmed) && raft.leader_id == raft.id {
-            self.confirm(&context, raft.raft_log.committed);
+            self.confirm(&context, raft.committed_index());
             return;
         }
         node.read_index(context);
     }
 
-    fn fail_rounds_of_old_leader(&mut self, leader: u64) {
-        let is_old = |round: &mut Round| leader != raft::INVALID_ID && leader != round.leader;
+    fn fail_rounds_of_old_leader(&mut self, leader: MemberId) {
+        let is_old = |round: &mut Round| leader != MemberId::NONE && leader != round.leader;
         for round in self.rounds.extract_if(.., is_old) {
             self.failed += 1;
             for read in round.reads {
@@ -176,7 +178,7 @@ impl ReadRequests {
 
     /// Handles the leader's answer: the reads of the round with this context may be answered
     /// when `index` is applied.
-    pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
+    pub(super) fn confirm(&mut self, context: &[u8], index: LogIndex) {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
         let Some(mut round) = self.rounds.extract_if(.., is_answered).next() else {
@@ -190,7 +192,7 @@ impl ReadRequests {
     }
 
     /// Answers the reads whose index is applied.
-    pub(super) fn answer(&mut self, applied: u64) {
+    pub(super) fn answer(&mut self, applied: LogIndex) {
         while let Some(first) = self.confirmed.first_entry()
             && *first.key() <= applied
         {
@@ -223,14 +225,14 @@ impl ReadRequests {
     }
 
     fn encode_context(&self, number: u64) -> Vec<u8> {
-        [self.member_id, self.run, number].into_iter().flat_map(u64::to_le_bytes).collect()
+        [self.member_id.get(), self.run, number].into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
     /// The context's number, if this process of this member sent the context.
     fn decode_context(&self, context: &[u8]) -> Option<u64> {
         let (words, rest) = context.as_chunks::<8>();
         let [member_id, run, number] = words else { return None };
-        let is_own = u64::from_le_bytes(*member_id) == self.member_id
+        let is_own = u64::from_le_bytes(*member_id) == self.member_id.get()
             && u64::from_le_bytes(*run) == self.run
             && rest.is_empty();
         is_own.then(|| u64::from_le_bytes(*number))

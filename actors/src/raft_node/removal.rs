@@ -13,6 +13,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::log_store::LogStore;
 use super::tick::Tick;
+use crate::{LogIndex, MemberId, Term};
 
 /// Marks these heartbeats. A response echoes the context, and is recognized by it, because etcd's
 /// responses have no commit index.
@@ -21,7 +22,7 @@ const CONTEXT: Bytes = Bytes::from_static(b"removal");
 /// The heartbeats that their receivers have not answered yet.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
-    heartbeats: BTreeMap<u64, Message>,
+    heartbeats: BTreeMap<MemberId, Message>,
     /// The tick at which the heartbeats stop, even if they are unanswered.
     deadline: Tick,
 }
@@ -30,24 +31,30 @@ impl Removal {
     /// Must be called before the leader steps down. `index` is the log index of the removal. A
     /// follower without that entry needs no heartbeat: the others can elect a leader, which
     /// replicates the entry.
-    pub(super) fn new(raft: &Raft<LogStore>, index: u64, deadline: Tick) -> Self {
-        let followers = raft.prs().iter().filter(|(id, it)| **id != raft.id && it.matched >= index);
-        let heartbeat = |to: u64| Message {
-            msg_type: MessageType::MsgHeartbeat.into(),
-            from: raft.id,
-            to,
-            term: raft.term,
-            commit: index,
-            context: CONTEXT,
-            ..Message::default()
-        };
-        Self { heartbeats: followers.map(|(id, _)| (*id, heartbeat(*id))).collect(), deadline }
+    pub(super) fn new(raft: &Raft<LogStore>, index: LogIndex, deadline: Tick) -> Self {
+        let mut heartbeats = BTreeMap::new();
+        for (&to, progress) in raft.prs().iter() {
+            if to == raft.id || progress.matched < index.get() {
+                continue;
+            }
+            let heartbeat = Message {
+                msg_type: MessageType::MsgHeartbeat.into(),
+                from: raft.id,
+                to,
+                term: raft.term,
+                commit: index.get(),
+                context: CONTEXT,
+                ..Message::default()
+            };
+            heartbeats.insert(MemberId::new(to), heartbeat);
+        }
+        Self { heartbeats, deadline }
     }
 
     /// The heartbeats for this tick. They stop when the term changes, since followers would then
     /// ignore them.
-    pub(super) fn heartbeats(&mut self, now: Tick, term: u64) -> impl Iterator<Item = Message> {
-        self.heartbeats.retain(|_, heartbeat| now < self.deadline && heartbeat.term == term);
+    pub(super) fn heartbeats(&mut self, now: Tick, term: Term) -> impl Iterator<Item = Message> {
+        self.heartbeats.retain(|_, heartbeat| now < self.deadline && heartbeat.term == term.get());
         self.heartbeats.values().cloned()
     }
 
@@ -55,7 +62,7 @@ impl Removal {
     pub(super) fn take_response(&mut self, response: &Message) -> bool {
         let is_own = *response.context == *CONTEXT;
         if is_own {
-            self.heartbeats.remove(&response.from);
+            self.heartbeats.remove(&MemberId::new(response.from));
         }
         is_own
     }

@@ -1,12 +1,15 @@
 //! Settings of RaftNode.
 
+use super::tick::Ticks;
+use crate::{LogIndex, MemberId};
+
 /// Settings of raft. Times are in ticks, which are heartbeat intervals.
 #[derive(Clone, Debug)]
 pub struct RaftSettings {
     /// This member's id.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// Ticks without a leader before an election.
-    pub election_ticks: usize,
+    pub election_ticks: Ticks,
     /// Whether candidates hold a pre-vote.
     pub pre_vote: bool,
     /// Whether this member is a read replica while it is a learner.
@@ -19,16 +22,16 @@ pub struct RaftSettings {
     /// Number of applied entries that such a compaction keeps.
     pub catchup_entries: u64,
     /// The index that the loaded state covers.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// Distinguishes the read index contexts of this process from the contexts of earlier
     /// processes.
     pub run: u64,
     /// Ticks after which a proposal or a read without an outcome fails.
-    pub request_timeout_ticks: u64,
+    pub request_timeout_ticks: Ticks,
     /// The memory for entries.
     pub budgets: RaftBudgets,
     /// Ticks after which a read index request without an answer is repeated.
-    pub read_retry_ticks: u64,
+    pub read_retry_ticks: Ticks,
     /// Seed of the election timeouts; should differ between members.
     pub seed: u64,
 }

@@ -11,6 +11,7 @@ use super::messages::SnapshotHold;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use crate::wal_writer::{Append, SnapshotMarker};
+use crate::{LogIndex, MemberId, Term};
 
 #[derive(Debug)]
 pub(super) struct Snapshots<S> {
@@ -22,12 +23,12 @@ pub(super) struct Snapshots<S> {
     held_appends: Vec<Append>,
     /// Index of an installed snapshot until the WAL has durably stored its marker. Until then,
     /// there is a gap between raft's log and the snapshot.
-    unsaved: Option<u64>,
+    unsaved: Option<LogIndex>,
     /// Dropped when the installed snapshot is durable.
     hold: Option<SnapshotHold>,
     /// The last index of the snapshot that was sent to each follower.
-    pub(super) sent: BTreeMap<u64, u64>,
-    failed: BTreeMap<u64, FailedSnapshot>,
+    pub(super) sent: BTreeMap<MemberId, LogIndex>,
+    failed: BTreeMap<MemberId, FailedSnapshot>,
 }
 
 /// A follower to which a snapshot could not be sent.
@@ -83,8 +84,8 @@ impl<S> Snapshots<S> {
     pub(super) fn begin_install(&mut self, metadata: &SnapshotMetadata) -> Option<S> {
         let (state, hold) = self.accepted.take()?;
         self.installing = Some(SnapshotMarker {
-            index: metadata.index,
-            term: metadata.term,
+            index: LogIndex::new(metadata.index),
+            term: Term::new(metadata.term),
             conf_state: metadata.get_conf_state().encode_to_vec().into(),
         });
         self.hold = Some(hold);
@@ -93,14 +94,17 @@ impl<S> Snapshots<S> {
 
     /// Returns the marker and the appends for the WAL; `None` unless the snapshot at `index` is
     /// being installed.
-    pub(super) fn finish_install(&mut self, index: u64) -> Option<(SnapshotMarker, Vec<Append>)> {
+    pub(super) fn finish_install(
+        &mut self,
+        index: LogIndex,
+    ) -> Option<(SnapshotMarker, Vec<Append>)> {
         let marker = self.installing.take_if(|marker| marker.index == index)?;
         self.unsaved = Some(index);
         Some((marker, std::mem::take(&mut self.held_appends)))
     }
 
     /// Records that the log is durable up to `persisted`.
-    pub(super) fn log_persisted(&mut self, persisted: u64) {
+    pub(super) fn log_persisted(&mut self, persisted: LogIndex) {
         if self.unsaved.is_some_and(|index| index <= persisted) {
             self.unsaved = None;
             self.hold = None;
@@ -110,7 +114,8 @@ impl<S> Snapshots<S> {
     /// Remembers the snapshots among messages that are sent.
     pub(super) fn record_sent(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgSnapshot) {
-            self.sent.insert(message.to, message.get_snapshot().get_metadata().index);
+            let index = LogIndex::new(message.get_snapshot().get_metadata().index);
+            self.sent.insert(MemberId::new(message.to), index);
         }
     }
 
@@ -119,13 +124,13 @@ impl<S> Snapshots<S> {
     pub(super) fn finish_send(
         &mut self,
         node: &mut RawNode<LogStore>,
-        to: u64,
+        to: MemberId,
         arrived: bool,
         now: Tick,
     ) {
         if arrived {
             self.failed.remove(&to);
-            node.report_snapshot(to, SnapshotStatus::Finish);
+            node.report_snapshot(to.get(), SnapshotStatus::Finish);
             return;
         }
         self.sent.remove(&to);
@@ -140,12 +145,11 @@ impl<S> Snapshots<S> {
             self.failed.clear();
             return;
         }
-        let prs = node.raft.prs();
-        self.failed.retain(|id, _| prs.get(*id).is_some());
+        self.failed.retain(|id, _| node.raft.progress(*id).is_some());
         for (id, failed) in &mut self.failed {
             if failed.report_at.is_some_and(|at| at <= now) {
                 failed.report_at = None;
-                node.report_snapshot(*id, SnapshotStatus::Failure);
+                node.report_snapshot(id.get(), SnapshotStatus::Failure);
             }
         }
     }

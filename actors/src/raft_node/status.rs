@@ -3,7 +3,9 @@
 use raft::{Raft, StateRole};
 
 use super::log_store::LogStore;
+use super::typed::TypedRaft;
 use crate::framework::{Error, Published};
+use crate::{LogIndex, MemberId, Term};
 
 /// Committed entries that may wait to be applied before clients' requests are
 /// refused, as in etcd.
@@ -12,8 +14,8 @@ const APPLY_BACKLOG_MAX: u64 = 5000;
 /// The state of raft on this member. RaftNode publishes it after each change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The leader's member id; 0 when none is known.
-    pub leader: u64,
+    /// The leader's member id; [`MemberId::NONE`] when no leader is known.
+    pub leader: MemberId,
     /// Whether this member leads.
     pub is_leader: bool,
     /// Whether this member leads, and was elected before its predecessor would have timed out.
@@ -21,11 +23,11 @@ pub struct RaftStatus {
     /// Whether this member has no vote.
     pub is_learner: bool,
     /// The current term.
-    pub term: u64,
+    pub term: Term,
     /// The last committed index.
-    pub committed: u64,
+    pub committed: LogIndex,
     /// The last index that the state machine has applied.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// Number of leader elections seen, the first one included.
     pub leader_changes: u64,
     /// Number of voters, as of the last applied membership change.
@@ -46,7 +48,7 @@ pub struct RaftStatus {
 impl Published<RaftStatus> {
     /// Waits until this member's leader is no longer `leader`. Losing the leader counts as a
     /// change.
-    pub(crate) async fn wait_for_leader_change(&self, leader: u64) {
+    pub(crate) async fn wait_for_leader_change(&self, leader: MemberId) {
         // Cannot fail: `self` keeps the channel open.
         let _ = self.subscribe().wait_for(|status| status.leader != leader).await;
     }
@@ -60,19 +62,19 @@ impl RaftStatus {
     }
 
     /// Computes the next status from raft's state. Logs a change of the leader as etcd does.
-    pub(super) fn next(&self, raft: &Raft<LogStore>, leader: u64, applied: u64) -> Self {
+    pub(super) fn next(&self, raft: &Raft<LogStore>, leader: MemberId, applied: LogIndex) -> Self {
         let is_changed = leader != self.leader;
         if is_changed {
-            log_leader(raft.id, self.leader, leader, raft.term);
+            log_leader(raft.own_id(), self.leader, leader, raft.current_term());
         }
-        let is_elected = is_changed && leader != raft::INVALID_ID;
+        let is_elected = is_changed && leader != MemberId::NONE;
         let members = raft.prs().conf();
         Self {
             leader,
             is_leader: raft.state == StateRole::Leader,
             is_learner: !raft.promotable(),
-            term: raft.term,
-            committed: raft.raft_log.committed,
+            term: raft.current_term(),
+            committed: raft.committed_index(),
             applied,
             leader_changes: self.leader_changes + u64::from(is_elected),
             voters: members.voters().ids().len() as u64,
@@ -82,22 +84,24 @@ impl RaftStatus {
     }
 }
 
-fn log_leader(own: u64, before: u64, leader: u64, term: u64) {
+fn log_leader(own: MemberId, before: MemberId, leader: MemberId, term: Term) {
     let change = match (before, leader) {
-        (_, raft::INVALID_ID) => format!("lost leader {before:x}"),
-        (raft::INVALID_ID, _) => format!("elected leader {leader:x}"),
-        _ => format!("changed leader from {before:x} to {leader:x}"),
+        (_, MemberId::NONE) => format!("lost leader {before}"),
+        (MemberId::NONE, _) => format!("elected leader {leader}"),
+        _ => format!("changed leader from {before} to {leader}"),
     };
-    tracing::info!(logger = "raft", "raft.node: {own:x} {change} at term {term}");
+    tracing::info!(logger = "raft", "raft.node: {own} {change} at term {term}");
 }
 
 /// The last index that each other member is known to have, by id.
-pub(super) fn replication_progress(raft: &Raft<LogStore>) -> Result<Vec<(u64, u64)>, Error> {
+pub(super) fn replication_progress(
+    raft: &Raft<LogStore>,
+) -> Result<Vec<(MemberId, LogIndex)>, Error> {
     if raft.state != StateRole::Leader {
         return Err(Error::NotLeader);
     }
     let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
-    Ok(others.map(|(id, progress)| (*id, progress.matched)).collect())
+    Ok(others.map(|(id, progress)| (MemberId::new(*id), LogIndex::new(progress.matched))).collect())
 }
 
 #[cfg(test)]
@@ -106,7 +110,11 @@ mod tests {
 
     #[test]
     fn apply_is_overloaded_when_more_than_5000_committed_entries_wait() {
-        let status = |committed| RaftStatus { committed, applied: 100, ..RaftStatus::default() };
+        let status = |committed| RaftStatus {
+            committed: LogIndex::new(committed),
+            applied: LogIndex::new(100),
+            ..RaftStatus::default()
+        };
         assert!(!status(5100).is_apply_overloaded());
         assert!(status(5101).is_apply_overloaded());
     }

@@ -8,6 +8,7 @@ use super::log_store::LogStore;
 use super::tick::Ticks;
 use super::typed::TypedRaft;
 use crate::log_entry::{decode_member_change, decode_request};
+use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,21 +129,24 @@ fn validate_append(raft: &Raft<LogStore>, message: &Message) -> Verdict {
     let previous = (message.index, message.log_term);
     let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
     for (index, term) in std::iter::once(previous).chain(entries) {
-        if contradicts_committed(raft, index, term) {
+        let id = EntryId { index: LogIndex::new(index), term: Term::new(term) };
+        if contradicts_committed(raft, id) {
             return Fatal(format!(
-                "member {:x}, which leads in term {}, has an entry of term {term} at {index}, where this member has another one that is committed: a majority of the members has lost acknowledged writes, or was started with empty data directories; keep this member's data directory",
-                message.from, message.term
+                "member {}, which leads in term {}, has an entry of term {term} at {index}, where this member has another one that is committed: a majority of the members has lost acknowledged writes, or was started with empty data directories; keep this member's data directory",
+                MemberId::new(message.from),
+                message.term
             ));
         }
     }
     Accept
 }
 
-/// Whether the entry at `index` is committed here with another term.
-fn contradicts_committed(raft: &Raft<LogStore>, index: u64, term: u64) -> bool {
-    let is_committed = index > 0 && index <= raft.raft_log.committed;
+/// Whether this member has committed an entry with the index of `id`, but with another term.
+fn contradicts_committed(raft: &Raft<LogStore>, id: EntryId) -> bool {
+    let is_committed = id.index > LogIndex::ZERO && id.index <= raft.committed_index();
     // The term of a compacted entry is unknown.
-    is_committed && raft.raft_log.term(index).is_ok_and(|own| own != 0 && own != term)
+    let differs = |own_term: u64| own_term != 0 && own_term != id.term.get();
+    is_committed && raft.raft_log.term(id.index.get()).is_ok_and(differs)
 }
 
 /// A leader's commit index for a follower never exceeds what the follower has acknowledged as
@@ -153,8 +157,10 @@ fn validate_heartbeat(raft: &Raft<LogStore>, message: &Message) -> Verdict {
         return Accept;
     }
     Fatal(format!(
-        "member {:x}, which leads in term {}, knows that this member had stored the log up to {}, but it ends at {last}: the data directory has lost acknowledged writes; move this member's data away and start it with 'castd join'",
-        message.from, message.term, message.commit
+        "member {}, which leads in term {}, knows that this member had stored the log up to {}, but it ends at {last}: the data directory has lost acknowledged writes; move this member's data away and start it with 'castd join'",
+        MemberId::new(message.from),
+        message.term,
+        message.commit
     ))
 }
 
@@ -188,8 +194,10 @@ fn validate_append_response(raft: &Raft<LogStore>, message: &Message) -> Verdict
         return Drop("it acknowledges entries that were never sent");
     }
     Fatal(format!(
-        "member {:x} knows that the log is committed up to {}, but that of this member, which leads in term {}, ends at {last}: this member has lost acknowledged writes, or was started anew with an empty data directory; move its data away and start it with 'castd join'",
-        message.from, message.commit, message.term
+        "member {} knows that the log is committed up to {}, but that of this member, which leads in term {}, ends at {last}: this member has lost acknowledged writes, or was started anew with an empty data directory; move its data away and start it with 'castd join'",
+        MemberId::new(message.from),
+        message.commit,
+        message.term
     ))
 }
 
@@ -207,7 +215,8 @@ fn validate_proposal(entries: &[Entry]) -> Verdict {
 }
 
 /// Whether the recovered log is consistent; raft would panic if it is not.
-pub(super) fn check_recovered(store: &LogStore, applied: u64) -> Result<(), raft::Error> {
+pub(super) fn check_recovered(store: &LogStore, applied: LogIndex) -> Result<(), raft::Error> {
+    let applied = applied.get();
     let state = store.initial_state()?;
     let first = store.first_index()?;
     let last = store.last_index()?;
@@ -241,6 +250,7 @@ mod tests {
     use super::super::tests::{ME, settings};
     use super::super::{Effects, RaftCompletion, RaftCore, RaftInbound};
     use super::*;
+    use crate::MemberId;
     use crate::apply_loop::{ApplyCore, Committed};
     use crate::cluster::{ClusterState, MemberChange, MemberInfo};
     use crate::log_entry::{conf_change, encode_request};
@@ -264,7 +274,12 @@ mod tests {
     /// The addition of a learner.
     fn addition(id: u64) -> ConfChange {
         let peer_urls = vec![format!("http://{id}")];
-        let member = MemberInfo { id, peer_urls, is_learner: true, ..MemberInfo::default() };
+        let member = MemberInfo {
+            id: MemberId::new(id),
+            peer_urls,
+            is_learner: true,
+            ..MemberInfo::default()
+        };
         conf_change(0, &MemberChange::Add { member, max_learners: 0 })
     }
 
@@ -273,7 +288,10 @@ mod tests {
         let is_accepted = |entry: Entry| validate_proposal(&[entry]) == Accept;
         assert!(is_accepted(put_entry("k".into())));
         assert!(is_accepted(change_entry(&addition(9))));
-        assert!(is_accepted(change_entry(&conf_change(0, &MemberChange::Remove { id: 9 }))));
+        assert!(is_accepted(change_entry(&conf_change(
+            0,
+            &MemberChange::Remove { id: MemberId::new(9) }
+        ))));
         for (entry, what) in [
             (normal_entry(vec![]), "no operation"),
             (normal_entry(vec![0xff; 3]), "invalid data"),
@@ -299,9 +317,10 @@ mod tests {
     /// The only voter of a cluster, which leads it, and a learner.
     fn leader() -> (RaftCore<()>, ApplyCore) {
         let conf = ConfState { voters: vec![ME], learners: vec![PEER], ..ConfState::default() };
-        let log = LogStore::new((0, 0), HardState::default(), conf, Vec::new());
-        let member = MemberInfo { id: ME, ..MemberInfo::default() };
-        let cluster = ClusterState { members: [(ME, member)].into(), ..ClusterState::default() };
+        let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
+        let member = MemberInfo { id: MemberId::new(ME), ..MemberInfo::default() };
+        let cluster =
+            ClusterState { members: [(member.id, member)].into(), ..ClusterState::default() };
         (RaftCore::new(settings(0), log).unwrap(), ApplyCore::new(cluster))
     }
 
@@ -348,7 +367,7 @@ mod tests {
     #[test]
     fn unknown_leader_is_followed_only_when_the_known_leader_is_silent() {
         let conf = ConfState { voters: vec![PEER], learners: vec![ME], ..ConfState::default() };
-        let log = LogStore::new((0, 0), HardState::default(), conf, Vec::new());
+        let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
         let mut core = RaftCore::new(settings(0), log).unwrap();
         let msg_type = MessageType::MsgHeartbeat.into();
         let unknown = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
@@ -365,7 +384,7 @@ mod tests {
     fn unknown_candidate_gets_a_vote_only_if_an_addition_may_have_been_missed() {
         let is_accepted = |voters: Vec<u64>, leaderless_ticks| {
             let conf = ConfState { voters, ..ConfState::default() };
-            let log = LogStore::new((0, 0), HardState::default(), conf, Vec::new());
+            let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
             let core = RaftCore::<()>::new(settings(0), log).unwrap();
             let msg_type = MessageType::MsgRequestPreVote.into();
             let request = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
@@ -384,7 +403,7 @@ mod tests {
             let entries = (1..=5).map(|index| entry(index, 2)).collect();
             let hard_state = HardState { term: 2, commit: 4, ..HardState::default() };
             let conf = ConfState { voters: vec![ME, PEER], ..ConfState::default() };
-            let log = LogStore::new((0, 0), hard_state, conf, entries);
+            let log = LogStore::new(EntryId::default(), hard_state, conf, entries);
             RaftCore::new(settings(0), log).unwrap()
         };
         let append = |(index, log_term), entries: &[(u64, u64)]| Message {
@@ -421,7 +440,7 @@ mod tests {
                 core.complete(RaftCompletion::Persisted { ready: last.ready_number }, &mut next);
             }
             for Committed { entries } in effects.committed {
-                let index = entries.last().unwrap().entry.index;
+                let index = LogIndex::new(entries.last().unwrap().entry.index);
                 applied.extend(entries.iter().map(|committed| committed.entry.clone()));
                 let plan = apply.plan(vec![Committed { entries }]).expect("it can be applied");
                 let changes = plan.unwrap().conf_changes;
@@ -442,7 +461,7 @@ mod tests {
         let is_promote = any::<bool>();
         let consistent = (id(), is_promote).prop_map(|(id, is_promote)| {
             if is_promote {
-                change_entry(&conf_change(0, &MemberChange::Promote { id }))
+                change_entry(&conf_change(0, &MemberChange::Promote { id: MemberId::new(id) }))
             } else {
                 change_entry(&addition(id))
             }

@@ -3,6 +3,7 @@
 use raft::Raft;
 
 use super::log_store::LogStore;
+use crate::MemberId;
 
 /// Whether this member is a voter, and no other member is.
 pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
@@ -10,7 +11,7 @@ pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
 }
 
 /// The place of a voter in the order in which the followers of `leader` campaign.
-pub(super) fn rank(raft: &Raft<LogStore>, id: u64, leader: u64) -> usize {
+pub(super) fn rank(raft: &Raft<LogStore>, id: MemberId, leader: MemberId) -> usize {
     let mut others = voters(raft);
     others.retain(|id| *id != leader);
     others.sort_unstable();
@@ -18,6 +19,6 @@ pub(super) fn rank(raft: &Raft<LogStore>, id: u64, leader: u64) -> usize {
     ((position + raft.term) % others.len().max(1) as u64) as usize
 }
 
-pub(super) fn voters(raft: &Raft<LogStore>) -> Vec<u64> {
-    raft.prs().conf().to_conf_state().voters
+pub(super) fn voters(raft: &Raft<LogStore>) -> Vec<MemberId> {
+    raft.prs().conf().to_conf_state().voters.into_iter().map(MemberId::new).collect()
 }

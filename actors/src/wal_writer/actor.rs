@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Wal, WalError, WalEvents, WalMessage, WalMetrics};
+use crate::LogIndex;
 use crate::framework::{
     Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
 };
@@ -34,7 +35,7 @@ struct Group {
     /// The highest ready number of the group.
     ready_number: Option<u64>,
     /// The index up to which the log is released.
-    release: Option<u64>,
+    release: Option<LogIndex>,
     stop: bool,
 }
 

@@ -13,8 +13,10 @@ use raft::eraftpb::{Entry, HardState};
 use super::*;
 use crate::framework::{Driver, MailboxRegistry, Runtime, SendError};
 use crate::sim::SimDisk;
+use crate::{ClusterId, LogIndex, MemberId};
 
-const IDENTITY: Identity = Identity { cluster_id: 0xc1, member_id: 0x11 };
+const IDENTITY: Identity =
+    Identity { cluster_id: ClusterId::new(0xc1), member_id: MemberId::new(0x11) };
 const SEGMENT_BYTES: u64 = 1 << 16;
 
 /// Passes the actor's reports on to the test.
@@ -90,7 +92,7 @@ fn thread_reports_requests_in_order_and_log_survives() {
     for index in 1..=300 {
         running.handle.send_blocking(request(index));
         if index % 100 == 0 {
-            running.handle.send_blocking(WalMessage::Release { index: index - 50 });
+            running.handle.send_blocking(WalMessage::Release { index: LogIndex::new(index - 50) });
         }
     }
     running.handle.send_blocking(WalMessage::Stop);
@@ -105,7 +107,7 @@ fn thread_reports_requests_in_order_and_log_survives() {
     let count = fsyncs.unwrap().get_metric()[0].get_histogram().get_sample_count();
     assert_eq!(count, persisted.len() as u64, "one fsync for each group");
 
-    let (wal, recovered) = open(options_in(temp.path()), 250).unwrap();
+    let (wal, recovered) = open(options_in(temp.path()), LogIndex::new(250)).unwrap();
     assert_eq!(indexes(&recovered), (251..=300).collect::<Vec<_>>());
     assert_eq!(recovered.segments, wal.segments());
     assert!(wal.segments() <= 3, "{} segments", wal.segments());
@@ -122,9 +124,9 @@ fn turn_handles_one_group_without_a_thread() {
     for index in 1..=3 {
         handle.send_blocking(request(index));
     }
-    let (syncs, _) = disk.syncs_and_writes();
+    let syncs = disk.syncs_and_writes().syncs;
     driver.turn(Waker::noop());
-    assert_eq!(disk.syncs_and_writes().0, syncs + 1);
+    assert_eq!(disk.syncs_and_writes().syncs, syncs + 1);
     let mailbox = &mailboxes.all()[0];
     assert_eq!((mailbox.name.as_str(), mailbox.capacity), ("wal_writer", 64));
     assert_eq!((mailbox.taken(), mailbox.batches()), (3, 1));
@@ -136,7 +138,8 @@ fn turn_handles_one_group_without_a_thread() {
     drop(driver);
     disk.crash(1);
     let options = options_in(Path::new("/member"));
-    let (_, recovered) = open_on(Arc::new(disk), options, 0, allocate_directly).unwrap();
+    let (_, recovered) =
+        open_on(Arc::new(disk), options, LogIndex::ZERO, allocate_directly).unwrap();
     assert_eq!(indexes(&recovered), [1, 2, 3]);
 }
 

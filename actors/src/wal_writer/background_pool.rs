@@ -11,6 +11,7 @@ use castd_storage::wal::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
+use crate::LogIndex;
 
 /// As [`create_on`], in a real directory.
 ///
@@ -24,7 +25,7 @@ pub fn create(options: WalOptions, identity: Identity) -> Result<Wal, WalError> 
 ///
 /// # Errors
 /// As for [`open_on`].
-pub fn open(options: WalOptions, after_index: u64) -> Result<(Wal, Recovered), WalError> {
+pub fn open(options: WalOptions, after_index: LogIndex) -> Result<(Wal, Recovered), WalError> {
     open_on(disk(&options), options, after_index, BackgroundPool::start)
 }
 

@@ -1,6 +1,7 @@
 //! The messages that WalWriter receives, and the events that it reports.
 
 use super::{Append, SnapshotMarker, WalError};
+use crate::LogIndex;
 
 /// A message to the log.
 #[derive(Clone, Debug)]
@@ -13,7 +14,7 @@ pub enum WalMessage {
     /// Entries up to this index are in a durable checkpoint and no longer needed.
     Release {
         /// The last index that is not needed.
-        index: u64,
+        index: LogIndex,
     },
     /// Sync what is written and end the thread.
     Stop,

@@ -76,7 +76,7 @@ impl BlockedStreams {
         self.add(async move {
             let permit = disk_reads.acquire_owned().await;
             let events = run_blocking(move |wait| {
-                let events = read.run(Some(wait)).expect("it may wait for the disk");
+                let Ok(events) = read.run(wait);
                 drop(permit);
                 Box::new(events)
             });

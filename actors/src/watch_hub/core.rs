@@ -19,6 +19,7 @@ use super::stream::{RequiredRoom, Stream, WatcherGroup};
 use super::watched_range::WatchedRanges;
 use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
+use crate::{ClusterId, MemberId, Term};
 
 /// [`HubSettings::look_ahead_records`] is divided by at most this number, however many requests
 /// wait.
@@ -28,9 +29,9 @@ const LOOK_AHEAD_SHARES_MAX: usize = 128;
 #[derive(Clone, Copy, Debug)]
 pub struct HubSettings {
     /// Cluster id in response headers.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// Member id in response headers.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// Size in bytes above which responses to watchers with `fragment` are split.
     pub fragment_bytes: usize,
     /// If the events of one revision exceed this size, the hub does not read them from the store,
@@ -50,7 +51,7 @@ pub struct HubSettings {
 
 impl HubSettings {
     /// The defaults for a member of a cluster.
-    pub fn new(cluster_id: u64, member_id: u64, fragment_bytes: usize) -> Self {
+    pub fn new(cluster_id: ClusterId, member_id: MemberId, fragment_bytes: usize) -> Self {
         let read_limits = PieceLimits {
             records: 4096,
             bytes: 2 * RESPONSE_EVENTS_BYTES,
@@ -70,9 +71,13 @@ impl HubSettings {
         }
     }
 
-    pub(super) fn header(&self, revision: i64, raft_term: u64) -> ResponseHeader {
-        let Self { cluster_id, member_id, .. } = *self;
-        ResponseHeader { cluster_id, member_id, revision, raft_term }
+    pub(super) fn header(&self, revision: i64, term: Term) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster_id.get(),
+            member_id: self.member_id.get(),
+            revision,
+            raft_term: term.get(),
+        }
     }
 }
 
@@ -115,7 +120,7 @@ pub(super) struct HubCore {
     pub(super) compact_revision: i64,
     /// The raft term for response headers: the applied term of the newest view that has the same
     /// revision as `view`.
-    pub(super) term: u64,
+    pub(super) term: Term,
     /// One request's share of [`HubSettings::look_ahead_records`].
     pub(super) look_ahead_records: usize,
     /// The encoded header of the latest response with events. All watchers of a group reuse it.
@@ -140,7 +145,7 @@ impl HubCore {
             term: view.applied_term(),
             view,
             look_ahead_records: settings.look_ahead_records,
-            events_header: EncodedHeader::new(&settings.header(0, 0)),
+            events_header: EncodedHeader::new(&settings.header(0, Term::ZERO)),
             metrics,
         }
     }

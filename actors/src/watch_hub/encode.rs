@@ -14,7 +14,7 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES};
-use crate::mvcc::{EventFilter, MayWait, NotInMemory, Record, Revision, View};
+use crate::mvcc::{EventFilter, NoWait, Record, Revision, View, WaitPolicy};
 use crate::prefix::KeyPrefix;
 
 /// Usual size of a chunk: about one HTTP/2 frame.
@@ -75,7 +75,7 @@ impl EventBlock {
                 return None;
             }
             let record = &self.records[at];
-            let event = encode_event_with_prev_kv(record, view, None).ok()?;
+            let event = encode_event_with_prev_kv(record, view, NoWait).ok()?;
             self.copied_bytes.fetch_add(event.len() - record.value.len(), Ordering::Relaxed);
             Some(event)
         };
@@ -84,11 +84,11 @@ impl EventBlock {
 }
 
 /// As [`encode_event`], with the previous key-value pair from `view`.
-pub(super) fn encode_event_with_prev_kv(
+pub(super) fn encode_event_with_prev_kv<W: WaitPolicy>(
     record: &Record,
     view: &View,
-    wait: Option<MayWait>,
-) -> Result<Bytes, NotInMemory> {
+    wait: W,
+) -> Result<Bytes, W::Miss> {
     let previous = match record.previous {
         Revision::ZERO => None,
         previous => view.record(previous, wait)?.filter(|previous| !previous.is_tombstone()),

@@ -12,7 +12,7 @@ use super::run_queue::{QueueKind, ScheduledStream, UNSYNCED_TURN_COST};
 use super::store_read::StoreRead;
 use super::stream::{Delivery, ProgressRequests, RequiredRoom, Watcher, WatcherPosition};
 use crate::framework::{InjectedFault, is_injected};
-use crate::mvcc::NotInMemory;
+use crate::mvcc::{NoWait, NotInMemory};
 
 /// Maximum number of groups that one turn visits. Only groups without matching events reach this
 /// limit: other groups fill the chunk first.
@@ -225,7 +225,7 @@ impl HubCore {
         }
         let found = match from_disk {
             Some(found) => *found,
-            None => match read.run(None) {
+            None => match read.run(NoWait) {
                 Ok(found) => found,
                 Err(NotInMemory) => return Err(Box::new(read)),
             },

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::encode::{COPIED_BYTES_MAX, EncodedEvents, encode_event, encode_event_with_prev_kv};
 use super::options::WatchOptions;
 use crate::framework::{InjectedFault, is_injected};
-use crate::mvcc::{EventFilter, KeyRange, MayWait, NotInMemory, PieceLimits, View};
+use crate::mvcc::{EventFilter, KeyRange, PieceLimits, View, WaitPolicy};
 
 /// Reads the next events of an unsynced watcher group from the store.
 #[derive(Debug)]
@@ -54,11 +54,9 @@ impl StoreRead {
     }
 
     /// Leaves the events of a large revision to the receiver of the stream.
-    fn defer(&self, revision: i64, wait: Option<MayWait>) -> Result<StoreEvents, NotInMemory> {
+    fn defer<W: WaitPolicy>(&self, revision: i64, wait: W) -> Result<StoreEvents, W::Miss> {
         // Counting the events takes too long for the hub's thread.
-        if wait.is_none() {
-            return Err(NotInMemory);
-        }
+        wait.permission()?;
         let WatchOptions { prev_kv, no_put, no_delete, .. } = self.options;
         let filter =
             EventFilter { revision, range: self.range.clone(), no_put, no_delete, prev_kv };
@@ -66,7 +64,9 @@ impl StoreRead {
         Ok(self.result(EncodedEvents::deferred(filter, count), revision))
     }
 
-    pub(super) fn run(&self, wait: Option<MayWait>) -> Result<StoreEvents, NotInMemory> {
+    /// Reads and encodes the events. With `NoWait`, it fails if that needs the disk, or would take
+    /// too long for the hub's thread.
+    pub(super) fn run<W: WaitPolicy>(&self, wait: W) -> Result<StoreEvents, W::Miss> {
         let Self { view, range, next_revision, options, limits, response_bytes_max } = self;
         let limits = PieceLimits { revision_bytes: *response_bytes_max, ..*limits };
         let changes = view.changes(range, *next_revision, limits, wait)?;
@@ -86,8 +86,9 @@ impl StoreRead {
             if bytes >= limits.bytes && main != last_revision {
                 return found(&events, last_revision);
             }
-            if bytes > COPIED_BYTES_MAX && wait.is_none() {
-                return Err(NotInMemory);
+            if bytes > COPIED_BYTES_MAX {
+                // Copying more takes too long for the hub's thread.
+                wait.permission()?;
             }
             last_revision = main;
             if options.accepts(record.is_tombstone()) {

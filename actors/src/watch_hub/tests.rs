@@ -28,6 +28,7 @@ use crate::cluster::ClusterState;
 use crate::mvcc::{EventBatch, KeyRange, MayWait, PieceLimits, Record, Store, StoreMeta, View};
 use crate::sim::SimDisk;
 use crate::snapshot::{Export, SnapshotReceiver};
+use crate::{ClusterId, LogIndex, MemberId, Term};
 
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;
@@ -89,8 +90,12 @@ struct World {
     disk: SimDisk,
 }
 
+fn default_settings() -> HubSettings {
+    HubSettings::new(ClusterId::new(1), MemberId::new(2), FRAGMENT_BYTES)
+}
+
 fn view(store: &Store) -> Arc<View> {
-    Arc::new(store.view(1, 1, Arc::new(ClusterState::default())))
+    Arc::new(store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default())))
 }
 
 /// Sends a store to another member as a snapshot, and returns the received store.
@@ -111,7 +116,8 @@ fn send_and_receive(store: &Store) -> Store {
 
 #[expect(clippy::disallowed_methods, reason = "tests run no async tasks")]
 fn read_from_disk(read: &StoreRead) -> StoreEvents {
-    read.run(Some(MayWait::on_this_thread())).unwrap()
+    let Ok(events) = read.run(MayWait::on_this_thread());
+    events
 }
 
 impl World {
@@ -123,7 +129,7 @@ impl World {
             read_limits,
             look_ahead_records: 8,
             unmerged_responses_max: 6,
-            ..HubSettings::new(1, 2, FRAGMENT_BYTES)
+            ..default_settings()
         })
     }
 
@@ -191,8 +197,8 @@ impl World {
         self.publish();
         self.store.seal_blocks();
         let job = CheckpointJob {
-            applied_index: 1,
-            applied_term: 1,
+            applied_index: LogIndex::new(1),
+            applied_term: Term::new(1),
             meta: Bytes::new(),
             reclaim: Reclaim::Paced,
             is_urgent: false,
@@ -628,7 +634,7 @@ fn created_response_has_the_revision_before_the_first_event() {
 
 #[test]
 fn revisions_are_merged_only_when_watcher_reads_history_or_lags() {
-    let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
+    let mut world = World::with(default_settings());
     world.hub.open(0, 1);
     world.put_value("k", 20_000);
     world.save();
@@ -691,7 +697,7 @@ fn cached_read_is_shared_unless_store_was_compacted_since() {
         range: KeyRange::Between("a".into(), "z".into()),
         next_revision,
         options: WatchOptions::new(&WatchCreateRequest::default()),
-        limits: HubSettings::new(1, 2, FRAGMENT_BYTES).read_limits,
+        limits: default_settings().read_limits,
         response_bytes_max: usize::MAX,
     };
     let mut recent = RecentReads::default();
@@ -708,7 +714,7 @@ fn cached_read_is_shared_unless_store_was_compacted_since() {
 
 #[test]
 fn large_event_is_shared_between_streams() {
-    let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
+    let mut world = World::with(default_settings());
     for stream in 1..=3 {
         world.hub.open(0, stream);
         world.watch(stream, &request("k", "", 0));
@@ -1059,7 +1065,7 @@ fn events_read_for_a_cancelled_watcher_are_not_sent_to_the_next_one() {
 
 #[test]
 fn response_size_includes_previous_values() {
-    let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
+    let mut world = World::with(default_settings());
     world.hub.open(0, 1);
     let keys = || (0..30).map(|n| format!("k{n:02}"));
     for key in keys() {

@@ -12,13 +12,13 @@ use sha1::{Digest, Sha1};
 use crate::auth::AuthState;
 use crate::mixed::PeerRules;
 use crate::v2::{Event, V2Error, V2Store};
-use crate::{Error, EtcdVersion};
+use crate::{ClusterId, Error, EtcdVersion, LogIndex, MemberId};
 
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct MemberInfo {
     /// The member's id.
-    pub id: u64,
+    pub id: MemberId,
     /// The member's name. For a member that was added later, empty until the member has started
     /// once.
     pub name: String,
@@ -53,17 +53,17 @@ pub enum MemberChange {
     /// Makes a learner a voter.
     Promote {
         /// The learner.
-        id: u64,
+        id: MemberId,
     },
     /// Removes a member.
     Remove {
         /// The member.
-        id: u64,
+        id: MemberId,
     },
     /// Changes a member's peer URLs.
     Update {
         /// The member.
-        id: u64,
+        id: MemberId,
         /// The member's new peer URLs.
         peer_urls: Vec<String>,
     },
@@ -76,7 +76,7 @@ impl MemberChange {
     }
 
     /// The id of the member that is added or changed.
-    pub fn member_id(&self) -> u64 {
+    pub fn member_id(&self) -> MemberId {
         match self {
             Self::Add { member, .. } => member.id,
             Self::Promote { id } | Self::Remove { id } | Self::Update { id, .. } => *id,
@@ -84,16 +84,22 @@ impl MemberChange {
     }
 }
 
-/// An alarm: its type (an [`AlarmType`]) and the member that raised it.
-pub type Alarm = (i32, u64);
+/// An alarm that a member has raised. Alarms sort by type, and then by member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
+pub struct Alarm {
+    /// The number of an [`AlarmType`].
+    pub kind: i32,
+    /// The member that raised the alarm.
+    pub member_id: MemberId,
+}
 
 /// Members, alarms, cluster version and users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct ClusterState {
     /// The members by id.
-    pub members: BTreeMap<u64, MemberInfo>,
+    pub members: BTreeMap<MemberId, MemberInfo>,
     /// Ids of removed members, which are never used again.
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<MemberId>,
     /// The active alarms.
     pub alarms: BTreeSet<Alarm>,
     /// The cluster version, such as `3.7.0`; `None` until the leader has set it.
@@ -106,7 +112,7 @@ pub struct ClusterState {
     pub downgrade: SeparatelyEncoded<Option<EtcdVersion>>,
     /// Learners whose `is_learner` flag was cleared by a `member update` of an older etcd. As in
     /// etcd, they have no vote, cannot be promoted, and do not count against the limit of learners.
-    pub unlisted_learners: SeparatelyEncoded<BTreeSet<u64>>,
+    pub unlisted_learners: SeparatelyEncoded<BTreeSet<MemberId>>,
     /// The rules for applying entries that depend on which etcd releases the peers run.
     pub peer_rules: SeparatelyEncoded<PeerRules>,
     /// Alarm types that are still listed, but no longer block writes; see
@@ -150,9 +156,9 @@ impl ClusterState {
         let mut conf_state = ConfState::default();
         for member in self.members.values() {
             if self.has_vote(member) {
-                conf_state.voters.push(member.id);
+                conf_state.voters.push(member.id.get());
             } else {
-                conf_state.learners.push(member.id);
+                conf_state.learners.push(member.id.get());
             }
         }
         conf_state
@@ -164,19 +170,22 @@ impl ClusterState {
 
     /// Whether raft's configuration has exactly these members.
     pub(crate) fn has_members_of(&self, raft: &ConfState) -> bool {
-        let in_raft: BTreeSet<u64> = raft.voters.iter().chain(&raft.learners).copied().collect();
+        let in_raft: BTreeSet<MemberId> =
+            raft.voters.iter().chain(&raft.learners).copied().map(MemberId::new).collect();
         in_raft.iter().eq(self.members.keys())
     }
 
     /// Records as unlisted learners the members that are learners in raft's configuration, but
     /// whose `is_learner` flag is not set.
     pub(crate) fn follow_raft(&mut self, raft: &ConfState) {
-        let is_unlisted = |id: &u64| self.members.get(id).is_some_and(|member| !member.is_learner);
-        self.unlisted_learners.0 = raft.learners.iter().copied().filter(is_unlisted).collect();
+        let is_unlisted =
+            |id: &MemberId| self.members.get(id).is_some_and(|member| !member.is_learner);
+        let learners = raft.learners.iter().copied().map(MemberId::new);
+        self.unlisted_learners.0 = learners.filter(is_unlisted).collect();
     }
 
     /// Clears a learner's `is_learner` flag without giving it a vote. Does nothing for other ids.
-    pub(crate) fn unlist_learner(&mut self, id: u64) {
+    pub(crate) fn unlist_learner(&mut self, id: MemberId) {
         if let Some(member) = self.members.get_mut(&id)
             && member.is_learner
         {
@@ -197,7 +206,7 @@ impl ClusterState {
 
     /// Whether the alarm is active for any member.
     pub fn has_alarm(&self, alarm: AlarmType) -> bool {
-        self.alarms.iter().any(|(kind, _)| *kind == alarm as i32)
+        self.alarms.iter().any(|active| active.kind == alarm as i32)
     }
 
     /// Whether the alarm is active, and forbids writes.
@@ -209,11 +218,11 @@ impl ClusterState {
     pub fn set_alarm(&mut self, alarm: Alarm, is_active: bool) -> bool {
         let is_changed =
             if is_active { self.alarms.insert(alarm) } else { self.alarms.remove(&alarm) };
-        let of_type = self.alarms.iter().filter(|(kind, _)| *kind == alarm.0).count();
+        let of_type = self.alarms.iter().filter(|active| active.kind == alarm.kind).count();
         let is_first_or_last = is_changed && of_type == usize::from(is_active);
         if is_first_or_last && self.peer_rules.0.is_beside_3_5 {
-            let kinds = self.alarms.iter().map(|(kind, _)| *kind);
-            self.lifted_alarms.0 = kinds.filter(|kind| *kind != alarm.0).collect();
+            let kinds = self.alarms.iter().map(|active| active.kind);
+            self.lifted_alarms.0 = kinds.filter(|kind| *kind != alarm.kind).collect();
         }
         is_changed
     }
@@ -307,8 +316,8 @@ impl ClusterState {
     ///
     /// # Errors
     /// As [`Self::change`].
-    pub fn apply_change(&mut self, index: u64, change: &MemberChange) -> Result<(), Error> {
-        if index == 1 {
+    pub fn apply_change(&mut self, index: LogIndex, change: &MemberChange) -> Result<(), Error> {
+        if index == LogIndex::new(1) {
             // etcd's log begins with the additions of the initial members. A member that joins has
             // so far known only a list of its peers, which these entries replace.
             self.members.clear();
@@ -334,7 +343,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn remove(&mut self, id: u64) -> Result<(), Error> {
+    fn remove(&mut self, id: MemberId) -> Result<(), Error> {
         if !self.members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }
@@ -349,7 +358,7 @@ impl ClusterState {
     }
 
     /// Checks that no other member has one of the URLs.
-    fn check_urls(&self, id: u64, urls: &[String]) -> Result<(), Error> {
+    fn check_urls(&self, id: MemberId, urls: &[String]) -> Result<(), Error> {
         let mut others = self.members.values().filter(|member| member.id != id);
         let taken = others.any(|other| other.peer_urls.iter().any(|url| urls.contains(url)));
         if taken { Err(Error::PeerUrlExists) } else { Ok(()) }
@@ -364,7 +373,7 @@ impl ClusterState {
     }
 
     /// Whether the voter `id` may be removed: a quorum of the remaining voters must have started.
-    pub fn may_remove_voter(&self, id: u64) -> bool {
+    pub fn may_remove_voter(&self, id: MemberId) -> bool {
         let others = || self.voters().filter(|member| member.id != id);
         others().filter(|member| member.is_started()).count() >= quorum(others().count())
     }
@@ -398,7 +407,7 @@ pub fn quorum(voters: usize) -> usize {
 /// A member's id, computed as in etcd: the first 8 bytes of the SHA-1 of its sorted peer URLs
 /// and a salt. The salt is the cluster token for initial members, and the decimal Unix time in
 /// seconds for members that are added later.
-pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> u64 {
+pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.into_iter().collect();
     urls.sort_unstable();
     let mut hash = Sha1::new();
@@ -406,18 +415,18 @@ pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -
         hash.update(url);
     }
     hash.update(salt);
-    first_8_bytes(hash)
+    MemberId::new(first_8_bytes(hash))
 }
 
 /// A cluster's id: the first 8 bytes of the SHA-1 of its initial members' sorted ids.
-pub fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
-    let mut ids: Vec<u64> = members.into_iter().collect();
+pub fn cluster_id(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
+    let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
     let mut hash = Sha1::new();
     for id in ids {
-        hash.update(id.to_be_bytes());
+        hash.update(id.get().to_be_bytes());
     }
-    first_8_bytes(hash)
+    ClusterId::new(first_8_bytes(hash))
 }
 
 fn first_8_bytes(hash: Sha1) -> u64 {
@@ -430,21 +439,25 @@ fn first_8_bytes(hash: Sha1) -> u64 {
 mod tests {
     use super::*;
 
+    const fn id(number: u64) -> MemberId {
+        MemberId::new(number)
+    }
+
     /// Members 1, 2, ... at `http://<id>`, all started.
     fn cluster(voters: u64) -> ClusterState {
-        let member = |id: u64| MemberInfo {
-            id,
-            name: id.to_string(),
-            peer_urls: vec![format!("http://{id}")],
+        let member = |number: u64| MemberInfo {
+            id: id(number),
+            name: number.to_string(),
+            peer_urls: vec![format!("http://{number}")],
             ..MemberInfo::default()
         };
-        let members = (1..=voters).map(|id| (id, member(id))).collect();
+        let members = (1..=voters).map(|number| (id(number), member(number))).collect();
         ClusterState { members, ..ClusterState::default() }
     }
 
-    fn add(id: u64, url: &str, is_learner: bool) -> MemberChange {
+    fn add(number: u64, url: &str, is_learner: bool) -> MemberChange {
         let peer_urls = vec![url.to_owned()];
-        let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
+        let member = MemberInfo { id: id(number), peer_urls, is_learner, ..MemberInfo::default() };
         MemberChange::Add { member, max_learners: 1 }
     }
 
@@ -452,29 +465,29 @@ mod tests {
     fn member_is_added_promoted_and_removed() {
         let mut state = cluster(1);
         state.change(&add(2, "http://2", true)).unwrap();
-        assert!(state.members[&2].is_learner && !state.members[&2].is_started());
-        state.change(&MemberChange::Promote { id: 2 }).unwrap();
-        assert!(!state.members[&2].is_learner);
-        state.change(&MemberChange::Remove { id: 1 }).unwrap();
-        assert_eq!((state.members.len(), state.removed.contains(&1)), (1, true));
+        assert!(state.members[&id(2)].is_learner && !state.members[&id(2)].is_started());
+        state.change(&MemberChange::Promote { id: id(2) }).unwrap();
+        assert!(!state.members[&id(2)].is_learner);
+        state.change(&MemberChange::Remove { id: id(1) }).unwrap();
+        assert_eq!((state.members.len(), state.removed.contains(&id(1))), (1, true));
     }
 
     #[test]
     fn refused_change_has_no_effect() {
         let mut state = cluster(2);
         state.change(&add(3, "http://3", true)).unwrap();
-        state.change(&MemberChange::Remove { id: 2 }).unwrap();
+        state.change(&MemberChange::Remove { id: id(2) }).unwrap();
         let before = state.clone();
         let cases = [
             (add(1, "http://9", false), Error::MemberExists),
             (add(2, "http://9", false), Error::MemberNotFound),
             (add(9, "http://1", false), Error::PeerUrlExists),
             (add(9, "http://9", true), Error::TooManyLearners),
-            (MemberChange::Promote { id: 1 }, Error::MemberNotLearner),
-            (MemberChange::Promote { id: 9 }, Error::MemberNotFound),
-            (MemberChange::Remove { id: 9 }, Error::MemberNotFound),
-            (MemberChange::Remove { id: 2 }, Error::MemberNotFound),
-            (MemberChange::Remove { id: 1 }, Error::MemberNotEnoughStarted),
+            (MemberChange::Promote { id: id(1) }, Error::MemberNotLearner),
+            (MemberChange::Promote { id: id(9) }, Error::MemberNotFound),
+            (MemberChange::Remove { id: id(9) }, Error::MemberNotFound),
+            (MemberChange::Remove { id: id(2) }, Error::MemberNotFound),
+            (MemberChange::Remove { id: id(1) }, Error::MemberNotEnoughStarted),
         ];
         for (change, error) in cases {
             assert_eq!(state.change(&change), Err(error), "{change:?}");
@@ -490,36 +503,40 @@ mod tests {
     #[test]
     fn peer_url_belongs_to_one_member() {
         let mut state = cluster(2);
-        let urls = |id, url: &str| MemberChange::Update {
-            id,
+        let urls = |number, url: &str| MemberChange::Update {
+            id: id(number),
             peer_urls: vec![url.to_owned(), "http://new".to_owned()],
         };
         assert_eq!(state.change(&urls(2, "http://1")), Err(Error::PeerUrlExists));
         assert_eq!(state.change(&urls(7, "http://7")), Err(Error::MemberNotFound));
         state.change(&urls(2, "http://2")).unwrap();
-        assert_eq!(state.members[&2].peer_urls, ["http://2", "http://new"]);
+        assert_eq!(state.members[&id(2)].peer_urls, ["http://2", "http://new"]);
     }
 
     #[test]
     fn strict_checks_count_started_voters() {
         let mut state = cluster(1);
-        assert!(state.may_add_voter() && !state.may_remove_voter(1));
+        assert!(state.may_add_voter() && !state.may_remove_voter(id(1)));
         state.change(&add(2, "http://2", false)).unwrap();
         // 2 voters, 1 started: a third would need 2 of 3.
-        assert!(!state.may_add_voter() && state.may_remove_voter(2) && !state.may_remove_voter(1));
+        assert!(
+            !state.may_add_voter()
+                && state.may_remove_voter(id(2))
+                && !state.may_remove_voter(id(1))
+        );
         assert!(state.may_promote());
         state.change(&add(3, "http://3", false)).unwrap();
         assert!(!state.may_promote());
         let three = cluster(3);
-        assert!(three.may_add_voter() && three.may_remove_voter(1) && three.may_promote());
+        assert!(three.may_add_voter() && three.may_remove_voter(id(1)) && three.may_promote());
     }
 
     /// etcd prints these ids when it runs with its default flags.
     #[test]
     fn default_member_has_same_ids_as_in_etcd() {
         let id = member_id(["http://localhost:2380"], "etcd-cluster");
-        assert_eq!(format!("{id:x}"), "8e9e05c52164694d");
-        assert_eq!(format!("{:x}", cluster_id([id])), "cdf818194e3a8c32");
+        assert_eq!(id.to_string(), "8e9e05c52164694d");
+        assert_eq!(format!("{}", cluster_id([id])), "cdf818194e3a8c32");
     }
 
     #[test]

@@ -27,7 +27,8 @@ use raft::eraftpb::{ConfChange, Entry, EntryType};
 use crate::cluster::{Alarm, ClusterState, MemberChange, MemberInfo};
 use crate::codec::{self, CodecError};
 use crate::log_entry::conf_change;
-use crate::mvcc::{Origin, StoreMeta};
+use crate::mvcc::{LeaseMeta, Origin, StoreMeta};
+use crate::{ClusterId, MemberId};
 
 /// The format's number in WAL segments and in the manifest.
 pub(crate) const VERSION: u32 = 1;
@@ -40,7 +41,7 @@ const PROPOSER: u64 = u64::MAX;
 
 /// Why an entry cannot be converted.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EntryError {
+pub(crate) enum ConversionError {
     #[error(transparent)]
     Decode(#[from] prost::DecodeError),
     #[error("it has no known operation")]
@@ -50,13 +51,13 @@ pub(crate) enum EntryError {
 /// [`StoreMeta`] in format 1.
 #[derive(bincode::Decode)]
 struct Meta {
-    cluster_id: u64,
-    member_id: u64,
+    cluster_id: ClusterId,
+    member_id: MemberId,
     revision: i64,
     compact_revision: i64,
-    leases: Vec<(i64, i64, i64)>,
-    members: BTreeMap<u64, MemberInfo>,
-    removed: BTreeSet<u64>,
+    leases: Vec<LeaseMeta>,
+    members: BTreeMap<MemberId, MemberInfo>,
+    removed: BTreeSet<MemberId>,
     alarms: BTreeSet<Alarm>,
     version: Option<String>,
     origin: Origin,
@@ -152,12 +153,12 @@ pub(crate) fn convert_meta(bytes: &[u8]) -> Result<StoreMeta, CodecError> {
 }
 
 /// Converts the type and the data of an entry.
-pub(crate) fn convert_entry(entry: &mut Entry) -> Result<(), EntryError> {
+pub(crate) fn convert_entry(entry: &mut Entry) -> Result<(), ConversionError> {
     let (entry_type, data) = match EntryType::try_from(entry.entry_type) {
         _ if entry.data.is_empty() => NO_EFFECT,
         Ok(EntryType::EntryNormal) => convert_request(entry)?,
         Ok(EntryType::EntryConfChange) => encode_change(&decode_change(&entry.data)?),
-        _ => return Err(EntryError::UnknownOperation),
+        _ => return Err(ConversionError::UnknownOperation),
     };
     entry.entry_type = entry_type.into();
     entry.data = data.into();
@@ -169,13 +170,13 @@ type Content = (EntryType, Vec<u8>);
 
 const NO_EFFECT: Content = (EntryType::EntryNormal, Vec::new());
 
-fn convert_request(entry: &Entry) -> Result<Content, EntryError> {
+fn convert_request(entry: &Entry) -> Result<Content, ConversionError> {
     let Request { id, only_in_term, op } = Request::decode(entry.data.clone())?;
     if only_in_term != 0 && only_in_term != entry.term {
         return Ok(NO_EFFECT);
     }
     // The operation's field number in `InternalRaftRequest`.
-    let (field, message) = match op.ok_or(EntryError::UnknownOperation)? {
+    let (field, message) = match op.ok_or(ConversionError::UnknownOperation)? {
         Op::Range(message) => (3, message),
         Op::Put(message) => (4, message),
         Op::DeleteRange(message) => (5, message),
@@ -192,7 +193,7 @@ fn convert_request(entry: &Entry) -> Result<Content, EntryError> {
             (1301, request.encode_to_vec().into())
         }
         Op::PeerUrls(PeerUrls { id, peer_urls }) => {
-            return Ok(encode_change(&MemberChange::Update { id, peer_urls }));
+            return Ok(encode_change(&MemberChange::Update { id: MemberId::new(id), peer_urls }));
         }
     };
     let header = Some(RequestHeader { id, proposer: PROPOSER, ..RequestHeader::default() });
@@ -201,20 +202,21 @@ fn convert_request(entry: &Entry) -> Result<Content, EntryError> {
     Ok((EntryType::EntryNormal, data))
 }
 
-fn decode_change(data: &[u8]) -> Result<MemberChange, EntryError> {
+fn decode_change(data: &[u8]) -> Result<MemberChange, ConversionError> {
     let Change { kind, id, peer_urls, is_learner, max_learners } =
         Change::decode(ConfChange::decode(data)?.context)?;
+    let id = MemberId::new(id);
     let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
     match kind {
         0 => Ok(MemberChange::Add { member, max_learners }),
         1 => Ok(MemberChange::Promote { id }),
         2 => Ok(MemberChange::Remove { id }),
-        _ => Err(EntryError::UnknownOperation),
+        _ => Err(ConversionError::UnknownOperation),
     }
 }
 
 fn encode_change(change: &MemberChange) -> Content {
-    if change.member_id() == raft::INVALID_ID {
+    if change.member_id() == MemberId::NONE {
         // No member has this id, so the change was refused. In format 2 such a change is invalid.
         return NO_EFFECT;
     }
@@ -229,7 +231,7 @@ mod tests {
     use super::*;
     use crate::log_entry::decode_request;
 
-    fn convert(term: u64, data: &'static [u8]) -> Result<Bytes, EntryError> {
+    fn convert(term: u64, data: &'static [u8]) -> Result<Bytes, ConversionError> {
         let mut entry = Entry { term, data: data.into(), ..Entry::default() };
         convert_entry(&mut entry).map(|()| entry.data)
     }
@@ -252,7 +254,7 @@ mod tests {
 
     #[test]
     fn invalid_request_is_an_error() {
-        assert!(matches!(convert(1, b"\x08\x01"), Err(EntryError::UnknownOperation)));
-        assert!(matches!(convert(1, b"\x52\x05"), Err(EntryError::Decode(_))));
+        assert!(matches!(convert(1, b"\x08\x01"), Err(ConversionError::UnknownOperation)));
+        assert!(matches!(convert(1, b"\x52\x05"), Err(ConversionError::Decode(_))));
     }
 }

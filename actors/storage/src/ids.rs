@@ -6,6 +6,7 @@
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 
+/// Defines a type around a number. `$format` is the trait of `std::fmt` with which it is displayed.
 macro_rules! number_type {
     ($(#[$doc:meta])* $name:ident, $format:ident) => {
         $(#[$doc])*
@@ -25,7 +26,7 @@ macro_rules! number_type {
             }
         }
 
-        impl fmt::$format for $name {
+        impl fmt::Display for $name {
             fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::$format::fmt(&self.0, formatter)
             }
@@ -130,4 +131,25 @@ pub struct EntryId {
     pub index: LogIndex,
     /// The term of the leader that appended the entry.
     pub term: Term,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_print_in_hexadecimal_and_positions_in_decimal() {
+        let ids = format!("{} {:>4}", MemberId::new(0xb7), ClusterId::new(0x0c));
+        assert_eq!(ids, "b7    c");
+        assert_eq!(format!("{} {}", LogIndex::new(16), Term::new(17)), "16 17");
+    }
+
+    #[test]
+    fn bincode_encodes_an_id_as_its_number() {
+        let config = bincode::config::standard();
+        for number in [0, 250, 251, 1 << 32, u64::MAX] {
+            let plain = bincode::encode_to_vec(number, config).unwrap();
+            assert_eq!(bincode::encode_to_vec(MemberId::new(number), config).unwrap(), plain);
+        }
+    }
 }

@@ -55,4 +55,4 @@ pub use ids::{ClusterId, EntryId, LogIndex, MemberId, Term};
 pub use injected_faults::inject_fault;
 pub use injected_faults::{InjectedFault, is_injected};
 pub use revision::{KeyRange, Revision};
-pub use version::EtcdVersion;
+pub use version::{EtcdVersion, UnsupportedVersion};

@@ -14,9 +14,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::EtcdVersion;
 use crate::cluster::ClusterState;
 use crate::mixed::PeerRules;
+use crate::{EtcdVersion, MemberId};
 
 const FIRST: u64 = u64::from_be_bytes(*b"down\0\0\0\0");
 const CHECKS_OUTER_RANGES: u64 = 64;
@@ -53,7 +53,7 @@ pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
         return None;
     }
     let mut marked = cluster.clone();
-    marked.removed.extend(numbers.into_iter().map(|number| FIRST + number));
+    marked.removed.extend(numbers.into_iter().map(mark));
     for member in marked.members.values_mut() {
         member.is_learner |= unlisted.contains(&member.id);
     }
@@ -62,8 +62,8 @@ pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
 
 /// Replaces the marks by the state that they stand for.
 pub(crate) fn decode(cluster: &mut ClusterState) {
-    let marks = cluster.removed.extract_if(FIRST..FIRST + END, |_| true);
-    let numbers: BTreeSet<u64> = marks.map(|mark| mark - FIRST).collect();
+    let marks = cluster.removed.extract_if(mark(0)..mark(END), |_| true);
+    let numbers: BTreeSet<u64> = marks.map(|id| id.get() - FIRST).collect();
     cluster.downgrade.0 = numbers.first().and_then(|first| EtcdVersion::from_minor(*first as u32));
     cluster.peer_rules.0 = PeerRules {
         checks_outer_ranges: numbers.contains(&CHECKS_OUTER_RANGES),
@@ -71,12 +71,17 @@ pub(crate) fn decode(cluster: &mut ClusterState) {
     };
     let lifted = numbers.range(LIFTED_ALARMS..UNLISTED_LEARNERS);
     cluster.lifted_alarms.0 = lifted.copied().map(alarm_type).collect();
-    let ids: Vec<u64> = cluster.members.keys().copied().collect();
+    let ids: Vec<MemberId> = cluster.members.keys().copied().collect();
     for (number, id) in (UNLISTED_LEARNERS..END).zip(ids) {
         if numbers.contains(&number) {
             cluster.unlist_learner(id);
         }
     }
+}
+
+/// The id of the removed member that stands for this number.
+fn mark(number: u64) -> MemberId {
+    MemberId::new(FIRST + number)
 }
 
 fn alarm_type(number: u64) -> i32 {
@@ -86,20 +91,23 @@ fn alarm_type(number: u64) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::MemberInfo;
+    use crate::cluster::{Alarm, MemberInfo};
     use crate::mvcc::StoreMeta;
 
     #[test]
     fn marked_state_survives_encoding() {
-        let member = |id| (id, MemberInfo { id, is_learner: id > 1, ..MemberInfo::default() });
+        let member = |number| {
+            let id = MemberId::new(number);
+            (id, MemberInfo { id, is_learner: number > 1, ..MemberInfo::default() })
+        };
         let mut cluster =
             ClusterState { members: (1..=3).map(member).collect(), ..Default::default() };
-        cluster.removed.insert(9);
-        cluster.unlist_learner(3);
+        cluster.removed.insert(MemberId::new(9));
+        cluster.unlist_learner(MemberId::new(3));
         cluster.downgrade.0 = Some(EtcdVersion::V3_6);
         cluster.set_peer_rules(PeerRules { checks_outer_ranges: true, is_beside_3_5: true });
-        cluster.set_alarm((1, 7), true);
-        cluster.set_alarm((2, 7), true);
+        cluster.set_alarm(Alarm { kind: 1, member_id: MemberId::new(7) }, true);
+        cluster.set_alarm(Alarm { kind: 2, member_id: MemberId::new(7) }, true);
         assert_eq!(cluster.lifted_alarms.0, [1].into());
         assert_eq!(cluster.conf_state().learners, [2, 3]);
         let meta = StoreMeta { cluster, ..StoreMeta::default() };

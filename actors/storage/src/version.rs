@@ -42,14 +42,19 @@ impl fmt::Display for EtcdVersion {
     }
 }
 
+/// The text is not a version of etcd that castd supports.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("etcd version {0:?} is not supported; the supported ones are 3.4 to 3.7")]
+pub struct UnsupportedVersion(String);
+
 impl FromStr for EtcdVersion {
-    type Err = String;
+    type Err = UnsupportedVersion;
 
     /// Parses `3.5`, with or without a patch version.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let minor = text.strip_prefix("3.").map(|rest| rest.split('.').next().unwrap_or(rest));
-        minor.and_then(|minor| Self::from_minor(minor.parse().ok()?)).ok_or_else(|| {
-            format!("etcd version {text:?} is not supported; the supported ones are 3.4 to 3.7")
-        })
+    fn from_str(text: &str) -> Result<Self, UnsupportedVersion> {
+        let unsupported = || UnsupportedVersion(text.to_owned());
+        let rest = text.strip_prefix("3.").ok_or_else(unsupported)?;
+        let minor = rest.split_once('.').map_or(rest, |(minor, _patch)| minor);
+        minor.parse().ok().and_then(Self::from_minor).ok_or_else(unsupported)
     }
 }

@@ -16,6 +16,7 @@ use castd_storage::checkpoint::{
     CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
 };
 use castd_storage::mvcc::{HashKv, Store, StoreMeta};
+use castd_storage::{LogIndex, Term};
 use rand::Rng;
 
 #[path = "support/powercut.rs"]
@@ -70,7 +71,7 @@ fn state_at(index: u64) -> Store {
 
 #[expect(clippy::disallowed_methods, reason = "tests run no async tasks")]
 fn hash(store: &Store) -> HashKv {
-    let view = store.view(1, 1, Arc::default());
+    let view = store.view(LogIndex::new(1), Term::new(1), Arc::default());
     view.hash_kv(0, MayWait::on_this_thread()).expect("the newest revision can be read")
 }
 
@@ -91,7 +92,7 @@ fn load(checkpoints: &mut SledStore) -> (Store, u64) {
     };
     checkpoints.load(visit).expect("the checkpoint can be read");
     store.finish_load(&meta);
-    (store, info.applied_index)
+    (store, info.applied_index.get())
 }
 
 fn write(
@@ -100,17 +101,19 @@ fn write(
     applied_index: u64,
     reclaim: Reclaim,
 ) -> Result<(), StoreError> {
+    let applied_index = LogIndex::new(applied_index);
+    let applied_term = Term::new(1);
     store.seal_blocks();
     let revision = store.revision();
     let compact_revision = store.compact_revision();
     let written = checkpoints.write(&CheckpointJob {
         applied_index,
-        applied_term: 1,
+        applied_term,
         meta: StoreMeta { revision, compact_revision, ..StoreMeta::default() }.to_bytes(),
         reclaim,
         is_urgent: false,
         is_optional: false,
-        view: Arc::new(store.view(applied_index, 1, Arc::default())),
+        view: Arc::new(store.view(applied_index, applied_term, Arc::default())),
     })?;
     store.blocks_saved(&written.saved);
     Ok(())

@@ -4,10 +4,9 @@ use castd_actors::actor_system::ActorSystem;
 use castd_actors::auth::{Access, Caller};
 use castd_actors::cluster::MemberChange;
 use castd_actors::cluster_monitor::InitialCheckError;
-use castd_actors::mvcc::ReadError;
 use castd_actors::snapshot::Export;
 use castd_actors::watch_hub::StreamRequest;
-use castd_actors::{Applied, Chunk, Error, WatchStreamHandle};
+use castd_actors::{Applied, Chunk, Error, MemberId, WatchStreamHandle};
 use castd_proto::castdpb::Answer;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -122,12 +121,14 @@ pub(crate) async fn serve(actors: ActorSystem, request: Request) -> Result<Reply
             .await
             .map(Reply::KeptAlive),
         Request::TransferLeader(to) => {
-            actors.raft().transfer_leader(to).await.map(|()| Reply::Done)
+            actors.raft().transfer_leader(MemberId::new(to)).await.map(|()| Reply::Done)
         }
         Request::ChangeMembers(change) => {
             actors.raft().change_members(&change).await.map(|()| Reply::Done)
         }
-        Request::Promote(id) => actors.raft().promote_as_leader(id).await.map(|()| Reply::Done),
+        Request::Promote(id) => {
+            actors.raft().promote_as_leader(MemberId::new(id)).await.map(|()| Reply::Done)
+        }
         Request::Publish(name, url) => actors.publish(&name, &[url]).await.map(|()| Reply::Done),
         Request::Defragment => actors.defragment().await.map(|()| Reply::Done),
         Request::Watch(requests) => {
@@ -153,6 +154,6 @@ async fn read(actors: &ActorSystem, username: &str, range: &RangeRequest) -> Res
     }
     let view = actors.view();
     let access = view.cluster().auth.access(&Caller::current(username.into()));
-    let found = view.range(range, &access, Some(WAIT)).map_err(ReadError::after_waiting)?;
+    let found = view.range(range, &access, WAIT)?;
     Ok(Reply::Range(view.revision(), found))
 }

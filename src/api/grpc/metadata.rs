@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::Error;
 use castd_actors::auth::Secret;
 use castd_actors::watch_hub::CreatedRevision;
+use castd_actors::{Error, MemberId};
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -82,7 +82,7 @@ pub(super) fn admit(
         None => None,
     };
     services.metrics.calls.record_client_version(method.kind(), version);
-    if raft.leader == 0 && requires_leader(headers) {
+    if raft.leader == MemberId::NONE && requires_leader(headers) {
         return Err(Error::NoLeader);
     }
     let timeout = known.timeout.and_then(|value| parse_timeout(value.as_bytes()));

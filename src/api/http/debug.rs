@@ -23,11 +23,11 @@ pub(super) async fn vars(State(http): State<HttpServices>, method: Method) -> Re
         (
             "raft.status",
             json!({
-                "id": format!("{:x}", actors.identity().member_id),
-                "term": raft.term,
-                "commit": raft.committed,
-                "lead": format!("{:x}", raft.leader),
-                "applied": raft.applied,
+                "id": actors.identity().member_id.to_string(),
+                "term": raft.term.get(),
+                "commit": raft.committed.get(),
+                "lead": raft.leader.to_string(),
+                "applied": raft.applied.get(),
             }),
         ),
     ];

@@ -2,6 +2,7 @@
 
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Response};
+use castd_actors::MemberId;
 use castd_proto::etcdserverpb::AlarmType;
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
@@ -53,8 +54,8 @@ async fn check(
 ) -> Result<(), String> {
     let actors = &http.services.actors;
     let is_starting = !serializable && !*http.services.accepts_clients.borrow();
-    for (alarm, _) in &actors.view().cluster().alarms {
-        let name = AlarmType::try_from(*alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
+    for alarm in &actors.view().cluster().alarms {
+        let name = AlarmType::try_from(alarm.kind).map_or("UNKNOWN", |kind| kind.as_str_name());
         if !excluded_alarms.contains(&name) {
             return Err(format!("ALARM {name}"));
         }
@@ -63,7 +64,7 @@ async fn check(
     if !serializable && actors.quarantine().withholds_data() {
         return Err("QUARANTINED".to_owned());
     }
-    if !serializable && actors.raft_status().leader == 0 {
+    if !serializable && actors.raft_status().leader == MemberId::NONE {
         return Err("RAFT NO LEADER".to_owned());
     }
     let result = check_read(&http.services, serializable).await;

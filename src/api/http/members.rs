@@ -3,9 +3,9 @@
 
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use castd_actors::MemberInfo;
 use castd_actors::auth::Secret;
 use castd_actors::peer_transport::peer_error;
+use castd_actors::{MemberId, MemberInfo};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, Method};
 use serde::Serialize;
@@ -37,7 +37,7 @@ pub(super) async fn members(State(http): State<HttpServices>, method: Method) ->
         return response;
     }
     let actors = &http.services.actors;
-    let cluster = format!("{:x}", actors.identity().cluster_id);
+    let cluster = actors.identity().cluster_id.to_string();
     let body = json(actors.members_with_wal_urls().iter());
     let max_learners = actors.raft().max_learners().to_string();
     let headers = [
@@ -59,7 +59,7 @@ pub(super) async fn promote(
     let token = token.map(|token| Secret::from(token.to_owned()));
     let promoting = async {
         Call { token, ..Call::internal(&http.services) }.authorize(Rule::Admin).await?;
-        http.services.actors.raft().promote_as_leader(id).await
+        http.services.actors.raft().promote_as_leader(MemberId::new(id)).await
     };
     match promoting.await {
         Ok(()) => members(State(http), Method::GET).await,
@@ -70,7 +70,7 @@ pub(super) async fn promote(
 fn json<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {
     let members: Vec<Member<'_>> = members
         .map(|member| Member {
-            id: member.id,
+            id: member.id.get(),
             peer_urls: &member.peer_urls,
             name: &member.name,
             client_urls: &member.client_urls,
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn response_is_formatted_as_in_etcd() {
         let member = MemberInfo {
-            id: 1,
+            id: MemberId::new(1),
             name: "a".to_owned(),
             peer_urls: vec!["http://p:1".to_owned()],
             client_urls: vec!["http://c:2".to_owned()],

@@ -40,7 +40,7 @@ impl Check {
                 let view = services.actors.view();
                 let corrupt = AlarmType::Corrupt as i32;
                 let mut alarms = view.cluster().alarms.iter();
-                if alarms.any(|(alarm, _)| *alarm == corrupt) {
+                if alarms.any(|alarm| alarm.kind == corrupt) {
                     return Err("alarm activated: CORRUPT".to_owned());
                 }
                 match services.actors.quarantine() {

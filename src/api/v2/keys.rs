@@ -7,8 +7,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use castd_actors::Error;
 use castd_actors::v2::{Action, ErrorCode, Event, KEYS, V2Error, V2Store};
+use castd_actors::{Error, Term};
 use castd_common::go::parse_bool;
 use castd_proto::etcdserverpb::V2Request;
 use futures::future::BoxFuture;
@@ -189,14 +189,23 @@ async fn render(event: Arc<Event>) -> String {
 
 /// The applied raft term. ApplyLoop publishes the v2 store before the view, so a store that is read
 /// after this call has reached this term.
-fn applied_term(call: &Call) -> u64 {
+fn applied_term(call: &Call) -> Term {
     call.services.actors.view().applied_term()
 }
 
-fn success(services: &Services, status: StatusCode, index: u64, term: u64, body: Body) -> Response {
+fn success(
+    services: &Services,
+    status: StatusCode,
+    index: u64,
+    term: Term,
+    body: Body,
+) -> Response {
     let raft = services.actors.raft_status();
-    let numbers =
-        [(INDEX_HEADER, index), (RAFT_INDEX_HEADER, raft.committed), (RAFT_TERM_HEADER, term)];
+    let numbers = [
+        (INDEX_HEADER, index),
+        (RAFT_INDEX_HEADER, raft.committed.get()),
+        (RAFT_TERM_HEADER, term.get()),
+    ];
     let mut headers = HeaderMap::from_iter([(CONTENT_TYPE, JSON)]);
     headers.extend(numbers.map(|(name, number)| (name, HeaderValue::from(number))));
     (status, headers, body).into_response()

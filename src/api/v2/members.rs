@@ -1,7 +1,7 @@
 //! Members of the cluster.
 
 use axum::response::{IntoResponse, Response};
-use castd_actors::{Error, MemberInfo};
+use castd_actors::{Error, MemberId, MemberInfo};
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ struct Member<'a> {
 impl<'a> From<&'a MemberInfo> for Member<'a> {
     fn from(member: &'a MemberInfo) -> Self {
         Self {
-            id: format!("{:x}", member.id),
+            id: member.id.to_string(),
             name: &member.name,
             peer_urls: &member.peer_urls,
             client_urls: &member.client_urls,
@@ -91,15 +91,15 @@ async fn add(call: &Call) -> Response {
             let member = MemberInfo { id, peer_urls, ..MemberInfo::default() };
             to_line(StatusCode::CREATED, &Member::from(&member))
         }
-        Err(error) => refused(error, &format!("{id:x}")),
+        Err(error) => refused(error, &id.to_string()),
     }
 }
 
 async fn change(call: &Call, text: &str) -> Response {
-    let Ok(id) = u64::from_str_radix(text, 16) else {
+    let Ok(id) = u64::from_str_radix(text, 16).map(MemberId::new) else {
         return message(StatusCode::NOT_FOUND, &format!("No such member: {text}"));
     };
-    let name = format!("{id:x}");
+    let name = id.to_string();
     let actors = &call.services.actors;
     let is_removed = actors.view().cluster().removed.contains(&id);
     let result = if call.parts.method == Method::DELETE {

@@ -228,7 +228,7 @@ impl Call {
 
     /// Adds the cluster's id to a response.
     fn identified(&self, mut response: Response) -> Response {
-        let id = format!("{:x}", self.services.actors.identity().cluster_id);
+        let id = self.services.actors.identity().cluster_id.to_string();
         if let Ok(id) = HeaderValue::try_from(id) {
             response.headers_mut().insert(CLUSTER_ID_HEADER, id);
         }

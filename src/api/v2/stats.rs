@@ -39,8 +39,8 @@ pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
     let count = |name| sum(&families, name);
     let state = if raft.is_leader { "StateLeader" } else { "StateFollower" };
     respond(format!(
-        "{{\"name\":{},\"id\":\"{id:x}\",\"state\":\"{state}\",\"startTime\":\"{}\",\
-         \"leaderInfo\":{{\"leader\":\"{leader:x}\",\"uptime\":\"{uptime}\",\"startTime\":\"{}\"}},\
+        "{{\"name\":{},\"id\":\"{id}\",\"state\":\"{state}\",\"startTime\":\"{}\",\
+         \"leaderInfo\":{{\"leader\":\"{leader}\",\"uptime\":\"{uptime}\",\"startTime\":\"{}\"}},\
          \"recvAppendRequestCnt\":{},\"sendAppendRequestCnt\":{}}}",
         json::quote(name.unwrap_or_default().as_bytes()),
         format_system_time(services.started),
@@ -83,7 +83,7 @@ pub(super) fn of_leader(call: &Call, registry: &Registry) -> Response {
         let counts = Counts { fail, success: histogram.get_sample_count() };
         (id, Follower { latency: Latency::of(histogram), counts })
     });
-    let leader = format!("{:x}", actors.identity().member_id);
+    let leader = actors.identity().member_id.to_string();
     respond(json::serialize(&Leader { leader, followers: followers.collect() }))
 }
 

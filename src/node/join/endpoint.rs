@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::MemberId;
 use castd_client::{Client, ClientOptions, Rpc, connect_error};
 use castd_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use futures::stream::{self, FuturesUnordered};
@@ -30,7 +31,7 @@ impl Endpoint {
     /// With `member_id`, only that member's answer counts.
     pub(super) async fn first_with_quorum(
         config: &Config,
-        member_id: Option<u64>,
+        member_id: Option<MemberId>,
     ) -> Result<(Self, MemberListResponse), Failure> {
         let options = castd_ctl::client_options(&endpoints(config)?)
             .await
@@ -49,7 +50,8 @@ impl Endpoint {
         while let Some(listing) = listings.next().await {
             match listing {
                 Ok((endpoint, list)) => {
-                    let answering_id = list.header.as_ref().map(|header| header.member_id);
+                    let answering_id =
+                        list.header.as_ref().map(|header| MemberId::new(header.member_id));
                     if member_id.is_none() || member_id == answering_id {
                         return Ok((endpoint, list));
                     }

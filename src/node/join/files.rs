@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use castd_actors::block_file::ValueCache;
 use castd_actors::data_dir::has_checkpoint;
-use castd_actors::pinned;
+use castd_actors::{MemberId, pinned};
 use castd_common::os::sync_parent;
 
 use super::{Failure, JoinError};
@@ -21,7 +21,7 @@ use crate::node::owner::AsOwner;
 /// member's id in hexadecimal if the member is to vote, and the word `replica` otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intent {
-    Voter(u64),
+    Voter(MemberId),
     Replica,
 }
 
@@ -32,13 +32,13 @@ impl Intent {
 
     fn text(self) -> String {
         match self {
-            Self::Voter(id) => format!("{id:x}"),
+            Self::Voter(id) => id.to_string(),
             Self::Replica => "replica".to_owned(),
         }
     }
 
     /// Reads the intent of the member `id`. Any other content is an error.
-    pub(super) fn read(config: &Config, id: u64) -> Result<Option<Self>, FileError> {
+    pub(super) fn read(config: &Config, id: MemberId) -> Result<Option<Self>, FileError> {
         let path = Self::path(config);
         if !exists(&path)? {
             return Ok(None);
@@ -49,7 +49,7 @@ impl Intent {
                 return Ok(Some(intent));
             }
         }
-        let advice = format!("remove it, and for a voter run 'castctl member promote {id:x}'");
+        let advice = format!("remove it, and for a voter run 'castctl member promote {id}'");
         let invalid = io::Error::other(format!("the file is invalid: {advice}"));
         Err(failed("read", &path)(invalid))
     }

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use castd_actors::pinned::DirReplaced;
-use castd_actors::{ActorSystem, MemberInfo};
+use castd_actors::{ActorSystem, ClusterId, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::MemberPromoteRequest;
 use tokio::time::sleep;
 
@@ -50,13 +50,13 @@ pub enum JoinError {
     )]
     NoPeers,
     #[error(
-        "the endpoints belong to cluster {0:x}, which has no other peer URL of --initial-cluster: check both flags"
+        "the endpoints belong to cluster {0}, which has no other peer URL of --initial-cluster: check both flags"
     )]
-    OtherCluster(u64),
+    OtherCluster(ClusterId),
     #[error(
-        "the endpoints belong to cluster {endpoints:x}, but the peer URLs of --initial-cluster lead to cluster {peers:x}: check both flags"
+        "the endpoints belong to cluster {endpoints}, but the peer URLs of --initial-cluster lead to cluster {peers}: check both flags"
     )]
-    TwoClusters { endpoints: u64, peers: u64 },
+    TwoClusters { endpoints: ClusterId, peers: ClusterId },
     #[error("{0}")]
     OwnUrls(String),
     #[error(
@@ -64,13 +64,13 @@ pub enum JoinError {
     )]
     DefaultPeerUrl,
     #[error(
-        "member {id:x} has the name {name:?} and the peer URLs {urls:?}, which match this member only in part: check --name and --initial-advertise-peer-urls, or remove that member"
+        "member {id} has the name {name:?} and the peer URLs {urls:?}, which match this member only in part: check --name and --initial-advertise-peer-urls, or remove that member"
     )]
-    PartialMatch { id: u64, name: String, urls: Vec<String> },
+    PartialMatch { id: MemberId, name: String, urls: Vec<String> },
     #[error(
-        "member {0:x} has these peer URLs and is a voter: leave out --serve-as-learner, or remove that member"
+        "member {0} has these peer URLs and is a voter: leave out --serve-as-learner, or remove that member"
     )]
-    Voter(u64),
+    Voter(MemberId),
     #[error(
         "this member has no usable data, but {0} has files of a member: check --data-dir and --wal-dir, or move these files away"
     )]
@@ -158,14 +158,14 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
             }
             actors.read_index().await.map_err(Failure::step("apply the promotion"))?;
         }
-        tracing::info!({ "local-member-id" = format!("{id:x}") }, "joined the cluster as a voter");
+        tracing::info!({ "local-member-id" = %id }, "joined the cluster as a voter");
     }
     Intent::remove(config).map_err(Failure::step("finish the join"))
 }
 
 /// Requests the promotion of `id` from the member `asked_id`, or from any member.
-async fn promote(config: &Config, id: u64, asked_id: Option<u64>) -> Result<(), Failure> {
+async fn promote(config: &Config, id: MemberId, asked_id: Option<MemberId>) -> Result<(), Failure> {
     let (endpoint, _) = Endpoint::first_with_quorum(config, asked_id).await?;
-    let response = endpoint.call(MemberPromoteRequest { id }).await;
+    let response = endpoint.call(MemberPromoteRequest { id: id.get() }).await;
     response.map(drop).map_err(Failure::step("promote this member"))
 }

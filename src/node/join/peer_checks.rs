@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castd_actors::MemberInfo;
 use castd_actors::mixed::{self, Difference, Program};
 use castd_actors::peer_transport::Dialer;
+use castd_actors::{ClusterId, MemberInfo};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
@@ -67,7 +67,7 @@ impl<'a> PeerChecks<'a> {
     pub(super) async fn check_same_cluster(
         self,
         urls: &BTreeSet<Url>,
-        cluster_id: u64,
+        cluster_id: ClusterId,
     ) -> Result<(), JoinError> {
         let Err(others) = self.find_cluster(urls, |cluster| cluster.id == cluster_id).await else {
             return Ok(());
@@ -94,7 +94,7 @@ impl<'a> PeerChecks<'a> {
             let name = if is_own(&member) {
                 self.config.name.clone()
             } else if member.name.is_empty() {
-                format!("{:x}", member.id)
+                member.id.to_string()
             } else {
                 member.name
             };
@@ -107,7 +107,7 @@ impl<'a> PeerChecks<'a> {
     /// does not report its `--max-learners`.
     pub(super) async fn addition_rules(
         self,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         asked: Option<&MemberInfo>,
     ) -> AdditionRules {
         let own = self.config.max_learners;
@@ -134,7 +134,7 @@ impl<'a> PeerChecks<'a> {
     /// with them.
     pub(super) async fn check_voters(
         self,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         voters: &[&MemberInfo],
         needed: usize,
         duration: Duration,
@@ -162,7 +162,7 @@ impl<'a> PeerChecks<'a> {
     /// Returns the voter once it has answered for `duration`.
     async fn observe(
         self,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         voter: &MemberInfo,
         duration: Duration,
     ) -> Result<&MemberInfo, PeerError> {

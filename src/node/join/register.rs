@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use castd_actors::actor_system::InitialState;
 use castd_actors::peer_transport::Dialer;
-use castd_actors::{ClusterState, Identity, MemberInfo};
+use castd_actors::{ClusterId, ClusterState, Identity, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 
 use super::files::{Intent, check_still_empty};
@@ -50,7 +50,7 @@ pub(in crate::node) async fn register(
 /// The cluster, as an endpoint with a quorum lists it.
 struct Listing {
     endpoint: Endpoint,
-    cluster_id: u64,
+    cluster_id: ClusterId,
     /// The entry with this member's peer URLs.
     old_entry: Option<MemberInfo>,
     others: Vec<MemberInfo>,
@@ -72,7 +72,7 @@ impl Listing {
         }
         let (endpoint, list) = listed?;
         let header = list.header.unwrap_or_default();
-        let cluster_id = header.cluster_id;
+        let cluster_id = ClusterId::new(header.cluster_id);
         let mut others: Vec<MemberInfo> = list.members.into_iter().map(member_info).collect();
         if others.iter().all(|member| peer_urls(member).is_disjoint(&known_peers)) {
             return Err(JoinError::OtherCluster(cluster_id).into());
@@ -83,7 +83,7 @@ impl Listing {
             Some(position) => old_entry = Some(others.remove(position)),
             None => check_default_url(config, &others)?,
         }
-        let asked = others.iter().find(|member| member.id == header.member_id);
+        let asked = others.iter().find(|member| member.id == MemberId::new(header.member_id));
         let AdditionRules { max_learners: limit, needs_all_voters } =
             checks.addition_rules(cluster_id, asked).await;
         let learners: Vec<String> =
@@ -129,11 +129,11 @@ async fn attempt(
     let Listing { endpoint, cluster_id, old_entry, free_places, .. } = listing;
     if let Some(MemberInfo { id, .. }) = old_entry {
         endpoint
-            .call(MemberRemoveRequest { id })
+            .call(MemberRemoveRequest { id: id.get() })
             .await
             .map_err(Failure::step("remove the old entry of this member"))?;
         tracing::info!(
-            { "removed-member-id" = format!("{id:x}") },
+            { "removed-member-id" = %id },
             "removed the old entry of this member"
         );
     }
@@ -143,9 +143,9 @@ async fn attempt(
     let Some(member) = added.member else {
         return Err(Failure::step("read the new id")("the response has none"));
     };
-    let member_id = member.id;
+    let member_id = MemberId::new(member.id);
     tracing::info!(
-        { "local-member-id" = format!("{member_id:x}") },
+        { "local-member-id" = %member_id },
         "added this member as a learner"
     );
     if config.serve_as_learner && free_places == 1 {
@@ -153,7 +153,7 @@ async fn attempt(
             "this replica takes the last place of a learner: raise --max-learners on all members, or no voter can join"
         );
     }
-    let members = added.members.into_iter().map(|it| (it.id, member_info(it))).collect();
+    let members = added.members.into_iter().map(member_info).map(|it| (it.id, it)).collect();
     Ok((Identity { cluster_id, member_id }, ClusterState { members, ..ClusterState::default() }))
 }
 
@@ -168,7 +168,7 @@ fn log_start_command(members: &str) {
 
 fn log_replacement(config: &Config, old_entry: &MemberInfo) {
     tracing::warn!(
-        { "data-dir" = %config.data_dir.display(), "old-member-id" = format!("{:x}", old_entry.id) },
+        { "data-dir" = %config.data_dir.display(), "old-member-id" = %old_entry.id },
         "this member has no data, and is about to replace its old entry"
     );
     if old_entry.is_learner && !config.serve_as_learner {
@@ -245,9 +245,9 @@ fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<usize>, J
 }
 
 fn describe(member: &MemberInfo) -> String {
-    format!("{:x} at {}", member.id, member.peer_urls.join(","))
+    format!("{} at {}", member.id, member.peer_urls.join(","))
 }
 
 fn member_info(Member { id, name, peer_urls, client_urls, is_learner }: Member) -> MemberInfo {
-    MemberInfo { id, name, peer_urls, client_urls, is_learner }
+    MemberInfo { id: MemberId::new(id), name, peer_urls, client_urls, is_learner }
 }

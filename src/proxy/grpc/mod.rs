@@ -133,7 +133,7 @@ async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
     let endpoints = options.servers.discover().await?;
     // Members would treat the certificate's common name as the user of all clients.
     if let Some(path) = &options.cert {
-        let certificate = Certificate::read(path).map_err(|error| Failure::new(1, error))?;
+        let certificate = Certificate::load(path)?;
         if !certificate.common_name.is_empty() {
             let name = certificate.common_name;
             return Err(Failure::new(1, format!("cert has non empty Common Name ({name})")));

@@ -43,8 +43,7 @@ pub(super) fn acceptor(
     let max = version(&options.tls_max_version, Version::Tls13)?;
     let mut names = options.listen_cipher_suites.clone();
     names.retain(|name| !name.is_empty());
-    let suites = CipherSuites::new(&names, min, max);
-    let (cipher_suites, skipped) = suites.map_err(|error| Failure::new(1, error))?;
+    let (cipher_suites, skipped) = CipherSuites::from_names(&names, min, max)?;
     if !skipped.is_empty() {
         tracing::warn!(?skipped, "these cipher suites do not exist in castd");
     }
@@ -56,6 +55,6 @@ pub(super) fn acceptor(
         revocation_list: options.client_crl_file.clone(),
         ..TlsOptions::default()
     };
-    let acceptor = Acceptor::new(&tls, protocols).map_err(|error| Failure::new(1, error))?;
+    let acceptor = Acceptor::load(&tls, protocols)?;
     Ok(Some(Arc::new(acceptor)))
 }

@@ -14,7 +14,7 @@ use castd_actors::etcd::{EtcdDatabase, EtcdError, ImportedMember, ImportedStore,
 use castd_actors::mvcc::Record;
 use castd_actors::snapshot::Export;
 use castd_actors::wal_writer::WalOptions;
-use castd_actors::{ClusterState, EtcdVersion, Identity};
+use castd_actors::{ClusterState, EtcdVersion, Identity, LogIndex, Term};
 use castd_bbolt::Database;
 use castd_common::cli::Restore;
 use castd_common::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
@@ -141,7 +141,7 @@ pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
 #[expect(clippy::disallowed_methods, reason = "a tool has no async tasks")]
 pub(super) fn hashkv(path: &Path, revision: i64, format: Format) -> Result<(), Failure> {
     let imported = read_with_progress(path, None)?;
-    let view = imported.store.view(0, 0, Arc::default());
+    let view = imported.store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
     let found = view.hash_kv(revision, MayWait::on_this_thread()).map_err(|error| {
         let text = error.to_string();
         Failure::new(1, text.strip_prefix("etcdserver: ").unwrap_or(&text))
@@ -213,8 +213,8 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     for member in cluster.members.values() {
         tracing::info!(
             {
-                "cluster-id" = format!("{:x}", identity.cluster_id),
-                "added-peer-id" = format!("{:x}", member.id),
+                "cluster-id" = %identity.cluster_id,
+                "added-peer-id" = %member.id,
                 "added-peer-peer-urls" = Json::of(&member.peer_urls).field(),
             },
             "added member"

@@ -9,6 +9,7 @@ use castd_storage::wal::{
 };
 
 use super::SimDisk;
+use crate::LogIndex;
 use crate::checkpointer::{CheckpointStore, StoreError};
 use crate::data_dir::{DataDir, InitialState, OpenError, Opened, open_in};
 use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
@@ -63,7 +64,7 @@ impl DataDir for SimDir {
         create_on(self.disk(), self.wal.clone(), identity, allocate_directly)
     }
 
-    fn open_wal(&self, after_index: u64) -> Result<(Wal, Recovered), WalError> {
+    fn open_wal(&self, after_index: LogIndex) -> Result<(Wal, Recovered), WalError> {
         open_on(self.disk(), self.wal.clone(), after_index, allocate_directly)
     }
 

@@ -16,20 +16,24 @@ use crate::data_dir::{InitialState, Opened};
 use crate::mvcc::{MayWait, Origin, Store, StoreMeta};
 use crate::sim::{SimDisk, open};
 use crate::wal_writer::{Append, Identity, SnapshotMarker};
+use crate::{ClusterId, LogIndex, MemberId, Term};
 
-const IDENTITY: Identity = Identity { cluster_id: 9, member_id: 2 };
+const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
 const SEGMENT_BYTES: u64 = 8 << 10;
-const TERM: u64 = 3;
+const TERM: Term = Term::new(3);
 
 fn cluster() -> ClusterState {
-    let members = [1, 2, 3].map(|id| (id, MemberInfo { id, ..MemberInfo::default() })).into();
+    let members = [1, 2, 3]
+        .map(MemberId::new)
+        .map(|id| (id, MemberInfo { id, ..MemberInfo::default() }))
+        .into();
     ClusterState { members, ..ClusterState::default() }
 }
 
 /// The entry at an index. It depends on the index only, and so does the state.
 fn entry(index: u64) -> Entry {
     let data = vec![(index % 251) as u8; (index as usize * 379) % 1500];
-    Entry { index, term: TERM, data: data.into(), ..Entry::default() }
+    Entry { index, term: TERM.get(), data: data.into(), ..Entry::default() }
 }
 
 fn apply(store: &mut Store, entry: &Entry) {
@@ -57,7 +61,7 @@ fn state_at(index: u64) -> Store {
 /// The hashes of all readable revisions.
 #[expect(clippy::disallowed_methods, reason = "tests run no async tasks")]
 fn hashes(store: &Store) -> Vec<(i64, u32)> {
-    let view = store.view(7, 7, Arc::new(cluster()));
+    let view = store.view(LogIndex::new(7), Term::new(7), Arc::new(cluster()));
     let revisions = store.compact_revision().max(1)..=store.revision();
     let hash = |revision| view.hash_kv(revision, MayWait::on_this_thread()).unwrap().hash;
     revisions.map(|revision| (revision, hash(revision))).collect()
@@ -151,14 +155,14 @@ impl World {
         self.may_fail = false;
         let mut member = self.try_open().unwrap();
         let expected = self.checkpoint;
-        let found = member.applied;
+        let found = member.applied.get();
         assert!(found >= expected, "the checkpoint was at {expected}, not at {found}");
-        assert_eq!(hashes(&member.store), hashes(&state_at(member.applied)));
+        assert_eq!(hashes(&member.store), hashes(&state_at(member.applied.get())));
         let last = member.log.last_index().unwrap();
         assert!(last >= self.durable, "{} was durable, not {last}", self.durable);
-        assert!(last <= self.last.max(member.applied));
+        assert!(last <= self.last.max(member.applied.get()));
         let first = member.log.first_index().unwrap();
-        assert_eq!(first, member.applied + 1);
+        assert_eq!(first, member.applied.get() + 1);
         let context = GetEntriesContext::empty(false);
         let entries = if first > last {
             Vec::new()
@@ -170,7 +174,7 @@ impl World {
             apply(&mut member.store, found);
         }
         self.applied = last;
-        self.checkpoint = member.applied;
+        self.checkpoint = member.applied.get();
         self.last = last;
         self.durable = last;
         self.member = Some(member);
@@ -223,7 +227,7 @@ impl World {
     fn append(&mut self, count: u64, sync: bool) {
         let Some(member) = &mut self.member else { return };
         let entries: Vec<Entry> = (self.last + 1..=self.last + count).map(entry).collect();
-        let hard_state = HardState { term: TERM, vote: 1, commit: self.last + count };
+        let hard_state = HardState { term: TERM.get(), vote: 1, commit: self.last + count };
         self.last += count;
         let request = Append { entries, hard_state: Some(hard_state), ..Append::default() };
         let wal = &mut member.wal;
@@ -249,13 +253,13 @@ impl World {
             origin,
         };
         let job = CheckpointJob {
-            applied_index: index,
-            applied_term: if index == 1 { 1 } else { TERM },
+            applied_index: LogIndex::new(index),
+            applied_term: if index == 1 { Term::new(1) } else { TERM },
             meta: meta.to_bytes(),
             reclaim,
             is_urgent: false,
             is_optional: false,
-            view: Arc::new(store.view(index, TERM, Arc::new(cluster()))),
+            view: Arc::new(store.view(LogIndex::new(index), TERM, Arc::new(cluster()))),
         };
         let written = member.checkpoints.write(&job);
         let written = self.end_on_error(written)?;
@@ -277,7 +281,7 @@ impl World {
             return;
         }
         let Some(member) = &mut self.member else { return };
-        let released = member.wal.release(self.checkpoint);
+        let released = member.wal.release(LogIndex::new(self.checkpoint));
         self.end_on_error(released);
     }
 
@@ -292,7 +296,8 @@ impl World {
         self.last = index;
         self.durable = index;
         let Some(member) = &mut self.member else { return };
-        let marker = SnapshotMarker { index, term: TERM, ..SnapshotMarker::default() };
+        let marker =
+            SnapshotMarker { index: LogIndex::new(index), term: TERM, ..SnapshotMarker::default() };
         let restarted = member.wal.restart_at_snapshot(&marker);
         self.end_on_error(restarted);
     }
@@ -335,7 +340,7 @@ fn interrupted_bootstrap_is_completed_at_the_next_start() {
             disk.crash(seed);
             let opened = open(&disk, SEGMENT_BYTES, IDENTITY, &initial_state, false).unwrap();
             let log = (opened.log.first_index().unwrap(), opened.log.last_index().unwrap());
-            assert_eq!((opened.applied, opened.applied_term, log), (1, 1, (2, 1)));
+            assert_eq!((opened.applied.get(), opened.applied_term.get(), log), (1, 1, (2, 1)));
         }
     }
     assert!((50..290).contains(&failed), "{failed}");
@@ -423,7 +428,7 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
             errors += 1;
             continue;
         };
-        assert_eq!(opened.applied, checkpoint);
+        assert_eq!(opened.applied.get(), checkpoint);
         assert_eq!(hashes(&opened.store), hashes(&state_at(checkpoint)));
         let found = opened.log.last_index().unwrap();
         assert!(found <= last, "{position}");

@@ -62,7 +62,7 @@ struct SentKeepAlive {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Leadership {
     leader: usize,
-    term: u64,
+    term: Term,
 }
 
 struct Member {
@@ -70,7 +70,7 @@ struct Member {
     /// The keep-alives that this member has received.
     queue: KeepAliveQueue<SentKeepAlive>,
     applied: usize,
-    applied_term: u64,
+    applied_term: Term,
     is_paused: bool,
     /// The last leader and term that this member has learned of.
     known_leader: Leadership,
@@ -81,7 +81,7 @@ struct Cluster {
     log: Vec<LeaseChange>,
     members: Vec<Member>,
     leader: usize,
-    term: u64,
+    term: Term,
     /// For each lease in the log, the time until which clients expect it to live.
     promised: BTreeMap<i64, u64>,
     next_lease: i64,
@@ -96,20 +96,20 @@ impl Cluster {
             core: LeaseCore::new(settings, [], 0),
             queue: KeepAliveQueue::new(KeepAliveSettings::default()),
             applied: 0,
-            applied_term: 0,
+            applied_term: Term::ZERO,
             is_paused: false,
-            known_leader: Leadership { leader: 0, term: 1 },
+            known_leader: Leadership { leader: 0, term: Term::new(1) },
         };
         let members = (0..MEMBERS).map(|_| member()).collect();
         let log = Vec::new();
         let promised = BTreeMap::new();
-        Self { now: 0, log, members, leader: 0, term: 1, promised, next_lease: 1 }
+        Self { now: 0, log, members, leader: 0, term: Term::new(1), promised, next_lease: 1 }
     }
 
     fn role(&self, at: usize) -> Role {
         let Leadership { leader, term } = self.members[at].known_leader;
         if leader != at {
-            Role::Follower(leader as u64)
+            Role::Follower(MemberId::new(leader as u64))
         } else if self.members[at].applied_term == term {
             Role::Leader(term)
         } else {
@@ -226,7 +226,7 @@ impl Cluster {
                 member.queue.checkpoints_cleared(batch_id, leads, &mut member.core);
             }
             Action::Forward { batch_id, leader, ids } => {
-                let answer = self.ask(leader as usize, &ids);
+                let answer = self.ask(leader.get() as usize, &ids);
                 let answers = self.members[at].queue.leader_answered(batch_id, answer).answers;
                 for (sent, answer) in answers {
                     self.answered(&sent, answer.ok());
@@ -315,7 +315,7 @@ impl Cluster {
             }
             Event::Elect(at) => {
                 if !self.members[at].is_paused {
-                    self.term += 1;
+                    self.term = self.term.next();
                     self.leader = at;
                     self.members[at].known_leader = Leadership { leader: at, term: self.term };
                     self.update_role(at);

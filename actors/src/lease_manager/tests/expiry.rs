@@ -9,6 +9,10 @@ use super::*;
 
 const NONE: [i64; 0] = [];
 
+fn lease(id: i64, ttl_s: i64, remaining_s: i64) -> LeaseMeta {
+    LeaseMeta { id, ttl_s, remaining_s }
+}
+
 fn checkpoint(id: i64, remaining_ttl: i64) -> LeaseCheckpoint {
     LeaseCheckpoint { id, remaining_ttl }
 }
@@ -68,9 +72,9 @@ fn failed_revocation_is_retried() {
 
 #[test]
 fn only_leader_expires_leases_and_extends_them_first() {
-    let mut core = LeaseCore::new(settings_without_pauses(), [(1, 10, 0), (2, 10, 3)], 0);
+    let mut core = LeaseCore::new(settings_without_pauses(), [lease(1, 10, 0), lease(2, 10, 3)], 0);
     assert_eq!(core.take_expired(60_000), NONE);
-    core.set_leader_term(Some(2), 60_000);
+    core.set_leader_term(Some(Term::new(2)), 60_000);
     assert_eq!(core.take_expired(63_999), NONE);
     assert_eq!(core.take_expired(64_000), [2], "three seconds were left, and the grace period");
     assert_eq!(core.take_expired(71_000), [1]);
@@ -80,9 +84,9 @@ fn only_leader_expires_leases_and_extends_them_first() {
 fn leader_extends_leases_when_it_leads_in_later_term() {
     let mut core = leader();
     core.apply_change(granted(1, 10), 0);
-    core.set_leader_term(Some(1), 8_500);
+    core.set_leader_term(Some(Term::new(1)), 8_500);
     assert_eq!(core.time_to_live(1, 8_500).map(|left| left.ttl_s), Some(1));
-    core.set_leader_term(Some(3), 8_500);
+    core.set_leader_term(Some(Term::new(3)), 8_500);
     assert_eq!(core.time_to_live(1, 8_500).map(|left| left.ttl_s), Some(10));
 }
 
@@ -138,7 +142,7 @@ fn leases_with_long_ttl_are_checkpointed() {
     core.apply_change(LeaseChange::Remaining { id: 1, remaining_s: 3000 }, 600_100);
     core.set_leader_term(None, 600_200);
     assert_eq!(core.take_due_checkpoints(10_000_000), [], "a follower proposes no checkpoints");
-    core.set_leader_term(Some(5), 700_000);
+    core.set_leader_term(Some(Term::new(5)), 700_000);
     assert_eq!(core.time_to_live(1, 700_000).map(|left| left.ttl_s), Some(3000));
 }
 
@@ -173,7 +177,7 @@ fn checkpoints_come_in_batches() {
 #[test]
 fn leases_do_not_expire_while_member_is_paused() {
     let mut core = LeaseCore::new(LeaseSettings::default(), [], 0);
-    core.set_leader_term(Some(1), 0);
+    core.set_leader_term(Some(Term::new(1)), 0);
     for id in 0..100 {
         core.apply_change(granted(id, 10), 0);
     }
@@ -196,7 +200,7 @@ fn reset_replaces_all_leases() {
         core.apply_change(granted(id, 1), 0);
     }
     assert_eq!(core.take_expired(2_000).len(), 16);
-    core.reset([(1, 10, 0), (40, 3600, 1800)], 2_000);
+    core.reset([lease(1, 10, 0), lease(40, 3600, 1800)], 2_000);
     assert_eq!(core.len(), 2);
     core.revoke_failed(1);
     assert_eq!(core.list(None, 3), [expiry(13_000, 1), expiry(1_803_000, 40)]);
@@ -205,10 +209,10 @@ fn reset_replaces_all_leases() {
 }
 
 /// A new leader that handles `step` leases in a step.
-fn new_leader(leases: impl IntoIterator<Item = (i64, i64, i64)>, step: usize) -> LeaseCore {
+fn new_leader(leases: impl IntoIterator<Item = LeaseMeta>, step: usize) -> LeaseCore {
     let settings = LeaseSettings { leases_per_step: step, ..settings_without_pauses() };
     let mut core = LeaseCore::new(settings, leases, 0);
-    core.set_leader_term(Some(1), 0);
+    core.set_leader_term(Some(Term::new(1)), 0);
     core
 }
 
@@ -224,7 +228,7 @@ fn finish_steps(core: &mut LeaseCore) -> usize {
 
 #[test]
 fn new_leader_renews_leases_before_all_are_scheduled() {
-    let mut core = new_leader((0..1000).map(|id| (id, 10, 0)), 10);
+    let mut core = new_leader((0..1000).map(|id| lease(id, 10, 0)), 10);
     assert!(core.has_work());
     assert_eq!(core.time_to_live(999, 500).map(|left| left.ttl_s), Some(10));
     assert_eq!(core.keep_alive(999, 5_000), KeepAliveOutcome::Renewed(10));
@@ -247,15 +251,15 @@ fn new_leader_renews_leases_before_all_are_scheduled() {
 
 #[test]
 fn role_change_discards_unfinished_schedule() {
-    let mut core = new_leader((0..100).map(|id| (id, 10, 0)), 10);
+    let mut core = new_leader((0..100).map(|id| lease(id, 10, 0)), 10);
     core.step();
     core.set_leader_term(None, 1_000);
     assert_eq!(finish_steps(&mut core), 1, "twenty leases were scheduled");
-    core.set_leader_term(Some(5), 20_000);
+    core.set_leader_term(Some(Term::new(5)), 20_000);
     finish_steps(&mut core);
     assert_eq!(core.take_expired(30_999), NONE);
     assert_eq!(core.take_expired(31_000).len(), 16);
-    core.reset((0..100).map(|id| (id, 10, 0)), 40_000);
+    core.reset((0..100).map(|id| lease(id, 10, 0)), 40_000);
     assert_eq!(core.len(), 100);
     finish_steps(&mut core);
     assert_eq!(core.take_expired(50_999), NONE);
@@ -264,14 +268,14 @@ fn role_change_discards_unfinished_schedule() {
 
 #[test]
 fn checkpoint_of_previous_term_is_applied_by_next_leader() {
-    let mut core = new_leader([(1, 10, 0), (2, 3600, 0)], 1);
+    let mut core = new_leader([lease(1, 10, 0), lease(2, 3600, 0)], 1);
     finish_steps(&mut core);
     assert_eq!(core.take_due_checkpoints(300_000), [checkpoint(2, 3301)]);
     assert_eq!(core.keep_alive(2, 300_000), KeepAliveOutcome::HasCheckpoint);
-    core.set_leader_term(Some(3), 300_001);
+    core.set_leader_term(Some(Term::new(3)), 300_001);
     assert_eq!(core.keep_alive(2, 300_002), KeepAliveOutcome::Renewed(3600));
     // The checkpoint is applied after the election, before its lease is scheduled.
-    core.set_leader_term(Some(5), 300_003);
+    core.set_leader_term(Some(Term::new(5)), 300_003);
     core.apply_change(LeaseChange::Remaining { id: 2, remaining_s: 3301 }, 300_004);
     assert_eq!(core.keep_alive(2, 300_004), KeepAliveOutcome::HasCheckpoint);
     assert_eq!(core.time_to_live(2, 300_004).map(|left| left.ttl_s), Some(3600));
@@ -281,7 +285,7 @@ fn checkpoint_of_previous_term_is_applied_by_next_leader() {
 
 #[test]
 fn leases_are_listed_in_pages() {
-    let mut core = new_leader((1..=5).map(|id| (id, 10 * id, 0)), 2);
+    let mut core = new_leader((1..=5).map(|id| lease(id, 10 * id, 0)), 2);
     core.keep_alive(5, 1_000);
     assert_eq!(core.list(None, 2), [expiry(11_000, 1), expiry(21_000, 2)]);
     assert_eq!(core.list(Some(2), 2), [expiry(31_000, 3), expiry(41_000, 4)]);
@@ -297,7 +301,7 @@ proptest! {
         steps in prop::collection::vec((0i64..32, 0u8..7, 1u64..40_000), 1..60),
         step in 1usize..4,
     ) {
-        let leases = leases.into_iter().map(|(id, (ttl_s, left_s))| (id, ttl_s, left_s));
+        let leases = leases.into_iter().map(|(id, (ttl_s, left_s))| lease(id, ttl_s, left_s));
         let leases: Vec<_> = leases.collect();
         let mut slow = new_leader(leases.clone(), step);
         let mut quick = new_leader(leases, usize::MAX);
@@ -309,7 +313,7 @@ proptest! {
                     0 => core.apply_change(revoked(id), now),
                     1 => core.apply_change(LeaseChange::Remaining { id, remaining_s: 0 }, now),
                     2 => core.apply_change(LeaseChange::Remaining { id, remaining_s: 7 }, now),
-                    3 => core.set_leader_term(Some(now), now),
+                    3 => core.set_leader_term(Some(Term::new(now)), now),
                     _ => {}
                 }
             }

@@ -3,8 +3,8 @@
 use super::*;
 use crate::framework::Error;
 
-const LEADER: Role = Role::Leader(1);
-const FOLLOWER: Role = Role::Follower(7);
+const LEADER: Role = Role::Leader(Term::new(1));
+const FOLLOWER: Role = Role::Follower(MemberId::new(7));
 
 type Answers = Vec<(&'static str, Result<i64, Error>)>;
 
@@ -74,7 +74,7 @@ fn waits_for_majority(batch_id: u64) -> (Answers, Vec<Action>) {
 }
 
 fn forward(batch_id: u64, leader: u64, ids: &[i64]) -> Action {
-    Action::Forward { batch_id, leader, ids: ids.to_vec() }
+    Action::Forward { batch_id, leader: MemberId::new(leader), ids: ids.to_vec() }
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn confirmation_that_fails_or_belongs_to_another_term_is_repeated() {
     assert_eq!(member.confirm(2, 51), answers(&[("a", 10)]));
     assert_eq!(member.set_role(Role::NewLeader, 52), NOTHING);
     assert_eq!(member.send(1, "b", 52), NOTHING, "earlier terms are not applied");
-    assert_eq!(member.set_role(Role::Leader(5), 53), waits_for_majority(3));
+    assert_eq!(member.set_role(Role::Leader(Term::new(5)), 53), waits_for_majority(3));
     assert_eq!(member.set_role(FOLLOWER, 54).1, [forward(4, 7, &[1])]);
     assert_eq!(member.confirm(3, 55), NOTHING);
 }
@@ -182,7 +182,7 @@ fn follower_forwards_unanswered_keep_alives_in_a_separate_batch() {
 
 #[test]
 fn follower_of_etcd_has_one_request_for_each_lease() {
-    let mut member = Member::new(Role::FollowerOfEtcd(7));
+    let mut member = Member::new(Role::FollowerOfEtcd(MemberId::new(7)));
     for (id, reply) in (1..).zip(["a", "b", "c"]) {
         member.queue.add(id, false, reply, 0);
     }
@@ -201,7 +201,7 @@ fn follower_forwards_again_when_leader_changes() {
     let mut member = Member::new(FOLLOWER);
     assert_eq!(member.send(1, "a", 0).1, [forward(1, 7, &[1])]);
     assert_eq!(member.set_role(Role::Leaderless, 1000), NOTHING);
-    assert_eq!(member.set_role(Role::Follower(8), 1500).1, [forward(2, 8, &[1])]);
+    assert_eq!(member.set_role(Role::Follower(MemberId::new(8)), 1500).1, [forward(2, 8, &[1])]);
     let of_previous_leader = member.queue.leader_answered(1, Ok(vec![10]));
     assert_eq!(split(of_previous_leader), NOTHING);
     assert_eq!(split(member.queue.leader_answered(2, Ok(vec![10]))), answers(&[("a", 10)]));
@@ -210,7 +210,13 @@ fn follower_forwards_again_when_leader_changes() {
 
 #[test]
 fn keep_alive_times_out_wherever_it_waits() {
-    let roles = [LEADER, Role::NewLeader, FOLLOWER, Role::FollowerOfEtcd(7), Role::Leaderless];
+    let roles = [
+        LEADER,
+        Role::NewLeader,
+        FOLLOWER,
+        Role::FollowerOfEtcd(MemberId::new(7)),
+        Role::Leaderless,
+    ];
     for (role, id) in roles.into_iter().flat_map(|role| [(role, 1), (role, 2)]) {
         let mut member = Member::new(role);
         member.send(id, "a", 0);
@@ -236,8 +242,9 @@ fn lease_with_checkpoint_is_renewed_after_checkpoint_is_cleared() {
     let mut member = Member::new(LEADER);
     member.core.apply_change(granted(2, 3600), 0);
     member.core.apply_change(LeaseChange::Remaining { id: 2, remaining_s: 60 }, 0);
-    let clear =
-        |batch_id| (vec![], vec![Action::ClearCheckpoints { batch_id, term: 1, ids: vec![2] }]);
+    let clear = |batch_id| {
+        (vec![], vec![Action::ClearCheckpoints { batch_id, term: Term::new(1), ids: vec![2] }])
+    };
     member.send(2, "a", 0);
     assert_eq!(member.confirm(1, 1), clear(2));
     member.queue.checkpoints_cleared(2, false, &mut member.core);

@@ -5,7 +5,8 @@ mod expiry;
 mod keep_alives;
 
 use super::*;
-use crate::mvcc::LeaseChange;
+use crate::mvcc::{LeaseChange, LeaseMeta};
+use crate::{MemberId, Term};
 
 fn granted(id: i64, ttl_s: i64) -> LeaseChange {
     LeaseChange::Granted { id, ttl_s }
@@ -18,7 +19,7 @@ fn revoked(id: i64) -> LeaseChange {
 /// A leader of term 1.
 fn leader() -> LeaseCore {
     let mut core = LeaseCore::new(settings_without_pauses(), [], 0);
-    core.set_leader_term(Some(1), 0);
+    core.set_leader_term(Some(Term::new(1)), 0);
     core
 }
 

@@ -63,7 +63,7 @@ impl Callbacks {
         if let Way::Grpc(url) = way
             && self.0.len() < CALLBACKS_MAX
         {
-            let peer = format!("{:x}", context.peer);
+            let peer = context.peer.to_string();
             let calling = call_and_serve(context.clone(), url.clone());
             self.0.spawn(async move {
                 if let Err(error) = calling.await {

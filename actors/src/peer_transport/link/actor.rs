@@ -157,7 +157,7 @@ impl Actor for Link {
         let ended = async move { lanes.join_next().await };
         context.spawn(ended.into_actor(self).map(|result, link, context| {
             if let Some(Err(error)) = result {
-                let peer = format!("{:x}", link.context.peer);
+                let peer = link.context.peer.to_string();
                 tracing::error!({ "remote-peer-id" = peer, %error }, "link to peer failed");
             }
             context.stop();

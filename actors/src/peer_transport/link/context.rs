@@ -18,6 +18,7 @@ use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::snapshot::pace::PaceRequest;
 use crate::peer_transport::wire::CallMetadata;
 use crate::raft_node::RaftInbound;
+use crate::{MemberId, Term};
 
 /// Maximum number of questions in flight on a link. A follower forwards fewer batches of lease
 /// keep-alives within one request timeout, so slow batches cannot delay other questions.
@@ -26,7 +27,7 @@ pub(crate) const CALLS_MAX: usize = 768;
 /// What the lanes of a link share.
 #[derive(Clone)]
 pub(crate) struct LinkContext {
-    pub(crate) peer: u64,
+    pub(crate) peer: MemberId,
     /// Tells this link apart from earlier links to the same member.
     pub(crate) link_id: u64,
     /// The URLs to connect to.
@@ -49,7 +50,7 @@ pub(crate) struct LinkContext {
     pub(crate) snapshot_pace: Mailbox<PaceRequest>,
     pub(crate) transport: Mailbox<PeerMessage>,
     /// The latest term in which this member was the leader or followed a leader.
-    pub(crate) term: Published<u64>,
+    pub(crate) term: Published<Term>,
     /// Counts the periods of silence on the urgent lane's stream of etcd's protocol. If the bulk
     /// lane is silent at the same time, the cause is an outage, and the bulk lane is not stuck.
     pub(crate) outages: Arc<AtomicU64>,
@@ -67,7 +68,7 @@ impl LinkContext {
 /// Reports to raft that messages to a member are lost, at most once per tick.
 #[derive(Clone, Debug)]
 pub(crate) struct LossReporter {
-    peer: u64,
+    peer: MemberId,
     raft: Mailbox<RaftInbound>,
     tick: Duration,
     start: Instant,
@@ -76,7 +77,7 @@ pub(crate) struct LossReporter {
 }
 
 impl LossReporter {
-    pub(crate) fn new(peer: u64, raft: Mailbox<RaftInbound>, tick: Duration) -> Self {
+    pub(crate) fn new(peer: MemberId, raft: Mailbox<RaftInbound>, tick: Duration) -> Self {
         Self { peer, raft, tick, start: timer_now(), next_ns: Arc::new(AtomicU64::new(0)) }
     }
 

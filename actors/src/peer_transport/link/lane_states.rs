@@ -18,6 +18,7 @@
 use std::time::{Duration, Instant};
 
 use super::queue::Lane;
+use crate::Term;
 use crate::peer_transport::messages::Protocol;
 
 #[derive(Debug)]
@@ -26,14 +27,14 @@ pub(crate) struct LaneStates {
     bulk: Option<Protocol>,
     changed_at: Instant,
     /// The term in which the bulk lane got stuck; `None` while the lane works.
-    pub(crate) stuck_in_term: Option<u64>,
+    pub(crate) stuck_in_term: Option<Term>,
     pub(crate) last_stall: Option<LastStall>,
 }
 
 /// When the bulk lane last stalled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastStall {
-    pub(crate) term: u64,
+    pub(crate) term: Term,
     pub(crate) at: Instant,
 }
 
@@ -58,7 +59,7 @@ impl LaneStates {
 
     /// Whether the link is down in this term. `limit` is how long the bulk lane may take to
     /// connect, and also how long a stall keeps the link down.
-    pub(crate) fn is_down(&self, term: u64, limit: Duration, now: Instant) -> bool {
+    pub(crate) fn is_down(&self, term: Term, limit: Duration, now: Instant) -> bool {
         // With etcd's protocol, entries can also use the urgent lane's connection.
         let lacks_bulk_lane = self.urgent == Some(Protocol::Grpc) && self.bulk.is_none();
         let is_bulk_lane_overdue = lacks_bulk_lane && now >= self.changed_at + limit;
@@ -79,27 +80,34 @@ mod tests {
     fn link_is_down_when_only_the_urgent_lane_connects() {
         let start = Instant::now();
         let mut lanes = LaneStates::new(start);
-        assert!(!lanes.is_down(1, LIMIT, start + LIMIT));
+        assert!(!lanes.is_down(Term::new(1), LIMIT, start + LIMIT));
         lanes.set_protocol(Lane::Urgent, Some(Protocol::Grpc), start + LIMIT);
-        assert!(!lanes.is_down(1, LIMIT, start + LIMIT));
-        assert!(lanes.is_down(1, LIMIT, start + 2 * LIMIT));
+        assert!(!lanes.is_down(Term::new(1), LIMIT, start + LIMIT));
+        assert!(lanes.is_down(Term::new(1), LIMIT, start + 2 * LIMIT));
         lanes.set_protocol(Lane::Bulk, Some(Protocol::Http1), start + 2 * LIMIT);
-        assert!(!lanes.is_down(1, LIMIT, start + 9 * LIMIT));
+        assert!(!lanes.is_down(Term::new(1), LIMIT, start + 9 * LIMIT));
     }
 
     #[test]
     fn stuck_link_is_down_until_the_next_term() {
         let now = Instant::now();
-        let lanes = LaneStates { stuck_in_term: Some(3), ..LaneStates::new(now) };
-        assert!(lanes.is_down(3, LIMIT, now) && !lanes.is_down(4, LIMIT, now));
+        let lanes = LaneStates { stuck_in_term: Some(Term::new(3)), ..LaneStates::new(now) };
+        assert!(
+            lanes.is_down(Term::new(3), LIMIT, now) && !lanes.is_down(Term::new(4), LIMIT, now)
+        );
     }
 
     #[test]
     fn stalled_link_is_down_for_a_while_or_until_the_next_term() {
         let now = Instant::now();
-        let lanes =
-            LaneStates { last_stall: Some(LastStall { term: 3, at: now }), ..LaneStates::new(now) };
-        assert!(lanes.is_down(3, LIMIT, now + LIMIT / 2));
-        assert!(!lanes.is_down(4, LIMIT, now) && !lanes.is_down(3, LIMIT, now + LIMIT));
+        let lanes = LaneStates {
+            last_stall: Some(LastStall { term: Term::new(3), at: now }),
+            ..LaneStates::new(now)
+        };
+        assert!(lanes.is_down(Term::new(3), LIMIT, now + LIMIT / 2));
+        assert!(
+            !lanes.is_down(Term::new(4), LIMIT, now)
+                && !lanes.is_down(Term::new(3), LIMIT, now + LIMIT)
+        );
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::context::{LinkContext, PendingQuestion, next_question};
 use super::grpc_stream::GrpcStream;
 use super::queue::{Lane, LaneReceiver};
+use crate::Term;
 use crate::framework::{Throttle, timer_now};
 use crate::mixed::Program;
 use crate::peer_transport::connect::callback::Callbacks;
@@ -95,9 +96,9 @@ pub(super) struct MessageLane {
     draining: JoinSet<()>,
     /// The term in which the bulk lane got stuck. Cleared when a large parcel has passed, or a new
     /// term has begun.
-    stuck_in_term: Option<u64>,
+    stuck_in_term: Option<Term>,
     /// The term in which the bulk lane stalled. Cleared at the next connection.
-    stalled_in_term: Option<u64>,
+    stalled_in_term: Option<Term>,
 }
 
 impl MessageLane {
@@ -234,7 +235,7 @@ impl MessageLane {
         result
     }
 
-    async fn set_stuck(&mut self, term: Option<u64>) {
+    async fn set_stuck(&mut self, term: Option<Term>) {
         self.stuck_in_term = term;
         let LinkContext { peer, link_id, .. } = self.context;
         self.context.notify(Notice::Stuck { peer, link_id, term }).await;
@@ -318,7 +319,7 @@ impl LaneDialler {
         let LinkContext { peer, link_id, .. } = self.context;
         let reports = self.reports.as_mut()?;
         if reports.pass(timer_now()) {
-            let peer = format!("{peer:x}");
+            let peer = peer.to_string();
             tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to connect to peer");
         }
         let is_turned_away = outage == Outage::TurnedAway;

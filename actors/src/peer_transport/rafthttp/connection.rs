@@ -216,7 +216,7 @@ async fn request_stream(
     timeouts: Timeouts,
 ) -> Result<(Program, Option<OpenStream>), LinkError> {
     let LinkContext { peer, settings, view, .. } = context;
-    let path = format!("/raft/stream/{}/{:x}", kind.name(), settings.identity.member_id);
+    let path = format!("/raft/stream/{}/{}", kind.name(), settings.identity.member_id);
     let mut request = request(Method::GET, &path, ());
     add_headers(&mut request, context);
     let response = within(timeouts.answer, "response", connection.send(request)).await;

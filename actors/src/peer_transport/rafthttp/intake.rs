@@ -4,6 +4,7 @@ use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tokio::time::timeout;
 
+use crate::MemberId;
 use crate::framework::{Mailbox, Published};
 use crate::log_entry::record_max_learners;
 use crate::mixed::{EtcdRelease, Program, max_learners};
@@ -16,7 +17,7 @@ use crate::raft_node::RaftInbound;
 
 /// Checks the incoming messages of one peer, and passes them to raft.
 pub(in crate::peer_transport) struct Intake<'a> {
-    pub peer: u64,
+    pub peer: MemberId,
     pub program: Program,
     pub settings: &'a PeerSettings,
     pub raft: &'a Mailbox<RaftInbound>,
@@ -70,12 +71,12 @@ impl Intake<'_> {
             MessageType::MsgPropose => {
                 // If a castd member made this proposal, its `log_term` was meant for the etcd
                 // member that forwarded the proposal.
-                message.from = self.peer;
+                message.from = self.peer.get();
                 message.log_term = 0;
                 message.reject = false;
-                message.to == own_id
+                message.to == own_id.get()
             }
-            MessageType::MsgReadIndex => message.from != own_id && message.to == own_id,
+            MessageType::MsgReadIndex => message.from != own_id.get() && message.to == own_id.get(),
             _ => is_valid(message, self.peer, own_id),
         }
     }

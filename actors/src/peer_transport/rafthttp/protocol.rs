@@ -10,6 +10,7 @@ use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::wire::Refusal;
+use crate::{ClusterId, MemberId};
 
 /// Header with castd's version. A peer that does not send it runs etcd.
 pub const CASTD_VERSION_HEADER: HeaderName = HeaderName::from_static("x-castd-version");
@@ -32,8 +33,17 @@ pub fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// The id in a header; 0 if it is missing or invalid.
-pub fn id(headers: &HeaderMap, name: &str) -> u64 {
+/// The member id in a header; [`MemberId::NONE`] if it is missing or invalid.
+pub fn member_id(headers: &HeaderMap, name: &str) -> MemberId {
+    MemberId::new(hexadecimal(headers, name))
+}
+
+/// The cluster id in the headers; 0 if it is missing or invalid.
+pub fn cluster_id(headers: &HeaderMap) -> ClusterId {
+    ClusterId::new(hexadecimal(headers, CLUSTER_ID))
+}
+
+fn hexadecimal(headers: &HeaderMap, name: &str) -> u64 {
     u64::from_str_radix(text(headers, name), 16).unwrap_or_default()
 }
 
@@ -51,9 +61,9 @@ pub fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
     headers.insert(CASTD_VERSION_HEADER, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     headers.insert("x-min-cluster-version", HeaderValue::from_static("3.0.0"));
     for (name, value) in [
-        (CLUSTER_ID, format!("{:x}", identity.cluster_id)),
-        (FROM, format!("{:x}", identity.member_id)),
-        (TO, format!("{:x}", context.peer)),
+        (CLUSTER_ID, identity.cluster_id.to_string()),
+        (FROM, identity.member_id.to_string()),
+        (TO, context.peer.to_string()),
         (VERSION, version.clone()),
         (PEER_URLS, context.own_urls.join(",")),
     ] {
@@ -65,16 +75,16 @@ pub fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
 
 /// Checks the headers of a request or response of the member `peer`.
 pub fn check_peer(
-    peer: u64,
+    peer: MemberId,
     headers: &HeaderMap,
     settings: &PeerSettings,
     cluster: &ClusterState,
 ) -> Result<EtcdRelease, Refusal> {
     // Only the cluster's initial members have a name before they first publish their client URLs.
     let is_new_founder = |member: &MemberInfo| member.is_started() && member.client_urls.is_empty();
-    if id(headers, CLUSTER_ID) != settings.identity.cluster_id {
+    if cluster_id(headers) != settings.identity.cluster_id {
         Err(Refusal::ClusterMismatch)
-    } else if peer == 0 || peer == settings.identity.member_id {
+    } else if peer == MemberId::NONE || peer == settings.identity.member_id {
         Err(Refusal::MissingMemberId)
     } else if cluster.removed.contains(&peer) {
         Err(Refusal::Removed)

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use super::client::Client;
 use super::protocol::request;
+use crate::MemberId;
 use crate::auth::Secret;
 use crate::framework::Error;
 use crate::mixed::{EtcdRelease, Program};
@@ -164,7 +165,8 @@ async fn ask_etcd(
                 A::TimeToLive(time_to_live(client, lease.id, lease.keys).await?)
             }
             Q::Promote(learner) => {
-                A::Promote(promote(client, learner.member_id, pending.token.as_ref()).await?)
+                let learner_id = MemberId::new(learner.member_id);
+                A::Promote(promote(client, learner_id, pending.token.as_ref()).await?)
             }
             Q::HashKv(hash) => A::HashKv(hash_kv(client, hash.revision).await?),
             Q::Info(_) => A::Info(answer::Info {
@@ -229,10 +231,11 @@ async fn time_to_live(
 
 async fn promote(
     client: &Client,
-    id: u64,
+    id: MemberId,
     token: Option<&Secret>,
 ) -> Result<answer::Promote, AskError> {
-    let mut request = request(Method::POST, &format!("/members/promote/{id}"), ());
+    // Unlike the headers, this path has the id in decimal.
+    let mut request = request(Method::POST, &format!("/members/promote/{}", id.get()), ());
     if let Some(token) = token
         && let Ok(value) = token.reveal().parse()
     {

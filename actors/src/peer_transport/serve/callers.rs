@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use tokio::sync::oneshot;
 
+use crate::MemberId;
 use crate::peer_transport::connect::dialer::Socket;
 use crate::peer_transport::messages::{CallerEvent, CallerStream};
 
@@ -18,10 +19,10 @@ struct Caller {
 
 /// The members with an open stream, by id.
 #[derive(Debug, Default)]
-pub(crate) struct Callers(BTreeMap<u64, Caller>);
+pub(crate) struct Callers(BTreeMap<MemberId, Caller>);
 
 impl Callers {
-    pub(crate) fn handle(&mut self, peer: u64, event: CallerEvent) {
+    pub(crate) fn handle(&mut self, peer: MemberId, event: CallerEvent) {
         let caller = self.0.entry(peer).or_default();
         caller.waiting.retain(|lane| !lane.is_closed());
         match event {
@@ -54,7 +55,7 @@ impl Callers {
         });
     }
 
-    pub(crate) fn has_stream(&self, peer: u64) -> bool {
+    pub(crate) fn has_stream(&self, peer: MemberId) -> bool {
         let Some(caller) = self.0.get(&peer) else { return false };
         caller.streams.iter().any(|stream| !stream.requests.is_closed())
     }

@@ -16,6 +16,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::service::PeerService;
+use crate::MemberId;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::settings::FRAME_BYTES_MAX;
 use crate::peer_transport::snapshot::parts::PART_BYTES_MAX;
@@ -38,7 +39,7 @@ impl PeerService {
     }
 
     /// Checks castd's call metadata in the headers of a request. Returns the caller's id.
-    pub(super) fn check_castd(&self, headers: &HeaderMap) -> Result<u64, Failure> {
+    pub(super) fn check_castd(&self, headers: &HeaderMap) -> Result<MemberId, Failure> {
         self.inner.check_call(&MetadataMap::from_headers(headers.clone())).map_err(failure)
     }
 
@@ -47,7 +48,7 @@ impl PeerService {
         &self,
         headers: HeaderMap,
         body: Body,
-    ) -> Result<(u64, M), Failure> {
+    ) -> Result<(MemberId, M), Failure> {
         let from = self.check_castd(&headers)?;
         self.inner.notify_call(from, &MetadataMap::from_headers(headers));
         Ok((from, self.read_body(body).await?))

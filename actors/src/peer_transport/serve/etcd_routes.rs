@@ -24,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::castd_routes::{Failure, bad_request};
 use super::service::{Inner, PeerService};
+use crate::MemberId;
 use crate::etcd::StreamKind;
 use crate::framework::Error;
 use crate::mixed::{EtcdRelease, Program};
@@ -70,10 +71,10 @@ impl PeerService {
         &self,
         headers: &HeaderMap,
         removed_status: StatusCode,
-    ) -> Result<(u64, EtcdRelease), Failure> {
+    ) -> Result<(MemberId, EtcdRelease), Failure> {
         let Inner { settings, edges, .. } = &*self.inner;
-        let from = protocol::id(headers, FROM);
-        let cluster_id = protocol::id(headers, CLUSTER_ID);
+        let from = protocol::member_id(headers, FROM);
+        let cluster_id = protocol::cluster_id(headers);
         let checked = protocol::check_peer(from, headers, settings, edges.view.get().cluster());
         let refusal = match checked {
             Ok(release) => return Ok((from, release)),
@@ -89,7 +90,7 @@ impl PeerService {
     /// Adds the headers that etcd reads in every response of a raft route.
     fn respond(&self, result: Result<impl IntoResponse, Failure>) -> Response {
         let settings = &self.inner.settings;
-        let cluster_id = format!("{:x}", settings.identity.cluster_id);
+        let cluster_id = settings.identity.cluster_id.to_string();
         ([(CLUSTER_ID, cluster_id), (VERSION, settings.version.clone())], result).into_response()
     }
 
@@ -98,7 +99,11 @@ impl PeerService {
         question: question::Question,
     ) -> Result<Option<answer::Answer>, Failure> {
         // These requests do not name their sender.
-        let answer = self.inner.edges.questions.answer(0, Question { question: Some(question) });
+        let answer = self
+            .inner
+            .edges
+            .questions
+            .answer(MemberId::NONE, Question { question: Some(question) });
         Ok(answer.await.map_err(peer_error)?.answer)
     }
 }
@@ -117,7 +122,7 @@ async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> R
             let (from, release) = service.check_etcd(&headers, StatusCode::GONE)?;
             (from, Program::Etcd(release))
         };
-        if protocol::id(&headers, TO) != service.inner.settings.identity.member_id {
+        if protocol::member_id(&headers, TO) != service.inner.settings.identity.member_id {
             return Err((StatusCode::PRECONDITION_FAILED, format!("{WRONG_MEMBER_TEXT}\n")));
         }
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
@@ -201,8 +206,8 @@ async fn hash_kv(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<String, Failure> {
-    let cluster_id = protocol::id(&headers, CLUSTER_ID);
-    if cluster_id != 0 && cluster_id != service.inner.settings.identity.cluster_id {
+    let cluster_id = protocol::cluster_id(&headers);
+    if cluster_id.get() != 0 && cluster_id != service.inner.settings.identity.cluster_id {
         return Err(peer_error(Error::ClusterIdMismatch));
     }
     let request: Value = serde_json::from_slice(&body).map_err(bad_request)?;

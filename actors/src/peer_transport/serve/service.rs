@@ -23,7 +23,6 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapRequestLayer;
 
 use super::arrivals::Arrivals;
-use crate::EtcdVersion;
 use crate::framework::{Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::link::queue::count_appends;
@@ -38,6 +37,7 @@ use crate::peer_transport::wire::{
     to_answer,
 };
 use crate::raft_node::{RaftInbound, SnapshotHold};
+use crate::{ClusterId, EtcdVersion, MemberId, Term};
 
 /// Maximum number of queued callback requests on a stream: one for each lane.
 const CALLBACK_REQUESTS_MAX: usize = 3;
@@ -48,7 +48,7 @@ pub trait QuestionHandler: Send + Sync + 'static {
     ///
     /// # Errors
     /// Any error. The asking member receives the same error.
-    fn answer(&self, from: u64, question: Question) -> BoxFuture<'_, Result<Answer, Error>>;
+    fn answer(&self, from: MemberId, question: Question) -> BoxFuture<'_, Result<Answer, Error>>;
 
     /// The version to report to peers, if it is lower than this member's.
     fn held_version(&self) -> Option<EtcdVersion> {
@@ -85,7 +85,7 @@ pub(crate) struct Inner {
     /// Ensures that only one snapshot is received at a time.
     snapshot: Semaphore,
     /// The term of the most recently started incoming snapshot.
-    snapshot_term: watch::Sender<u64>,
+    snapshot_term: watch::Sender<Term>,
     pub(super) snapshot_parts: PartReceiver,
 }
 
@@ -102,7 +102,7 @@ impl PeerService {
     /// The service of the member in `settings`.
     pub fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
         let snapshot = Semaphore::new(1);
-        let snapshot_term = watch::Sender::new(0);
+        let snapshot_term = watch::Sender::new(Term::ZERO);
         let snapshot_parts = PartReceiver::default();
         let inner = Inner { settings, edges, metrics, snapshot, snapshot_term, snapshot_parts };
         Self { inner: Arc::new(inner) }
@@ -135,7 +135,7 @@ impl PeerService {
 
 impl Inner {
     /// Checks whether a call is allowed; returns the caller's id.
-    pub(crate) fn check_call(&self, metadata: &MetadataMap) -> Result<u64, Status> {
+    pub(crate) fn check_call(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let view = self.edges.view.get();
         let checked =
             check_call(metadata, self.settings.identity, &self.settings.version, view.cluster());
@@ -148,12 +148,12 @@ impl Inner {
         }
     }
 
-    fn refuse(&self, from: u64, cluster_id: u64, refusal: Refusal) -> Status {
+    fn refuse(&self, from: MemberId, cluster_id: ClusterId, refusal: Refusal) -> Status {
         self.notify(Notice::CallRefused { from, cluster_id, refusal });
         refusal.status()
     }
 
-    pub(super) fn notify_call(&self, from: u64, metadata: &MetadataMap) {
+    pub(super) fn notify_call(&self, from: MemberId, metadata: &MetadataMap) {
         self.notify(Notice::IncomingCall { from, urls: claimed_urls(metadata) });
     }
 
@@ -164,7 +164,7 @@ impl Inner {
     }
 
     /// Refuses further messages of a member that was removed since it opened its stream.
-    fn check_not_removed(&self, from: u64) -> Result<(), Status> {
+    fn check_not_removed(&self, from: MemberId) -> Result<(), Status> {
         if self.edges.view.get().cluster().removed.contains(&from) {
             return Err(self.refuse(from, self.settings.identity.cluster_id, Refusal::Removed));
         }
@@ -174,7 +174,7 @@ impl Inner {
     /// Waits until raft has taken the valid messages of a parcel.
     pub(super) async fn pass_to_raft(
         &self,
-        from: u64,
+        from: MemberId,
         mut messages: Vec<Message>,
         metrics: &CallerMetrics,
     ) -> Result<(), Status> {
@@ -199,7 +199,7 @@ impl Inner {
 struct IncomingParcels {
     service: Arc<Inner>,
     parcels: Streaming<Parcel>,
-    from: u64,
+    from: MemberId,
     metrics: CallerMetrics,
 }
 
@@ -226,7 +226,7 @@ impl IncomingParcels {
 
 /// The response stream for an incoming stream of parcels. It ends when the incoming stream ends.
 struct Responses {
-    from: u64,
+    from: MemberId,
     transport: Mailbox<PeerMessage>,
     /// The answers to probes. Polling this stream also passes the incoming messages to raft.
     answers: DeliveredStream,
@@ -324,7 +324,7 @@ impl PeerService {
     /// aborts this transfer, because the old leader may be dead.
     pub(super) async fn receive_snapshot(
         &self,
-        from: u64,
+        from: MemberId,
         incoming: IncomingSnapshot,
     ) -> Result<(), Status> {
         let term = incoming.checked_term(from, &self.inner.settings)?;
@@ -352,7 +352,7 @@ impl PeerService {
         Ok(())
     }
 
-    pub(super) async fn answer(&self, from: u64, question: Question) -> Answer {
+    pub(super) async fn answer(&self, from: MemberId, question: Question) -> Answer {
         let Inner { settings, edges, .. } = &*self.inner;
         match question.question {
             Some(question::Question::Info(_)) => {

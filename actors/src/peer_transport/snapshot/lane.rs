@@ -18,7 +18,6 @@ use tonic::Code;
 
 use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::PaceRequest;
-use crate::EtcdVersion;
 use crate::etcd::{StreamKind, write_snapshot};
 use crate::framework::{Error, Mailbox, SendError, timer_now};
 use crate::mixed::{Program, check_snapshot};
@@ -30,6 +29,7 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::raft_node::RaftInbound;
 use crate::snapshot::Export;
+use crate::{EtcdVersion, LogIndex, MemberId};
 
 /// Size of a piece. Small, so that the rate limit causes short delays only.
 const PIECE_BYTES: usize = 128 << 10;
@@ -72,7 +72,7 @@ impl OutgoingSnapshot {
     }
 
     async fn report(mut self, arrived: bool) {
-        let sent = RaftInbound::SnapshotSent { to: self.message.to, arrived };
+        let sent = RaftInbound::SnapshotSent { to: MemberId::new(self.message.to), arrived };
         // Fails only if RaftNode has stopped.
         let _ = self.raft.send(sent).await;
         self.is_reported = true;
@@ -84,7 +84,7 @@ impl Drop for OutgoingSnapshot {
         if self.is_reported {
             return;
         }
-        let sent = RaftInbound::SnapshotSent { to: self.message.to, arrived: false };
+        let sent = RaftInbound::SnapshotSent { to: MemberId::new(self.message.to), arrived: false };
         if let Err(SendError::Full(sent)) = self.raft.try_send(sent)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -122,12 +122,12 @@ impl SnapshotLane {
             let ending = if result.is_ok() { Ending::Finished } else { Ending::Broken };
             self.to_castd.disconnected(ending);
             self.to_etcd.disconnected(ending);
-            let peer = format!("{:x}", self.context.peer);
+            let peer = self.context.peer.to_string();
             match &result {
                 Ok(sent) => {
                     guard.arrived();
                     tracing::info!(
-                        { "remote-peer-id" = peer, index = sent.index, bytes = sent.bytes,
+                        { "remote-peer-id" = peer, index = sent.index.get(), bytes = sent.bytes,
                           took = ?sent.took },
                         "sent database snapshot"
                     );
@@ -153,9 +153,11 @@ impl SnapshotLane {
         };
         let export = self.source.export().await.map_err(|e| failed("cannot export", &e))?;
         let index = export.index();
-        export.set_metadata(&mut message).map_err(LinkError::Disconnected)?;
+        export
+            .set_metadata(&mut message)
+            .map_err(|error| LinkError::Disconnected(error.to_string()))?;
         tracing::info!(
-            { "remote-peer-id" = format!("{:x}", self.context.peer), index,
+            { "remote-peer-id" = %self.context.peer, index = index.get(),
               size = export.size_hint() },
             "sending snapshot"
         );
@@ -332,7 +334,7 @@ impl From<LinkError> for SendFailure {
 }
 
 struct SentSnapshot {
-    index: u64,
+    index: LogIndex,
     bytes: u64,
     took: Duration,
 }

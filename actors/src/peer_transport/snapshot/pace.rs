@@ -13,6 +13,7 @@ use raft::eraftpb::Message;
 use tokio::sync::oneshot;
 
 use super::token_bucket::TokenBucket;
+use crate::LogIndex;
 
 /// The time between two changes of the rate.
 const STEP: Duration = Duration::from_millis(50);
@@ -55,7 +56,7 @@ pub(crate) struct SnapshotPace {
 /// The uncommitted entry whose commit latency is being measured.
 #[derive(Clone, Copy, Debug)]
 struct TimedEntry {
-    index: u64,
+    index: LogIndex,
     /// When raft first sent the entry.
     sent_at: Instant,
 }
@@ -78,7 +79,7 @@ impl SnapshotPace {
     pub(crate) fn observe(&mut self, messages: &[Message], now: Instant) {
         for message in messages {
             if let Some(timed) = self.timed_entry
-                && timed.index <= message.commit
+                && timed.index <= LogIndex::new(message.commit)
             {
                 self.timed_entry = None;
                 self.record_commit(now.saturating_duration_since(timed.sent_at), now);
@@ -87,7 +88,8 @@ impl SnapshotPace {
                 && let Some(last) = message.entries.last()
                 && last.index > message.commit
             {
-                self.timed_entry = Some(TimedEntry { index: last.index, sent_at: now });
+                self.timed_entry =
+                    Some(TimedEntry { index: LogIndex::new(last.index), sent_at: now });
             }
         }
     }

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use crate::MemberId;
 use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::link::context::LinkContext;
@@ -64,7 +65,7 @@ impl PartSender {
 
 /// The snapshots whose parts are arriving, by the id of their sender.
 #[derive(Default)]
-pub(crate) struct PartReceiver(Mutex<HashMap<u64, Upload>>);
+pub(crate) struct PartReceiver(Mutex<HashMap<MemberId, Upload>>);
 
 struct Upload {
     next_number: u64,
@@ -78,7 +79,7 @@ impl PartReceiver {
     /// parts.
     pub(crate) async fn take<F: Future<Output = Result<(), Status>> + Send + 'static>(
         &self,
-        from: u64,
+        from: MemberId,
         number: u64,
         part: Bytes,
         receive: impl FnOnce(Body) -> F,

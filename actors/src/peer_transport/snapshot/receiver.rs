@@ -13,6 +13,7 @@ use tonic::{Status, Streaming};
 use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
 use crate::peer_transport::settings::PeerSettings;
 use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
+use crate::{ClusterId, LogIndex, MemberId, Term};
 
 /// Maximum number of received pieces that wait for the builder, the thread that builds the state.
 const PIECES_AHEAD: usize = 4;
@@ -79,9 +80,13 @@ impl IncomingSnapshot {
 
     /// Checks that the raft message is a snapshot from the member `from` to this member. Returns
     /// the sender's term.
-    pub(crate) fn checked_term(&self, from: u64, settings: &PeerSettings) -> Result<u64, Status> {
+    pub(crate) fn checked_term(
+        &self,
+        from: MemberId,
+        settings: &PeerSettings,
+    ) -> Result<Term, Status> {
         check_message(&self.message, from, settings.identity.member_id)?;
-        Ok(self.message.term)
+        Ok(Term::new(self.message.term))
     }
 
     /// Receives the state.
@@ -126,8 +131,8 @@ async fn receive_state(
     build: impl FnOnce(Pieces) -> Built + Send + 'static,
     settings: &PeerSettings,
 ) -> Result<(Message, ReceivedSnapshot), Status> {
-    let index = message.get_snapshot().get_metadata().index;
-    let log = ReceiveLog::begin(format!("{:x}", message.from), index);
+    let index = LogIndex::new(message.get_snapshot().get_metadata().index);
+    let log = ReceiveLog::begin(format!("{}", MemberId::new(message.from)), index);
 
     let (received, queued) = mpsc::channel(PIECES_AHEAD);
     let built = build_on_thread(move || build(Pieces(queued)))?;
@@ -149,13 +154,13 @@ async fn receive_state(
 /// sender has disconnected, or a newer snapshot has replaced the transfer.
 struct ReceiveLog {
     peer: String,
-    index: u64,
+    index: LogIndex,
     has_ended: bool,
 }
 
 impl ReceiveLog {
-    fn begin(peer: String, index: u64) -> Self {
-        tracing::info!({ "remote-peer-id" = peer, index }, "receiving snapshot");
+    fn begin(peer: String, index: LogIndex) -> Self {
+        tracing::info!({ "remote-peer-id" = peer, index = index.get() }, "receiving snapshot");
         Self { peer, index, has_ended: false }
     }
 
@@ -164,7 +169,7 @@ impl ReceiveLog {
         match error {
             None => {
                 tracing::info!(
-                    { "remote-peer-id" = self.peer, index = self.index },
+                    { "remote-peer-id" = self.peer, index = self.index.get() },
                     "received snapshot"
                 );
             }
@@ -174,7 +179,7 @@ impl ReceiveLog {
 
     fn log_failure(&self, error: &str) {
         tracing::warn!(
-            { "remote-peer-id" = self.peer, index = self.index, error },
+            { "remote-peer-id" = self.peer, index = self.index.get(), error },
             "failed to receive snapshot"
         );
     }
@@ -188,18 +193,22 @@ impl Drop for ReceiveLog {
     }
 }
 
-fn check_message(message: &Message, from: u64, own_id: u64) -> Result<(), Status> {
+fn check_message(message: &Message, from: MemberId, own_id: MemberId) -> Result<(), Status> {
     let is_snapshot = message.msg_type() == MessageType::MsgSnapshot;
-    if is_snapshot && message.from == from && message.to == own_id {
+    if is_snapshot && message.from == from.get() && message.to == own_id.get() {
         return Ok(());
     }
     Err(Status::invalid_argument("the raft message is not a snapshot for this member"))
 }
 
 /// Checks that the state belongs to this cluster, and has the index and term in the raft message.
-fn check_state(state: &ReceivedSnapshot, message: &Message, cluster_id: u64) -> Result<(), Status> {
+fn check_state(
+    state: &ReceivedSnapshot,
+    message: &Message,
+    cluster_id: ClusterId,
+) -> Result<(), Status> {
     let expected = message.get_snapshot().get_metadata();
-    let is_expected = state.index() == expected.index && state.term() == expected.term;
+    let is_expected = state.index().get() == expected.index && state.term().get() == expected.term;
     if is_expected && state.meta().cluster_id == cluster_id {
         return Ok(());
     }

@@ -10,13 +10,13 @@ use super::*;
 #[actix::test]
 async fn calls_from_another_cluster_are_refused() {
     tokio::time::pause();
-    let (mut a, mut b, _relay) = pair_with(settings(0xdead, A)).await;
+    let (mut a, mut b, _relay) = pair_with(settings(OTHER_CLUSTER_ID, A)).await;
     a.send(vec![heartbeat(1), append(1, 10)]);
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
     assert_eq!(notice, Notice::Refused { peer: B, refusal: Refusal::ClusterMismatch });
     let notice = b.wait_for_notice(|notice| matches!(notice, Notice::CallRefused { .. })).await;
     let refusal = Refusal::ClusterMismatch;
-    assert_eq!(notice, Notice::CallRefused { from: A, cluster_id: 0xdead, refusal });
+    assert_eq!(notice, Notice::CallRefused { from: A, cluster_id: OTHER_CLUSTER_ID, refusal });
     assert!(futures::poll!(b.inbound.next()).is_pending(), "raft does not receive anything");
     a.flush().await;
     assert!(a.status.get().active_since.is_empty() && !a.status.get().removed);
@@ -27,9 +27,9 @@ async fn calls_for_another_member_are_refused() {
     tokio::time::pause();
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
-    a.set_peer(0xc, b.address);
+    a.set_peer(C, b.address);
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
-    assert_eq!(notice, Notice::Refused { peer: 0xc, refusal: Refusal::MemberMismatch });
+    assert_eq!(notice, Notice::Refused { peer: C, refusal: Refusal::MemberMismatch });
 }
 
 #[actix::test]
@@ -43,7 +43,7 @@ async fn calls_from_another_major_version_are_refused() {
 
 fn without_a() -> Arc<View> {
     let cluster = ClusterState { removed: [A].into(), ..ClusterState::default() };
-    Arc::new(Store::default().view(2, 1, Arc::new(cluster)))
+    Arc::new(Store::default().view(LogIndex::new(2), Term::new(1), Arc::new(cluster)))
 }
 
 #[actix::test]
@@ -97,11 +97,11 @@ async fn unknown_caller_gets_a_link() {
     tokio::time::pause();
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
-    b.set_peer(9, b.address);
+    b.set_peer(MemberId::new(9), b.address);
     a.set_peer(B, b.address);
     b.wait_for_notice(|notice| matches!(notice, Notice::Connected { peer: A, .. })).await;
     b.flush().await;
-    b.send(vec![Message { from: B, to: A, ..heartbeat(7) }]);
+    b.send(vec![Message { from: B.get(), to: A.get(), ..heartbeat(7) }]);
     assert_eq!(indexes(&a.receive_messages(1).await), [7]);
 
     // A removed member is not an unknown peer.
@@ -117,9 +117,9 @@ async fn leader_gets_a_link_despite_many_unknown_callers() {
     tokio::time::pause();
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
-    b.set_peer(9, b.address);
+    b.set_peer(MemberId::new(9), b.address);
     let mut client = b.client().await;
-    for id in 100..120 {
+    for id in (100..120).map(MemberId::new) {
         let metadata =
             CallMetadata::new(&settings(CLUSTER_ID, id), B, &["http://127.0.0.1:1".to_owned()]);
         client.ask(metadata.request(Question::default())).await.unwrap();

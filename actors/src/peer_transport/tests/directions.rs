@@ -93,7 +93,7 @@ async fn lane_dials_again_while_it_waits_for_a_callback() {
 async fn callback_is_refused_without_the_ids_of_the_cluster() {
     tokio::time::pause();
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
-    let stranger = settings(CLUSTER_ID + 1, B);
+    let stranger = settings(OTHER_CLUSTER_ID, B);
     let mut request =
         http::Request::get(wire::CALLBACK_PATH).body(axum::body::Body::empty()).unwrap();
     let metadata = wire::CallMetadata::new(&stranger, A, &[]).request(());

@@ -10,7 +10,7 @@ use crate::mixed::{EtcdRelease, Program};
 async fn serve_as_stopping_etcd(mut listener: Listener, version: Published<&'static str>) {
     let refuse = async move || {
         let headers = [
-            ("x-etcd-cluster-id", format!("{CLUSTER_ID:x}")),
+            ("x-etcd-cluster-id", format!("{CLUSTER_ID}")),
             ("x-server-version", version.get().to_string()),
         ];
         (StatusCode::NOT_FOUND, headers)

@@ -44,10 +44,13 @@ use crate::mvcc::{Store, View};
 use crate::raft_node::RaftInbound;
 use crate::snapshot::Export;
 use crate::wal_writer::Identity;
+use crate::{ClusterId, LogIndex, MemberId, Term};
 
-const CLUSTER_ID: u64 = 0xc1;
-const A: u64 = 0xa;
-const B: u64 = 0xb;
+const CLUSTER_ID: ClusterId = ClusterId::new(0xc1);
+const OTHER_CLUSTER_ID: ClusterId = ClusterId::new(0xdead);
+const A: MemberId = MemberId::new(0xa);
+const B: MemberId = MemberId::new(0xb);
+const C: MemberId = MemberId::new(0xc);
 
 /// Fails the test if the future takes too long.
 async fn with_timeout<F: Future>(future: F) -> F::Output {
@@ -81,12 +84,12 @@ impl SnapshotSource for Source {
 struct FixedAnswer(Published<Result<Answer, Error>>);
 
 impl QuestionHandler for FixedAnswer {
-    fn answer(&self, _: u64, _: Question) -> BoxFuture<'_, Result<Answer, Error>> {
+    fn answer(&self, _: MemberId, _: Question) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(std::future::ready(self.0.get().as_ref().clone()))
     }
 }
 
-fn settings(cluster_id: u64, member_id: u64) -> PeerSettings {
+fn settings(cluster_id: ClusterId, member_id: MemberId) -> PeerSettings {
     let identity = Identity { cluster_id, member_id };
     let tick = Duration::from_millis(100);
     PeerSettings {
@@ -129,7 +132,11 @@ impl TestMember {
             transport: notice_sender.clone(),
             status,
             known_callers,
-            view: Published::new(Store::default().view(1, 1, Arc::default())),
+            view: Published::new(Store::default().view(
+                LogIndex::new(1),
+                Term::new(1),
+                Arc::default(),
+            )),
             snapshots: Arc::new(Source(source.reader())),
         };
         // Forwards the notices of the links to the actor, and then to the test.
@@ -149,7 +156,8 @@ impl TestMember {
                 }
             }
         });
-        let view = Publisher::new(Store::default().view(1, 1, Arc::default()));
+        let view =
+            Publisher::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default()));
         let answer = Publisher::new(Err(Error::NotLeader));
         let service = PeerService::new(
             settings.clone(),
@@ -198,11 +206,11 @@ impl TestMember {
     }
 
     /// Sets the members of the cluster: this member, and the member `id` at `address`.
-    fn set_peer(&self, id: u64, address: SocketAddr) {
+    fn set_peer(&self, id: MemberId, address: SocketAddr) {
         self.set_peer_urls(id, vec![format!("http://{address}")]);
     }
 
-    fn set_peer_urls(&self, id: u64, peer_urls: Vec<String>) {
+    fn set_peer_urls(&self, id: MemberId, peer_urls: Vec<String>) {
         let own_id = self.settings.identity.member_id;
         let member = |id, peer_urls| (id, MemberInfo { id, peer_urls, ..MemberInfo::default() });
         let own_urls = vec![format!("http://{}", self.address)];
@@ -263,7 +271,7 @@ impl TestMember {
         self.wait_for_notice(|notice| matches!(notice, Notice::Disconnected { .. })).await;
     }
 
-    async fn ask(&self, to: u64, question: Question) -> Result<Answer, Error> {
+    async fn ask(&self, to: MemberId, question: Question) -> Result<Answer, Error> {
         let (reply, answer) = oneshot::channel();
         self.post(PeerMessage::Ask { to, question, token: None, reply });
         with_timeout(answer).await.expect("every question is answered")
@@ -271,7 +279,10 @@ impl TestMember {
 
     /// Waits until the transport has handled all earlier messages.
     async fn flush(&self) {
-        assert_eq!(self.ask(u64::MAX, Question::default()).await, Err(Error::NoLeader));
+        assert_eq!(
+            self.ask(MemberId::new(u64::MAX), Question::default()).await,
+            Err(Error::NoLeader)
+        );
     }
 
     /// The sum of a counter or gauge over all labels.
@@ -367,7 +378,14 @@ async fn deliver(from: &TestMember, to: &mut TestMember, message: Message) {
 }
 
 fn message(kind: MessageType, index: u64) -> Message {
-    Message { msg_type: kind.into(), from: A, to: B, index, term: 3, ..Message::default() }
+    Message {
+        msg_type: kind.into(),
+        from: A.get(),
+        to: B.get(),
+        index,
+        term: 3,
+        ..Message::default()
+    }
 }
 
 fn heartbeat(index: u64) -> Message {

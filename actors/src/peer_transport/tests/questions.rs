@@ -58,7 +58,11 @@ async fn question_to_an_unreachable_member_fails_at_once() {
     tokio::time::pause();
     let (mut a, b, relay) = pair().await;
     a.wait_connected().await;
-    assert_eq!(a.ask(77, keep_alive()).await, Err(Error::NoLeader), "no such member");
+    assert_eq!(
+        a.ask(MemberId::new(77), keep_alive()).await,
+        Err(Error::NoLeader),
+        "no such member"
+    );
     relay.set(Mode::Cut);
     a.wait_disconnected().await;
     b.answer.set(Arc::new(Ok(kept())));

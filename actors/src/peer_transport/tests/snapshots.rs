@@ -35,7 +35,7 @@ pub(super) fn state(kib: usize) -> Box<Export> {
         cluster: cluster.clone(),
         origin: Origin::Log,
     };
-    let view = store.view(50, 3, Arc::new(cluster));
+    let view = store.view(LogIndex::new(50), Term::new(3), Arc::new(cluster));
     Box::new(Export::new(meta, Arc::new(view)))
 }
 
@@ -78,7 +78,7 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
     assert!(snapshot_result(&mut a).await);
     let metadata = message.get_snapshot().get_metadata();
     assert_eq!((metadata.index, metadata.term), (50, 3));
-    assert_eq!(metadata.get_conf_state().voters, [A, B]);
+    assert_eq!(metadata.get_conf_state().voters, [A.get(), B.get()]);
     let (store, meta) = state.into_state();
     assert_eq!((meta.revision, store.revision()), (2049, 2049));
     assert_eq!(a.metric("etcd_network_snapshot_send_success"), 1);
@@ -182,7 +182,7 @@ async fn snapshots_that_are_not_sent_are_reported_as_failed() {
     a.send(vec![snapshot(40)]);
     a.send(vec![snapshot(40), snapshot(40), snapshot(40)]);
     let first = snapshot_result(&mut a).await;
-    a.set_peer(77, a.address);
+    a.set_peer(MemberId::new(77), a.address);
     let rest = [
         snapshot_result(&mut a).await,
         snapshot_result(&mut a).await,
@@ -265,9 +265,9 @@ async fn snapshot_of_a_newer_term_replaces_one_whose_sender_is_silent() {
     let snapshot_stall = Duration::from_secs(3600);
     let mut b = TestMember::start(PeerSettings { snapshot_stall, ..settings(CLUSTER_ID, B) }).await;
     let mut client = b.client().await;
-    let old = Message { from: 0xc, term: 2, ..snapshot(40) };
+    let old = Message { from: C.get(), term: 2, ..snapshot(40) };
     let first = SnapshotPiece { piece: Some(snapshot_piece::Piece::Message(old)) };
-    let metadata = CallMetadata::new(&settings(CLUSTER_ID, 0xc), B, &[]);
+    let metadata = CallMetadata::new(&settings(CLUSTER_ID, C), B, &[]);
     let request = metadata.request(stream::iter([first]).chain(stream::pending()));
     let old_call = tokio::spawn(async move { client.send_snapshot(request).await });
     while b.metric("etcd_network_snapshot_receive_inflights_total") == 0 {

@@ -18,7 +18,7 @@ async fn wait_for_protocol(member: &mut TestMember, wanted: Protocol) {
     member.flush().await;
 }
 
-async fn wait_for_activity(member: &TestMember, peer: u64, is_active: bool) {
+async fn wait_for_activity(member: &TestMember, peer: MemberId, is_active: bool) {
     let mut status = member.status.subscribe();
     let has_activity = status.wait_for(|it| it.active_since.contains_key(&peer) == is_active);
     with_timeout(has_activity).await.unwrap();
@@ -32,7 +32,7 @@ async fn castd_members_use_etcd_protocol_until_http2_gets_through() {
         wait_for_protocol(&mut a, Protocol::Http1).await;
         wait_for_activity(&b, A, true).await;
         deliver(&a, &mut b, append(1, 2 << 20)).await;
-        deliver(&b, &mut a, Message { from: B, to: A, ..append(2, 100_000) }).await;
+        deliver(&b, &mut a, Message { from: B.get(), to: A.get(), ..append(2, 100_000) }).await;
         assert_eq!(a.status.get().programs[&B], Program::Castd);
         assert_eq!(b.status.get().programs[&A], Program::Castd);
 
@@ -54,7 +54,7 @@ async fn castd_members_use_etcd_protocol_until_http2_gets_through() {
 #[actix::test]
 async fn ids_are_checked_in_etcds_protocol_too() {
     tokio::time::pause();
-    let (mut a, _b, relay) = pair_with(settings(0xdead, A)).await;
+    let (mut a, _b, relay) = pair_with(settings(OTHER_CLUSTER_ID, A)).await;
     relay.set(Mode::OnlyHttp1);
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
     assert_eq!(notice, Notice::Refused { peer: B, refusal: Refusal::ClusterMismatch });
@@ -79,7 +79,7 @@ async fn silent_url_and_wrong_member_delay_no_other_url() {
     let mut a =
         TestMember::start(PeerSettings { connect_timeout: hour, ..settings(CLUSTER_ID, A) }).await;
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
-    let other = TestMember::start(settings(CLUSTER_ID, 0xc)).await;
+    let other = TestMember::start(settings(CLUSTER_ID, C)).await;
     let (silent, _unserved) = listen();
     let addresses = [silent, other.address, b.address];
     a.set_peer_urls(B, addresses.map(|address| format!("http://{address}")).to_vec());
@@ -140,7 +140,7 @@ async fn follower_whose_proposals_are_stuck_hears_its_leader_and_recovers() {
     deliver(&a, &mut b, proposal(1, 10)).await;
     a.send(vec![proposal(2, 100_000)]);
     wait_for_activity(&a, B, false).await;
-    b.send(vec![Message { from: B, to: A, term: 0, ..heartbeat(3) }]);
+    b.send(vec![Message { from: B.get(), to: A.get(), term: 0, ..heartbeat(3) }]);
     assert_eq!(indexes(&a.receive_messages(1).await), [3]);
     deliver(&a, &mut b, proposal(4, 10)).await;
 }

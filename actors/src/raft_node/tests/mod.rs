@@ -11,28 +11,30 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{
     APPEND_WINDOW, COMMIT_WINDOW, Effects, LogStore, Propose, RaftCompletion, RaftCore,
-    RaftMessage, RaftSettings, ReadReply,
+    RaftMessage, RaftSettings, ReadReply, Ticks,
 };
 use crate::framework::Error;
 use crate::log_entry::encode_request;
 use crate::mvcc::{Applied, Reply};
+use crate::{EntryId, LogIndex, MemberId, Term};
 
+/// The id of the tested member, as raft-rs and protobuf have it.
 pub(super) const ME: u64 = 7;
 
 pub(super) fn settings(applied: u64) -> RaftSettings {
     RaftSettings {
-        member_id: ME,
-        election_ticks: 10,
+        member_id: MemberId::new(ME),
+        election_ticks: Ticks::new(10),
         pre_vote: true,
         serves_as_learner: false,
         campaign_at_once: true,
         snapshot_count: 10,
         catchup_entries: 5,
-        applied,
+        applied: LogIndex::new(applied),
         run: 1,
-        request_timeout_ticks: 50,
+        request_timeout_ticks: Ticks::new(50),
         budgets: crate::raft_node::RaftBudgets::with_backlog(1 << 20),
-        read_retry_ticks: 5,
+        read_retry_ticks: Ticks::new(5),
         seed: 1,
     }
 }
@@ -40,7 +42,7 @@ pub(super) fn settings(applied: u64) -> RaftSettings {
 /// A new member with these voters.
 fn member(voters: Vec<u64>) -> RaftCore<()> {
     let conf = ConfState { voters, ..ConfState::default() };
-    let log = LogStore::new((0, 0), HardState::default(), conf, Vec::new());
+    let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
     RaftCore::new(settings(0), log).unwrap()
 }
 
@@ -59,7 +61,7 @@ fn run_until_idle(core: &mut RaftCore<()>, mut effects: Effects<()>) -> Vec<Byte
             core.complete(RaftCompletion::Persisted { ready: last.ready_number }, &mut next);
         }
         for committed in effects.committed {
-            let index = committed.entries.last().unwrap().entry.index;
+            let index = LogIndex::new(committed.entries.last().unwrap().entry.index);
             data.extend(committed.entries.into_iter().map(|entry| entry.entry.data));
             core.complete(RaftCompletion::Applied { index }, &mut next);
         }
@@ -85,7 +87,7 @@ fn propose(core: &mut RaftCore<()>, id: u64) -> oneshot::Receiver<Result<Applied
 fn propose_in_term(
     core: &mut RaftCore<()>,
     id: u64,
-    only_in_term: Option<u64>,
+    only_in_term: Option<Term>,
 ) -> oneshot::Receiver<Result<Applied, Error>> {
     let (reply, outcome) = Reply::new(None, None);
     core.request(vec![RaftMessage::Propose(Propose { id, data: data(id), only_in_term, reply })]);
@@ -151,7 +153,7 @@ fn read_waits_until_earlier_commits_are_applied() {
     let mut effects = Effects::default();
     core.complete(RaftCompletion::Persisted { ready }, &mut effects);
     core.process(&mut effects);
-    let index = effects.committed[0].entries[0].entry.index;
+    let index = LogIndex::new(effects.committed[0].entries[0].entry.index);
     let mut late = read(&mut core);
     process(&mut core);
     assert_eq!(late.try_recv(), Err(TryRecvError::Empty), "it is committed but not applied");
@@ -196,7 +198,7 @@ fn log_in_memory_is_compacted_when_entries_are_applied() {
         let effects = process(&mut core);
         run_until_idle(&mut core, effects);
     }
-    let held = core.node.raft.raft_log.last_index() + 1 - core.node.store().first();
+    let held = core.node.raft.raft_log.last_index() + 1 - core.node.store().first().get();
     assert!((5..=16).contains(&held), "{held} entries are held");
 }
 
@@ -215,7 +217,7 @@ fn restart_continues_after_the_last_applied_entry() {
     drop(core);
 
     let applied = entries[1].index;
-    let base = (applied, entries[1].term);
+    let base = EntryId { index: LogIndex::new(applied), term: Term::new(entries[1].term) };
     let hard_state = HardState { commit: applied, ..state };
     let conf = ConfState { voters: vec![ME], ..ConfState::default() };
     let log = LogStore::new(base, hard_state, conf, entries[2..].to_vec());
@@ -232,7 +234,7 @@ fn requests_without_a_leader_wait_until_they_time_out() {
     process(&mut core);
     let mut outcome = propose(&mut core, 1);
     let mut read = read(&mut core);
-    for _ in 0..settings(0).request_timeout_ticks {
+    for _ in 0..settings(0).request_timeout_ticks.get() {
         process(&mut core);
         assert_eq!(outcome.try_recv(), Err(TryRecvError::Empty));
         core.tick();
@@ -247,8 +249,8 @@ fn proposal_for_another_term_fails_without_an_entry() {
     let effects = process(&mut core);
     run_until_idle(&mut core, effects);
     let term = core.node.raft.term;
-    let mut outdated = propose_in_term(&mut core, 1, Some(term - 1));
-    keep_waiting(propose_in_term(&mut core, 2, Some(term)));
+    let mut outdated = propose_in_term(&mut core, 1, Some(Term::new(term - 1)));
+    keep_waiting(propose_in_term(&mut core, 2, Some(Term::new(term))));
     let effects = process(&mut core);
     assert_eq!(run_until_idle(&mut core, effects), [data(2)]);
     assert_eq!(outdated.try_recv(), Ok(Err(Error::LeaderChanged)));

@@ -84,14 +84,6 @@ impl WaitPolicy for NoWait {
     }
 }
 
-impl WaitPolicy for Option<MayWait> {
-    type Miss = NotInMemory;
-
-    fn permission(self) -> Result<MayWait, NotInMemory> {
-        self.ok_or(NotInMemory)
-    }
-}
-
 /// A value is neither in memory nor in the page cache, and the caller must not wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a value must be read from the disk")]

@@ -10,8 +10,7 @@ use std::collections::BTreeSet;
 use super::StoreError;
 use super::dir::CheckpointDir;
 use super::volume::VolumeEntry;
-use crate::Revision;
-use crate::{codec, format1};
+use crate::{LogIndex, Revision, Term, codec, format1};
 
 const MAGIC: &[u8; 8] = b"castdckp";
 /// The format that this program writes: there is one volume, with a [`Directory`] of the blocks.
@@ -39,8 +38,8 @@ pub(super) enum Found {
 /// Describes a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(super) struct Manifest {
-    pub(super) applied_index: u64,
-    pub(super) applied_term: u64,
+    pub(super) applied_index: LogIndex,
+    pub(super) applied_term: Term,
     pub(super) last: Revision,
     /// Ordered by revision; their ranges do not overlap.
     pub(super) volumes: Vec<VolumeEntry>,
@@ -188,8 +187,8 @@ mod tests {
             conf: Checksum { length: 60, crc: 9 },
         };
         Manifest {
-            applied_index: 12,
-            applied_term: 2,
+            applied_index: LogIndex::new(12),
+            applied_term: Term::new(2),
             last: Revision { main: 90, sub: 3 },
             volumes: vec![volume(4, 1, 40), volume(2, 41, 90)],
             meta: b"leases and members".to_vec(),

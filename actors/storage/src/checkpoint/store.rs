@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::StoreError;
 use crate::block_file::BlockFiles;
 use crate::mvcc::{LogBlock, SavedBlocks, View};
+use crate::{LogIndex, Term};
 
 /// How much a checkpoint rewrites to free disk space.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -27,9 +28,9 @@ pub enum Reclaim {
 #[derive(Clone)]
 pub struct CheckpointJob {
     /// Raft index of the last entry in the state.
-    pub applied_index: u64,
+    pub applied_index: LogIndex,
     /// Raft term of the entry at `applied_index`.
-    pub applied_term: u64,
+    pub applied_term: Term,
     /// The state that is not in records (leases, members, alarms, ...). The checkpoint store does
     /// not interpret it.
     pub meta: Bytes,
@@ -60,9 +61,9 @@ impl fmt::Debug for CheckpointJob {
 #[derive(Clone, Debug)]
 pub struct CheckpointWritten {
     /// Raft index of the last entry in the checkpoint.
-    pub applied_index: u64,
+    pub applied_index: LogIndex,
     /// Raft term of the entry at `applied_index`.
-    pub applied_term: u64,
+    pub applied_term: Term,
     /// Bytes written to disk.
     pub bytes_written: u64,
     /// Time until the manifest was durable.
@@ -83,9 +84,9 @@ pub struct CheckpointWritten {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointInfo {
     /// Raft index of the last entry in the checkpoint. The log is replayed after it.
-    pub applied_index: u64,
+    pub applied_index: LogIndex,
     /// Raft term of the entry at `applied_index`.
-    pub applied_term: u64,
+    pub applied_term: Term,
     /// As given in [`CheckpointJob::meta`].
     pub meta: Bytes,
 }

@@ -17,6 +17,7 @@ use crate::block_file::{MayWait, ValueCache};
 use crate::cluster::ClusterState;
 use crate::disk::RealDisk;
 use crate::mvcc::{HashKv, Store, StoreMeta};
+use crate::{LogIndex, Term};
 
 pub(super) fn real_dir(dir: &Path) -> CheckpointDir {
     CheckpointDir::new(Arc::new(RealDisk { unsafe_no_fsync: false }), dir)
@@ -63,15 +64,17 @@ fn meta(store: &Store) -> StoreMeta {
 }
 
 fn job(applied_index: u64, store: &mut Store) -> CheckpointJob {
+    let applied_index = LogIndex::new(applied_index);
+    let applied_term = Term::new(3);
     store.seal_blocks();
     CheckpointJob {
         applied_index,
-        applied_term: 3,
+        applied_term,
         meta: meta(store).to_bytes(),
         reclaim: Reclaim::Paced,
         is_urgent: false,
         is_optional: false,
-        view: Arc::new(store.view(applied_index, 3, Arc::new(ClusterState::default()))),
+        view: Arc::new(store.view(applied_index, applied_term, Arc::new(ClusterState::default()))),
     }
 }
 
@@ -103,12 +106,12 @@ fn load(checkpoints: &mut dyn CheckpointStore) -> Result<Option<(u64, Store)>, S
         Ok(())
     })?;
     store.finish_load(&meta);
-    Ok(Some((info.applied_index, store)))
+    Ok(Some((info.applied_index.get(), store)))
 }
 
 /// Reads all values.
 fn hash(store: &Store) -> HashKv {
-    let view = store.view(1, 1, Arc::new(ClusterState::default()));
+    let view = store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default()));
     view.hash_kv(0, MayWait::writer()).unwrap()
 }
 
@@ -527,7 +530,7 @@ fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
         disk.crash(free_bytes);
         let mut reopened = crate::sim::open_checkpoints(&disk, dir).unwrap();
         let (index, loaded) = load(&mut *reopened).unwrap().unwrap();
-        assert_eq!((index, hash(&loaded)), (written.applied_index, hash(&store)));
+        assert_eq!((index, hash(&loaded)), (written.applied_index.get(), hash(&store)));
     }
     assert!(abandoned > 0 && without_rewriting > 0, "{abandoned}, {without_rewriting}");
 }

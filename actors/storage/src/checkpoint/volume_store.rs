@@ -16,10 +16,10 @@ use super::store::{
     CheckpointInfo, CheckpointJob, CheckpointStore, CheckpointWritten, LoadVisitor,
 };
 use super::volume::{self, VolumeEntry, Volumes};
-use crate::Revision;
 use crate::block_file::{BlockFile, BlockFiles, Place};
 use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
+use crate::{LogIndex, Revision, Term};
 
 /// With more unsaved bytes than this, a checkpoint is written without pauses, because unsaved
 /// values take memory.
@@ -311,8 +311,8 @@ impl VolumeStore {
     fn unchanged(&self, started: Instant) -> CheckpointWritten {
         let manifest = self.manifest.as_ref();
         CheckpointWritten {
-            applied_index: manifest.map_or(0, |manifest| manifest.applied_index),
-            applied_term: manifest.map_or(0, |manifest| manifest.applied_term),
+            applied_index: manifest.map_or(LogIndex::ZERO, |manifest| manifest.applied_index),
+            applied_term: manifest.map_or(Term::ZERO, |manifest| manifest.applied_term),
             bytes_written: 0,
             took: started.elapsed(),
             files: self.listed.len(),

@@ -12,12 +12,12 @@ use raft::eraftpb::ConfState;
 use serde_json::json;
 
 use super::v2_bucket;
-use crate::EtcdVersion;
 use crate::block_file::MayWait;
-use crate::cluster::SeparatelyEncoded;
+use crate::cluster::{Alarm, SeparatelyEncoded};
 use crate::log_entry::MemberJson;
-use crate::mvcc::{StoreMeta, View};
+use crate::mvcc::{LeaseMeta, StoreMeta, View};
 use crate::snapshot::Export;
+use crate::{EtcdVersion, MemberId};
 
 /// The remaining TTL to write for a lease: the whole TTL if the lease has a checkpoint, otherwise
 /// 0.
@@ -64,7 +64,7 @@ impl EtcdDatabase {
         if has_raft_state {
             put("confState", self.conf_state_json().into_bytes());
         }
-        put("consistent_index", self.view.applied_index().to_be_bytes().to_vec());
+        put("consistent_index", self.view.applied_index().get().to_be_bytes().to_vec());
         let compact_revision = self.view.compact_revision();
         if compact_revision >= 0 {
             for name in COMPACTIONS {
@@ -75,7 +75,7 @@ impl EtcdDatabase {
             put("storageVersion", self.version.to_string().into_bytes());
         }
         if has_raft_state {
-            put("term", self.view.applied_term().to_be_bytes().to_vec());
+            put("term", self.view.applied_term().get().to_be_bytes().to_vec());
         }
         pairs
     }
@@ -90,21 +90,24 @@ impl EtcdDatabase {
     }
 
     fn leases(&self) -> Pairs {
-        let pair = |&(id, ttl, remaining): &(i64, i64, i64)| {
-            let remaining_ttl = checkpoint_for_etcd(ttl, remaining);
-            (id.to_be_bytes().to_vec(), Lease { id, ttl, remaining_ttl }.encode_to_vec())
+        let pair = |&LeaseMeta { id, ttl_s, remaining_s }: &LeaseMeta| {
+            let remaining_ttl = checkpoint_for_etcd(ttl_s, remaining_s);
+            (id.to_be_bytes().to_vec(), Lease { id, ttl: ttl_s, remaining_ttl }.encode_to_vec())
         };
         self.meta.leases.iter().map(pair).collect()
     }
 
     fn small_bucket(&self, bucket: &str) -> Pairs {
         let cluster = &self.meta.cluster;
-        let hex = |id: u64| format!("{id:x}").into_bytes();
+        let hex = |id: MemberId| id.to_string().into_bytes();
         let mut pairs: Pairs = match bucket {
             META => self.meta(),
             LEASES => self.leases(),
             ALARMS => {
-                let member = |&(alarm, member_id): &(i32, u64)| AlarmMember { member_id, alarm };
+                let member = |alarm: &Alarm| AlarmMember {
+                    member_id: alarm.member_id.get(),
+                    alarm: alarm.kind,
+                };
                 cluster.alarms.iter().map(|alarm| (member(alarm).encode_to_vec(), vec![])).collect()
             }
             "cluster" => {

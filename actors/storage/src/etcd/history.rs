@@ -9,6 +9,7 @@ use std::path::Path;
 use super::error::EtcdError;
 use super::legacy::{V2Store, snapshot_files, snapshot_path};
 use super::wal::{EtcdLog, read_log};
+use crate::{EntryId, LogIndex};
 
 /// Returns the store in the newest usable `.snap` file, and a log with exactly the entries after
 /// that snapshot.
@@ -19,27 +20,27 @@ use super::wal::{EtcdLog, read_log};
 pub(super) fn read(
     snap_dir: &Path,
     wal_dir: &Path,
-    database_index: u64,
+    database_index: LogIndex,
 ) -> Result<(V2Store, EtcdLog), EtcdError> {
     let (base, mut log) = newest_snapshot(snap_dir, wal_dir, database_index)?;
-    let (index, term) = base.snapshot;
-    let commit = log.hard_state.commit.max(database_index);
-    log.entries.retain(|entry| entry.index > index);
-    if log.entries.first().is_some_and(|entry| entry.term < term) {
+    let EntryId { index, term } = base.snapshot;
+    let commit = LogIndex::new(log.hard_state.commit).max(database_index);
+    log.entries.retain(|entry| entry.index > index.get());
+    if log.entries.first().is_some_and(|entry| entry.term < term.get()) {
         // These entries were never committed, and the leader's snapshot has replaced them.
         log.entries.clear();
     }
-    let first = log.entries.first().map_or(index + 1, |entry| entry.index);
-    let last = log.entries.last().map_or(index, |entry| entry.index);
+    let first = log.entries.first().map_or(index + 1, |entry| LogIndex::new(entry.index));
+    let last = log.entries.last().map_or(index, |entry| LogIndex::new(entry.index));
     let has_gap = first != index + 1;
-    for &(later_index, later_term) in log.snapshots.iter().rev() {
-        if !(index + 1..=commit).contains(&later_index) {
+    for &later in log.snapshots.iter().rev() {
+        if !(index + 1..=commit).contains(&later.index) {
             continue;
         }
         // The log can replace the file of a later snapshot if it has an entry with the snapshot's
         // index and term. That entry proves that the entries before it are right.
-        if has_gap || log.term(later_index) != Some(later_term) {
-            let path = snapshot_path(snap_dir, (later_index, later_term));
+        if has_gap || log.term(later.index) != Some(later.term) {
+            let path = snapshot_path(snap_dir, later);
             let reason = "it is missing or damaged, and the log cannot replace it";
             return Err(EtcdError::invalid(&path, reason));
         }
@@ -60,7 +61,7 @@ pub(super) fn read(
 fn newest_snapshot(
     snap_dir: &Path,
     wal_dir: &Path,
-    database_index: u64,
+    database_index: LogIndex,
 ) -> Result<(V2Store, EtcdLog), EtcdError> {
     let mut damage = None;
     for path in snapshot_files(snap_dir)? {
@@ -72,13 +73,13 @@ fn newest_snapshot(
                 continue;
             }
         };
-        let (index, term) = store.snapshot;
+        let EntryId { index, term } = store.snapshot;
         let log = read_log(wal_dir, index).map_err(|error| damage.take().unwrap_or(error))?;
         let is_in_log = log.snapshots.contains(&store.snapshot) || log.term(index) == Some(term);
-        if is_in_log && index <= log.hard_state.commit.max(database_index) {
+        if is_in_log && index <= LogIndex::new(log.hard_state.commit).max(database_index) {
             return Ok((store, log));
         }
     }
-    let log = read_log(wal_dir, 0).map_err(|error| damage.unwrap_or(error))?;
+    let log = read_log(wal_dir, LogIndex::ZERO).map_err(|error| damage.unwrap_or(error))?;
     Ok((V2Store::initial(), log))
 }

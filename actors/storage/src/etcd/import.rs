@@ -15,13 +15,15 @@ use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::error::EtcdError;
 use super::v2_bucket;
-use crate::Revision;
 use crate::auth::{AuthState, DatabaseUser};
 use crate::block_file::BlockFiles;
-use crate::cluster::{ClusterState, SeparatelyEncoded};
+use crate::cluster::{Alarm, ClusterState, SeparatelyEncoded};
 use crate::log_entry::MemberJson;
-use crate::mvcc::{KeyMemory, KeyMemoryEstimate, Origin, Record, Store, StoreBuilder, StoreMeta};
+use crate::mvcc::{
+    KeyMemory, KeyMemoryEstimate, LeaseMeta, Origin, Record, Store, StoreBuilder, StoreMeta,
+};
 use crate::wal::Identity;
+use crate::{ClusterId, EntryId, LogIndex, MemberId, Revision, Term};
 
 /// The state in a database.
 #[derive(Debug)]
@@ -32,9 +34,9 @@ pub struct ImportedStore {
     /// contain them.
     pub meta: StoreMeta,
     /// Raft index of the last entry in the state.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of that entry; `None` before etcd 3.5.
-    pub term: Option<u64>,
+    pub term: Option<Term>,
     /// The version of the format, such as `3.7.0`; `None` before etcd 3.6.
     pub storage_version: Option<String>,
 }
@@ -47,7 +49,7 @@ pub struct ImportedMember {
     /// The rest of the state.
     pub meta: StoreMeta,
     /// Index and term of the last entry in the state.
-    pub applied: (u64, u64),
+    pub applied: EntryId,
     /// Raft's hard state.
     pub hard_state: HardState,
     /// The entries after `applied`, including entries that may not be committed.
@@ -68,7 +70,8 @@ impl ImportedStore {
         let commit = meta.cluster.members.len() as u64;
         let term = 1;
         let hard_state = HardState { term, vote: 0, commit };
-        ImportedMember { store, meta, applied: (commit, term), hard_state, entries: Vec::new() }
+        let applied = EntryId { index: LogIndex::new(commit), term: Term::new(term) };
+        ImportedMember { store, meta, applied, hard_state, entries: Vec::new() }
     }
 
     /// Increases the revision and the index of the v2 API, and makes all earlier history
@@ -139,12 +142,13 @@ impl DatabaseFile {
             has_keys = true;
             Ok::<_, castd_bbolt::Error>(())
         })?;
-        Ok(!has_keys && self.index()? == 0)
+        Ok(!has_keys && self.index()? == LogIndex::ZERO)
     }
 
     /// Raft index of the last entry in the database.
-    pub(super) fn index(&self) -> Result<u64, EtcdError> {
-        self.number(&self.meta, "consistent_index").map(Option::unwrap_or_default)
+    pub(super) fn index(&self) -> Result<LogIndex, EtcdError> {
+        let index = self.number(&self.meta, "consistent_index")?;
+        Ok(index.map_or(LogIndex::ZERO, LogIndex::new))
     }
 
     /// Raft's configuration after the last entry in the database. `None` for etcd 3.4, which does
@@ -178,8 +182,8 @@ impl DatabaseFile {
         }
         progress(bytes);
         let meta = StoreMeta {
-            cluster_id: 0,
-            member_id: 0,
+            cluster_id: ClusterId::default(),
+            member_id: MemberId::NONE,
             revision: builder.revision().max(compact_revision),
             compact_revision,
             leases: self.leases()?,
@@ -193,7 +197,7 @@ impl DatabaseFile {
                 .map_err(EtcdError::io("write the values of", &self.path))?,
             meta,
             index: self.index()?,
-            term: self.number(&self.meta, "term")?,
+            term: self.number(&self.meta, "term")?.map(Term::new),
             storage_version: storage_version.map(|text| String::from_utf8_lossy(text).into_owned()),
         })
     }
@@ -258,13 +262,17 @@ impl DatabaseFile {
         Ok(newest)
     }
 
-    fn leases(&self) -> Result<Vec<(i64, i64, i64)>, EtcdError> {
+    fn leases(&self) -> Result<Vec<LeaseMeta>, EtcdError> {
         let mut leases = Vec::new();
         for (id, bytes) in self.bucket(LEASES)? {
             let lease = self.decode::<Lease>("lease", &id, &bytes)?;
-            leases.push((lease.id, lease.ttl, lease.remaining_ttl));
+            leases.push(LeaseMeta {
+                id: lease.id,
+                ttl_s: lease.ttl,
+                remaining_s: lease.remaining_ttl,
+            });
         }
-        leases.sort_unstable();
+        leases.sort_unstable_by_key(|lease| (lease.id, lease.ttl_s, lease.remaining_s));
         Ok(leases)
     }
 
@@ -280,11 +288,13 @@ impl DatabaseFile {
             let id = String::from_utf8_lossy(&id).into_owned();
             let number = u64::from_str_radix(&id, 16)
                 .map_err(|_| self.invalid(format!("removed member {id:?} is not a number")))?;
-            cluster.removed.insert(number);
+            cluster.removed.insert(MemberId::new(number));
         }
         for (alarm, _) in self.bucket(ALARMS)? {
             let alarm = self.decode::<AlarmMember>("alarm", &alarm, &alarm)?;
-            cluster.alarms.insert((alarm.alarm, alarm.member_id));
+            cluster
+                .alarms
+                .insert(Alarm { kind: alarm.alarm, member_id: MemberId::new(alarm.member_id) });
         }
         let mut versions = self.bucket("cluster")?;
         if let Some(json) = versions.get(&b"downgrade"[..]) {

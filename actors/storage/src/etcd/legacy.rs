@@ -21,14 +21,15 @@ use serde_json::{Value, json};
 
 use super::database::checkpoint_for_etcd;
 use super::error::EtcdError;
-use crate::EtcdVersion;
 use crate::cluster::{ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
 use crate::log_entry::v2_request::{ATTRIBUTES, MEMBERS_PATH, Request, VERSION_PATH};
 use crate::log_entry::{
     MemberJson, decode_member_change, decode_request, encode_request, record_max_learners,
 };
 use crate::mixed::PeerRules;
+use crate::mvcc::LeaseMeta;
 use crate::v2::{self as keys, HISTORY_EVENTS, Node, format_time, parse_time};
+use crate::{EntryId, EtcdVersion, LogIndex, MemberId, Term};
 
 /// etcd's default of `--max-learners`, and the fixed limit before that flag existed.
 const MAX_LEARNERS: u32 = 1;
@@ -49,7 +50,7 @@ struct SnapshotFile {
 #[derive(Debug, Default)]
 pub(super) struct V2Store {
     /// The index and the term of the `.snap` file from which this store was loaded.
-    pub(super) snapshot: (u64, u64),
+    pub(super) snapshot: EntryId,
     /// Members and removed members, and the keys of clients.
     pub(super) cluster: ClusterState,
 }
@@ -58,7 +59,10 @@ impl V2Store {
     /// The store before the first entry.
     pub(super) fn initial() -> Self {
         let v2 = SeparatelyEncoded(Arc::new(keys::V2Store::new(0, 0, false)));
-        Self { snapshot: (0, 0), cluster: ClusterState { v2, ..ClusterState::default() } }
+        Self {
+            snapshot: EntryId::default(),
+            cluster: ClusterState { v2, ..ClusterState::default() },
+        }
     }
 
     /// Reads a `.snap` file.
@@ -95,7 +99,9 @@ impl V2Store {
 
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, String> {
         let metadata = snapshot.metadata.as_ref().ok_or("it is empty")?;
-        let mut store = Self { snapshot: (metadata.index, metadata.term), ..Self::default() };
+        let last_entry =
+            EntryId { index: LogIndex::new(metadata.index), term: Term::new(metadata.term) };
+        let mut store = Self { snapshot: last_entry, ..Self::default() };
         let json: Value =
             serde_json::from_slice(&snapshot.data).map_err(|error| error.to_string())?;
         store.take_members(&json["Root"]["Children"]["0"]["Children"])?;
@@ -108,19 +114,21 @@ impl V2Store {
 
     fn take_members(&mut self, json: &Value) -> Result<(), String> {
         let children = |name: &str| json[name]["Children"].as_object().into_iter().flatten();
-        let number = |id: &str| u64::from_str_radix(id, 16).map_err(|error| error.to_string());
+        let parse_id = |id: &str| {
+            u64::from_str_radix(id, 16).map(MemberId::new).map_err(|error| error.to_string())
+        };
         for (id, member) in children("members") {
             let part = |name: &str| match member["Children"][name]["Value"].as_str() {
-                Some(json) => MemberJson::parse(json.as_bytes()),
+                Some(json) => MemberJson::parse(json.as_bytes()).map_err(|error| error.to_string()),
                 None => Ok(MemberInfo::default()),
             };
-            let id = number(id)?;
+            let id = parse_id(id)?;
             let raft = part("raftAttributes")?;
             let MemberInfo { name, client_urls, .. } = part("attributes")?;
             self.cluster.members.insert(id, MemberInfo { id, name, client_urls, ..raft });
         }
         for (id, _) in children("removed_members") {
-            self.cluster.removed.insert(number(id)?);
+            self.cluster.removed.insert(parse_id(id)?);
         }
         Ok(())
     }
@@ -177,7 +185,8 @@ impl V2Store {
         }
         match decode_request(entry.data.clone()) {
             Ok((_, Op::ClusterMemberAttrSet(published))) => {
-                if let Some(member) = self.cluster.members.get_mut(&published.member_id) {
+                let id = MemberId::new(published.member_id);
+                if let Some(member) = self.cluster.members.get_mut(&id) {
                     let attributes = published.member_attributes.unwrap_or_default();
                     member.name = attributes.name;
                     member.client_urls = attributes.client_urls;
@@ -218,8 +227,8 @@ fn import_node(json: &Value) -> Result<Node, String> {
     Ok(node)
 }
 
-pub(super) fn snapshot_path(dir: &Path, (index, term): (u64, u64)) -> PathBuf {
-    dir.join(format!("{term:016x}-{index:016x}.snap"))
+pub(super) fn snapshot_path(dir: &Path, snapshot: EntryId) -> PathBuf {
+    dir.join(format!("{:016x}-{:016x}.snap", snapshot.term.get(), snapshot.index.get()))
 }
 
 /// The paths of the `.snap` files, the newest first.
@@ -239,9 +248,9 @@ pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
 /// Writes etcd's default limit of learners into an entry that adds a learner. If `members` has that
 /// learner, etcd accepted the addition, perhaps under a higher limit, and the entry stays
 /// unchanged.
-pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<u64, MemberInfo>) {
+pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<MemberId, MemberInfo>) {
     let change = ConfChange::decode(entry.data.clone());
-    if change.is_ok_and(|change| !members.contains_key(&change.node_id)) {
+    if change.is_ok_and(|change| !members.contains_key(&MemberId::new(change.node_id))) {
         record_max_learners(entry, MAX_LEARNERS);
     }
 }
@@ -277,7 +286,7 @@ pub(super) fn hash_password(entry: &mut Entry) -> Result<(), String> {
 pub(super) fn downgrade(
     entry: &mut Entry,
     version: EtcdVersion,
-    leases: &[(i64, i64, i64)],
+    leases: &[LeaseMeta],
 ) -> Result<(), String> {
     if entry.entry_type() != EntryType::EntryNormal {
         return Ok(());
@@ -301,8 +310,8 @@ pub(super) fn downgrade(
         }
         Op::LeaseCheckpoint(mut request) => {
             for checkpoint in &mut request.checkpoints {
-                let found = leases.binary_search_by_key(&checkpoint.id, |(id, ..)| *id);
-                let ttl_s = found.map_or(0, |at| leases[at].1);
+                let found = leases.binary_search_by_key(&checkpoint.id, |lease| lease.id);
+                let ttl_s = found.map_or(0, |at| leases[at].ttl_s);
                 checkpoint.remaining_ttl = checkpoint_for_etcd(ttl_s, checkpoint.remaining_ttl);
             }
             entry.data = encode_request(&header, Op::LeaseCheckpoint(request));
@@ -336,13 +345,17 @@ fn attributes_json(name: &str, client_urls: &[String]) -> String {
 /// Writes and syncs a `.snap` file, which has the members and the keys of the v2 API.
 pub(super) fn write_snapshot(
     dir: &Path,
-    (index, term): (u64, u64),
+    applied: EntryId,
     conf_state: ConfState,
     cluster: &ClusterState,
     version: EtcdVersion,
 ) -> Result<(), EtcdError> {
-    let path = snapshot_path(dir, (index, term));
-    let metadata = SnapshotMetadata { conf_state: Some(conf_state), index, term };
+    let path = snapshot_path(dir, applied);
+    let metadata = SnapshotMetadata {
+        conf_state: Some(conf_state),
+        index: applied.index.get(),
+        term: applied.term.get(),
+    };
     let file = encode_snapshot(v2_store(cluster, version).to_string().into(), metadata);
     let mut out = File::create_new(&path).map_err(EtcdError::io("create", &path))?;
     out.write_all(&file).map_err(EtcdError::io("write", &path))?;
@@ -365,10 +378,10 @@ pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
         let mut directory = Node::default();
         directory.insert("attributes", Node::file(attributes.as_bytes()));
         directory.insert("raftAttributes", Node::file(raft.to_string().as_bytes()));
-        members.insert(&format!("{:x}", member.id), directory);
+        members.insert(&member.id.to_string(), directory);
     }
     for id in &cluster.removed {
-        removed.insert(&format!("{id:x}"), Node::file(b"removed"));
+        removed.insert(&id.to_string(), Node::file(b"removed"));
     }
     let mut directory = Node::default();
     directory.insert("members", members);

@@ -12,12 +12,12 @@ use super::database::EtcdDatabase;
 use super::error::EtcdError;
 use super::import::{DatabaseFile, ImportedMember, ImportedStore};
 use super::{history, legacy, wal};
-use crate::EtcdVersion;
 use crate::block_file::BlockFiles;
 use crate::cluster::ClusterState;
-use crate::log_entry::{decode_member_change, decode_request};
+use crate::log_entry::{EntryError, decode_member_change, decode_request};
 use crate::snapshot::Export;
 use crate::wal::Identity;
+use crate::{EntryId, EtcdVersion, LogIndex, MemberId, Term};
 
 /// Whether etcd has never applied an entry to the database in this directory.
 ///
@@ -66,7 +66,7 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
     // off.
     let _ = wal::read_file(&path, &head.into(), false, &mut None, &mut log);
     match log.member_id {
-        0 => Err(EtcdError::invalid(&path, "it is empty or cut short")),
+        MemberId::NONE => Err(EtcdError::invalid(&path, "it is empty or cut short")),
         member_id => Ok(Identity { cluster_id: log.cluster_id, member_id }),
     }
 }
@@ -87,10 +87,10 @@ pub fn read_cluster(
 ///
 /// # Errors
 /// When a file is damaged or missing.
-pub fn read_term(snap_dir: &Path, wal_dir: &Path) -> Result<u64, EtcdError> {
+pub fn read_term(snap_dir: &Path, wal_dir: &Path) -> Result<Term, EtcdError> {
     let index = DatabaseFile::open(&snap_dir.join("db"))?.index()?;
     let (_, log) = history::read(snap_dir, wal_dir, index)?;
-    Ok(log.hard_state.term)
+    Ok(Term::new(log.hard_state.term))
 }
 
 /// Reads a member's data directory. etcd must not be running. As [`read_store`](super::read_store),
@@ -107,10 +107,10 @@ pub fn read_member(
     let mut path = snap_dir.join("db");
     let mut database = DatabaseFile::open(&path)?;
     let (mut v2_store, mut log) = history::read(snap_dir, wal_dir, database.index()?)?;
-    let (snapshot_index, snapshot_term) = v2_store.snapshot;
-    if database.index()? < snapshot_index {
+    let snapshot = v2_store.snapshot;
+    if database.index()? < snapshot.index {
         // etcd stopped after it had received a snapshot, and before it replaced its database.
-        path = snap_dir.join(format!("{snapshot_index:016x}.snap.db"));
+        path = snap_dir.join(format!("{:016x}.snap.db", snapshot.index.get()));
         database = DatabaseFile::open(&path)?;
     }
     let ImportedStore { store, mut meta, mut index, storage_version, .. } =
@@ -123,10 +123,10 @@ pub fn read_member(
     let is_founding =
         |entry: &&Entry| entry.term == 1 && entry.entry_type() == EntryType::EntryConfChange;
     for entry in log.entries.iter().take_while(is_founding) {
-        index = index.max(entry.index);
+        index = index.max(LogIndex::new(entry.index));
     }
     // etcd 3.4 does not update the term in its database.
-    let term = if index == snapshot_index { Some(snapshot_term) } else { log.term(index) };
+    let term = if index == snapshot.index { Some(snapshot.term) } else { log.term(index) };
     let term = term.ok_or_else(|| {
         let database = path.display();
         EtcdError::invalid(wal_dir, format!("entry {index} is missing, which is in {database}"))
@@ -134,23 +134,26 @@ pub fn read_member(
     meta.cluster_id = log.cluster_id;
     meta.member_id = log.member_id;
     for entry in &mut log.entries {
-        let at = entry.index;
+        let at = LogIndex::new(entry.index);
         let invalid = |reason: String| EtcdError::invalid(wal_dir, format!("entry {at}: {reason}"));
         legacy::limit_learners(entry, &meta.cluster.members);
         if at <= index {
             v2_store.apply(entry);
         } else {
-            check_entry(entry).map_err(invalid)?;
+            check_entry(entry).map_err(|error| invalid(error.to_string()))?;
             legacy::hash_password(entry).map_err(invalid)?;
         }
     }
-    log.entries.retain(|entry| entry.index > index);
+    log.entries.retain(|entry| entry.index > index.get());
     let members = &v2_store.cluster.members;
     // Before etcd 3.6, the members in the database can belong to another cluster, after a restore.
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
     // The same holds for a newer backup that etcdctl 3.4 has restored. Such a restore writes a
     // snapshot of term 1.
-    if is_since_3_6 && snapshot_term != 1 && !members.keys().eq(meta.cluster.members.keys()) {
+    if is_since_3_6
+        && snapshot.term != Term::new(1)
+        && !members.keys().eq(meta.cluster.members.keys())
+    {
         let own = meta.cluster.members.keys();
         let logged = members.keys();
         return Err(EtcdError::invalid(
@@ -171,13 +174,15 @@ pub fn read_member(
         }
     }
     let HardState { term: current, vote, commit } = log.hard_state;
-    let hard_state = HardState { term: current.max(term), vote, commit: commit.max(index) };
-    Ok(ImportedMember { store, meta, applied: (index, term), hard_state, entries: log.entries })
+    let hard_state =
+        HardState { term: current.max(term.get()), vote, commit: commit.max(index.get()) };
+    let applied = EntryId { index, term };
+    Ok(ImportedMember { store, meta, applied, hard_state, entries: log.entries })
 }
 
 /// Checks that an entry can be applied: after the migration, an invalid entry would stop the member
 /// at each start.
-fn check_entry(entry: &Entry) -> Result<(), String> {
+fn check_entry(entry: &Entry) -> Result<(), EntryError> {
     match entry.entry_type() {
         _ if entry.data.is_empty() => Ok(()),
         EntryType::EntryNormal => decode_request(entry.data.clone()).map(drop),
@@ -220,7 +225,7 @@ pub fn write_member(
             .create(dir)
             .map_err(EtcdError::io("create", dir))?;
     }
-    let applied = (export.index(), export.term());
+    let applied = EntryId { index: export.index(), term: export.term() };
     let cluster = export.meta().cluster.clone();
     for entry in &mut entries {
         legacy::downgrade(entry, version, &export.meta().leases)

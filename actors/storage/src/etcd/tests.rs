@@ -18,31 +18,33 @@ use prost::Message;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
 use super::*;
-use crate::EtcdVersion;
 use crate::block_file::{BlockFiles, MayWait};
-use crate::cluster::{ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
+use crate::cluster::{Alarm, ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
 use crate::log_entry::{conf_change, decode_member_change, decode_request, encode_request};
-use crate::mvcc::{Origin, Store, StoreMeta};
+use crate::mvcc::{LeaseMeta, Origin, Store, StoreMeta};
 use crate::rules::Rules;
 use crate::snapshot::Export;
 use crate::snapshot::tests::{Step, filled, step};
 use crate::v2::V2Store;
 use crate::wal::Identity;
+use crate::{ClusterId, EntryId, EtcdVersion, LogIndex, MemberId, Term};
 
-const IDENTITY: Identity = Identity { cluster_id: 9, member_id: 1 };
+const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(1) };
+const APPLIED: EntryId = EntryId { index: LogIndex::new(77), term: Term::new(4) };
 const VERSIONS: [EtcdVersion; 3] = [EtcdVersion::V3_4, EtcdVersion::V3_5, EtcdVersion::V3_7];
 
 fn cluster() -> ClusterState {
-    let member = |id: u64, is_learner| {
-        let urls = |port| vec![format!("http://host{id}:{port}")];
+    let member = |number: u64, is_learner| {
+        let id = MemberId::new(number);
+        let urls = |port| vec![format!("http://host{number}:{port}")];
         let peer_urls = urls(2380);
         let client_urls = urls(2379);
-        (id, MemberInfo { id, name: format!("m{id}"), peer_urls, client_urls, is_learner })
+        (id, MemberInfo { id, name: format!("m{number}"), peer_urls, client_urls, is_learner })
     };
     let mut cluster = ClusterState {
         members: [member(1, false), member(0xabc, false), member(3, true)].into(),
-        removed: [7, 0x1234].into(),
-        alarms: [(1, 0xabc)].into(),
+        removed: [7, 0x1234].map(MemberId::new).into(),
+        alarms: [Alarm { kind: 1, member_id: MemberId::new(0xabc) }].into(),
         version: Some("3.7.0".to_owned()),
         ..ClusterState::default()
     };
@@ -82,7 +84,7 @@ fn export(store: &Store) -> Export {
         cluster: cluster(),
         origin: Origin::Log,
     };
-    Export::new(meta, Arc::new(store.view(77, 4, Arc::new(cluster()))))
+    Export::new(meta, Arc::new(store.view(APPLIED.index, APPLIED.term, Arc::new(cluster()))))
 }
 
 fn entry(index: u64, op: Option<Op>) -> Entry {
@@ -136,7 +138,7 @@ fn read_up_to(newest: EtcdVersion, dir: &Path) -> Result<ImportedMember, EtcdErr
 
 /// All hashes that the store can compute.
 fn hashes(store: &Store) -> Vec<u32> {
-    let view = store.view(0, 0, Arc::default());
+    let view = store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
     let revisions = store.compact_revision().max(1)..=store.revision();
     revisions.map(|revision| view.hash_kv(revision, MayWait::writer()).unwrap().hash).collect()
 }
@@ -162,12 +164,15 @@ proptest! {
         let mut cluster = ClusterState { version: Some(version.to_string()), v2, ..expected.cluster };
         cluster.set_peer_rules(crate::mixed::PeerRules::of_etcd(Some(version)));
         // A checkpoint is written as the whole TTL.
-        let whole = |&(id, ttl_s, left_s)| (id, ttl_s, if left_s > 0 { ttl_s } else { 0 });
+        let whole = |lease: &LeaseMeta| {
+            let remaining_s = if lease.remaining_s > 0 { lease.ttl_s } else { 0 };
+            LeaseMeta { remaining_s, ..*lease }
+        };
         let leases = expected.leases.iter().map(whole).collect();
         prop_assert_eq!(member.meta, StoreMeta { cluster, leases, ..expected });
         prop_assert_eq!(hashes(&member.store), hashes(&store));
         prop_assert_eq!(member.store.leases().keys_of(5), store.leases().keys_of(5));
-        prop_assert_eq!((member.applied, member.hard_state), ((77, 4), HARD_STATE));
+        prop_assert_eq!((member.applied, member.hard_state), (APPLIED, HARD_STATE));
         let mut entries = entries();
         let lowered = ClusterVersionSetRequest { ver: version.to_string() };
         entries[3] = entry(81, Some(Op::ClusterVersionSet(lowered)));
@@ -278,9 +283,9 @@ fn requests_of_the_v2_api_are_applied() {
 
 #[test]
 fn learners_beyond_the_default_limit_are_accepted_if_the_database_has_them() {
-    let member = MemberInfo { id: 3, is_learner: true, ..MemberInfo::default() };
+    let member = MemberInfo { id: MemberId::new(3), is_learner: true, ..MemberInfo::default() };
     let change = conf_change(1, &MemberChange::Add { member: member.clone(), max_learners: 0 });
-    let limit = |members: BTreeMap<u64, MemberInfo>| {
+    let limit = |members: BTreeMap<MemberId, MemberInfo>| {
         let data = change.encode_to_vec().into();
         let mut entry = Entry { data, ..Entry::default() };
         entry.set_entry_type(EntryType::EntryConfChange);
@@ -291,7 +296,7 @@ fn learners_beyond_the_default_limit_are_accepted_if_the_database_has_them() {
         }
     };
     assert_eq!(limit(BTreeMap::new()), 1);
-    assert_eq!(limit([(3, member)].into()), 0);
+    assert_eq!(limit([(member.id, member)].into()), 0);
 }
 
 #[test]
@@ -324,7 +329,10 @@ fn lease_checkpoint_is_exported_with_the_whole_ttl() {
     for file in ["member/snap/db", "backup"] {
         assert_eq!(
             read_store(&dir.path().join(file), None, &|_| {}).unwrap().meta.leases,
-            [(5, 330, 330), (6, 60, 0)]
+            [
+                LeaseMeta { id: 5, ttl_s: 330, remaining_s: 330 },
+                LeaseMeta { id: 6, ttl_s: 60, remaining_s: 0 }
+            ]
         );
     }
     let checkpoint = |remaining_ttl| {

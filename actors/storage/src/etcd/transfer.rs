@@ -15,9 +15,9 @@ use super::error::EtcdError;
 use super::frames::StreamKind;
 use super::import::{DatabaseFile, ImportedStore};
 use super::legacy::{V2Store, v2_store};
-use crate::EtcdVersion;
 use crate::block_file::BlockFiles;
 use crate::snapshot::{Export, ReceivedSnapshot};
+use crate::{ClusterId, EntryId, EtcdVersion, LogIndex, Term};
 
 /// Passes a snapshot to `write`. The whole store is read once before the first call.
 ///
@@ -76,15 +76,17 @@ impl DatabaseReceiver {
     pub fn finish(
         self,
         snapshot: &Snapshot,
-        cluster_id: u64,
+        cluster_id: ClusterId,
     ) -> Result<ReceivedSnapshot, EtcdError> {
         let Self { file, path, block_files } = self;
         let invalid = |reason: String| EtcdError::invalid(&path, reason);
         let database = Database::from_file(file, &path)?;
         let metadata = snapshot.get_metadata();
+        let applied =
+            EntryId { index: LogIndex::new(metadata.index), term: Term::new(metadata.term) };
         let database = DatabaseFile::new(database, &path)?;
-        if database.index()? > metadata.index {
-            return Err(invalid(format!("it is newer than entry {}", metadata.index)));
+        if database.index()? > applied.index {
+            return Err(invalid(format!("it is newer than entry {}", applied.index)));
         }
         let mut cluster = database.cluster()?;
         if !snapshot.data.is_empty() {
@@ -102,6 +104,6 @@ impl DatabaseReceiver {
             database.read_store(Some(Arc::clone(&block_files)), &|_| {})?;
         meta.cluster_id = cluster_id;
         meta.cluster = cluster;
-        Ok(ReceivedSnapshot::new((metadata.index, metadata.term), store, meta, block_files))
+        Ok(ReceivedSnapshot::new(applied, store, meta, block_files))
     }
 }

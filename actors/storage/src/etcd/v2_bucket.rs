@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::LogIndex;
 use crate::v2::{Node, V2Store};
 
 pub(super) const BUCKET: &str = "v2";
@@ -41,7 +42,7 @@ struct Key {
 /// numbers.
 pub(super) fn write<E>(
     store: &V2Store,
-    applied: u64,
+    applied: LogIndex,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut number = 0_u64;
@@ -49,7 +50,7 @@ pub(super) fn write<E>(
         number += 1;
         visit(&number.to_be_bytes(), &record)
     };
-    let mut result = push(Header { applied, index: store.index() }.encode_to_vec());
+    let mut result = push(Header { applied: applied.get(), index: store.index() }.encode_to_vec());
     store.root().visit(b"", &mut |path, node| {
         if result.is_ok() && !path.is_empty() {
             let path = Bytes::copy_from_slice(path);
@@ -65,12 +66,12 @@ pub(super) fn write<E>(
 /// another raft index than `applied`.
 pub(super) fn read(
     records: BTreeMap<Vec<u8>, Vec<u8>>,
-    applied: u64,
+    applied: LogIndex,
 ) -> Result<Option<V2Store>, String> {
     let mut records = records.into_values();
     let Some(header) = records.next() else { return Ok(None) };
     let header = Header::decode(&header[..]).map_err(|error| error.to_string())?;
-    if header.applied != applied {
+    if header.applied != applied.get() {
         return Ok(None);
     }
     let mut root = Node::default();

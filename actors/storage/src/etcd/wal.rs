@@ -15,6 +15,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
 use super::error::EtcdError;
 use crate::wal::Identity;
+use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
 
 /// Kinds of records.
 const METADATA: i64 = 1;
@@ -82,21 +83,22 @@ struct SnapshotRecord {
 /// What a log contains.
 #[derive(Debug, Default)]
 pub(super) struct EtcdLog {
-    pub(super) member_id: u64,
-    pub(super) cluster_id: u64,
+    pub(super) member_id: MemberId,
+    pub(super) cluster_id: ClusterId,
     pub(super) hard_state: HardState,
     /// Entries before this index are not kept.
-    first_needed: u64,
+    first_needed: LogIndex,
     /// Entries without a gap.
     pub(super) entries: Vec<Entry>,
     /// Index and term of each snapshot that the log mentions.
-    pub(super) snapshots: Vec<(u64, u64)>,
+    pub(super) snapshots: Vec<EntryId>,
 }
 
 impl EtcdLog {
     /// The term of an entry.
-    pub(super) fn term(&self, index: u64) -> Option<u64> {
-        self.entries.iter().find(|entry| entry.index == index).map(|entry| entry.term)
+    pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
+        let entry = self.entries.iter().find(|entry| entry.index == index.get())?;
+        Some(Term::new(entry.term))
     }
 
     pub(super) fn take(&mut self, kind: i64, data: Bytes) -> Result<(), String> {
@@ -104,8 +106,8 @@ impl EtcdLog {
         match kind {
             METADATA => {
                 let metadata = MetadataRecord::decode(data).map_err(failed)?;
-                self.member_id = metadata.member_id();
-                self.cluster_id = metadata.cluster_id();
+                self.member_id = MemberId::new(metadata.member_id());
+                self.cluster_id = ClusterId::new(metadata.cluster_id());
             }
             ENTRY => self.take_entry(EntryRecord::decode(data).map_err(failed)?)?,
             HARD_STATE => {
@@ -115,7 +117,10 @@ impl EtcdLog {
             }
             SNAPSHOT => {
                 let snapshot = SnapshotRecord::decode(data).map_err(failed)?;
-                self.snapshots.push((snapshot.index(), snapshot.term()));
+                self.snapshots.push(EntryId {
+                    index: LogIndex::new(snapshot.index()),
+                    term: Term::new(snapshot.term()),
+                });
             }
             kind => return Err(format!("a record has the unknown kind {kind}")),
         }
@@ -134,7 +139,7 @@ impl EtcdLog {
             ));
         }
         let next = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
-        if index > next || index <= self.first_needed {
+        if index > next || index <= self.first_needed.get() {
             // A snapshot has replaced the earlier entries.
             self.entries.clear();
         } else {
@@ -152,7 +157,7 @@ impl EtcdLog {
 pub(super) struct LogFile {
     sequence: u64,
     /// The index of the file's first entry.
-    first_index: u64,
+    first_index: LogIndex,
     pub(super) path: PathBuf,
 }
 
@@ -167,7 +172,7 @@ pub(super) fn files(dir: &Path) -> Result<Vec<LogFile>, EtcdError> {
             && let Ok(sequence) = u64::from_str_radix(sequence, 16)
             && let Ok(index) = u64::from_str_radix(index, 16)
         {
-            files.push(LogFile { sequence, first_index: index, path });
+            files.push(LogFile { sequence, first_index: LogIndex::new(index), path });
         }
     }
     files.sort_unstable();
@@ -179,7 +184,7 @@ pub(super) fn files(dir: &Path) -> Result<Vec<LogFile>, EtcdError> {
 /// # Errors
 /// When a file is missing or damaged. A torn write at the end is not an error, because that write
 /// was never acknowledged.
-pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
+pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError> {
     let files = files(dir)?;
     let Some(first) = files.iter().rposition(|file| file.first_index <= from) else {
         return Err(EtcdError::invalid(dir, format!("the log with entry {from} is missing")));
@@ -195,9 +200,9 @@ pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
         let is_last = number + 1 == files.len();
         let file = map_file(path).map_err(EtcdError::io("read", path))?;
         // etcd gives a file its name only after it has written the ids into it.
-        log.member_id = 0;
+        log.member_id = MemberId::NONE;
         read_file(path, &file, is_last, &mut crc, &mut log)?;
-        if log.member_id == 0 {
+        if log.member_id == MemberId::NONE {
             return Err(EtcdError::invalid(path, "it is empty or cut short"));
         }
     }
@@ -343,11 +348,11 @@ fn has_records_after(file: &Bytes, at: usize, expected: impl Fn(i64, i64) -> boo
     false
 }
 
-/// Writes a log that begins after a snapshot at `index` and `term`, and syncs it.
+/// Writes a log that begins after the entry `snapshot`, and syncs it.
 pub(super) fn write_log(
     dir: &Path,
     identity: Identity,
-    (index, term): (u64, u64),
+    snapshot: EntryId,
     conf_state: ConfState,
     hard_state: &HardState,
     entries: &[Entry],
@@ -355,12 +360,15 @@ pub(super) fn write_log(
     let path = dir.join(format!("{:016x}-{:016x}.wal", 0, 0));
     let mut log = LogWriter { data: Vec::new(), crc: 0 };
     log.push(CRC, None::<&SnapshotRecord>);
-    let member_id = Some(identity.member_id);
-    let cluster_id = Some(identity.cluster_id);
+    let member_id = Some(identity.member_id.get());
+    let cluster_id = Some(identity.cluster_id.get());
     log.push(METADATA, Some(&MetadataRecord { member_id, cluster_id }));
     log.push(SNAPSHOT, Some(&SnapshotRecord { index: Some(0), term: Some(0), conf_state: None }));
-    let record =
-        SnapshotRecord { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
+    let record = SnapshotRecord {
+        index: Some(snapshot.index.get()),
+        term: Some(snapshot.term.get()),
+        conf_state: Some(conf_state),
+    };
     log.push(SNAPSHOT, Some(&record));
     for entry in entries {
         let record = EntryRecord {

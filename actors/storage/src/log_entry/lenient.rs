@@ -196,6 +196,7 @@ mod tests {
     use crate::auth::Access;
     use crate::log_entry::{decode_request, encode_request};
     use crate::mvcc::{OperationKind, Store};
+    use crate::{LogIndex, Term};
 
     #[test]
     fn transactions_beyond_the_limit_of_prost_are_decoded() {
@@ -240,7 +241,10 @@ mod tests {
                 .apply(OperationKind::of_txn(txn), &Access::unrestricted(), None, &mut Vec::new())
                 .unwrap();
             store.finish_batch();
-            assert_eq!(store.view(1, 1, Default::default()).keys(), depth as u64);
+            assert_eq!(
+                store.view(LogIndex::new(1), Term::new(1), Default::default()).keys(),
+                depth as u64
+            );
         }
     }
 

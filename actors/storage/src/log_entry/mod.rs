@@ -1,12 +1,14 @@
 //! The data of raft log entries, in etcd's format: an [`InternalRaftRequest`], or a change of the
 //! members as `ConfChange` with a JSON context.
 
+mod error;
 mod flat_txn;
 mod lenient;
 mod packed;
 pub(crate) mod v2_request;
 
 pub use crate::rules::{Rules, has_put, is_shallow, prepare_txn, puts_deleted_key};
+pub use error::EntryError;
 pub(crate) use flat_txn::choose_flat_branches;
 pub use packed::PackedTxn;
 
@@ -17,6 +19,7 @@ use prost::Message;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 use serde::{Deserialize, Serialize};
 
+use crate::MemberId;
 use crate::cluster::{MemberChange, MemberInfo};
 use crate::version::EtcdVersion;
 
@@ -44,15 +47,15 @@ pub fn encode_request(header: &RequestHeader, op: Op) -> Bytes {
 ///
 /// # Errors
 /// When the data is invalid, or has no operation that this version knows.
-pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), String> {
+pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
     if data.first() == Some(&v2_request::ID_KEY) {
         return v2_request::decode(data);
     }
     let request = match InternalRaftRequest::decode(data.clone()) {
         Ok(request) if request.op.is_some() => request,
-        _ => lenient::decode(data).map_err(|error| error.to_string())?,
+        _ => lenient::decode(data)?,
     };
-    let op = request.op.ok_or("it has no operation that this version knows")?;
+    let op = request.op.ok_or(EntryError::UnknownOperation)?;
     Ok((request.header.unwrap_or_default(), op))
 }
 
@@ -94,7 +97,7 @@ pub fn introduced_in(op: &Op) -> Option<EtcdVersion> {
 
 /// The proposal id of an entry, if the member `proposer` has proposed the entry. For a membership
 /// change, the id is returned for any proposer.
-pub fn proposal_id(entry: &Entry, proposer: u64) -> Option<u64> {
+pub fn proposal_id(entry: &Entry, proposer: MemberId) -> Option<u64> {
     if entry.entry_type() != EntryType::EntryNormal {
         // The upper bits of the id identify the proposer.
         return ConfChange::decode(&entry.data[..]).ok().map(|change| change.id);
@@ -102,7 +105,7 @@ pub fn proposal_id(entry: &Entry, proposer: u64) -> Option<u64> {
     let mut rest = entry.data.strip_prefix(&HEADER_KEY)?;
     let length = prost::decode_length_delimiter(&mut rest).ok()?;
     let origin = Origin::decode(rest.get(..length)?).ok()?;
-    (origin.proposer == proposer).then_some(origin.id)
+    (origin.proposer == proposer.get()).then_some(origin.id)
 }
 
 /// The fields of a [`RequestHeader`] that identify a proposal and its proposer; decoded without
@@ -118,8 +121,8 @@ struct Origin {
 /// The first proposal id of a process of `member_id` that started at `started_ms`. As in etcd, an
 /// id has 16 bits of the member's id, 40 bits of the start time, and room for 256 proposals in each
 /// millisecond. So a later process does not reuse ids.
-pub fn first_proposal_id(member_id: u64, started_ms: u64) -> u64 {
-    member_id << 48 | (started_ms << 24) >> 16
+pub fn first_proposal_id(member_id: MemberId, started_ms: u64) -> u64 {
+    member_id.get() << 48 | (started_ms << 24) >> 16
 }
 
 /// A member as etcd writes it: into its database, and into the context of a `ConfChange`.
@@ -147,14 +150,20 @@ impl From<&MemberInfo> for MemberJson {
     fn from(member: &MemberInfo) -> Self {
         let MemberInfo { id, name, peer_urls, client_urls, is_learner } = member.clone();
         let peer_urls = Some(peer_urls);
-        Self { id, name, peer_urls, client_urls, is_learner, ..Self::default() }
+        Self { id: id.get(), name, peer_urls, client_urls, is_learner, ..Self::default() }
     }
 }
 
 impl From<MemberJson> for MemberInfo {
     fn from(json: MemberJson) -> Self {
         let MemberJson { id, name, peer_urls, client_urls, is_learner, .. } = json;
-        Self { id, name, peer_urls: peer_urls.unwrap_or_default(), client_urls, is_learner }
+        Self {
+            id: MemberId::new(id),
+            name,
+            peer_urls: peer_urls.unwrap_or_default(),
+            client_urls,
+            is_learner,
+        }
     }
 }
 
@@ -163,8 +172,8 @@ impl MemberJson {
         serde_json::to_vec(self).expect("numbers and strings can be written as JSON")
     }
 
-    pub(crate) fn parse(json: &[u8]) -> Result<MemberInfo, String> {
-        serde_json::from_slice::<Self>(json).map(MemberInfo::from).map_err(|e| e.to_string())
+    pub(crate) fn parse(json: &[u8]) -> Result<MemberInfo, serde_json::Error> {
+        serde_json::from_slice::<Self>(json).map(MemberInfo::from)
     }
 }
 
@@ -185,17 +194,17 @@ pub fn conf_change(id: u64, change: &MemberChange) -> ConfChange {
             (change_type.into(), Some(context))
         }
         MemberChange::Promote { id } => {
-            let context = MemberJson { id: *id, is_promote: true, ..MemberJson::default() };
+            let context = MemberJson { id: id.get(), is_promote: true, ..MemberJson::default() };
             (ConfChangeType::AddNode.into(), Some(context))
         }
         MemberChange::Remove { .. } => (ConfChangeType::RemoveNode.into(), None),
         MemberChange::Update { id, peer_urls } => {
             let peer_urls = Some(peer_urls.clone());
-            (UPDATE_NODE, Some(MemberJson { id: *id, peer_urls, ..MemberJson::default() }))
+            (UPDATE_NODE, Some(MemberJson { id: id.get(), peer_urls, ..MemberJson::default() }))
         }
     };
     let context = context.map(|context| context.to_vec()).unwrap_or_default().into();
-    ConfChange { id, change_type, node_id: change.member_id(), context }
+    ConfChange { id, change_type, node_id: change.member_id().get(), context }
 }
 
 /// Writes the limit of learners into an entry of etcd that adds a learner. etcd takes the limit
@@ -215,21 +224,22 @@ pub fn record_max_learners(entry: &mut Entry, max_learners: u32) {
 ///
 /// # Errors
 /// When the data is invalid, or the kind of change is unknown.
-pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, String> {
-    let change = ConfChange::decode(data).map_err(|error| error.to_string())?;
-    let id = change.node_id;
+pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, EntryError> {
+    let change = ConfChange::decode(data)?;
+    let id = MemberId::new(change.node_id);
     if change.change_type == ConfChangeType::RemoveNode as i32 {
         // Clients may ask for the removal of any id, also of 0, which no member has.
         return Ok(MemberChange::Remove { id });
     }
     // etcd also logs an update for any id, including 0.
-    if id == raft::INVALID_ID && change.change_type != UPDATE_NODE {
-        return Err("it is a membership change without a member".to_owned());
+    if id == MemberId::NONE && change.change_type != UPDATE_NODE {
+        return Err(EntryError::NoMember);
     }
     let context: MemberJson = serde_json::from_slice(&change.context)
-        .map_err(|error| format!("it is a membership change with an invalid context: {error}"))?;
-    if context.id != id {
-        return Err(format!("it is a change of member {id:x}, but describes {:x}", context.id));
+        .map_err(|error| EntryError::InvalidContext(error.to_string()))?;
+    let described = MemberId::new(context.id);
+    if described != id {
+        return Err(EntryError::MemberMismatch { changed: id, described });
     }
     match change.change_type {
         UPDATE_NODE => {
@@ -247,7 +257,7 @@ pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, String> {
             let member = MemberInfo { is_learner, ..context.into() };
             Ok(MemberChange::Add { member, max_learners })
         }
-        kind => Err(format!("it is a membership change of kind {kind}, which castd does not know")),
+        kind => Err(EntryError::UnknownChangeType(kind)),
     }
 }
 
@@ -259,6 +269,10 @@ mod tests {
 
     const HEADER: RequestHeader =
         RequestHeader { id: 300, username: String::new(), auth_revision: 0, proposer: 7 };
+
+    const fn id(number: u64) -> MemberId {
+        MemberId::new(number)
+    }
 
     fn put() -> Op {
         Op::Put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() })
@@ -278,23 +292,23 @@ mod tests {
     fn proposal_id_is_found_by_its_proposer_only() {
         let entry = |data| Entry { data, ..Entry::default() };
         let own = entry(encode_request(&HEADER, put()));
-        assert_eq!((proposal_id(&own, 7), proposal_id(&own, 8)), (Some(300), None));
+        assert_eq!((proposal_id(&own, id(7)), proposal_id(&own, id(8))), (Some(300), None));
         let header_last = InternalRaftRequest { header: Some(HEADER), op: Some(put()) };
         for foreign in [Bytes::new(), header_last.encode_to_vec().into(), own.data.slice(..5)] {
-            assert_eq!(proposal_id(&entry(foreign), 7), None);
+            assert_eq!(proposal_id(&entry(foreign), id(7)), None);
         }
     }
 
     #[test]
     fn proposal_ids_of_later_process_are_higher() {
-        let id = |started_ms| first_proposal_id(0xffff_0000_0000_1234, started_ms);
-        assert_eq!(id(1), 0x1234_0000_0000_0100);
-        assert_eq!(id((1 << 40) + 1), id(1), "40 bits are 34 years");
+        let first = |started_ms| first_proposal_id(id(0xffff_0000_0000_1234), started_ms);
+        assert_eq!(first(1), 0x1234_0000_0000_0100);
+        assert_eq!(first((1 << 40) + 1), first(1), "40 bits are 34 years");
     }
 
-    fn member(id: u64, is_learner: bool) -> MemberInfo {
-        let peer_urls = vec![format!("http://{id}")];
-        MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() }
+    fn member(number: u64, is_learner: bool) -> MemberInfo {
+        let peer_urls = vec![format!("http://{number}")];
+        MemberInfo { id: id(number), peer_urls, is_learner, ..MemberInfo::default() }
     }
 
     /// etcd 3.7 writes the same contexts, apart from fields that are false.
@@ -312,12 +326,20 @@ mod tests {
                 0,
                 r#"{"id":18446744073709551615,"peerURLs":["http://18446744073709551615"]}"#,
             ),
-            (MemberChange::Promote { id: 9 }, 0, r#"{"id":9,"peerURLs":null,"isPromote":true}"#),
-            (MemberChange::Remove { id: 9 }, 1, ""),
-            (MemberChange::Remove { id: 0 }, 1, ""),
-            (MemberChange::Update { id: 0, peer_urls: Vec::new() }, 2, r#"{"id":0,"peerURLs":[]}"#),
             (
-                MemberChange::Update { id: 9, peer_urls: urls },
+                MemberChange::Promote { id: id(9) },
+                0,
+                r#"{"id":9,"peerURLs":null,"isPromote":true}"#,
+            ),
+            (MemberChange::Remove { id: id(9) }, 1, ""),
+            (MemberChange::Remove { id: id(0) }, 1, ""),
+            (
+                MemberChange::Update { id: id(0), peer_urls: Vec::new() },
+                2,
+                r#"{"id":0,"peerURLs":[]}"#,
+            ),
+            (
+                MemberChange::Update { id: id(9), peer_urls: urls },
                 2,
                 r#"{"id":9,"peerURLs":["http://9"]}"#,
             ),
@@ -330,20 +352,20 @@ mod tests {
             let data = Bytes::from(encoded.encode_to_vec());
             assert_eq!(decode_member_change(&data).as_ref(), Ok(&change));
             let entry = Entry { entry_type, data, ..Entry::default() };
-            assert_eq!(proposal_id(&entry, 7), Some(5));
+            assert_eq!(proposal_id(&entry, id(7)), Some(5));
         }
     }
 
     #[test]
     fn invalid_member_change_is_an_error() {
-        let valid = conf_change(1, &MemberChange::Promote { id: 9 });
+        let valid = conf_change(1, &MemberChange::Promote { id: id(9) });
         for (change, text) in [
             (ConfChange { node_id: 0, ..valid.clone() }, "without a member"),
             (ConfChange { node_id: 8, ..valid.clone() }, "change of member 8, but describes 9"),
             (ConfChange { context: "{".into(), ..valid.clone() }, "invalid context"),
             (ConfChange { change_type: 4, ..valid }, "of kind 4"),
         ] {
-            let error = decode_member_change(&change.encode_to_vec()).unwrap_err();
+            let error = decode_member_change(&change.encode_to_vec()).unwrap_err().to_string();
             assert!(error.contains(text), "{error}");
         }
         assert!(decode_member_change(&[0xff; 3]).is_err());

@@ -11,7 +11,7 @@ use castd_proto::etcdserverpb::{
 };
 use prost::Message;
 
-use super::MemberJson;
+use super::{EntryError, MemberJson};
 use crate::cluster::MemberInfo;
 
 pub(crate) const VERSION_PATH: &str = "/0/version";
@@ -35,8 +35,8 @@ pub(crate) struct Request {
 }
 
 /// Translates the request into the operation with the same effect.
-pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), String> {
-    let request = Request::decode(data.clone()).map_err(|error| error.to_string())?;
+pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
+    let request = Request::decode(data.clone())?;
     let path = String::from_utf8_lossy(request.path());
     let value = String::from_utf8_lossy(request.value());
     let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_suffix(ATTRIBUTES));
@@ -45,14 +45,15 @@ pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), String> {
             Op::ClusterVersionSet(ClusterVersionSetRequest { ver: value.into_owned() })
         }
         ("PUT", Some(id)) => {
-            let member_id = u64::from_str_radix(id, 16).map_err(|error| error.to_string())?;
-            let MemberInfo { name, client_urls, .. } = MemberJson::parse(value.as_bytes())?;
+            let member_id = u64::from_str_radix(id, 16).map_err(EntryError::InvalidMemberId)?;
+            let MemberInfo { name, client_urls, .. } = MemberJson::parse(value.as_bytes())
+                .map_err(|error| EntryError::InvalidAttributes(error.to_string()))?;
             let member_attributes = Some(MemberAttributes { name, client_urls });
             Op::ClusterMemberAttrSet(ClusterMemberAttrSetRequest { member_id, member_attributes })
         }
         ("PUT" | "POST" | "DELETE" | "SYNC", _) if !path.starts_with("/0/") => {
             // `V2Request` has the same field numbers as etcd's v2 request.
-            Op::V2(V2Request::decode(data).map_err(|error| error.to_string())?)
+            Op::V2(V2Request::decode(data)?)
         }
         // Other requests, such as reads, have no effect.
         _ => Op::Range(RangeRequest::default()),

@@ -29,7 +29,7 @@ use crate::auth::{Access, Caller};
 use crate::cluster::ClusterState;
 use crate::mvcc::check_txn_access;
 use crate::rules::{has_put, puts_deleted_key};
-use crate::{Error, EtcdVersion};
+use crate::{Error, EtcdVersion, MemberId};
 
 /// The number of learners that this version allows with `--max-learners` set to `configured`.
 pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
@@ -99,7 +99,7 @@ fn outer_requests(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
 ///
 /// # Errors
 /// [`Error::LearnerUpdateUnsafe`].
-pub fn check_update(id: u64, cluster: &ClusterState, peer: Program) -> Result<(), Error> {
+pub fn check_update(id: MemberId, cluster: &ClusterState, peer: Program) -> Result<(), Error> {
     let is_learner = cluster.members.get(&id).is_some_and(|member| member.is_learner);
     if is_learner && peer.has(Difference::LearnerUpdate) {
         Err(Error::LearnerUpdateUnsafe)

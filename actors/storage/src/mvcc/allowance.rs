@@ -10,7 +10,7 @@ use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::reader::{ReadError, Reader};
 use crate::Revision;
-use crate::block_file::MayWait;
+use crate::block_file::WaitPolicy;
 
 /// A range request at a point of the history, which may be inside a transaction. It selects the
 /// same pairs in every view that contains this point.
@@ -52,12 +52,12 @@ impl Allowance {
     }
 
     /// Reads the pairs of the next result, or defers them and returns an empty response.
-    pub(super) fn read(
+    pub(super) fn read<W: WaitPolicy>(
         &mut self,
         reader: &Reader<'_>,
         request: &RangeRequest,
-        wait: Option<MayWait>,
-    ) -> Result<RangeResponse, ReadError> {
+        wait: W,
+    ) -> Result<RangeResponse, ReadError<W::Miss>> {
         let response = reader.range_within(request, &mut self.left_bytes, wait)?;
         if response.is_none() {
             let selection =

@@ -17,25 +17,36 @@ use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::codec::{self, CodecError};
 use crate::format1;
 use crate::v2::V2Store;
-use crate::{Revision, marks};
+use crate::{ClusterId, MemberId, Revision, marks};
 
 /// The part of the state that is not in records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct StoreMeta {
     /// The cluster this state belongs to.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The member this state belongs to.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The newest revision.
     pub revision: i64,
     /// The compact revision.
     pub compact_revision: i64,
-    /// The leases: id, granted seconds, seconds left at their last lease checkpoint.
-    pub leases: Vec<(i64, i64, i64)>,
+    /// The leases.
+    pub leases: Vec<LeaseMeta>,
     /// Members, alarms, version and users.
     pub cluster: ClusterState,
     /// Where the state comes from.
     pub origin: Origin,
+}
+
+/// A lease without its keys, as checkpoints and snapshots store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct LeaseMeta {
+    /// The lease's id.
+    pub id: i64,
+    /// Granted time to live in seconds.
+    pub ttl_s: i64,
+    /// Seconds left at the last lease checkpoint, 0 when there was none.
+    pub remaining_s: i64,
 }
 
 /// Where a checkpoint's state comes from. This decides what recovery expects of the raft log.
@@ -152,10 +163,10 @@ impl Store {
         self.compact_revision = meta.compact_revision;
         self.compaction.mark_tombstones(&mut self.log, meta.compact_revision);
         self.compaction.start_after(meta.compact_revision);
-        for (id, ttl_s, remaining_s) in &meta.leases {
+        for lease in &meta.leases {
             // Ids are unique: they come from a map.
-            let _ = self.leases.grant(*id, *ttl_s);
-            self.leases.checkpoint(*id, *remaining_s);
+            let _ = self.leases.grant(lease.id, lease.ttl_s);
+            self.leases.checkpoint(lease.id, lease.remaining_s);
         }
         for (key, entry) in self.index.iter_from(b"") {
             self.leases.attach(key, 0, entry.lease);
@@ -163,8 +174,11 @@ impl Store {
     }
 
     /// The leases as in [`StoreMeta::leases`].
-    pub fn lease_meta(&self) -> Vec<(i64, i64, i64)> {
-        self.leases.iter().map(|(id, lease)| (id, lease.ttl_s, lease.remaining_s)).collect()
+    pub fn lease_meta(&self) -> Vec<LeaseMeta> {
+        self.leases
+            .iter()
+            .map(|(id, lease)| LeaseMeta { id, ttl_s: lease.ttl_s, remaining_s: lease.remaining_s })
+            .collect()
     }
 
     /// Size of the values in bytes that are in no checkpoint yet.

@@ -14,7 +14,7 @@ use super::log::LogBlock;
 use super::*;
 use crate::auth::Access;
 use crate::block_file::{MayWait, NoWait};
-use crate::{KeyRange, Revision};
+use crate::{KeyRange, LogIndex, Revision, Term};
 
 fn put(store: &mut Store, key: impl Into<Bytes>) {
     let request = PutRequest { key: key.into(), ..PutRequest::default() };
@@ -31,7 +31,7 @@ fn delete(store: &mut Store, key: &'static str, range_end: &'static str) {
 }
 
 fn view(store: &Store) -> View {
-    store.view(1, 1, Arc::default())
+    store.view(LogIndex::new(1), Term::new(1), Arc::default())
 }
 
 /// A copy of `store`, as a member that receives it as a snapshot would load it.

@@ -100,6 +100,15 @@ impl LogBlock {
     }
 }
 
+/// The size of the store, as etcd's `dbSize` and `dbSizeInUse`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DbSizes {
+    /// Size of all records, including dead records that are not freed yet.
+    pub total_bytes: u64,
+    /// Size of the live records.
+    pub in_use_bytes: u64,
+}
+
 type Chunk = Vec<LogBlock>;
 
 /// The position of a sealed block.
@@ -135,8 +144,8 @@ impl RevisionLog {
     }
 
     /// Size of all records in bytes, with and without the dead records.
-    pub fn sizes(&self) -> (u64, u64) {
-        (self.bytes, self.bytes - self.dead_bytes)
+    pub fn sizes(&self) -> DbSizes {
+        DbSizes { total_bytes: self.bytes, in_use_bytes: self.bytes - self.dead_bytes }
     }
 
     /// Size of the values that are not on disk yet.

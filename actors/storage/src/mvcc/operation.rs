@@ -11,10 +11,10 @@ use castd_proto::etcdserverpb::{
 use super::allowance::{Allowance, DeferredRanges};
 use super::store::Store;
 use super::view::View;
-use crate::Error;
 use crate::auth::{Access, Secret};
 use crate::log_entry::PackedTxn;
 use crate::v2::{Event, V2Error};
+use crate::{Error, Term};
 
 macro_rules! operation_names {
     ($($name:ident,)*) => {
@@ -120,7 +120,7 @@ pub struct Applied {
     /// The store's revision after the operation.
     pub revision: i64,
     /// The applied term of the first view that includes the operation.
-    pub term: u64,
+    pub term: Term,
     /// The response, without the outer header.
     pub outcome: Outcome,
     /// The pairs that are too large for `outcome`.

@@ -1,6 +1,7 @@
 //! Range reads at the newest or an older revision.
 
 use std::borrow::Borrow;
+use std::convert::Infallible;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -11,29 +12,30 @@ use super::index::{Entry, Index};
 use super::log::{BLOCKS_AHEAD, RevisionLog};
 use super::record::Record;
 use super::shortcuts::Shortcuts;
-use crate::block_file::{MayWait, NotInMemory, WaitPolicy};
+use crate::block_file::WaitPolicy;
 use crate::{Error, KeyRange, Revision};
 
-/// Why a read has no result.
+/// Why a read has no result. `M` is the [`WaitPolicy::Miss`] of the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadError {
+pub enum ReadError<M> {
     /// The client gets this error.
     Refused(Error),
-    /// A value must be read from the disk. Repeat the read on a thread that may wait.
-    NotInMemory,
-    /// Many values must be read from the disk, or copied from the page cache.
-    ManyNotInMemory,
+    /// A value must be read from the disk, or many values must be copied from the page cache.
+    /// Repeat the read on a thread that may wait.
+    NotInMemory(M),
 }
 
-impl From<Error> for ReadError {
+impl<M> From<Error> for ReadError<M> {
     fn from(error: Error) -> Self {
         Self::Refused(error)
     }
 }
 
-impl From<NotInMemory> for ReadError {
-    fn from(_: NotInMemory) -> Self {
-        Self::NotInMemory
+/// A read that may wait for the disk finds all values, so only the client's error remains.
+impl From<ReadError<Infallible>> for Error {
+    fn from(error: ReadError<Infallible>) -> Self {
+        let ReadError::Refused(error) = error;
+        error
     }
 }
 
@@ -52,16 +54,6 @@ const CHANGES_PER_LOOKUP: usize = 8;
 
 /// Up to this many keys, looking up each key is cheaper than counting the changes since a revision.
 const FEW_KEYS: usize = if cfg!(test) { 2 } else { 64 };
-
-impl ReadError {
-    /// The client's error, after a read that may wait for the disk.
-    pub fn after_waiting(self) -> Error {
-        match self {
-            Self::Refused(error) => error,
-            _ => unreachable!("a read that may wait finds all values"),
-        }
-    }
-}
 
 /// The data that a read needs. A transaction reads its own changes from `pending`, which is empty
 /// for a published view.
@@ -202,12 +194,12 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`Error::FutureRevision`] or [`Error::Compacted`].
-    pub(super) fn range_within(
+    pub(super) fn range_within<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
         left_bytes: &mut usize,
-        wait: Option<MayWait>,
-    ) -> Result<Option<RangeResponse>, ReadError> {
+        wait: W,
+    ) -> Result<Option<RangeResponse>, ReadError<W::Miss>> {
         let Some(mut response) = self.page(request, left_bytes, wait)? else { return Ok(None) };
         let has_whole_range = request.limit <= 0 && !request.count_only && !has_filters(request);
         response.count = if has_whole_range {
@@ -219,12 +211,12 @@ impl<'a> Reader<'a> {
     }
 
     /// As [`Self::range_within`], without the count.
-    fn page(
+    fn page<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
         left_bytes: &mut usize,
-        wait: Option<MayWait>,
-    ) -> Result<Option<RangeResponse>, ReadError> {
+        wait: W,
+    ) -> Result<Option<RangeResponse>, ReadError<W::Miss>> {
         self.check_revision(request.revision)?;
         if request.count_only {
             return Ok(Some(RangeResponse::default()));
@@ -246,7 +238,7 @@ impl<'a> Reader<'a> {
             if size_bytes(&found, true) > *left_bytes {
                 return Ok(None);
             }
-            read_values(&mut found, wait)?;
+            read_values(&mut found, wait).map_err(ReadError::NotInMemory)?;
         }
         sort(&mut found, request);
         let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -266,7 +258,7 @@ impl<'a> Reader<'a> {
                 found.record.value = Bytes::new();
             }
         } else if !sorts_by_value {
-            read_values(&mut found, wait)?;
+            read_values(&mut found, wait).map_err(ReadError::NotInMemory)?;
         }
         let kvs = found.into_iter().map(|found| found.record.into_key_value()).collect();
         Ok(Some(RangeResponse { header: None, kvs, more, count: 0 }))
@@ -342,9 +334,11 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads the values of the found records, block by block.
-pub(super) fn read_values(found: &mut [Found<'_>], wait: Option<MayWait>) -> Result<(), ReadError> {
-    if !wait.may_wait() && saved_bytes(found) > COPIED_BYTES_MAX {
-        return Err(ReadError::ManyNotInMemory);
+pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Result<(), W::Miss> {
+    if let Err(miss) = wait.permission()
+        && saved_bytes(found) > COPIED_BYTES_MAX
+    {
+        return Err(miss);
     }
     if let [Found { record, at: Some((block, slot)) }] = found {
         record.value = block.value(*slot, wait)?;

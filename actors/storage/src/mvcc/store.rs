@@ -17,7 +17,7 @@ use super::allowance::Allowance;
 use super::compaction::{Compaction, Room, ScrubProgress};
 use super::index::{Entry, Index};
 use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
-use super::log::RevisionLog;
+use super::log::{DbSizes, RevisionLog};
 use super::reader::Reader;
 use super::record::Record;
 use super::shared_key::SharedKey;
@@ -26,7 +26,7 @@ use super::view::View;
 use crate::auth::Access;
 use crate::block_file::{BlockFiles, MayWait};
 use crate::cluster::ClusterState;
-use crate::{Error, KeyRange, Revision};
+use crate::{Error, KeyRange, LogIndex, Revision, Term};
 
 /// The compact revision before the first compaction, as in etcd.
 const NEVER_COMPACTED: i64 = -1;
@@ -146,7 +146,7 @@ impl Store {
     }
 
     /// As [`View::db_sizes`].
-    pub fn db_sizes(&self) -> (u64, u64) {
+    pub fn db_sizes(&self) -> DbSizes {
         self.log.sizes()
     }
 
@@ -463,7 +463,12 @@ impl Store {
     }
 
     /// An immutable view of the store. Must be called between two batches.
-    pub fn view(&self, applied_index: u64, applied_term: u64, cluster: Arc<ClusterState>) -> View {
+    pub fn view(
+        &self,
+        applied_index: LogIndex,
+        applied_term: Term,
+        cluster: Arc<ClusterState>,
+    ) -> View {
         debug_assert!(self.batch.pending.is_empty(), "a view would show a part of a batch");
         debug_assert!(self.compact_revision <= self.revision, "a future revision is compacted");
         View {
@@ -503,7 +508,7 @@ impl Store {
         let request =
             RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
         allowance
-            .read(&reader, &request, Some(MayWait::writer()))
+            .read(&reader, &request, MayWait::writer())
             .expect("the writer can always read the newest revision")
             .kvs
     }

@@ -14,11 +14,11 @@ use proptest::prelude::*;
 
 use super::{Block, LogBlock, ReadError, Store, StoreMeta, View};
 use crate::auth::Access;
-use crate::block_file::MayWait;
+use crate::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
 use crate::checkpoint::{CheckpointJob, CheckpointStore, Reclaim};
 use crate::cluster::ClusterState;
 use crate::sim::{SimDisk, open_checkpoints};
-use crate::{Error, Revision};
+use crate::{Error, LogIndex, Revision, Term};
 
 pub(super) const WAIT: MayWait = MayWait::writer();
 
@@ -184,7 +184,7 @@ pub(super) fn defragment(store: &mut Store) {
 }
 
 pub(super) fn view(store: &Store) -> View {
-    store.view(1, 1, Arc::new(ClusterState::default()))
+    store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default()))
 }
 
 fn meta(store: &Store) -> StoreMeta {
@@ -204,8 +204,8 @@ fn open(disk: &SimDisk) -> Box<dyn CheckpointStore> {
 pub(super) fn save(store: &mut Store, disk: &SimDisk) {
     store.seal_blocks();
     let written = open(disk).write(&CheckpointJob {
-        applied_index: 1,
-        applied_term: 1,
+        applied_index: LogIndex::new(1),
+        applied_term: Term::new(1),
         meta: meta(store).to_bytes(),
         reclaim: Reclaim::Paced,
         is_urgent: false,
@@ -256,7 +256,7 @@ fn check(store: &Store, model: &Model) {
             revision,
             ..RangeRequest::default()
         };
-        let found = view.range(&request, &Access::unrestricted(), Some(WAIT));
+        let found = view.range(&request, &Access::unrestricted(), WAIT);
         if revision < model.compacted {
             assert_eq!(found, Err(Error::Compacted.into()), "at {revision}");
             continue;
@@ -273,7 +273,7 @@ fn check(store: &Store, model: &Model) {
         let expected: Vec<(Bytes, Pair)> = state.unwrap_or_default().into_iter().collect();
         assert_eq!(found, expected, "at revision {revision}");
         let count = RangeRequest { count_only: true, ..request };
-        let found = view.range(&count, &Access::unrestricted(), None).unwrap();
+        let found = view.range(&count, &Access::unrestricted(), NoWait).unwrap();
         assert_eq!(found.count, expected.len() as i64);
     }
 }
@@ -365,6 +365,16 @@ fn deletion_at_the_compact_revision_stays_until_the_next_compaction() {
     assert_eq!(left, [key(2)]);
 }
 
+/// The value of the first pair that `request` finds.
+fn read_value<W: WaitPolicy>(
+    store: &Store,
+    request: &RangeRequest,
+    wait: W,
+) -> Result<Bytes, ReadError<W::Miss>> {
+    let found = view(store).range(request, &Access::unrestricted(), wait)?;
+    Ok(found.kvs[0].value.clone())
+}
+
 #[test]
 fn value_on_disk_is_read_only_with_permission_to_wait() {
     let mut store = Store::default();
@@ -374,16 +384,12 @@ fn value_on_disk_is_read_only_with_permission_to_wait() {
     store.put(put, &Access::unrestricted()).unwrap();
     store.finish_batch();
     let request = RangeRequest { key: key(1), ..RangeRequest::default() };
-    let read = |store: &Store, wait| {
-        let found = view(store).range(&request, &Access::unrestricted(), wait);
-        found.map(|found| found.kvs[0].value.clone())
-    };
-    assert_eq!(read(&store, None), Ok(value.clone()));
+    assert_eq!(read_value(&store, &request, NoWait), Ok(value.clone()));
     save(&mut store, &disk);
-    assert_eq!(read(&store, None), Err(ReadError::NotInMemory));
-    assert_eq!(read(&store, Some(WAIT)), Ok(value));
-    let keys_only = RangeRequest { keys_only: true, ..request.clone() };
-    assert!(view(&store).range(&keys_only, &Access::unrestricted(), None).is_ok());
+    assert_eq!(read_value(&store, &request, NoWait), Err(ReadError::NotInMemory(NotInMemory)));
+    assert_eq!(read_value(&store, &request, WAIT), Ok(value));
+    let keys_only = RangeRequest { keys_only: true, ..request };
+    assert!(view(&store).range(&keys_only, &Access::unrestricted(), NoWait).is_ok());
 }
 
 #[test]

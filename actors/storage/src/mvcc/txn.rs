@@ -136,9 +136,7 @@ impl Store {
                     self.writes.ranges += u64::from(needs_response);
                     let reader = self.reader(Some(transaction));
                     let Some(allowance) = &mut transaction.allowance else { continue };
-                    let mut response = allowance
-                        .read(&reader, &range, Some(MayWait::writer()))
-                        .map_err(ReadError::after_waiting)?;
+                    let mut response = allowance.read(&reader, &range, MayWait::writer())?;
                     response.header = self.header(transaction);
                     Some(Response::ResponseRange(response))
                 }
@@ -180,16 +178,17 @@ impl View {
     /// The errors of `access`, [`Error::Compacted`], [`Error::FutureRevision`], and
     /// [`Error::KeyNotFound`] for an operation that is not a range. [`ReadError::NotInMemory`] if
     /// `wait` does not permit a read from the disk.
-    pub fn read_txn(
+    pub fn read_txn<W: WaitPolicy>(
         &self,
         request: &TxnRequest,
         access: &Access,
-        wait: Option<MayWait>,
+        wait: W,
         allowance: &mut Allowance,
-    ) -> Result<(TxnResponse, u64), ReadError> {
+    ) -> Result<(TxnResponse, u64), ReadError<W::Miss>> {
         check_access(request, access, &|_| Err(Error::KeyNotFound))?;
         let reader = self.reader();
-        let Evaluation { succeeded, compared } = reader.evaluate(&request.compare, wait)?;
+        let Evaluation { succeeded, compared } =
+            reader.evaluate(&request.compare, wait).map_err(ReadError::NotInMemory)?;
         let mut responses = Vec::new();
         for op in operations(request, succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else {

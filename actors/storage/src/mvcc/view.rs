@@ -8,14 +8,14 @@ use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use super::allowance::Allowance;
 use super::index::{Entry, Index};
 use super::leases::LeasedKeys;
-use super::log::RevisionLog;
+use super::log::{DbSizes, RevisionLog};
 use super::reader::{ReadError, Reader};
 use super::record::Record;
 use super::shortcuts::Shortcuts;
 use crate::auth::Access;
 use crate::block_file::{MayWait, WaitPolicy};
 use crate::cluster::ClusterState;
-use crate::{KeyRange, Revision};
+use crate::{KeyRange, LogIndex, Revision, Term};
 
 /// The state after one batch of operations. It never changes, so readers need no lock and long
 /// scans do not block writes.
@@ -28,8 +28,8 @@ pub struct View {
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
     pub(super) is_scrubbed: bool,
-    pub(super) applied_index: u64,
-    pub(super) applied_term: u64,
+    pub(super) applied_index: LogIndex,
+    pub(super) applied_term: Term,
     pub(super) cluster: Arc<ClusterState>,
 }
 
@@ -62,12 +62,12 @@ impl View {
     }
 
     /// Raft index of the last applied entry.
-    pub fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> LogIndex {
         self.applied_index
     }
 
     /// Raft term of the last applied entry.
-    pub fn applied_term(&self) -> u64 {
+    pub fn applied_term(&self) -> Term {
         self.applied_term
     }
 
@@ -81,12 +81,12 @@ impl View {
     /// # Errors
     /// The errors of `access`, `FutureRevision` or `Compacted`. [`ReadError::NotInMemory`] if
     /// `wait` does not permit a read from the disk.
-    pub fn range(
+    pub fn range<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
         access: &Access,
-        wait: Option<MayWait>,
-    ) -> Result<RangeResponse, ReadError> {
+        wait: W,
+    ) -> Result<RangeResponse, ReadError<W::Miss>> {
         self.range_within(request, access, wait, &mut Allowance::new(usize::MAX))
     }
 
@@ -94,13 +94,13 @@ impl View {
     ///
     /// # Errors
     /// As [`Self::range`].
-    pub fn range_within(
+    pub fn range_within<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
         access: &Access,
-        wait: Option<MayWait>,
+        wait: W,
         allowance: &mut Allowance,
-    ) -> Result<RangeResponse, ReadError> {
+    ) -> Result<RangeResponse, ReadError<W::Miss>> {
         access.check_read(&request.key, &request.range_end)?;
         allowance.read(&self.reader(), request, wait)
     }
@@ -121,15 +121,18 @@ impl View {
     }
 
     /// [`Self::db_size`] and [`Self::db_size_in_use`].
-    pub fn db_sizes(&self) -> (u64, u64) {
+    pub fn db_sizes(&self) -> DbSizes {
         self.log.sizes()
     }
 
     /// [`Self::db_size`] and [`Self::db_size_in_use`] for status and metrics. Each is at least one
     /// page, as in etcd, because tools and alerts divide one by the other.
-    pub fn reported_db_sizes(&self) -> (u64, u64) {
+    pub fn reported_db_sizes(&self) -> DbSizes {
         const PAGE_BYTES: u64 = 4096;
-        (self.db_size().max(PAGE_BYTES), self.db_size_in_use().max(PAGE_BYTES))
+        DbSizes {
+            total_bytes: self.db_size().max(PAGE_BYTES),
+            in_use_bytes: self.db_size_in_use().max(PAGE_BYTES),
+        }
     }
 
     /// Size of the values in bytes that are in no checkpoint yet.

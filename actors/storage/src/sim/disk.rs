@@ -130,6 +130,15 @@ fn split(path: &Path) -> io::Result<(&Path, String)> {
     Ok((parent, name.to_owned()))
 }
 
+/// Numbers of operations on the files of a [`SimDisk`], including failed operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IoCounts {
+    /// Syncs of files.
+    pub syncs: u64,
+    /// Writes to files.
+    pub writes: u64,
+}
+
 /// The simulated disk; clones share it.
 ///
 /// The content of a file is durable after a sync of the file. A changed name is durable after a
@@ -222,9 +231,9 @@ impl SimDisk {
 
     /// Number of syncs and writes of files so far.
     #[must_use]
-    pub fn syncs_and_writes(&self) -> (u64, u64) {
+    pub fn syncs_and_writes(&self) -> IoCounts {
         let state = self.0.lock();
-        (state.syncs, state.writes)
+        IoCounts { syncs: state.syncs, writes: state.writes }
     }
 
     /// The current content of a file; `None` if it does not exist.

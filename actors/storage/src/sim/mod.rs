@@ -10,5 +10,5 @@ mod volumes;
 #[cfg(test)]
 mod tests;
 
-pub use disk::SimDisk;
+pub use disk::{IoCounts, SimDisk};
 pub use volumes::open_checkpoints;

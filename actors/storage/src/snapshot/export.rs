@@ -8,9 +8,20 @@ use raft::eraftpb::{ConfState, Message};
 
 use super::stream::{Encoder, Header};
 use crate::mvcc::{LogBlock, StoreMeta, View};
+use crate::{LogIndex, Term};
 
 /// Blocks that are read into the page cache before they are sent.
 const BLOCKS_AHEAD: usize = 8;
+
+/// An [`Export`] is older than the snapshot that raft asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the state is at {exported}, raft at {requested}")]
+pub struct StaleExport {
+    /// The applied index of the export.
+    pub exported: LogIndex,
+    /// The index of the snapshot that raft asked for.
+    pub requested: LogIndex,
+}
 
 /// The state at one applied index. The state stays in memory until the export and its pieces are
 /// dropped. Writes continue meanwhile.
@@ -41,12 +52,12 @@ impl Export {
     }
 
     /// Raft index of the last entry in the state.
-    pub fn index(&self) -> u64 {
+    pub fn index(&self) -> LogIndex {
         self.view.applied_index()
     }
 
     /// Raft term of the last entry in the state.
-    pub fn term(&self) -> u64 {
+    pub fn term(&self) -> Term {
         self.view.applied_term()
     }
 
@@ -60,13 +71,14 @@ impl Export {
     ///
     /// # Errors
     /// When this state is older than the snapshot that raft asked for.
-    pub fn set_metadata(&self, message: &mut Message) -> Result<(), String> {
+    pub fn set_metadata(&self, message: &mut Message) -> Result<(), StaleExport> {
         let metadata = message.mut_snapshot().mut_metadata();
-        if self.index() < metadata.index {
-            return Err(format!("the state is at {}, raft at {}", self.index(), metadata.index));
+        let requested = LogIndex::new(metadata.index);
+        if self.index() < requested {
+            return Err(StaleExport { exported: self.index(), requested });
         }
-        metadata.index = self.index();
-        metadata.term = self.term();
+        metadata.index = self.index().get();
+        metadata.term = self.term().get();
         metadata.conf_state = Some(self.conf_state());
         message.mut_snapshot().clear_data();
         Ok(())

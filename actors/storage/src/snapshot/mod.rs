@@ -12,6 +12,6 @@ mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use export::Export;
+pub use export::{Export, StaleExport};
 pub use receive::{ReceivedSnapshot, SnapshotReceiver, fuzz_stream};
 pub use stream::SnapshotError;

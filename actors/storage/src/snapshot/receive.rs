@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use super::stream::{Decoder, Encoder, Header, Item, SnapshotError};
 use crate::block_file::{BlockFiles, ReceivedFiles};
 use crate::mvcc::{Loader, Store, StoreMeta};
+use crate::{EntryId, LogIndex, Term};
 
 /// Receives a snapshot and checks all of it. The state has no effect until it is installed.
 #[derive(Debug, Default)]
@@ -50,39 +51,43 @@ impl SnapshotReceiver {
         decoder.finish()?;
         let Header { index, term, meta } = *header.ok_or(SnapshotError::CutShort { bytes })?;
         let (store, files) = loader.finish(&meta)?;
-        Ok(ReceivedSnapshot { index, term, state: Box::new((store, meta)), files })
+        Ok(ReceivedSnapshot {
+            applied: EntryId { index, term },
+            state: Box::new((store, meta)),
+            files,
+        })
     }
 }
 
 /// The complete state of another member, which can be installed.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
-    index: u64,
-    term: u64,
+    /// The last entry in the state.
+    applied: EntryId,
     state: Box<(Store, StoreMeta)>,
     files: ReceivedFiles,
 }
 
 impl ReceivedSnapshot {
-    /// The state at this index and term, with some of its values in `dir`.
+    /// The state after the entry `applied`, with some of its values in `dir`.
     pub(crate) fn new(
-        (index, term): (u64, u64),
+        applied: EntryId,
         store: Store,
         meta: StoreMeta,
         dir: Arc<BlockFiles>,
     ) -> Self {
         let files = ReceivedFiles { dir: Some(dir), numbers: store.file_numbers() };
-        Self { index, term, state: Box::new((store, meta)), files }
+        Self { applied, state: Box::new((store, meta)), files }
     }
 
     /// Raft index of the last entry in the state.
-    pub fn index(&self) -> u64 {
-        self.index
+    pub fn index(&self) -> LogIndex {
+        self.applied.index
     }
 
     /// Raft term of the last entry in the state.
-    pub fn term(&self) -> u64 {
-        self.term
+    pub fn term(&self) -> Term {
+        self.applied.term
     }
 
     /// The part of the state that is not in records. Its member id is the sender's.

@@ -11,10 +11,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::Revision;
 use crate::block_file::MayWait;
 use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, StoreMeta};
+use crate::{LogIndex, Revision, Term};
 
 const MAGIC: &[u8; 8] = b"castsnap";
 /// The format that this program writes, and the newest that it reads.
@@ -68,9 +68,9 @@ pub enum SnapshotError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     /// Raft index of the last entry in the state.
-    pub(super) index: u64,
+    pub(super) index: LogIndex,
     /// Raft term of the last entry in the state.
-    pub(super) term: u64,
+    pub(super) term: Term,
     /// The rest of the state. Its member id is the sender's.
     pub(super) meta: StoreMeta,
 }
@@ -78,8 +78,8 @@ pub(super) struct Header {
 impl Header {
     fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.extend_from_slice(&self.index.to_le_bytes());
-        out.extend_from_slice(&self.term.to_le_bytes());
+        out.extend_from_slice(&self.index.get().to_le_bytes());
+        out.extend_from_slice(&self.term.get().to_le_bytes());
         out.extend_from_slice(&self.meta.to_bytes());
         out
     }
@@ -95,7 +95,7 @@ impl Header {
         if index == 0 || term == 0 || !has_valid_revisions {
             return Err(CodecError::OutOfRange);
         }
-        Ok(Self { index, term, meta })
+        Ok(Self { index: LogIndex::new(index), term: Term::new(term), meta })
     }
 }
 

@@ -10,13 +10,16 @@ use castd_proto::etcdserverpb::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::Revision;
 use crate::auth::Access;
 use crate::block_file::MayWait;
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::mvcc::{Origin, Record, Store, StoreMeta, View};
+use crate::{ClusterId, LogIndex, MemberId, Revision, Term};
 
 const WAIT: MayWait = MayWait::writer();
+const INDEX: LogIndex = LogIndex::new(77);
+const TERM: Term = Term::new(4);
+const CLUSTER: ClusterId = ClusterId::new(9);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
@@ -77,7 +80,10 @@ pub(crate) fn filled(steps: &[Step]) -> Store {
 }
 
 fn cluster() -> ClusterState {
-    let member = |id, is_learner| (id, MemberInfo { id, is_learner, ..MemberInfo::default() });
+    let member = |id, is_learner| {
+        let id = MemberId::new(id);
+        (id, MemberInfo { id, is_learner, ..MemberInfo::default() })
+    };
     let members = [member(1, false), member(2, false), member(3, true)].into();
     let mut cluster = ClusterState { members, ..ClusterState::default() };
     let path = Bytes::from_static(b"/1/key");
@@ -86,13 +92,13 @@ fn cluster() -> ClusterState {
 }
 
 fn view(store: &Store) -> View {
-    store.view(77, 4, Arc::new(cluster()))
+    store.view(INDEX, TERM, Arc::new(cluster()))
 }
 
 fn export(store: &Store) -> Export {
     let meta = StoreMeta {
-        cluster_id: 9,
-        member_id: 1,
+        cluster_id: CLUSTER,
+        member_id: MemberId::new(1),
         revision: store.revision(),
         compact_revision: store.compact_revision(),
         leases: store.lease_meta(),
@@ -127,7 +133,7 @@ proptest! {
     ) {
         let source = filled(&steps);
         let sent = export(&source);
-        prop_assert_eq!((sent.index(), sent.term()), (77, 4));
+        prop_assert_eq!((sent.index(), sent.term()), (INDEX, TERM));
         let conf_state = sent.conf_state();
         prop_assert_eq!((conf_state.voters, conf_state.learners), (vec![1, 2], vec![3]));
         let pieces: Vec<Bytes> = sent.into_pieces(piece_bytes).collect();
@@ -135,10 +141,10 @@ proptest! {
         prop_assert!(others.iter().all(|piece| piece.len() == piece_bytes));
         prop_assert!(!last.is_empty() && last.len() <= piece_bytes);
         let received = receive(pieces.into_iter()).unwrap();
-        prop_assert_eq!((received.index(), received.term()), (77, 4));
+        prop_assert_eq!((received.index(), received.term()), (INDEX, TERM));
 
         let (mut loaded, meta) = received.into_state();
-        prop_assert_eq!((meta.cluster_id, meta.cluster), (9, cluster()));
+        prop_assert_eq!((meta.cluster_id, meta.cluster), (CLUSTER, cluster()));
         prop_assert_eq!(loaded.lease_meta(), source.lease_meta());
         for (id, lease) in source.leases().iter() {
             prop_assert_eq!(Some(lease), loaded.leases().get(id));

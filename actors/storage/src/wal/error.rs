@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::LogIndex;
+
 /// Why the log could not be created, opened, written or synced. Never retry the operation.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
@@ -68,9 +70,9 @@ pub enum WalError {
         /// Offset of the end of the segment's records, in bytes.
         offset: u64,
         /// The last index in the log.
-        last: u64,
+        last: LogIndex,
         /// The index that must be in the log.
-        needed: u64,
+        needed: LogIndex,
         /// What needs that index: the hard state or the checkpoint.
         needed_by: &'static str,
     },
@@ -84,9 +86,9 @@ pub enum WalError {
         /// The directory of the log.
         dir: PathBuf,
         /// The first index in the log.
-        first: u64,
+        first: LogIndex,
         /// The last index in the checkpoint.
-        after: u64,
+        after: LogIndex,
     },
     /// The directory for a new log has a log already.
     #[error("a WAL exists in {}", .0.display())]

@@ -14,6 +14,7 @@ use super::record::{
 use super::segment::{self, PAGE_BYTES};
 use super::segment_pool::SegmentAllocator;
 use super::segment_writer::{RecordStart, SegmentWriter};
+use crate::LogIndex;
 use crate::disk::Disk;
 
 /// An entries record is closed when its payload has this size.
@@ -70,16 +71,16 @@ pub struct Append {
 pub(super) struct ClosedSegment {
     pub(super) path: PathBuf,
     /// The highest index of an entry in the segment that was not replaced.
-    pub(super) max_index: u64,
+    pub(super) max_index: LogIndex,
 }
 
 /// The state of a new or reopened log.
 pub(super) struct LogState {
     pub(super) closed: VecDeque<ClosedSegment>,
     /// The last index in the log.
-    pub(super) last_index: u64,
+    pub(super) last_index: LogIndex,
     /// The highest index in the current segment.
-    pub(super) max_index: u64,
+    pub(super) max_index: LogIndex,
     /// The last hard state in the log.
     pub(super) hard_state: HardState,
 }
@@ -95,7 +96,7 @@ pub struct Wal {
     /// The unfinished entries record, to which the next entry is added.
     open: Option<RecordStart>,
     /// The commit index for the hard state at the end of the group.
-    commit: u64,
+    commit: LogIndex,
     /// Whether the next segment is being prepared.
     is_next_prepared: bool,
 }
@@ -110,12 +111,12 @@ impl Wal {
     ) -> Result<Self, WalError> {
         let state = LogState {
             closed: VecDeque::new(),
-            last_index: 0,
-            max_index: 0,
+            last_index: LogIndex::ZERO,
+            max_index: LogIndex::ZERO,
             hard_state: HardState::default(),
         };
         let spare = allocator.allocate(options.segment_bytes)?;
-        let path = options.dir.join(segment::name(1, 1));
+        let path = options.dir.join(segment::name(1, LogIndex::new(1)));
         let mut writer = SegmentWriter::new(spare.file, spare.path, 1, spare.bytes);
         write_head(&mut writer, identity, 0, &state)?;
         install(disk.as_ref(), &options, &mut writer, path)?;
@@ -137,7 +138,7 @@ impl Wal {
             options,
             identity,
             writer,
-            commit: state.hard_state.commit,
+            commit: LogIndex::new(state.hard_state.commit),
             state,
             open: None,
             is_next_prepared: false,
@@ -156,7 +157,7 @@ impl Wal {
     }
 
     /// The last index in the log.
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.state.last_index
     }
 
@@ -186,7 +187,7 @@ impl Wal {
             self.put_entry(entry)?;
         }
         if let Some(new) = &request.hard_state {
-            self.commit = new.commit;
+            self.commit = LogIndex::new(new.commit);
         }
         Ok(())
     }
@@ -222,8 +223,9 @@ impl Wal {
     /// As for [`Wal::append_snapshot_marker`].
     pub fn restart_at_snapshot(&mut self, marker: &SnapshotMarker) -> Result<HardState, WalError> {
         let HardState { term, vote, .. } = self.state.hard_state;
-        let vote = if term >= marker.term { vote } else { 0 };
-        let state = HardState { term: term.max(marker.term), vote, commit: marker.index };
+        let snapshot_term = marker.term.get();
+        let vote = if term >= snapshot_term { vote } else { raft::INVALID_ID };
+        let state = HardState { term: term.max(snapshot_term), vote, commit: marker.index.get() };
         self.append_snapshot_marker(marker)?;
         self.append(&Append { hard_state: Some(state), ..Append::default() })?;
         self.write()?;
@@ -243,8 +245,9 @@ impl Wal {
     pub fn write(&mut self) -> Result<u64, WalError> {
         self.close_batch()?;
         debug_assert!(self.commit <= self.state.last_index, "the commit index is beyond the log");
-        if self.commit > self.state.hard_state.commit {
-            self.put_hard_state(HardState { commit: self.commit, ..self.state.hard_state })?;
+        let commit = self.commit.get();
+        if commit > self.state.hard_state.commit {
+            self.put_hard_state(HardState { commit, ..self.state.hard_state })?;
         }
         let bytes = self.writer.write()?;
         let prepare_after = PREPARE_AFTER_BYTES.min(self.writer.capacity / 2);
@@ -274,7 +277,7 @@ impl Wal {
     ///
     /// # Errors
     /// Drop the log after any error.
-    pub fn release(&mut self, index: u64) -> Result<(), WalError> {
+    pub fn release(&mut self, index: LogIndex) -> Result<(), WalError> {
         while self.state.closed.front().is_some_and(|segment| segment.max_index <= index) {
             if self.is_dirty() {
                 self.write()?;
@@ -292,11 +295,15 @@ impl Wal {
     }
 
     fn check_hard_state(&self, new: &HardState, request: &Append) -> Result<(), WalError> {
-        let last = request.entries.last().map_or(self.state.last_index, |e| e.index);
-        let detail = if new.commit > last {
-            format!("commit index {} beyond the last index {last}", new.commit)
-        } else if new.commit < self.commit {
-            format!("commit index {} after {}", new.commit, self.commit)
+        let last = match request.entries.last() {
+            Some(entry) => LogIndex::new(entry.index),
+            None => self.state.last_index,
+        };
+        let commit = LogIndex::new(new.commit);
+        let detail = if commit > last {
+            format!("commit index {commit} beyond the last index {last}")
+        } else if commit < self.commit {
+            format!("commit index {commit} after {}", self.commit)
         } else if new.term < self.state.hard_state.term {
             format!("term {} after {}", new.term, self.state.hard_state.term)
         } else {
@@ -316,7 +323,7 @@ impl Wal {
     }
 
     fn put_entry(&mut self, entry: &Entry) -> Result<(), WalError> {
-        let index = entry.index;
+        let index = LogIndex::new(entry.index);
         let last = self.state.last_index;
         if index > last + 1 || index <= self.commit {
             let commit = self.commit;
@@ -343,7 +350,7 @@ impl Wal {
     }
 
     /// Records that all entries after `index` in closed segments have been replaced.
-    fn mark_replaced_after(&mut self, index: u64) {
+    fn mark_replaced_after(&mut self, index: LogIndex) {
         for segment in &mut self.state.closed {
             segment.max_index = segment.max_index.min(index);
         }

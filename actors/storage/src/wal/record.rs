@@ -4,15 +4,15 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
 use super::{WalError, codec};
-use crate::format1;
+use crate::{ClusterId, LogIndex, MemberId, Term, format1};
 
 /// The member that a log belongs to. Written into every segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's id.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The member's id.
-    pub member_id: u64,
+    pub member_id: MemberId,
 }
 
 /// Restarts the log after a snapshot: the next entry is `index + 1`. Written when a snapshot of
@@ -24,9 +24,9 @@ pub struct Identity {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMarker {
     /// Last index in the snapshot.
-    pub index: u64,
+    pub index: LogIndex,
     /// Term of the last entry in the snapshot.
-    pub term: u64,
+    pub term: Term,
     /// The encoded raft configuration at the snapshot's index; at most 512 KiB.
     pub conf_state: Bytes,
 }
@@ -67,13 +67,13 @@ impl Kind {
 pub(super) struct Metadata {
     /// Always the first field, so that it can be read in newer formats too.
     pub(super) version: u32,
-    pub(super) cluster_id: u64,
-    pub(super) member_id: u64,
+    pub(super) cluster_id: ClusterId,
+    pub(super) member_id: MemberId,
     pub(super) sequence: u64,
     /// The chain at the end of the previous segment; 0 in the log's first segment.
     pub(super) previous_chain: u32,
     /// Index of the next entry when the segment began.
-    pub(super) first_index: u64,
+    pub(super) first_index: LogIndex,
     /// Size of the file. A shorter file was truncated.
     pub(super) segment_bytes: u64,
 }
@@ -87,8 +87,8 @@ struct HardStateRecord {
 
 #[derive(bincode::Encode, bincode::Decode)]
 struct SnapshotRecord {
-    index: u64,
-    term: u64,
+    index: LogIndex,
+    term: Term,
     conf_state: Vec<u8>,
 }
 
@@ -272,7 +272,7 @@ pub(super) fn decode_snapshot(payload: &[u8]) -> Result<SnapshotMarker, String> 
 
 /// Starts the payload of an entries record with the index of the first entry. The entries follow
 /// up to the end of the payload.
-pub(super) fn encode_batch_start(first_index: u64, out: &mut Vec<u8>) -> Result<(), WalError> {
+pub(super) fn encode_batch_start(first_index: LogIndex, out: &mut Vec<u8>) -> Result<(), WalError> {
     codec::encode(&first_index, out)
 }
 
@@ -291,9 +291,9 @@ pub(super) fn encode_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), WalEr
 pub(super) fn decode_entries(
     payload: &[u8],
     version: u32,
-    after_index: u64,
+    after_index: LogIndex,
 ) -> Result<EntryBatch, String> {
-    let (first, mut rest): (u64, _) = codec::decode_front(payload)?;
+    let (first, mut rest): (LogIndex, _) = codec::decode_front(payload)?;
     let mut batch = EntryBatch { first, last: first, after_term: None, entries: Vec::new() };
     let mut shared: Option<Bytes> = None;
     let mut index = first;
@@ -309,7 +309,7 @@ pub(super) fn decode_entries(
             return Err(format!("entry {index} exceeds its record"));
         }
         if index == after_index {
-            batch.after_term = Some(header.term);
+            batch.after_term = Some(Term::new(header.term));
         }
         if index > after_index {
             let all = shared.get_or_insert_with(|| Bytes::copy_from_slice(payload));
@@ -317,16 +317,19 @@ pub(super) fn decode_entries(
             batch.entries.push(Entry {
                 entry_type: header.entry_type,
                 term: header.term,
-                index,
+                index: index.get(),
                 data: all.slice(start..start + data_bytes),
                 ..Entry::default()
             });
         }
         batch.last = index;
-        index = index.checked_add(1).ok_or("an entry has the highest possible index")?;
+        if index == LogIndex::MAX {
+            return Err("an entry has the highest possible index".into());
+        }
+        index += 1;
         rest = &body[end..];
     }
-    if first == 0 || index == first {
+    if first == LogIndex::ZERO || index == first {
         return Err("a batch of entries is empty or begins at index 0".into());
     }
     if version == format1::VERSION {
@@ -343,11 +346,11 @@ pub(super) fn decode_entries(
 #[derive(Debug)]
 pub(super) struct EntryBatch {
     /// Index of the first entry in the record.
-    pub(super) first: u64,
+    pub(super) first: LogIndex,
     /// Index of the last entry in the record.
-    pub(super) last: u64,
+    pub(super) last: LogIndex,
     /// Term of the entry at `after_index` if the record has it.
-    pub(super) after_term: Option<u64>,
+    pub(super) after_term: Option<Term>,
     /// The entries after `after_index`.
     pub(super) entries: Vec<Entry>,
 }
@@ -406,15 +409,16 @@ mod tests {
             })
             .collect();
         let mut payload = Vec::new();
-        encode_batch_start(7, &mut payload).unwrap();
+        encode_batch_start(LogIndex::new(7), &mut payload).unwrap();
         for entry in &entries {
             encode_entry(entry, &mut payload).unwrap();
         }
-        let batch = decode_entries(&payload, FORMAT_VERSION, 8).unwrap();
-        assert_eq!((batch.first, batch.last, batch.after_term), (7, 9, Some(1 << 40)));
+        let batch = decode_entries(&payload, FORMAT_VERSION, LogIndex::new(8)).unwrap();
+        assert_eq!((batch.first.get(), batch.last.get()), (7, 9));
+        assert_eq!(batch.after_term, Some(Term::new(1 << 40)));
         assert_eq!(batch.entries, entries[2..]);
         for length in 0..payload.len() {
-            let count = decode_entries(&payload[..length], FORMAT_VERSION, 0)
+            let count = decode_entries(&payload[..length], FORMAT_VERSION, LogIndex::ZERO)
                 .map_or(0, |b| b.entries.len());
             assert!(count < 3, "truncated to {length}");
         }

@@ -16,6 +16,7 @@ use super::segment::{self, PAGE_BYTES, SegmentName};
 use super::segment_pool::{SegmentAllocator, SegmentPool};
 use super::segment_writer::{SegmentEnd, SegmentWriter};
 use crate::disk::{Disk, DiskFile, RealDisk};
+use crate::{LogIndex, Term};
 
 /// A torn group at the end of the log that was truncated when the log was opened. No part of the
 /// group was ever acknowledged.
@@ -45,7 +46,7 @@ pub struct Recovered {
     /// The entries after `after_index` and after the snapshot, without a gap.
     pub entries: Vec<Entry>,
     /// Term of the entry at `after_index` if it is still in the log.
-    pub after_term: Option<u64>,
+    pub after_term: Option<Term>,
     /// The torn tail that was truncated, if there was one.
     pub cut: Option<TornTail>,
     /// Number of segments in use.
@@ -80,7 +81,7 @@ pub fn exists_on(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
 /// for every input.
 #[doc(hidden)]
 pub fn fuzz_segment(bytes: &[u8]) {
-    let mut reader = Reader::new(0);
+    let mut reader = Reader::new(LogIndex::ZERO);
     let _ = reader.read(Path::new("fuzz"), 1, bytes);
     for kind in [Kind::Metadata, Kind::Entries, Kind::HardState, Kind::Snapshot] {
         let next = bytes.len() as u64;
@@ -93,8 +94,8 @@ pub fn fuzz_segment(bytes: &[u8]) {
             next,
         };
         for version in 1..=FORMAT_VERSION {
-            let mut replay = Replay::new(2);
-            let _ = replay.begin_segment(1, version);
+            let mut replay = Replay::new(LogIndex::new(2));
+            let _ = replay.begin_segment(LogIndex::new(1), version);
             let _ = replay.apply(&record);
         }
         let _ = record::decode_metadata(bytes);
@@ -140,7 +141,7 @@ pub fn create_on(
 pub fn open_on(
     disk: Arc<dyn Disk>,
     options: WalOptions,
-    after_index: u64,
+    after_index: LogIndex,
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
     open_unless(disk, options, after_index, |_| false, allocator)
@@ -179,7 +180,7 @@ pub fn open_at_snapshot_on(
 fn open_unless(
     disk: Arc<dyn Disk>,
     options: WalOptions,
-    after_index: u64,
+    after_index: LogIndex,
     is_replaced: impl FnOnce(&Replay) -> bool,
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
@@ -210,14 +211,14 @@ fn open_unless(
 
     let replay = reader.replay;
     let mut hard_state = replay.hard_state;
-    hard_state.commit = hard_state.commit.max(after_index);
+    hard_state.commit = hard_state.commit.max(after_index.get());
     if let Some(marker) = &replay.snapshot {
-        hard_state.commit = hard_state.commit.max(marker.index);
+        hard_state.commit = hard_state.commit.max(marker.index.get());
     }
     let mut closed: Vec<_> = std::iter::zip(segments, &replay.segment_max)
         .map(|((_, path), &max_index)| ClosedSegment { path, max_index })
         .collect();
-    let max_index = closed.pop().map_or(0, |current| current.max_index);
+    let max_index = closed.pop().map_or(LogIndex::ZERO, |current| current.max_index);
     let recovered = Recovered {
         identity,
         hard_state,
@@ -311,7 +312,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(after_index: u64) -> Self {
+    fn new(after_index: LogIndex) -> Self {
         Self { replay: Replay::new(after_index), identity: None, tail: None, bytes: 0 }
     }
 
@@ -402,7 +403,7 @@ impl Reader {
             return here(format!("the file is segment {:016x}", metadata.sequence));
         }
         if self.identity.is_some_and(|known| known != identity) {
-            return here(format!("it belongs to member {member_id:x} of cluster {cluster_id:x}"));
+            return here(format!("it belongs to member {member_id} of cluster {cluster_id}"));
         }
         if (bytes.len() as u64) < metadata.segment_bytes {
             let length = bytes.len() as u64;
@@ -429,7 +430,7 @@ impl Reader {
         &self,
         dir: &Path,
         end: &SegmentEnd,
-        after: Option<u64>,
+        after: Option<LogIndex>,
     ) -> Result<(), WalError> {
         let Replay { first_index, last_index, ref hard_state, .. } = self.replay;
         if let Some(after) = after
@@ -439,8 +440,8 @@ impl Reader {
             return Err(WalError::StartsTooLate { dir, first: first_index, after });
         }
         let needs = [
-            (hard_state.commit, "the commit index of the hard state"),
-            (after.unwrap_or(0), "the checkpoint"),
+            (LogIndex::new(hard_state.commit), "the commit index of the hard state"),
+            (after.unwrap_or(LogIndex::ZERO), "the checkpoint"),
         ];
         for (needed, needed_by) in needs {
             if last_index < needed {

@@ -3,38 +3,46 @@
 use raft::eraftpb::{Entry, HardState};
 
 use super::record::{self, Kind, Record, SnapshotMarker};
+use crate::{LogIndex, Term};
 
 /// The state after the records that were read so far.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     /// Entries up to this index are not needed.
-    after_index: u64,
+    after_index: LogIndex,
     /// The format of the current segment.
     pub(super) version: u32,
     /// The log has every entry from this index on.
-    pub(super) first_index: u64,
+    pub(super) first_index: LogIndex,
     /// The last index in the log.
-    pub(super) last_index: u64,
+    pub(super) last_index: LogIndex,
     pub(super) hard_state: HardState,
     pub(super) snapshot: Option<SnapshotMarker>,
     /// The entries after `after_index`, without a gap.
     pub(super) entries: Vec<Entry>,
     /// Term of the entry at `after_index`.
-    pub(super) after_term: Option<u64>,
+    pub(super) after_term: Option<Term>,
     /// For each segment, the highest index of its entries that were not replaced.
-    pub(super) segment_max: Vec<u64>,
+    pub(super) segment_max: Vec<LogIndex>,
 }
 
 impl Replay {
-    pub(super) fn new(after_index: u64) -> Self {
+    pub(super) fn new(after_index: LogIndex) -> Self {
         Self { after_index, ..Self::default() }
     }
 
     /// Starts the next segment. `first_index` is the index of the next entry when the segment
     /// began.
-    pub(super) fn begin_segment(&mut self, first_index: u64, version: u32) -> Result<(), String> {
+    pub(super) fn begin_segment(
+        &mut self,
+        first_index: LogIndex,
+        version: u32,
+    ) -> Result<(), String> {
         self.version = version;
-        let last = first_index.checked_sub(1).ok_or("the segment begins with index 0")?;
+        if first_index == LogIndex::ZERO {
+            return Err("the segment begins with index 0".into());
+        }
+        let last = first_index - 1;
         if self.segment_max.is_empty() {
             self.first_index = first_index;
             self.last_index = last;
@@ -42,7 +50,7 @@ impl Replay {
             let expected = self.last_index.saturating_add(1);
             return Err(format!("the segment begins with index {first_index}, not {expected}"));
         }
-        self.segment_max.push(0);
+        self.segment_max.push(LogIndex::ZERO);
         Ok(())
     }
 
@@ -64,8 +72,8 @@ impl Replay {
         if first > last.saturating_add(1) {
             return Err(format!("entry {first} follows entry {last}"));
         }
-        if first <= self.hard_state.commit {
-            let commit = self.hard_state.commit;
+        let commit = LogIndex::new(self.hard_state.commit);
+        if first <= commit {
             return Err(format!("entry {first} replaces one below the commit index {commit}"));
         }
         if first <= last {
@@ -79,7 +87,7 @@ impl Replay {
 
     fn apply_hard_state(&mut self, payload: &[u8]) -> Result<(), String> {
         let new = record::decode_hard_state(payload)?;
-        if new.commit > self.last_index {
+        if LogIndex::new(new.commit) > self.last_index {
             let last = self.last_index;
             return Err(format!("commit index {}, but the last entry is {last}", new.commit));
         }
@@ -92,13 +100,15 @@ impl Replay {
 
     fn apply_snapshot(&mut self, payload: &[u8]) -> Result<(), String> {
         let marker = record::decode_snapshot(payload)?;
-        if marker.index < self.hard_state.commit {
+        if marker.index < LogIndex::new(self.hard_state.commit) {
             return Err("the snapshot is older than the commit index".into());
         }
-        let first_index = marker.index.checked_add(1).ok_or("no entry can follow the snapshot")?;
+        if marker.index == LogIndex::MAX {
+            return Err("no entry can follow the snapshot".into());
+        }
         self.truncate_after(marker.index);
         self.entries.clear();
-        self.first_index = first_index;
+        self.first_index = marker.index + 1;
         self.after_term = if marker.index == self.after_index { Some(marker.term) } else { None };
         self.set_last_index(marker.index);
         self.snapshot = Some(marker);
@@ -106,8 +116,8 @@ impl Replay {
     }
 
     /// Removes all entries after `index`.
-    fn truncate_after(&mut self, index: u64) {
-        let keep = self.entries.partition_point(|entry| entry.index <= index);
+    fn truncate_after(&mut self, index: LogIndex) {
+        let keep = self.entries.partition_point(|entry| entry.index <= index.get());
         self.entries.truncate(keep);
         if self.after_index > index {
             self.after_term = None;
@@ -118,7 +128,7 @@ impl Replay {
         }
     }
 
-    fn set_last_index(&mut self, index: u64) {
+    fn set_last_index(&mut self, index: LogIndex) {
         self.last_index = index;
         if let Some(max) = self.segment_max.last_mut() {
             *max = index;
@@ -131,7 +141,7 @@ mod tests {
     #[test]
     fn snapshot_at_the_highest_index_is_an_error() {
         let payload = b"\xfd\xff\xff\xff\xff\xff\xff\xff\xff\x14\x08\x00\xffxxxx\xf8\xff";
-        let error = super::Replay::new(0).apply_snapshot(payload).unwrap_err();
+        let error = super::Replay::new(crate::LogIndex::ZERO).apply_snapshot(payload).unwrap_err();
         assert_eq!(error, "no entry can follow the snapshot");
     }
 }

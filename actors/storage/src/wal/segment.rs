@@ -1,6 +1,7 @@
 //! File names of segments, and the search for records after a damaged record.
 
 use super::record::{self, ALIGN, NoRecord};
+use crate::LogIndex;
 
 /// Segments are written in whole pages, so that the kernel never has to read a page in order to
 /// change a part of it. A segment's size is a multiple of the page size.
@@ -14,8 +15,8 @@ pub(super) const SPARE_SUFFIX: &str = ".spare";
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// File name of a segment.
-pub(super) fn name(sequence: u64, first_index: u64) -> String {
-    format!("{sequence:016x}-{first_index:016x}{SUFFIX}")
+pub(super) fn name(sequence: u64, first_index: LogIndex) -> String {
+    format!("{sequence:016x}-{:016x}{SUFFIX}", first_index.get())
 }
 
 /// The numbers in a segment's file name.
@@ -24,13 +25,16 @@ pub(super) struct SegmentName {
     /// The segment's position in the log; the first segment has 1.
     pub(super) sequence: u64,
     /// Index of the next entry when the segment began.
-    pub(super) first_index: u64,
+    pub(super) first_index: LogIndex,
 }
 
 /// Parses a segment's file name; `None` for other files.
 pub(super) fn parse_name(name: &str) -> Option<SegmentName> {
     let (sequence, first_index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
-    Some(SegmentName { sequence: parse_hex(sequence)?, first_index: parse_hex(first_index)? })
+    Some(SegmentName {
+        sequence: parse_hex(sequence)?,
+        first_index: LogIndex::new(parse_hex(first_index)?),
+    })
 }
 
 /// Parses exactly 16 hexadecimal digits.
@@ -100,10 +104,21 @@ mod tests {
 
     #[test]
     fn names_sort_by_sequence_and_can_be_parsed() {
-        let names = [name(1, 900), name(2, 5), name(16, 1), name(u64::MAX, 0)];
+        let names = [
+            name(1, LogIndex::new(900)),
+            name(2, LogIndex::new(5)),
+            name(16, LogIndex::new(1)),
+            name(u64::MAX, LogIndex::new(0)),
+        ];
         assert!(names.is_sorted());
-        assert_eq!(parse_name(&names[0]), Some(SegmentName { sequence: 1, first_index: 900 }));
-        assert_eq!(parse_name(&names[3]), Some(SegmentName { sequence: u64::MAX, first_index: 0 }));
+        assert_eq!(
+            parse_name(&names[0]),
+            Some(SegmentName { sequence: 1, first_index: LogIndex::new(900) })
+        );
+        assert_eq!(
+            parse_name(&names[3]),
+            Some(SegmentName { sequence: u64::MAX, first_index: LogIndex::new(0) })
+        );
     }
 
     #[test]
@@ -111,7 +126,7 @@ mod tests {
         for other in ["", "x.wal", "1-2.wal", "0000000000000001.spare", "lost+found"] {
             assert_eq!(parse_name(other), None, "{other}");
         }
-        assert_eq!(parse_name(&(name(1, 1) + ".tmp")), None);
+        assert_eq!(parse_name(&(name(1, LogIndex::new(1)) + ".tmp")), None);
         assert_eq!(parse_name("+000000000000001-0000000000000001.wal"), None);
     }
 

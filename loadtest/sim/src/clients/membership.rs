@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castd_actors::ClusterState;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::MemberChange;
+use castd_actors::{ClusterState, MemberId};
 use castd_check::Recording;
 use rand::Rng;
 
@@ -69,7 +69,7 @@ impl MembershipClient {
 
     /// Starts members that were added, and has new members publish their names.
     fn start_members(&mut self, world: &mut World, number: usize, cluster: &ClusterState) {
-        for id in cluster.members.keys().copied() {
+        for id in cluster.members.keys().map(|id| id.get()) {
             if !world.members.contains_key(&id) {
                 let members = cluster.members.clone();
                 let known = ClusterState { members, ..ClusterState::default() };
@@ -90,21 +90,31 @@ impl MembershipClient {
     }
 
     fn change_members(&mut self, world: &mut World, number: usize, cluster: &ClusterState) {
-        let leaving = self.leaving.iter().copied().find(|id| cluster.members.contains_key(id));
+        let leaving = self
+            .leaving
+            .iter()
+            .copied()
+            .find(|id| cluster.members.contains_key(&MemberId::new(*id)));
         if let Some(id) = leaving {
             return self.remove(world, number, id);
         }
         if self.stopping {
             return;
         }
-        let voters: Vec<u64> = cluster.voters().map(|member| member.id).collect();
+        let voters: Vec<u64> = cluster.voters().map(|member| member.id.get()).collect();
         let learner = cluster.members.values().find(|member| member.is_learner);
         match (world.rng.random_range(0..12), learner) {
-            (0..6, Some(learner)) if self.published.contains(&learner.id) => {
+            (0..6, Some(learner)) if self.published.contains(&learner.id.get()) => {
                 let leader = world.leader();
-                self.call(world, number, leader, Action::Promote, Request::Promote(learner.id));
+                self.call(
+                    world,
+                    number,
+                    leader,
+                    Action::Promote,
+                    Request::Promote(learner.id.get()),
+                );
             }
-            (6, Some(learner)) => self.remove(world, number, learner.id),
+            (6, Some(learner)) => self.remove(world, number, learner.id.get()),
             (0..5, None) if cluster.members.len() < MEMBERS_MAX => self.add(world, number),
             (7..9, _) if voters.len() > VOTERS_MIN => {
                 let id = voters[world.rng.random_range(0..voters.len())];
@@ -135,7 +145,7 @@ impl MembershipClient {
 
     fn remove(&mut self, world: &mut World, number: usize, id: u64) {
         self.leaving.insert(id);
-        let change = MemberChange::Remove { id };
+        let change = MemberChange::Remove { id: MemberId::new(id) };
         let member = world.random_active_member();
         self.call(world, number, member, Action::Remove, Request::ChangeMembers(change));
     }
@@ -183,9 +193,9 @@ impl Client for MembershipClient {
         let Some(view) = world.latest_view() else { return false };
         let members = &view.cluster().members;
         let is_complete = members.keys().all(|id| {
-            world.members.contains_key(id)
-                && self.published.contains(id)
-                && !self.leaving.contains(id)
+            world.members.contains_key(&id.get())
+                && self.published.contains(&id.get())
+                && !self.leaving.contains(&id.get())
         });
         self.pending.is_empty() && is_complete
     }

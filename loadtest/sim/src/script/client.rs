@@ -7,7 +7,7 @@ use std::rc::Rc;
 use castd_actors::auth::Access;
 use castd_actors::cluster::MemberChange;
 use castd_actors::watch_hub::StreamRequest;
-use castd_actors::{Chunk, Error, Outcome, WatchStreamHandle};
+use castd_actors::{Chunk, Error, MemberId, Outcome, WatchStreamHandle};
 use castd_check::Recording;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -191,7 +191,9 @@ pub(super) fn request(action: &Action) -> Request {
             Request::ChangeMembers(MemberChange::Add { member, max_learners: 0 })
         }
         Action::Promote(id) => Request::Promote(*id),
-        Action::Remove(id) => Request::ChangeMembers(MemberChange::Remove { id: *id }),
+        Action::Remove(id) => {
+            Request::ChangeMembers(MemberChange::Remove { id: MemberId::new(*id) })
+        }
     }
 }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::rc::Rc;
 
-use castd_actors::ClusterState;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::compactor::AutoCompaction;
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::raft_node::RaftInbound;
+use castd_actors::{ClusterState, EntryId, LogIndex, MemberId, Term};
 use castd_proto::etcdserverpb::PutRequest;
 use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeV2, Entry, EntryType, Message, MessageType};
@@ -164,7 +164,12 @@ impl Runner {
             let view = process.actors.view();
             let members = format_members(view.cluster());
             let quarantine = process.actors.quarantine();
-            let new = MemberState { leader: raft.leader, term: raft.term, members, quarantine };
+            let new = MemberState {
+                leader: raft.leader.get(),
+                term: raft.term.get(),
+                members,
+                quarantine,
+            };
             let old = self.members.entry(*id).or_insert_with(|| {
                 let members = new.members.clone();
                 MemberState { members, ..MemberState::default() }
@@ -228,7 +233,9 @@ impl Runner {
         let world = self.world()?;
         let process = world.members.get(&at).and_then(|member| member.process.as_ref());
         let cluster = process.map(|process| process.actors.view().cluster().clone());
-        if let Some(cluster) = cluster.filter(|cluster| cluster.members.contains_key(&id)) {
+        if let Some(cluster) =
+            cluster.filter(|cluster| cluster.members.contains_key(&MemberId::new(id)))
+        {
             world.add_member(id, InitialState::Join(cluster));
         }
         Ok(())
@@ -320,8 +327,8 @@ impl Runner {
         let member = self.world()?.members.get(&id);
         let process = member.and_then(|member| member.process.as_ref());
         let process = process.ok_or_else(|| format!("m{id} does not run"))?;
-        let mut runs: Vec<(u64, u64, u64)> = Vec::new();
-        for (index, term) in process.raft.actor().log_terms() {
+        let mut runs: Vec<(LogIndex, LogIndex, Term)> = Vec::new();
+        for EntryId { index, term } in process.raft.actor().log_terms() {
             match runs.last_mut() {
                 Some((_, last, last_term)) if *last_term == term => *last = index,
                 _ => runs.push((index, index, term)),
@@ -348,7 +355,7 @@ fn format_members(cluster: &ClusterState) -> String {
     for (id, member) in &cluster.members {
         let learner = if member.is_learner { " (learner)" } else { "" };
         let comma = if text.is_empty() { "" } else { ", " };
-        let _ = write!(text, "{comma}m{id}{learner}");
+        let _ = write!(text, "{comma}m{}{learner}", id.get());
     }
     text
 }
@@ -364,8 +371,8 @@ fn show(world: &World, id: u64) -> String {
     let role = match (raft.is_leader, raft.is_learner, raft.leader) {
         (true, ..) => "leader".to_owned(),
         (_, true, _) => "learner".to_owned(),
-        (.., 0) => "no leader".to_owned(),
-        (.., leader) => format!("follows m{leader}"),
+        (.., MemberId::NONE) => "no leader".to_owned(),
+        (.., leader) => format!("follows m{}", leader.get()),
     };
     let paused = if member.paused { ", paused" } else { "" };
     let quarantine = match process.actors.quarantine() {

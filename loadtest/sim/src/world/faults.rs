@@ -206,5 +206,5 @@ fn is_prefix(log: &LogStore, whole: &LogStore) -> bool {
     let has_same_term = |index| log.term(index).ok() == whole.term(index).ok();
     log.first() == whole.first()
         && log.last() <= whole.last()
-        && (log.first()..=log.last()).all(has_same_term)
+        && (log.first().get()..=log.last().get()).all(has_same_term)
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use castd_actors::MemberId;
 use castd_actors::peer_transport::PeerStatus;
 use castd_actors::raft_node::RaftInbound;
 use rand::Rng;
@@ -36,8 +37,13 @@ impl World {
     pub(super) fn connect_to_members(&mut self, id: u64, incarnation: u16) {
         let Some(process) = self.process(id) else { return };
         let view = process.actors.view();
-        let others: Vec<u64> =
-            view.cluster().members.keys().copied().filter(|other| *other != id).collect();
+        let others: Vec<u64> = view
+            .cluster()
+            .members
+            .keys()
+            .map(|other| other.get())
+            .filter(|other| *other != id)
+            .collect();
         for to in others {
             let link = self.network.links.entry((id, to)).or_default();
             if link.incarnation != incarnation {
@@ -76,7 +82,9 @@ impl World {
             return;
         }
         let is_return = link.is_return;
-        let knows = |process: &Process| process.actors.view().cluster().members.contains_key(&to);
+        let knows = |process: &Process| {
+            process.actors.view().cluster().members.contains_key(&MemberId::new(to))
+        };
         if !is_return && !self.process(from).is_some_and(knows) {
             return;
         }
@@ -111,7 +119,11 @@ impl World {
     /// Tells a member that `peer` is gone, whether that is true or not.
     pub(super) fn report_gone(&mut self, id: u64, peer: u64) {
         let Some(process) = self.process(id) else { return };
-        let _ = process.peers.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd: false });
+        let _ = process
+            .peers
+            .edges
+            .raft
+            .try_send(RaftInbound::Gone { peer: MemberId::new(peer), runs_etcd: false });
         self.wake(id);
     }
 
@@ -137,7 +149,9 @@ impl World {
 
     /// Whether `member` is reachable and knows that `id` was removed.
     pub(super) fn knows_removed(&self, member: u64, id: u64) -> bool {
-        let removed = |process: &Process| process.actors.view().cluster().removed.contains(&id);
+        let removed = |process: &Process| {
+            process.actors.view().cluster().removed.contains(&MemberId::new(id))
+        };
         self.reachable_incarnation(id, member).is_some()
             && self.process(member).is_some_and(removed)
     }
@@ -201,7 +215,7 @@ impl World {
         let Some(process) = self.process_mut(from, incarnation) else { return };
         let active_since = links
             .into_iter()
-            .map(|(to, connected_at)| (to, process.instant(connected_at)))
+            .map(|(to, connected_at)| (MemberId::new(to), process.instant(connected_at)))
             .collect();
         let removed = process.peers.edges.status.get().removed;
         process.peers.edges.status.set(Arc::new(PeerStatus {

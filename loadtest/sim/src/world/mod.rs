@@ -15,7 +15,7 @@ mod voter_crash;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use castd_actors::actor_system::InitialState;
-use castd_actors::{ClusterState, Identity, MemberInfo};
+use castd_actors::{ClusterId, ClusterState, Identity, MemberId, MemberInfo};
 use rand::Rng;
 
 use self::calls::Calls;
@@ -84,7 +84,7 @@ impl World {
     /// Adds the members of a new cluster, with ids from 1 on.
     pub(crate) fn bootstrap(&mut self, members: u64) {
         let cluster = ClusterState {
-            members: (1..=members).map(|id| (id, founding_member(id))).collect(),
+            members: (1..=members).map(|id| (MemberId::new(id), founding_member(id))).collect(),
             ..ClusterState::default()
         };
         for id in 1..=members {
@@ -94,7 +94,8 @@ impl World {
 
     /// Adds a member, which starts soon.
     pub(crate) fn add_member(&mut self, id: u64, initial_state: InitialState) {
-        let identity = Identity { cluster_id: CLUSTER_ID, member_id: id };
+        let identity =
+            Identity { cluster_id: ClusterId::new(CLUSTER_ID), member_id: MemberId::new(id) };
         let drift_max = self.fault_profile.drift_ppm.max(1);
         let clock = MemberClock {
             drift_ppm: self.rng.random_range(-drift_max..=drift_max),
@@ -220,7 +221,7 @@ fn founding_member(id: u64) -> MemberInfo {
 /// A member in the member list, before it has published its name.
 pub(crate) fn joining_member(id: u64, is_learner: bool) -> MemberInfo {
     MemberInfo {
-        id,
+        id: MemberId::new(id),
         peer_urls: vec![format!("http://m{id}:2380")],
         is_learner,
         ..MemberInfo::default()

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castd_actors::cluster_monitor::ComparedPeers;
 use castd_actors::mvcc::{Record, Revision};
-use castd_actors::{ClusterState, EtcdVersion};
+use castd_actors::{ClusterState, EtcdVersion, LogIndex};
 use castd_check::{Event, FIRST_LEASE_KEY, Fingerprint, Kv, Problem, Value};
 use castd_proto::etcdserverpb::AlarmType;
 use raft::eraftpb::Message;
@@ -162,7 +163,7 @@ impl World {
             self.monitor.compacted = view.compact_revision();
             self.monitor.count("history compacted");
         }
-        if view.applied_index() % FINGERPRINT_INTERVAL == 0 {
+        if view.applied_index().get().is_multiple_of(FINGERPRINT_INTERVAL) {
             self.take_fingerprint(id);
         }
     }
@@ -172,13 +173,14 @@ impl World {
         let Some(process) = self.process(id) else { return };
         let view = process.actors.view();
         // A new member has no state before its first snapshot.
-        let Some(Ok(hash)) = (view.applied_index() > 0).then(|| view.hash_kv(0, WAIT)) else {
+        let Some(Ok(hash)) = (view.applied_index() > LogIndex::ZERO).then(|| view.hash_kv(0, WAIT))
+        else {
             return;
         };
         let fingerprint = Fingerprint {
             member: u8::try_from(id - 1).unwrap_or(u8::MAX),
             incarnation: process.incarnation,
-            applied_index: view.applied_index(),
+            applied_index: view.applied_index().get(),
             revision: view.revision(),
             hash: u64::from(hash.hash) << 32 | u64::from(cluster_hash(view.cluster())),
         };
@@ -190,7 +192,7 @@ impl World {
     /// Notes a keep-alive that has arrived at a member, if that member has to save the lease.
     pub(super) fn record_keep_alive(&mut self, id: u64, lease: i64) {
         let Some(status) = self.process(id).map(|it| it.actors.raft_status()) else { return };
-        let is_newest = self.monitor.leaders.last_key_value() == Some((&status.term, &id));
+        let is_newest = self.monitor.leaders.last_key_value() == Some((&status.term.get(), &id));
         if status.is_leader && is_newest && !self.monitor.delays_keep_alives.contains(&id) {
             self.monitor.keep_alives.entry(lease).or_default().push(self.now);
         }
@@ -199,7 +201,7 @@ impl World {
     /// Checks that ClusterMonitor accuses no member. If stores do differ, [`Self::check_state`] shows where.
     pub(super) fn check_comparisons(&mut self, id: u64) {
         let Some(process) = self.process(id) else { return };
-        let (agreeing, differing) = process.monitor.actor().compared_peers();
+        let ComparedPeers { agreeing, differing } = process.monitor.actor().compared_peers();
         let view = process.actors.view();
         let is_any_damaged = self.members.values().any(|member| member.damage.is_some());
         if differing > 0 && !is_any_damaged || view.cluster().has_alarm(AlarmType::Corrupt) {
@@ -225,7 +227,7 @@ impl World {
         if !status.is_leader {
             return;
         }
-        let before = self.monitor.leaders.insert(status.term, id);
+        let before = self.monitor.leaders.insert(status.term.get(), id);
         match before {
             None => {
                 self.monitor.count("leader elected");

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_actors::Error;
 use castd_actors::framework::SendError;
 use castd_actors::peer_transport::{Lane, PeerMessage, QuestionHandler};
 use castd_actors::raft_node::{RaftInbound, SnapshotHold};
 use castd_actors::snapshot::{Export, SnapshotError, SnapshotReceiver};
+use castd_actors::{Error, MemberId};
 use castd_proto::castdpb::{Answer, Question, question};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -176,7 +176,8 @@ impl World {
                     | PeerMessage::EtcdStream(_)
                     | PeerMessage::Caller(_) => {}
                     PeerMessage::Ask { to, question, reply, .. } => {
-                        questions.push((PendingQuestion { from: id, to, reply }, question));
+                        questions
+                            .push((PendingQuestion { from: id, to: to.get(), reply }, question));
                     }
                 }
             }
@@ -263,7 +264,7 @@ impl World {
         }
         link.unreachable_reported_at = now;
         if let Some(process) = self.process_mut(from, incarnation) {
-            let _ = process.peers.edges.raft.try_send(RaftInbound::Unreachable(to));
+            let _ = process.peers.edges.raft.try_send(RaftInbound::Unreachable(MemberId::new(to)));
         }
         self.wake(from);
     }
@@ -381,7 +382,9 @@ impl World {
                 process.tasks.push(async move {
                     let answer = match info {
                         Some(info) => Ok(info),
-                        None => QuestionHandler::answer(&actors, from, question).await,
+                        None => {
+                            QuestionHandler::answer(&actors, MemberId::new(from), question).await
+                        }
                     };
                     TaskOutput::Answer { to: from, question: number, answer }
                 });
@@ -441,7 +444,7 @@ impl World {
 
     pub(super) fn report_snapshot(&mut self, from: u64, incarnation: u16, to: u64, arrived: bool) {
         if let Some(process) = self.process_mut(from, incarnation) {
-            let report = RaftInbound::SnapshotSent { to, arrived };
+            let report = RaftInbound::SnapshotSent { to: MemberId::new(to), arrived };
             if let Err(SendError::Full(_)) = process.peers.edges.raft.try_send(report) {
                 self.schedule(MS, Event::SnapshotReport { from, incarnation, to, arrived });
             }
@@ -475,7 +478,7 @@ impl World {
         let Some(incarnation) = self.process(id).map(|process| process.incarnation) else { return };
         let to = message.to;
         let placed = export.map_err(|error| error.to_string()).and_then(|export| {
-            export.set_metadata(&mut message)?;
+            export.set_metadata(&mut message).map_err(|error| error.to_string())?;
             Ok(export)
         });
         match placed {

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use castd_actors::MemberId;
+
 use super::World;
 use super::events::Event;
 use crate::member::ActorKind;
@@ -56,7 +58,8 @@ impl World {
             let raft = process.actors.raft_status();
             let view = process.actors.view();
             let is_equal = *applied.get_or_insert(view.applied_index()) == view.applied_index();
-            if raft.leader == 0 || raft.committed != view.applied_index() || !is_equal {
+            if raft.leader == MemberId::NONE || raft.committed != view.applied_index() || !is_equal
+            {
                 return false;
             }
         }
@@ -65,7 +68,8 @@ impl World {
 
     /// Whether the member list with the highest applied index has this member.
     fn is_member(&self, id: u64) -> bool {
-        self.latest_view().is_none_or(|view| view.cluster().members.contains_key(&id))
+        self.latest_view()
+            .is_none_or(|view| view.cluster().members.contains_key(&MemberId::new(id)))
     }
 
     pub(crate) fn check_final_state(&mut self) {

@@ -8,6 +8,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{Sim, conf_change};
+use crate::MemberId;
 use crate::framework::Error;
 use crate::log_entry::encode_request;
 use crate::mvcc::{Applied, Reply};
@@ -114,7 +115,7 @@ impl Sim {
     /// Asks a member to transfer its leadership.
     pub(super) fn transfer_leader(&mut self, member: u64, to: u64) -> Response<()> {
         let (reply, response) = oneshot::channel();
-        self.request(member, RaftMessage::TransferLeader { to, reply });
+        self.request(member, RaftMessage::TransferLeader { to: MemberId::new(to), reply });
         response
     }
 

@@ -5,14 +5,18 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::{ELECTION_TICKS, RaftInbound, Sim};
+use crate::MemberId;
 use crate::framework::Error;
 
 impl Sim {
     fn report_gone(&mut self, id: u64, peer: u64) {
         let connected = self.running().into_iter().filter(|other| ![id, peer].contains(other));
         self.step(id, |core, effects| {
-            core.set_connected(connected);
-            core.inbound(vec![RaftInbound::Gone { peer, runs_etcd: false }], effects);
+            core.set_connected(connected.map(MemberId::new));
+            core.inbound(
+                vec![RaftInbound::Gone { peer: MemberId::new(peer), runs_etcd: false }],
+                effects,
+            );
         });
     }
 
@@ -67,7 +71,7 @@ fn gone_leader_is_replaced_without_a_tick_whatever_the_logs_and_the_order_of_sig
         }
         sim.run_until_idle();
         let next = sim.leader().unwrap_or_else(|| panic!("seed {seed}: no leader"));
-        assert_eq!(sim.status(next).term, term + 1, "seed {seed}");
+        assert_eq!(sim.status(next).term, term.next(), "seed {seed}");
     }
 }
 
@@ -99,11 +103,11 @@ fn false_signals_of_a_minority_depose_no_leader() {
                 sim.report_gone(*id, leader);
             }
             sim.run_until_idle();
-            assert_eq!(sim.status(followers[0]).leader, leader, "clients notice nothing");
+            assert_eq!(sim.status(followers[0]).leader.get(), leader, "clients notice nothing");
             sim.run_tick();
         }
         for id in sim.running() {
-            assert_eq!((sim.status(id).leader, sim.status(id).term), (leader, term));
+            assert_eq!((sim.status(id).leader.get(), sim.status(id).term), (leader, term));
         }
     }
 }
@@ -233,7 +237,7 @@ fn write_does_not_fail_early_when_another_leader_or_an_etcd_is_gone() {
             peer = sim.wait_for_leader();
         }
         sim.crash(peer, 0);
-        let gone = vec![RaftInbound::Gone { peer, runs_etcd }];
+        let gone = vec![RaftInbound::Gone { peer: MemberId::new(peer), runs_etcd }];
         sim.step(follower, |core, effects| core.inbound(gone, effects));
         sim.wait_for_leader();
         assert_eq!(sim.clients.failure(write), None);

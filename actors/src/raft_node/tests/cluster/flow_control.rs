@@ -3,6 +3,7 @@
 use raft::eraftpb::{Message, MessageType};
 
 use super::{BACKLOG_BYTES_MAX, Sim};
+use crate::MemberId;
 
 const VALUE_BYTES: usize = 4 << 10;
 
@@ -46,7 +47,7 @@ fn entries_are_resent_with_only_one_heartbeat_response_per_tick() {
     sim.write(leader);
     sim.run_tick_dropping(is_lost);
     sim.step(leader, |core, effects| {
-        core.inbound(vec![super::RaftInbound::Unreachable(slow)], effects);
+        core.inbound(vec![super::RaftInbound::Unreachable(MemberId::new(slow))], effects);
     });
     for _ in 0..10 {
         let mut sent = 0;
@@ -122,7 +123,7 @@ fn overloaded_former_leader_follows_new_leader_after_restart() {
 fn heartbeat_responses_of_unknown_members_are_not_recorded() {
     let mut sim = Sim::new(64, &[1, 2, 3]);
     let leader = sim.wait_for_leader();
-    let term = sim.status(leader).term;
+    let term = sim.status(leader).term.get();
     for from in 100..200 {
         let msg_type = MessageType::MsgHeartbeatResponse.into();
         let response = Message { msg_type, from, to: leader, term, ..Message::default() };

@@ -22,8 +22,9 @@ use self::storage::{ApplyTask, Disk, State, Write};
 use crate::cluster::{MemberChange, MemberInfo};
 use crate::raft_node::SnapshotHold;
 use crate::raft_node::{
-    Effects, LogStore, RaftCompletion, RaftCore, RaftInbound, RaftSettings, RaftStatus,
+    Effects, LogStore, RaftCompletion, RaftCore, RaftInbound, RaftSettings, RaftStatus, Ticks,
 };
+use crate::{LogIndex, MemberId, Term};
 
 pub(super) const ELECTION_TICKS: usize = 10;
 const REQUEST_TIMEOUT_TICKS: u64 = 70;
@@ -47,6 +48,7 @@ struct Member {
     fatal: Option<String>,
 }
 
+/// The cluster. It names members by the plain numbers in raft-rs's messages.
 struct Sim {
     rng: StdRng,
     seed: u64,
@@ -56,9 +58,9 @@ struct Sim {
     /// Links that lose all messages: from and to.
     cut: BTreeSet<(u64, u64)>,
     /// Data of the entries that any member has applied, by index.
-    applied: BTreeMap<u64, Bytes>,
+    applied: BTreeMap<LogIndex, Bytes>,
     /// Leaders by term.
-    leaders: BTreeMap<u64, u64>,
+    leaders: BTreeMap<Term, u64>,
     clients: Clients,
     snapshots_installed: u64,
     snapshot_count: u64,
@@ -121,18 +123,18 @@ impl Sim {
 
     fn settings(&self, id: u64) -> RaftSettings {
         RaftSettings {
-            member_id: id,
-            election_ticks: ELECTION_TICKS,
+            member_id: MemberId::new(id),
+            election_ticks: Ticks::from_raft(ELECTION_TICKS),
             pre_vote: self.pre_vote,
             serves_as_learner: true,
             campaign_at_once: true,
             snapshot_count: self.snapshot_count,
             catchup_entries: self.snapshot_count / 2,
-            applied: 0,
+            applied: LogIndex::ZERO,
             run: 0,
-            request_timeout_ticks: REQUEST_TIMEOUT_TICKS,
+            request_timeout_ticks: Ticks::new(REQUEST_TIMEOUT_TICKS),
             budgets: crate::raft_node::RaftBudgets::with_backlog(BACKLOG_BYTES_MAX),
-            read_retry_ticks: 5,
+            read_retry_ticks: Ticks::new(5),
             seed: self.seed,
         }
     }
@@ -210,7 +212,7 @@ impl Sim {
             });
         } else {
             self.step(from, |core, effects| {
-                core.inbound(vec![RaftInbound::Unreachable(to)], effects);
+                core.inbound(vec![RaftInbound::Unreachable(MemberId::new(to))], effects);
             });
         }
     }
@@ -221,16 +223,16 @@ impl Sim {
         let to = message.to;
         let state = self.members[&from].state.clone();
         let metadata = message.mut_snapshot().mut_metadata();
-        let arrives = arrives && self.is_running(from) && state.index >= metadata.index;
+        let arrives = arrives && self.is_running(from) && state.index.get() >= metadata.index;
         if arrives {
-            metadata.index = state.index;
-            metadata.term = state.term;
+            metadata.index = state.index.get();
+            metadata.term = state.term.get();
             metadata.set_conf_state(state.conf.clone());
             let (hold, _sender) = SnapshotHold::new();
             let inbound = RaftInbound::Snapshot { message, state, hold };
             self.step(to, |core, effects| core.inbound(vec![inbound], effects));
         }
-        let sent = RaftInbound::SnapshotSent { to, arrived: arrives };
+        let sent = RaftInbound::SnapshotSent { to: MemberId::new(to), arrived: arrives };
         self.step(from, |core, effects| core.inbound(vec![sent], effects));
     }
 
@@ -290,7 +292,7 @@ impl Sim {
         let connected = running.into_iter().filter(|other| {
             *other != id && !self.cut.contains(&(id, *other)) && !self.cut.contains(&(*other, id))
         });
-        let connected: Vec<u64> = connected.collect();
+        let connected: Vec<MemberId> = connected.map(MemberId::new).collect();
         self.step(id, |core, _| {
             core.set_connected(connected);
             core.tick();
@@ -368,7 +370,7 @@ impl Sim {
         let is_agreed = |sim: &Self| {
             let leader = sim.leader();
             leader.is_some()
-                && sim.running().iter().all(|id| Some(sim.status(*id).leader) == leader)
+                && sim.running().iter().all(|id| Some(sim.status(*id).leader.get()) == leader)
         };
         self.run_until("a leader that all follow", is_agreed);
         self.leader().unwrap()
@@ -407,10 +409,11 @@ fn hash(trace: u64, message: &Message) -> u64 {
 }
 
 fn conf_change(kind: ConfChangeType, member_id: u64) -> ConfChange {
+    let id = MemberId::new(member_id);
     let is_learner = kind == ConfChangeType::AddLearnerNode;
-    let member = MemberInfo { id: member_id, is_learner, ..MemberInfo::default() };
+    let member = MemberInfo { id, is_learner, ..MemberInfo::default() };
     let change = match kind {
-        ConfChangeType::RemoveNode => MemberChange::Remove { id: member_id },
+        ConfChangeType::RemoveNode => MemberChange::Remove { id },
         _ => MemberChange::Add { member, max_learners: 0 },
     };
     crate::log_entry::conf_change(0, &change)

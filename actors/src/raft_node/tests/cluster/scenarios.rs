@@ -136,7 +136,7 @@ fn requests_after_leader_crash_wait_for_next_leader() {
     let follower = sim.other_than(&[leader]);
     sim.crash(leader, 0);
     sim.run_ticks(1);
-    assert_eq!(sim.status(follower).leader, leader, "only the connection is lost yet");
+    assert_eq!(sim.status(follower).leader.get(), leader, "only the connection is lost yet");
     let write = sim.write(follower);
     sim.read(follower);
     sim.run_ticks(ELECTION_TICKS + 2);
@@ -204,7 +204,7 @@ fn overwritten_write_is_acknowledged_when_another_leader_restores_it() {
     for _ in 0..3 {
         sim.run_tick_dropping(&mut is_lost);
     }
-    assert_eq!(sim.status(old).leader, new);
+    assert_eq!(sim.status(old).leader.get(), new);
     assert_eq!(sim.clients.failure(write), None, "the entry that overwrote it is not committed");
     // The ally still has the write, and wins the next election.
     sim.crash(new, 0);
@@ -386,7 +386,7 @@ fn removed_leader_repeats_the_commit_until_the_remaining_voter_has_it() {
     let mut sim = Sim::new(15, &[1, 2]);
     let leader = sim.wait_for_leader();
     let other = sim.other_than(&[leader]);
-    let committed = sim.status(leader).committed;
+    let committed = sim.status(leader).committed.get();
     let has_commit = |message: &Message| message.from == leader && message.commit > committed;
     sim.change_members(other, ConfChangeType::RemoveNode, leader);
     sim.run_until_idle_dropping(has_commit);

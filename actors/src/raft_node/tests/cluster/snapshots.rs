@@ -167,7 +167,7 @@ fn member_does_not_campaign_before_installed_snapshot_is_durable() {
         sim.run_tick();
     }
     let mut timeout_now = Message { from: leader, to: behind, ..Message::default() };
-    timeout_now.term = sim.status(behind).term;
+    timeout_now.term = sim.status(behind).term.get();
     timeout_now.set_msg_type(MessageType::MsgTimeoutNow);
     sim.deliver(timeout_now, false);
     sim.members.get_mut(&behind).unwrap().is_disk_stalled = false;

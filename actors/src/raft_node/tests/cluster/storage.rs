@@ -13,12 +13,13 @@ use crate::log_entry::decode_request;
 use crate::mvcc::{Applied, Outcome};
 use crate::raft_node::{AcceptedSnapshot, LogStore, RaftCompletion};
 use crate::wal_writer::{Append, SnapshotMarker};
+use crate::{EntryId, LogIndex, Term};
 
 /// The state machine: the ids of all writes, and the membership.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    pub(super) index: u64,
-    pub(super) term: u64,
+    pub(super) index: LogIndex,
+    pub(super) term: Term,
     pub(super) conf: ConfState,
     pub(super) writes: BTreeSet<u64>,
 }
@@ -28,7 +29,7 @@ pub(super) struct State {
 pub(super) enum Write {
     Append(Append),
     Marker(SnapshotMarker),
-    Release(u64),
+    Release(LogIndex),
 }
 
 /// A task of the state machine.
@@ -46,7 +47,7 @@ pub(super) struct Disk {
     is_ahead_of_log: bool,
     hard_state: HardState,
     /// Index and term of the entry before `entries`.
-    base: (u64, u64),
+    base: EntryId,
     entries: Vec<Entry>,
 }
 
@@ -54,13 +55,14 @@ impl Disk {
     /// The disk of a member of a new cluster, as if entry 1 had added the members.
     pub(super) fn bootstrapped(voters: &[u64]) -> Self {
         let conf = ConfState { voters: voters.to_vec(), ..ConfState::default() };
-        let checkpoint = State { index: 1, term: 1, conf, ..State::default() };
+        let base = EntryId { index: LogIndex::new(1), term: Term::new(1) };
+        let checkpoint = State { index: base.index, term: base.term, conf, ..State::default() };
         let hard_state = HardState { term: 1, commit: 1, ..HardState::default() };
-        Self { checkpoint, hard_state, base: (1, 1), ..Self::default() }
+        Self { checkpoint, hard_state, base, ..Self::default() }
     }
 
     fn last(&self) -> u64 {
-        self.base.0 + self.entries.len() as u64
+        self.base.index.get() + self.entries.len() as u64
     }
 
     /// Carries out a write and checks the rules of the WAL; returns the ready number of an
@@ -73,20 +75,26 @@ impl Disk {
                 return Some(number);
             }
             Write::Marker(marker) => {
-                assert!(marker.index >= self.hard_state.commit, "the commit index would decrease");
-                self.base = (marker.index, marker.term);
+                assert!(
+                    marker.index.get() >= self.hard_state.commit,
+                    "the commit index would decrease"
+                );
+                self.base = EntryId { index: marker.index, term: marker.term };
                 self.entries.clear();
-                self.hard_state.commit = marker.index;
+                self.hard_state.commit = marker.index.get();
                 self.is_ahead_of_log = false;
                 let conf = ConfState::decode(marker.conf_state).unwrap();
                 assert_eq!(conf, self.checkpoint.conf);
             }
             Write::Release(index) => {
                 assert!(index <= self.checkpoint.index, "entries after the checkpoint are needed");
-                let first_kept = self.entries.iter().position(|entry| entry.index > index);
+                let first_kept = self.entries.iter().position(|entry| entry.index > index.get());
                 let dropped: Vec<Entry> =
                     self.entries.drain(..first_kept.unwrap_or(self.entries.len())).collect();
-                self.base = dropped.last().map_or(self.base, |last| (last.index, last.term));
+                if let Some(last) = dropped.last() {
+                    self.base =
+                        EntryId { index: LogIndex::new(last.index), term: Term::new(last.term) };
+                }
             }
         }
         None
@@ -96,7 +104,7 @@ impl Disk {
         for entry in append.entries {
             assert!(entry.index <= self.last() + 1, "a gap in the log");
             assert!(entry.index > self.hard_state.commit, "a committed entry is overwritten");
-            self.entries.truncate((entry.index - self.base.0 - 1) as usize);
+            self.entries.truncate((entry.index - self.base.index.get() - 1) as usize);
             self.entries.push(entry);
         }
         if let Some(state) = append.hard_state {
@@ -122,11 +130,11 @@ impl Disk {
         let checkpoint = &self.checkpoint;
         if std::mem::take(&mut self.is_ahead_of_log) {
             self.entries.clear();
-            self.base = (checkpoint.index, checkpoint.term);
+            self.base = EntryId { index: checkpoint.index, term: checkpoint.term };
         }
-        self.hard_state.commit = self.hard_state.commit.max(checkpoint.index);
-        let unapplied = self.entries.iter().filter(|entry| entry.index > checkpoint.index);
-        let base = (checkpoint.index, checkpoint.term);
+        self.hard_state.commit = self.hard_state.commit.max(checkpoint.index.get());
+        let unapplied = self.entries.iter().filter(|entry| entry.index > checkpoint.index.get());
+        let base = EntryId { index: checkpoint.index, term: checkpoint.term };
         let conf = checkpoint.conf.clone();
         LogStore::new(base, self.hard_state, conf, unapplied.cloned().collect())
     }
@@ -139,12 +147,13 @@ impl Sim {
         let mut replies = Vec::new();
         let mut changes = Vec::new();
         for CommittedEntry { entry, reply } in entries {
-            let first = self.applied.entry(entry.index).or_insert_with(|| entry.data.clone());
+            let index = LogIndex::new(entry.index);
+            let first = self.applied.entry(index).or_insert_with(|| entry.data.clone());
             assert_eq!(*first, entry.data, "entry {} differs between members", entry.index);
             let state = &mut self.members.get_mut(&id).unwrap().state;
-            assert_eq!(entry.index, state.index + 1, "an entry is skipped or repeated");
-            state.index = entry.index;
-            state.term = entry.term;
+            assert_eq!(index, state.index + 1, "an entry is skipped or repeated");
+            state.index = index;
+            state.term = Term::new(entry.term);
             match entry.entry_type() {
                 EntryType::EntryNormal => state.writes.extend(write_id(&entry.data)),
                 _ => changes.push(state.change(&entry.data)),

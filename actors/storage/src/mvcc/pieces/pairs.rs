@@ -110,7 +110,7 @@ impl Pairs {
         at.done += slots.len();
         let mut found: Vec<Found<'_>> = slots.into_iter().map(Found::from).collect();
         if !self.selection.request.keys_only {
-            read_values(&mut found, Some(wait)).expect("it may wait");
+            let Ok(()) = read_values(&mut found, wait);
         }
         for Found { record, .. } in found {
             prost::encoding::message::encode(self.field, &record.into_key_value(), piece);

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::auth::Access;
 use crate::mvcc::{Allowance, OperationKind, Outcome, Store};
+use crate::{LogIndex, Term};
 
 const WAIT: MayWait = MayWait::writer();
 
@@ -67,11 +68,11 @@ fn assert_same_responses(txns: Vec<Vec<Request>>, allowance_bytes: usize) {
             store.apply(OperationKind::of_txn(request), &access, Some(&mut allowance), &mut vec![]);
         let Ok(Outcome::Txn(response)) = outcome else { panic!("{outcome:?}") };
         store.finish_batch();
-        let view = store.view(0, 0, Arc::default());
+        let view = store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
         let response = Response::ResponseTxn(response);
         plans.push((view.plan_response(response, &mut allowance.into_deferred(), WAIT), expected));
     }
-    let view = store.view(0, 0, Arc::default());
+    let view = store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
     for (plan, expected) in plans {
         let mut bytes = Vec::new();
         let mut next = Some(Position::default());

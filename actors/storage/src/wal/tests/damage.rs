@@ -90,12 +90,12 @@ fn zeros_at_the_end_drop_at_most_the_last_group() {
         // something needs the lost entries: here the checkpoint at index 4.
         match try_open(&disk.fork(), 4) {
             Ok((wal, recovered)) => {
-                assert_eq!(recovered.after_term, Some(1), "zeros from {from}");
-                assert!(wal.last_index() >= 4);
+                assert_eq!(recovered.after_term, Some(Term::new(1)), "zeros from {from}");
+                assert!(wal.last_index().get() >= 4);
             }
             Err(WalError::Damaged { .. }) => assert!(from < second),
-            Err(WalError::EndsTooEarly { last, needed: 4, .. }) => {
-                assert!(from < second && last < 4, "{from}: {last}");
+            Err(WalError::EndsTooEarly { last, needed, .. }) if needed.get() == 4 => {
+                assert!(from < second && last < needed, "{from}: {last}");
             }
             Err(other) => panic!("zeros from {from}: {other}"),
         }
@@ -110,7 +110,10 @@ fn log_that_ends_before_the_checkpoint_is_an_error() {
     assert!(try_open(&disk, 3).is_ok());
     let error = try_open(&disk, 4).err().unwrap();
     let text = error.to_string();
-    assert!(matches!(error, WalError::EndsTooEarly { last: 3, needed: 4, .. }), "{text}");
+    assert!(
+        matches!(error, WalError::EndsTooEarly { last, needed, .. } if last.get() == 3 && needed.get() == 4),
+        "{text}"
+    );
     assert!(text.contains("0000000000000001-0000000000000001.wal"), "{text}");
 }
 
@@ -171,14 +174,14 @@ fn missing_segment_is_an_error() {
     let fork = disk.fork();
     crate::disk::Disk::remove(&fork, &files[0]).unwrap();
     let error = try_open(&fork, 0).err().unwrap();
-    assert!(matches!(error, WalError::StartsTooLate { after: 0, .. }), "{error}");
+    assert!(matches!(error, WalError::StartsTooLate { after: LogIndex::ZERO, .. }), "{error}");
 }
 
 #[test]
 fn segment_of_another_member_is_an_error() {
     let (disk, files) = segments();
     let other = SimDisk::default();
-    let identity = Identity { member_id: 0x22, ..IDENTITY };
+    let identity = Identity { member_id: MemberId::new(0x22), ..IDENTITY };
     let mut wal =
         create_on(Arc::new(other.clone()), options(4096), identity, allocate_directly).unwrap();
     for index in 1..=10 {
@@ -229,7 +232,7 @@ fn open_with_record(kind: Kind, payload: &[u8]) -> WalError {
 fn invalid_record_with_valid_checksum_is_an_error() {
     let batch = |first: u64, count: u64| {
         let mut payload = Vec::new();
-        record::encode_batch_start(first, &mut payload).unwrap();
+        record::encode_batch_start(LogIndex::new(first), &mut payload).unwrap();
         for index in first..first + count {
             record::encode_entry(&entry(index, 1, 3), &mut payload).unwrap();
         }

@@ -223,7 +223,7 @@ impl World {
             model.release(index);
         }
         let Some(wal) = &mut self.wal else { return };
-        if wal.release(index).is_err() {
+        if wal.release(LogIndex::new(index)).is_err() {
             assert!(self.disk.is_failing());
             self.wal = None;
         } else if !wal.is_dirty() {
@@ -236,7 +236,7 @@ impl World {
     fn snapshot(&mut self, ahead: u64) {
         self.finish(true);
         let index = self.now().last() + ahead;
-        let marker = SnapshotMarker { index, term: self.term, ..SnapshotMarker::default() };
+        let marker = marker(index, self.term);
         let Some(wal) = &mut self.wal else { return };
         if wal.append_snapshot_marker(&marker).is_ok() {
             let mut model = self.now();

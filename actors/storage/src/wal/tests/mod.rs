@@ -14,8 +14,10 @@ use super::{
     WalOptions, create_on, open_at_snapshot_on, open_on,
 };
 use crate::sim::SimDisk;
+use crate::{ClusterId, LogIndex, MemberId, Term};
 
-const IDENTITY: Identity = Identity { cluster_id: 0xc1, member_id: 0x11 };
+const IDENTITY: Identity =
+    Identity { cluster_id: ClusterId::new(0xc1), member_id: MemberId::new(0x11) };
 
 fn options(segment_bytes: u64) -> WalOptions {
     WalOptions { segment_bytes, spare_segments: 2, ..WalOptions::new("/member/wal") }
@@ -30,7 +32,7 @@ fn create(disk: &SimDisk, segment_bytes: u64) -> Wal {
 }
 
 fn try_open(disk: &SimDisk, after_index: u64) -> Result<(Wal, Recovered), WalError> {
-    open_on(Arc::new(disk.clone()), options(4096), after_index, allocate_directly)
+    open_on(Arc::new(disk.clone()), options(4096), LogIndex::new(after_index), allocate_directly)
 }
 
 fn open(disk: &SimDisk, after_index: u64) -> (Wal, Recovered) {
@@ -38,8 +40,20 @@ fn open(disk: &SimDisk, after_index: u64) -> (Wal, Recovered) {
 }
 
 fn open_at_snapshot(disk: &SimDisk, index: u64, term: u64) -> Result<(Wal, Recovered), WalError> {
-    let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
-    open_at_snapshot_on(Arc::new(disk.clone()), options(4096), &marker, allocate_directly)
+    open_at_snapshot_on(
+        Arc::new(disk.clone()),
+        options(4096),
+        &marker(index, term),
+        allocate_directly,
+    )
+}
+
+fn marker(index: u64, term: u64) -> SnapshotMarker {
+    SnapshotMarker {
+        index: LogIndex::new(index),
+        term: Term::new(term),
+        ..SnapshotMarker::default()
+    }
 }
 
 fn entry(index: u64, term: u64, bytes: usize) -> Entry {

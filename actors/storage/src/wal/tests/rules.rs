@@ -1,6 +1,7 @@
 //! The rules of the log.
 
 use super::*;
+use crate::sim::IoCounts;
 
 #[test]
 fn entries_and_hard_state_survive_restart() {
@@ -17,7 +18,7 @@ fn entries_and_hard_state_survive_restart() {
     assert_eq!(recovered.hard_state, hard_state(2, 5, 3));
     assert_eq!(recovered.identity, IDENTITY);
     assert_eq!((recovered.cut, recovered.segments), (None, 1));
-    assert_eq!(wal.last_index(), 4);
+    assert_eq!(wal.last_index().get(), 4);
 }
 
 #[test]
@@ -27,7 +28,7 @@ fn open_returns_entries_after_the_checkpoint_and_its_term() {
     put(&mut wal, entries(1..=5, 3, 8), Some(hard_state(3, 1, 2)));
     let (_, recovered) = open(&disk, 4);
     assert_eq!(indexes(&recovered), [5]);
-    assert_eq!(recovered.after_term, Some(3));
+    assert_eq!(recovered.after_term, Some(Term::new(3)));
     assert_eq!(recovered.hard_state.commit, 4, "the checkpoint has committed entries only");
 }
 
@@ -68,7 +69,7 @@ fn append_that_violates_raft_rules_is_rejected() {
     assert!(is_rejected(vec![], Some(hard_state(1, 1, 6))), "a commit index beyond the log");
     assert!(is_rejected(vec![], Some(hard_state(1, 1, 2))), "a lower commit index");
     assert!(is_rejected(vec![], Some(hard_state(0, 1, 3))), "a lower term");
-    let old = SnapshotMarker { index: 2, ..SnapshotMarker::default() };
+    let old = marker(2, 0);
     assert!(matches!(wal.append_snapshot_marker(&old), Err(WalError::OutOfOrder(_))));
 }
 
@@ -82,7 +83,7 @@ fn log_that_ends_before_the_snapshot_is_restarted_once() {
     assert!(matches!(error, WalError::EndsTooEarly { .. }), "{error}");
     let (mut wal, recovered) = open_at_snapshot(&disk, 50, 3).unwrap();
     assert_eq!(recovered.hard_state, hard_state(3, 9, 50), "the vote of the term is kept");
-    assert_eq!((indexes(&recovered), recovered.after_term), (vec![], Some(3)));
+    assert_eq!((indexes(&recovered), recovered.after_term), (vec![], Some(Term::new(3))));
     put(&mut wal, entries(51..=53, 3, 10), Some(hard_state(3, 9, 52)));
     drop(wal);
     for (_, recovered) in [open_at_snapshot(&disk, 50, 3).unwrap(), open(&disk, 50)] {
@@ -101,10 +102,10 @@ fn restarted_log_has_the_snapshots_term_and_no_old_entries() {
     drop(wal);
     let (wal, recovered) = open_at_snapshot(&disk, 30, 5).unwrap();
     assert_eq!(recovered.hard_state, hard_state(5, 0, 30), "no vote in the new term");
-    assert_eq!((recovered.entries.len(), wal.last_index()), (0, 30));
+    assert_eq!((recovered.entries.len(), wal.last_index().get()), (0, 30));
     drop(wal);
     let (_, recovered) = open(&disk, 30);
-    assert_eq!((recovered.after_term, recovered.entries.len()), (Some(5), 0));
+    assert_eq!((recovered.after_term, recovered.entries.len()), (Some(Term::new(5)), 0));
 }
 
 #[test]
@@ -124,23 +125,26 @@ fn snapshot_marker_restarts_the_log() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 1 << 16);
     put(&mut wal, entries(1..=5, 1, 10), Some(hard_state(1, 1, 3)));
-    let marker = SnapshotMarker { index: 90, term: 4, conf_state: vec![1, 2, 3].into() };
+    let marker = SnapshotMarker { conf_state: vec![1, 2, 3].into(), ..marker(90, 4) };
     wal.append_snapshot_marker(&marker).unwrap();
     put(&mut wal, entries(91..=92, 4, 10), Some(hard_state(4, 0, 90)));
 
     let (_, recovered) = open(&disk, 90);
     assert_eq!(indexes(&recovered), [91, 92]);
     assert_eq!(recovered.snapshot, Some(marker));
-    assert_eq!(recovered.after_term, Some(4));
+    assert_eq!(recovered.after_term, Some(Term::new(4)));
     let error = try_open(&disk, 5).err().unwrap();
-    assert!(matches!(error, WalError::StartsTooLate { first: 91, after: 5, .. }), "{error}");
+    assert!(
+        matches!(error, WalError::StartsTooLate { first, after, .. } if first.get() == 91 && after.get() == 5),
+        "{error}"
+    );
 }
 
 #[test]
 fn configuration_above_the_decoding_limit_is_rejected() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 4096);
-    let marker = |bytes| SnapshotMarker { index: 9, term: 1, conf_state: vec![3; bytes].into() };
+    let marker = |bytes| SnapshotMarker { conf_state: vec![3; bytes].into(), ..marker(9, 1) };
     assert!(matches!(
         wal.append_snapshot_marker(&marker((512 << 10) + 1)),
         Err(WalError::Encode(_))
@@ -155,8 +159,7 @@ fn configuration_above_the_decoding_limit_is_rejected() {
 fn snapshot_marker_without_hard_state_raises_the_commit_index() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 1 << 16);
-    wal.append_snapshot_marker(&SnapshotMarker { index: 9, term: 1, ..SnapshotMarker::default() })
-        .unwrap();
+    wal.append_snapshot_marker(&marker(9, 1)).unwrap();
     put(&mut wal, vec![], None);
     assert_eq!(open(&disk, 9).1.hard_state.commit, 9);
 }
@@ -171,7 +174,7 @@ fn entry_larger_than_a_segment_gets_its_own_segment() {
     let (mut wal, recovered) = open(&disk, 0);
     assert_eq!(recovered.entries[..4], written);
     assert_eq!(indexes(&recovered), [1, 2, 3, 4, 5, 6]);
-    wal.release(6).unwrap();
+    wal.release(LogIndex::new(6)).unwrap();
     assert!(disk.files(".spare").iter().all(|path| disk.content(path).unwrap().len() == 4096));
 }
 
@@ -184,9 +187,9 @@ fn release_removes_only_segments_that_are_not_needed() {
     }
     let all = wal.segments();
     assert!(all >= 6);
-    wal.release(0).unwrap();
+    wal.release(LogIndex::new(0)).unwrap();
     assert_eq!(wal.segments(), all);
-    wal.release(20).unwrap();
+    wal.release(LogIndex::new(20)).unwrap();
     let some = wal.segments();
     assert!(some < all && some > 1);
     let (mut wal, recovered) = open(&disk, 20);
@@ -194,7 +197,7 @@ fn release_removes_only_segments_that_are_not_needed() {
     assert_eq!(recovered.segments, some);
     assert!(matches!(try_open(&disk, 0), Err(WalError::StartsTooLate { .. })));
 
-    wal.release(40).unwrap();
+    wal.release(LogIndex::new(40)).unwrap();
     assert_eq!(wal.segments(), 1);
     assert_eq!(disk.files(".spare").len(), 2, "as many spares as in the options");
     let (_, recovered) = open(&disk, 40);
@@ -209,7 +212,7 @@ fn replaced_entries_do_not_prevent_a_release() {
     put(&mut wal, entries(1..=40, 1, 500), Some(hard_state(1, 1, 5)));
     put(&mut wal, entries(6..=6, 2, 3000), Some(hard_state(2, 1, 6)));
     put(&mut wal, entries(7..=7, 2, 3000), Some(hard_state(2, 1, 7)));
-    wal.release(6).unwrap();
+    wal.release(LogIndex::new(6)).unwrap();
     assert!(wal.segments() <= 2);
     assert_eq!(indexes(&open(&disk, 6).1), [7]);
 }
@@ -222,7 +225,7 @@ fn entry_is_released_only_after_its_replacement_is_durable() {
         put(&mut wal, entries(1..=2, 1, 1500), Some(hard_state(1, 1, 1)));
         stage(&mut wal, entries(2..=2, 2, 1500), Some(hard_state(2, 1, 1)));
         assert_eq!(wal.segments(), 2);
-        wal.release(1).unwrap();
+        wal.release(LogIndex::new(1)).unwrap();
         disk.crash(seed);
         assert_eq!(open(&disk, 1).1.entries, entries(2..=2, 2, 1500));
     }
@@ -301,10 +304,10 @@ fn records_of_a_recycled_segment_are_never_read() {
     let mut wal = create(&disk, 4096);
     for index in 1..=200 {
         put(&mut wal, vec![entry(index, 1, 500)], Some(hard_state(1, 1, index)));
-        wal.release(index).unwrap();
+        wal.release(LogIndex::new(index)).unwrap();
         let (_, recovered) = open(&disk, index);
         assert_eq!((recovered.entries.len(), recovered.cut), (0, None), "after {index}");
-        assert_eq!(wal.last_index(), index);
+        assert_eq!(wal.last_index().get(), index);
     }
     let files = disk.files("");
     assert!(files.len() <= 4, "segments are recycled: {files:?}");
@@ -315,11 +318,11 @@ fn commit_index_is_written_without_a_sync() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 1 << 16);
     put(&mut wal, entries(1..=3, 1, 10), Some(hard_state(1, 1, 0)));
-    let (syncs, writes) = disk.syncs_and_writes();
+    let IoCounts { syncs, writes } = disk.syncs_and_writes();
     stage(&mut wal, vec![], Some(hard_state(1, 1, 3)));
     wal.write().unwrap();
     assert!(wal.is_dirty());
-    assert_eq!(disk.syncs_and_writes(), (syncs, writes + 1));
+    assert_eq!(disk.syncs_and_writes(), IoCounts { syncs, writes: writes + 1 });
     assert_eq!(open(&disk, 0).1.hard_state, hard_state(1, 1, 3));
 }
 
@@ -327,12 +330,12 @@ fn commit_index_is_written_without_a_sync() {
 fn group_takes_one_write_and_one_sync() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 1 << 20);
-    let (syncs, writes) = disk.syncs_and_writes();
+    let IoCounts { syncs, writes } = disk.syncs_and_writes();
     for index in 1..=256 {
         stage(&mut wal, vec![entry(index, 1, 300)], Some(hard_state(1, 1, index)));
     }
     put(&mut wal, vec![], None);
-    assert_eq!(disk.syncs_and_writes(), (syncs + 1, writes + 1));
+    assert_eq!(disk.syncs_and_writes(), IoCounts { syncs: syncs + 1, writes: writes + 1 });
     let (_, recovered) = open(&disk, 0);
     assert_eq!(recovered.entries.len(), 256);
     assert!(recovered.bytes < 256 * 312 + 400, "{} bytes", recovered.bytes);

@@ -1,0 +1,41 @@
+//! The error of the decoders of log entries.
+
+use std::num::ParseIntError;
+
+use crate::MemberId;
+
+/// Why the data of a log entry cannot be decoded.
+///
+/// The texts call the entry "it", so that a caller can put the entry's index before them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EntryError {
+    /// The data is not a valid protobuf message.
+    #[error(transparent)]
+    Protobuf(#[from] prost::DecodeError),
+    /// The request has no operation, or an operation of a newer version.
+    #[error("it has no operation that this version knows")]
+    UnknownOperation,
+    /// A v2 request that publishes a member has a path with an invalid member id.
+    #[error(transparent)]
+    InvalidMemberId(ParseIntError),
+    /// A v2 request that publishes a member has invalid JSON. Holds the parser's message.
+    #[error("{0}")]
+    InvalidAttributes(String),
+    /// A membership change adds or promotes member 0.
+    #[error("it is a membership change without a member")]
+    NoMember,
+    /// The context of a membership change is invalid JSON. Holds the parser's message.
+    #[error("it is a membership change with an invalid context: {0}")]
+    InvalidContext(String),
+    /// A membership change and its context name different members.
+    #[error("it is a change of member {changed}, but describes {described}")]
+    MemberMismatch {
+        /// The member in the `ConfChange`.
+        changed: MemberId,
+        /// The member in the context.
+        described: MemberId,
+    },
+    /// A membership change has a type that castd does not know.
+    #[error("it is a membership change of kind {0}, which castd does not know")]
+    UnknownChangeType(i32),
+}
