@@ -115,7 +115,7 @@ pub(crate) enum Phase {
 #[derive(Clone)]
 pub struct Services {
     pub(crate) actors: ActorSystem,
-    pub(crate) options: ServiceOptions,
+    pub(crate) options: Arc<ServiceOptions>,
     pub(crate) metrics: Arc<Metrics>,
     /// All metrics of the member.
     pub(super) registry: Registry,
@@ -182,7 +182,7 @@ impl Services {
             leader: leader_monitor.leader.subscribe(),
             leader_losses: leader_monitor.losses.subscribe(),
             actors,
-            options,
+            options: Arc::new(options),
             metrics,
             accepts_clients,
             phase,
@@ -223,14 +223,16 @@ impl Services {
     /// down, with `NoLeader` when the stream requires a leader and there has been none for
     /// too long, and with `Quarantined` when it uses keys.
     pub(crate) fn stream_interruption(
-        &self,
+        self: &Arc<Self>,
         requires_leader: bool,
         uses_keys: bool,
     ) -> BoxFuture<'static, Error> {
-        let mut phase = self.phase();
+        let services = Arc::clone(self);
         let mut leader_losses = future_changes(&self.leader_losses);
-        let quarantine = self.actors.wait_for_quarantine();
         Box::pin(async move {
+            let mut phase = services.phase();
+            // Created in the block, because a captured future would be stored twice.
+            let quarantine = services.actors.wait_for_quarantine();
             let shutdown = phase.wait_for(|phase| *phase > Phase::Serving);
             let leader_loss = async {
                 // An error means that the monitor has stopped, which a shutdown does.

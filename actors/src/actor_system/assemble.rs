@@ -13,7 +13,7 @@ use prometheus::Registry;
 use tokio::sync::Semaphore;
 
 use super::config::{ActorSystemConfig, PeerConfig};
-use super::handle::ActorSystem;
+use super::handle::{ActorSystem, Shared};
 use super::mailboxes::{MVCC_QUERIES_MAX, Mailboxes, mailboxes};
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
 use crate::auth::SimpleTokens;
@@ -493,16 +493,13 @@ impl Assembler<'_> {
         store_counters: StoreCounters,
     ) -> Result<ActorSystem, StartError> {
         let promotion_metrics = PromotionMetrics::new(self.metrics_registry())?;
-        let actors = ActorSystem {
+        let shared = Shared {
             identity: self.identity,
-            proposer: self.proposer,
             raft_requests: self.mailboxes.raft_requests,
             mvcc: self.mvcc,
             lease_manager: self.mailboxes.lease_manager,
             compactor: self.mailboxes.compactor,
-            watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),
             peer_transport: self.mailboxes.peer_transport,
-            peer_service: None,
             view: self.published.view,
             hashes: self.published.hashes,
             raft_status: self.published.raft_status,
@@ -513,7 +510,7 @@ impl Assembler<'_> {
             rules: self.config.rules,
             serves_as_learner: self.config.serves_as_learner,
             quota: self.config.quota,
-            wal_client_urls: Arc::new(wal_client_urls),
+            wal_client_urls,
             promotion_metrics,
             store_counters,
             tokens: self.published.tokens,
@@ -525,11 +522,17 @@ impl Assembler<'_> {
             lease_ttl_min_s: lease_ttl_min_s(self.config.election),
             request_timeout: request_timeout(self.config.election),
         };
+        let actors = ActorSystem {
+            shared: Arc::new(shared),
+            proposer: self.proposer,
+            watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),
+            peer_service: None,
+        };
         let edges = ServiceEdges {
             raft: self.mailboxes.raft_inbound,
-            transport: actors.peer_transport.clone(),
-            view: actors.view.clone(),
-            status: actors.peer_status.clone(),
+            transport: actors.shared.peer_transport.clone(),
+            view: actors.shared.view.clone(),
+            status: actors.shared.peer_status.clone(),
             questions: Arc::new(actors.clone()),
         };
         let service = PeerService::new(peers.settings.clone(), edges, peers.metrics.clone());

@@ -43,18 +43,24 @@ const DEFRAGMENT_RECORDS: usize = 2000;
 /// A handle to the running actors. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]
 pub struct ActorSystem {
-    pub(super) identity: Identity,
+    pub(super) shared: Arc<Shared>,
     pub(super) proposer: Proposer,
+    pub(super) watch_hub: WatchHubHandle,
+    /// The service for other members; `None` while it is being built.
+    pub(super) peer_service: Option<PeerService>,
+}
+
+/// The part that is equal in all handles. Each connection has a handle, and does not copy this part.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) identity: Identity,
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) mvcc: MvccHandle,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
     /// Limits the keep-alives that wait in LeaseManager.
     pub(super) keep_alive_permits: Arc<Semaphore>,
     pub(super) compactor: Mailbox<CompactorMessage>,
-    pub(super) watch_hub: WatchHubHandle,
     pub(super) peer_transport: Mailbox<PeerMessage>,
-    /// The service for other members; `None` while it is being built.
-    pub(super) peer_service: Option<PeerService>,
     pub(super) view: Published<View>,
     pub(super) hashes: StoreHashes,
     pub(super) raft_status: Published<RaftStatus>,
@@ -66,7 +72,7 @@ pub struct ActorSystem {
     pub(super) serves_as_learner: bool,
     pub(super) quota: Quota,
     /// See [`Opened`](super::Opened).
-    pub(super) wal_client_urls: Arc<BTreeMap<MemberId, Vec<String>>>,
+    pub(super) wal_client_urls: BTreeMap<MemberId, Vec<String>>,
     pub(super) promotion_metrics: PromotionMetrics,
     pub(super) store_counters: StoreCounters,
     pub(super) tokens: Published<SimpleTokens>,
@@ -81,69 +87,69 @@ pub struct ActorSystem {
 impl ActorSystem {
     /// The ids of this member and its cluster.
     pub fn identity(&self) -> Identity {
-        self.identity
+        self.shared.identity
     }
 
     /// The newest applied state.
     pub fn view(&self) -> Arc<View> {
-        self.view.get()
+        self.shared.view.get()
     }
 
     /// The keys of the v2 API, as a receiver that can wait for changes.
     pub fn v2_store(&self) -> watch::Receiver<Arc<V2Store>> {
-        self.v2.subscribe()
+        self.shared.v2.subscribe()
     }
 
     /// The newest status of raft.
     pub fn raft_status(&self) -> Arc<RaftStatus> {
-        self.raft_status.get()
+        self.shared.raft_status.get()
     }
 
     /// The API for changes of the membership and of the leader.
     pub fn raft(&self) -> RaftHandle<'_> {
         RaftHandle {
-            member_id: self.identity.member_id,
-            request_timeout: self.request_timeout,
-            rules: self.rules,
+            member_id: self.shared.identity.member_id,
+            request_timeout: self.shared.request_timeout,
+            rules: self.shared.rules,
             proposer: &self.proposer,
-            view: &self.view,
-            raft_status: &self.raft_status,
-            peer_status: &self.peer_status,
-            peer_transport: &self.peer_transport,
-            raft_requests: &self.raft_requests,
-            promotion_metrics: &self.promotion_metrics,
+            view: &self.shared.view,
+            raft_status: &self.shared.raft_status,
+            peer_status: &self.shared.peer_status,
+            peer_transport: &self.shared.peer_transport,
+            raft_requests: &self.shared.raft_requests,
+            promotion_metrics: &self.shared.promotion_metrics,
         }
     }
 
     /// The API for lease requests that need no log entry.
     pub fn lease_manager(&self) -> LeaseHandle<'_> {
         LeaseHandle {
-            member_id: self.identity.member_id,
-            request_timeout: self.request_timeout,
+            member_id: self.shared.identity.member_id,
+            request_timeout: self.shared.request_timeout,
             proposer: &self.proposer,
-            mvcc: &self.mvcc,
-            view: &self.view,
-            raft_status: &self.raft_status,
-            peer_status: &self.peer_status,
-            peer_transport: &self.peer_transport,
-            lease_manager: &self.lease_manager,
-            keep_alive_permits: &self.keep_alive_permits,
+            mvcc: &self.shared.mvcc,
+            view: &self.shared.view,
+            raft_status: &self.shared.raft_status,
+            peer_status: &self.shared.peer_status,
+            peer_transport: &self.shared.peer_transport,
+            lease_manager: &self.shared.lease_manager,
+            keep_alive_permits: &self.shared.keep_alive_permits,
         }
     }
 
     fn proposal_check(&self) -> ProposalCheck<'_> {
         ProposalCheck {
-            member_id: self.identity.member_id,
+            member_id: self.shared.identity.member_id,
             proposer: &self.proposer,
-            mvcc: &self.mvcc,
-            view: &self.view,
-            peer_status: &self.peer_status,
+            mvcc: &self.shared.mvcc,
+            view: &self.shared.view,
+            peer_status: &self.shared.peer_status,
         }
     }
 
     /// The connections to other members.
     pub fn peers(&self) -> Arc<PeerStatus> {
-        self.peer_status.get()
+        self.shared.peer_status.get()
     }
 
     /// The applied members. Missing client URLs are filled in from log entries that may not be
@@ -156,7 +162,8 @@ impl ActorSystem {
         let mut members: Vec<MemberInfo> =
             self.view().cluster().members.values().cloned().collect();
         for member in members.iter_mut().filter(|member| member.client_urls.is_empty()) {
-            member.client_urls = self.wal_client_urls.get(&member.id).cloned().unwrap_or_default();
+            member.client_urls =
+                self.shared.wal_client_urls.get(&member.id).cloned().unwrap_or_default();
         }
         members
     }
@@ -168,7 +175,7 @@ impl ActorSystem {
     /// The errors of [`Self::read_index`] and [`Self::propose`].
     pub async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Error> {
         self.read_index().await?;
-        let member_id = self.identity.member_id;
+        let member_id = self.shared.identity.member_id;
         let view = self.view();
         let known = view.cluster().members.get(&member_id);
         if known.is_some_and(|member| member.name == name && member.client_urls == client_urls) {
@@ -183,19 +190,19 @@ impl ActorSystem {
 
     /// Whether this member is a learner.
     pub fn is_learner(&self) -> bool {
-        let view = self.view.get();
-        let own = view.cluster().members.get(&self.identity.member_id);
+        let view = self.shared.view.get();
+        let own = view.cluster().members.get(&self.shared.identity.member_id);
         own.is_some_and(|member| member.is_learner)
     }
 
     /// Whether this member is a learner that serves all requests.
     pub fn is_replica(&self) -> bool {
-        self.serves_as_learner && self.is_learner()
+        self.shared.serves_as_learner && self.is_learner()
     }
 
     /// Whether this member is a learner that refuses most requests, as in etcd.
     pub fn refuses_as_learner(&self) -> bool {
-        !self.serves_as_learner && self.is_learner()
+        !self.shared.serves_as_learner && self.is_learner()
     }
 
     /// The memory budget above which this member refuses puts, given its `own` budget. Only the
@@ -218,17 +225,17 @@ impl ActorSystem {
 
     /// Bytes in the cache of values that are saved on disk.
     pub fn cached_bytes(&self) -> u64 {
-        self.block_files.as_ref().map_or(0, |files| files.cached_bytes())
+        self.shared.block_files.as_ref().map_or(0, |files| files.cached_bytes())
     }
 
     /// The counters of all mailboxes.
     pub fn mailboxes(&self) -> Vec<Arc<MailboxStats>> {
-        self.mailbox_registry.all()
+        self.shared.mailbox_registry.all()
     }
 
     /// The counters that readers of a view must increment.
     pub fn store_counters(&self) -> &StoreCounters {
-        &self.store_counters
+        &self.shared.store_counters
     }
 
     /// The header of a response from this view. The header has the term of the last applied entry,
@@ -240,8 +247,8 @@ impl ActorSystem {
     /// The header of a response from a view with this revision and applied term.
     pub fn header_at(&self, revision: i64, raft_term: Term) -> ResponseHeader {
         ResponseHeader {
-            cluster_id: self.identity.cluster_id.get(),
-            member_id: self.identity.member_id.get(),
+            cluster_id: self.shared.identity.cluster_id.get(),
+            member_id: self.shared.identity.member_id.get(),
             revision,
             raft_term: raft_term.get(),
         }
@@ -249,18 +256,18 @@ impl ActorSystem {
 
     /// The simple tokens that are valid on this member.
     pub fn tokens(&self) -> Arc<SimpleTokens> {
-        self.tokens.get()
+        self.shared.tokens.get()
     }
 
     /// The user to whom a simple token belongs, if the token is valid. Restarts the token's TTL.
     pub async fn use_token(&self, token: &str) -> Option<Arc<str>> {
-        let (username, report) = self.tokens.get().check(token)?;
+        let (username, report) = self.shared.tokens.get().check(token)?;
         // The request waits for room, because a lost report would let the token expire early.
         if let Some(report) = report
-            && let Err(SendError::Full(report)) = self.token_uses.try_send(report)
+            && let Err(SendError::Full(report)) = self.shared.token_uses.try_send(report)
         {
             // Fails only when the member stops.
-            let _ = Box::pin(self.token_uses.send(report)).await;
+            let _ = Box::pin(self.shared.token_uses.send(report)).await;
         }
         Some(username)
     }
@@ -268,7 +275,7 @@ impl ActorSystem {
     /// Revokes the simple tokens of all logins up to this log index, on this member.
     pub async fn revoke_tokens_up_to(&self, index: LogIndex) {
         // Fails only when the member stops.
-        let _ = self.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
+        let _ = self.shared.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
     }
 
     /// Replicates and applies a write, if the caller is permitted to make it.
@@ -291,7 +298,7 @@ impl ActorSystem {
         op: Op,
         committed: Option<CommitNotice>,
     ) -> Result<Applied, Error> {
-        if self.raft_status.get().is_apply_overloaded() {
+        if self.shared.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
         }
         // Puts skip the check: every version applies them alike, and they are the most frequent
@@ -302,7 +309,7 @@ impl ActorSystem {
         let mut has_guard = false;
         let op = match op {
             Op::LeaseGrant(mut grant) => {
-                grant.ttl = grant.ttl.max(self.lease_ttl_min_s);
+                grant.ttl = grant.ttl.max(self.shared.lease_ttl_min_s);
                 Op::LeaseGrant(grant)
             }
             Op::Txn(txn) if !is_shallow(&txn) => return Err(Error::TxnTooDeep),
@@ -333,23 +340,25 @@ impl ActorSystem {
 
     /// This member's space quota.
     pub fn quota(&self) -> Quota {
-        self.quota
+        self.shared.quota
     }
 
     /// Whether the store has room for a request that costs `cost_bytes`.
     pub fn has_room(&self, cost_bytes: u64) -> bool {
-        self.quota.admits(self.view().db_sizes(), cost_bytes)
+        self.shared.quota.admits(self.view().db_sizes(), cost_bytes)
     }
 
     /// Raises the NOSPACE alarm for this member, because a request that costs `cost_bytes` exceeds
     /// the quota. Waits until Compactor has handled the request.
     pub async fn raise_no_space_alarm(&self, cost_bytes: u64) {
-        let alarm = Alarm { kind: AlarmType::Nospace as i32, member_id: self.identity.member_id };
+        let alarm =
+            Alarm { kind: AlarmType::Nospace as i32, member_id: self.shared.identity.member_id };
         if self.view().cluster().alarms.contains(&alarm) {
             return;
         }
         // A full mailbox ends the wait at once. Compactor answers by dropping `raised`.
         let _ = self
+            .shared
             .compactor
             .try_ask(|raised| CompactorMessage::QuotaExceeded { cost_bytes, raised })
             .await;
@@ -358,8 +367,11 @@ impl ActorSystem {
     /// A handle for the requests of the network thread with this number, and its
     /// [`RequestBatcher`], which must run on that thread.
     pub fn with_request_batcher(&self, thread: usize) -> (Self, RequestBatcher) {
-        let (batcher, replies, reads) =
-            RequestBatcher::new(thread, &self.mailbox_registry, self.raft_requests.clone());
+        let (batcher, replies, reads) = RequestBatcher::new(
+            thread,
+            &self.shared.mailbox_registry,
+            self.shared.raft_requests.clone(),
+        );
         let proposer = self.proposer.clone().with_reply_sender(replies).with_batched_reads(reads);
         (Self { proposer, ..self.clone() }, batcher)
     }
@@ -380,8 +392,8 @@ impl ActorSystem {
     /// Waits until this member has no leader, or no connection to the leader. Writes make no
     /// progress then.
     pub async fn wait_until_leaderless(&self) {
-        let mut raft = self.raft_status.subscribe();
-        let mut peers = self.peer_status.subscribe();
+        let mut raft = self.shared.raft_status.subscribe();
+        let mut peers = self.shared.peer_status.subscribe();
         loop {
             let status = self.raft_status();
             if !status.is_leader && !self.peers().active_since.contains_key(&status.leader) {
@@ -451,7 +463,7 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn export(&self) -> Result<Export, Error> {
-        self.mvcc.export().await
+        self.shared.mvcc.export().await
     }
 
     /// Rewrites all blocks that hold dead records. Reads and writes go on meanwhile.
@@ -459,10 +471,11 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::NoRoomToDefragment`], [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn defragment(&self) -> Result<(), Error> {
-        self.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
+        self.shared.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
         let records = DEFRAGMENT_RECORDS;
         loop {
-            let step = self.mvcc.ask(|progress| MvccMessage::Scrub { records, progress }).await?;
+            let step =
+                self.shared.mvcc.ask(|progress| MvccMessage::Scrub { records, progress }).await?;
             if step.done {
                 return if step.has_lacked_room { Err(Error::NoRoomToDefragment) } else { Ok(()) };
             }

@@ -19,7 +19,7 @@ impl ActorSystem {
     /// differs from the data of a majority; [`Error::Stopped`].
     pub async fn begin_checks(&self, checks_hashes: bool) -> Result<(), InitialCheckError> {
         let begin = MonitorMessage::Begin { checks_hashes };
-        self.cluster_monitor.send(begin).await.map_err(Error::from)?;
+        self.shared.cluster_monitor.send(begin).await.map_err(Error::from)?;
         tokio::select! {
             biased;
             error = self.wait_for_failed_check() => Err(error),
@@ -31,7 +31,7 @@ impl ActorSystem {
     /// if the check had to wait for a majority.
     pub async fn wait_for_failed_check(&self) -> InitialCheckError {
         self.wait_for_monitor(|status| status.admission == Admission::Refused).await;
-        InitialCheckError::Inconsistent { member_id: self.identity.member_id }
+        InitialCheckError::Inconsistent { member_id: self.shared.identity.member_id }
     }
 
     /// The versions of each other member; `None` for a member that does not answer.
@@ -39,23 +39,23 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn peer_versions(&self) -> Result<Vec<(MemberId, Option<answer::Info>)>, Error> {
-        self.cluster_monitor.ask(MonitorMessage::PeerVersions).await
+        self.shared.cluster_monitor.ask(MonitorMessage::PeerVersions).await
     }
 
     /// See [`MonitorStatus::held_version`].
     pub fn held_version(&self) -> Option<EtcdVersion> {
-        self.monitor_status.get().held_version(self.view().cluster())
+        self.shared.monitor_status.get().held_version(self.view().cluster())
     }
 
     /// The hash of the history before the compaction at `revision`. Only the hashes of the last few
     /// compactions are kept.
     pub fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
-        self.hashes.of_compaction(revision)
+        self.shared.hashes.of_compaction(revision)
     }
 
     /// Whether this member is quarantined.
     pub fn quarantine(&self) -> Quarantine {
-        self.monitor_status.get().quarantine
+        self.shared.monitor_status.get().quarantine
     }
 
     /// Resolves when this member is quarantined.
@@ -67,7 +67,7 @@ impl ActorSystem {
         &self,
         is_reached: fn(&MonitorStatus) -> bool,
     ) -> impl Future<Output = ()> + use<> {
-        let status = self.monitor_status.clone();
+        let status = self.shared.monitor_status.clone();
         async move {
             // Cannot fail: `status` keeps the channel open.
             let _ = status.subscribe().wait_for(|status| is_reached(status)).await;

@@ -57,10 +57,10 @@ impl ActorSystem {
         }
         // Revision 0 usually means the newest revision. But after a compaction at 0, a leader that
         // runs etcd means the hash of that compaction.
-        let hashes = self.hashes.compactions.get();
+        let hashes = self.shared.hashes.compactions.get();
         let found = match hashes.iter().find(|hash| hash.hash_revision == 0) {
             Some(found) if request.revision == 0 => HashKv { revision: 0, ..*found },
-            _ => self.hashes.up_to(request.revision).await?,
+            _ => self.shared.hashes.up_to(request.revision).await?,
         };
         Ok(answer::HashKv {
             hash: found.hash,

@@ -88,7 +88,7 @@ pub fn start(
     runtime.spawn_on_arbiter(&consensus_handle, move || apply_loop);
     runtime.spawn_on_arbiter(&consensus_handle, move || raft_node);
 
-    let mvcc = actors.mvcc.clone();
+    let mvcc = actors.shared.mvcc.clone();
     let running =
         Running { consensus, hub, wal: wal_handle, wal_thread, mvcc, mvcc_thread, checkpointer };
     Ok((actors, running))
