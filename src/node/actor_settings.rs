@@ -133,7 +133,13 @@ pub(super) fn peer_config(
         requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
         client_descriptors: Some(Arc::clone(&options.client_permits)),
     };
-    PeerConfig { dialer, advertised_urls, etcd, key_budget: Some(plan.services.keys) }
+    PeerConfig {
+        dialer,
+        advertised_urls,
+        etcd,
+        key_budget: Some(plan.services.keys),
+        has_own_thread: plan.has_peer_thread,
+    }
 }
 
 fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {

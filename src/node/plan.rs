@@ -29,6 +29,11 @@ const THREAD_BYTES: u64 = MIB / 4;
 const MEMORY_PER_THREAD: u64 = 16 * MIB;
 const FILES_PER_THREAD: u64 = 128;
 
+/// With this many network threads, that is with 16 cores, a core is left for PeerTransport. Its own
+/// thread takes a third of the work off a leader's consensus thread, but costs a wake-up for each
+/// batch of raft messages.
+const PEER_THREAD_NETWORK_THREADS_MIN: usize = 8;
+
 /// Maximum size of each of the thread pools for TLS handshakes and for password checks. Both pools
 /// work only when clients connect.
 const CONNECTING_THREADS_MAX: usize = 8;
@@ -93,6 +98,8 @@ pub(super) struct Plan {
     /// With 0, the network shares the consensus thread.
     pub(super) network_threads: usize,
     pub(super) watch_threads: WatchThreads,
+    /// Whether PeerTransport has a thread of its own.
+    pub(super) has_peer_thread: bool,
     /// For the TLS handshakes of clients.
     pub(super) handshake_threads: usize,
     pub(super) logins: LoginLimits,
@@ -102,7 +109,7 @@ pub(super) struct Plan {
     /// The flow control window of a client's stream.
     pub(super) stream_window_bytes: u32,
     pub(super) block_files: usize,
-    /// The number of network and watch threads.
+    /// The number of network, watch and peer threads.
     own_threads: usize,
     program_bytes: u64,
 }
@@ -111,7 +118,8 @@ impl Plan {
     pub(super) fn new(resources: Resources) -> Self {
         let memory = resources.memory_bytes.unwrap_or(1 << 50);
         let (network_threads, watch_threads) = threads(&resources, memory);
-        let own_threads = network_threads + watch_threads.own();
+        let has_peer_thread = network_threads >= PEER_THREAD_NETWORK_THREADS_MIN;
+        let own_threads = network_threads + watch_threads.own() + usize::from(has_peer_thread);
         let program_bytes = PROGRAM_BYTES + own_threads as u64 * THREAD_BYTES;
         let request_bytes =
             (memory / 8).min(256 * MIB).max(resources.max_request_bytes.saturating_mul(2));
@@ -174,6 +182,7 @@ impl Plan {
             handshake_threads: connecting_threads,
             logins: LoginLimits { threads: connecting_threads, waiting_max },
             watch_threads,
+            has_peer_thread,
             cache_bytes,
             actors,
             services: ServiceBudgets {
@@ -333,6 +342,14 @@ mod tests {
                 assert!(clients >= 800 && threads <= cores, "{plan}");
             }
         }
+    }
+
+    #[test]
+    fn peer_transport_has_a_thread_from_16_cores_if_limits_allow() {
+        let has_thread = |mib, cores| Plan::new(resources(mib, cores, 65_536)).has_peer_thread;
+        assert!(has_thread(8192, 16));
+        assert!(!has_thread(8192, 15));
+        assert!(!has_thread(128, 16));
     }
 
     #[test]

@@ -455,7 +455,8 @@ impl Assembler<'_> {
         let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
         let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);
         settings.block_files = block_files;
-        let PeerConfig { dialer, advertised_urls, etcd, key_budget } = self.config.peers.clone();
+        let PeerConfig { dialer, advertised_urls, etcd, key_budget, .. } =
+            self.config.peers.clone();
         settings.dialer = dialer;
         settings.advertised_urls = advertised_urls;
         settings.etcd = etcd;

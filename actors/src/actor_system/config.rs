@@ -85,6 +85,8 @@ pub struct PeerConfig {
     pub etcd: EtcdLimits,
     /// This member's memory for keys, which it tells its peers.
     pub key_budget: Option<KeyBudget>,
+    /// Whether PeerTransport and its links run on a thread of their own instead of RaftNode's.
+    pub has_own_thread: bool,
 }
 
 /// Settings of the actors.

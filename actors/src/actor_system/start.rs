@@ -20,7 +20,8 @@ use crate::watch_hub::WatchHub;
 #[derive(Debug)]
 pub struct Running {
     consensus: Arbiter,
-    hub: Vec<Arbiter>,
+    /// The threads of WatchHub and PeerTransport, unless they share RaftNode's thread.
+    other_arbiters: Vec<Arbiter>,
     wal: WalHandle,
     wal_thread: JoinHandle<()>,
     mvcc: MvccHandle,
@@ -42,11 +43,11 @@ impl Running {
     pub fn stop(self) -> Checkpointer {
         // The arbiters stop first: their actors send to the threads.
         self.consensus.stop();
-        for arbiter in &self.hub {
+        for arbiter in &self.other_arbiters {
             arbiter.stop();
         }
         let _ = self.consensus.join();
-        for arbiter in self.hub {
+        for arbiter in self.other_arbiters {
             let _ = arbiter.join();
         }
         self.mvcc.stop();
@@ -80,8 +81,15 @@ pub fn start(
     let consensus_handle = consensus.handle();
     let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
         .with_service(actors.peer_service.clone());
-    runtime.spawn_on_arbiter(&consensus_handle, move || transport);
-    let hub = start_hub(hub, config, &runtime, &consensus_handle);
+    let mut other_arbiters = Vec::new();
+    if config.peers.has_own_thread {
+        let arbiter = named_arbiter(c"peer-transport");
+        runtime.spawn_on_arbiter(&arbiter.handle(), move || transport);
+        other_arbiters.push(arbiter);
+    } else {
+        runtime.spawn_on_arbiter(&consensus_handle, move || transport);
+    }
+    other_arbiters.extend(start_hub(hub, config, &runtime, &consensus_handle));
     runtime.spawn_on_arbiter(&consensus_handle, move || lease_manager);
     runtime.spawn_on_arbiter(&consensus_handle, move || compactor);
     runtime.spawn_on_arbiter(&consensus_handle, move || cluster_monitor);
@@ -89,8 +97,15 @@ pub fn start(
     runtime.spawn_on_arbiter(&consensus_handle, move || raft_node);
 
     let mvcc = actors.shared.mvcc.clone();
-    let running =
-        Running { consensus, hub, wal: wal_handle, wal_thread, mvcc, mvcc_thread, checkpointer };
+    let running = Running {
+        consensus,
+        other_arbiters,
+        wal: wal_handle,
+        wal_thread,
+        mvcc,
+        mvcc_thread,
+        checkpointer,
+    };
     Ok((actors, running))
 }
 

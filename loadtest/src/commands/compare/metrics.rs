@@ -85,11 +85,12 @@ pub(super) const RESUMED: Metric = metric(38, "resumed_seconds", "resumed", "s")
 pub(super) const ELECTIONS: Metric = metric(39, "elections", "elections", "terms");
 /// The part of [`READY`] that a restore takes.
 pub(super) const RESTORE: Metric = metric(40, "restore_seconds", "restore", "s");
-/// Name and CPU metric of each thread that castd starts exactly once, regardless of the core count.
-const SINGLE_THREADS: [(&str, Metric); 3] = [
+/// Name and CPU metric of each thread that castd starts at most once, however many cores it has.
+const SINGLE_THREADS: [(&str, Metric); 4] = [
     ("consensus", metric(41, "consensus_cpu_us", "consensus CPU", "us/op")),
     ("wal-writer", metric(42, "wal_cpu_us", "WAL CPU", "us/op")),
     ("mvcc", metric(43, "mvcc_cpu_us", "Mvcc CPU", "us/op")),
+    ("peer-transport", metric(51, "peer_transport_cpu_us", "PeerTransport CPU", "us/op")),
 ];
 pub(super) const P999: Metric = metric(44, "p999_ms", "p99.9", "ms");
 /// CPU time of a command-line client.
