@@ -13,13 +13,14 @@
 //! | [`cluster_monitor`] | compares versions and hashes with the other members |
 //! | [`peer_transport`] | connections to the other members |
 //!
-//! Three modules have no actor. [`data_dir`] opens a member's data, [`actor_system`] starts the actors
-//! and is the API for the network services, and [`framework`] has mailboxes and the driver. The store,
-//! the file formats and the other code that needs no actors are in [`castd_storage`]; each module here
-//! re-exports its part.
+//! Three modules have no actor. [`data_dir`] opens a member's data, [`actor_system`] starts the
+//! actors and is the API for the network services, and [`framework`] has mailboxes and the driver.
+//! The store, the file formats and the other code that needs no actors are in [`castd_storage`];
+//! each module here re-exports its part.
 //!
-//! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of a
-//! [`framework::Publisher`] can replace such a state. CONCURRENCY.md lists the little memory that is shared.
+//! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of
+//! a [`framework::Publisher`] can replace such a state. CONCURRENCY.md lists the little memory that
+//! is shared.
 
 #![forbid(unsafe_code)]
 

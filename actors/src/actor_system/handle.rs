@@ -50,7 +50,8 @@ pub struct ActorSystem {
     pub(super) peer_service: Option<PeerService>,
 }
 
-/// The part that is equal in all handles. Each connection has a handle, and does not copy this part.
+/// The part that is equal in all handles. Each connection has a handle, and does not copy this
+/// part.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) identity: Identity,

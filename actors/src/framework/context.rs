@@ -17,7 +17,8 @@ const TICK_TOLERANCE: Duration = Duration::from_millis(5);
 
 type Callback<A> = Box<dyn FnOnce(&mut A, &mut Context<A>)>;
 
-/// The time, timers and futures of actor `A`. The [`Driver`](super::Driver) passes the context to each step and callback.
+/// The time, timers and futures of actor `A`. The [`Driver`](super::Driver) passes the context to
+/// each step and callback.
 pub struct Context<A> {
     clock: Clock,
     /// Causes another turn.
@@ -28,7 +29,8 @@ pub struct Context<A> {
     /// Set by [`Self::wake_at`], for the next turn only.
     wake_at: Option<Instant>,
     futures: FuturesUnordered<LocalBoxFuture<'static, Callback<A>>>,
-    /// The mailbox of the batch that is being handled, and the real time at which the batch was taken.
+    /// The mailbox of the batch that is being handled, and the real time at which the batch was
+    /// taken.
     batch: Option<(Arc<MailboxStats>, Instant)>,
     /// This step has taken a full batch, so more messages may wait.
     has_full_batch: bool,
@@ -88,8 +90,8 @@ impl<A: 'static> Context<A> {
         self.run_at(self.now() + delay, Box::new(then));
     }
 
-    /// Calls `tick` after each interval. Ticks that were missed while the process was paused come as
-    /// one tick, because a burst of ticks would cause timeouts.
+    /// Calls `tick` after each interval. Ticks that were missed while the process was paused come
+    /// as one tick, because a burst of ticks would cause timeouts.
     pub fn run_interval(&mut self, interval: Duration, tick: fn(&mut A, &mut Self)) {
         self.tick_at(self.now() + interval, interval, tick);
     }
@@ -148,8 +150,8 @@ impl<A: 'static> Context<A> {
         !std::mem::take(&mut self.has_full_batch)
     }
 
-    /// Runs the timers that were due at `began`, the start of the turn. A later timer waits for the next
-    /// turn, so that the messages that have arrived meanwhile are handled first.
+    /// Runs the timers that were due at `began`, the start of the turn. A later timer waits for the
+    /// next turn, so that the messages that have arrived meanwhile are handled first.
     pub(super) fn run_timers(&mut self, actor: &mut A, began: Instant) {
         let last_due = (began, self.timer_count);
         while let Some(timer) = self.timers.first_entry()
@@ -160,7 +162,8 @@ impl<A: 'static> Context<A> {
         }
     }
 
-    /// Runs the callbacks of the ready futures. Futures that the callbacks start wait for the next turn.
+    /// Runs the callbacks of the ready futures. Futures that the callbacks start wait for the next
+    /// turn.
     pub(super) fn run_callbacks(&mut self, actor: &mut A) {
         let mut task = task::Context::from_waker(&self.waker);
         let mut ready = Vec::new();

@@ -26,7 +26,8 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Waits until a request with `bytes` of data also has its place in `share`. Returns `None` if the share is full.
+    /// Waits until a request with `bytes` of data also has its place in `share`. Returns `None` if
+    /// the share is full.
     pub async fn within(self, share: &Arc<Share>, bytes: usize) -> Option<Self> {
         let place = share.acquire(bytes + REQUEST_OVERHEAD_BYTES).await?;
         Some(Self { _share: Some(place), ..self })

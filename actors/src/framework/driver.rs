@@ -9,7 +9,8 @@ use std::time::Instant;
 
 use super::{Context, FatalReport, Runtime, fail_stop};
 
-/// Maximum number of steps in one turn, so that a flood of messages cannot starve the timers and the other actors of the thread.
+/// Maximum number of steps in one turn, so that a flood of messages cannot starve the timers and
+/// the other actors of the thread.
 const STEPS_MAX: usize = 16;
 
 /// A state machine with mailboxes. It gets the time from its [`Context`].
@@ -20,8 +21,8 @@ pub trait Actor: Sized + Unpin + 'static {
     /// Starts timers and futures. Called once, before the first step.
     fn start(&mut self, _context: &mut Context<Self>) {}
 
-    /// Handles the waiting messages, of which there may be none. A step must try each of the actor's
-    /// inboxes, or call [`Context::wake`]: otherwise a new message causes no turn.
+    /// Handles the waiting messages, of which there may be none. A step must try each of the
+    /// actor's inboxes, or call [`Context::wake`]: otherwise a new message causes no turn.
     fn step(&mut self, context: &mut Context<Self>);
 }
 

@@ -96,7 +96,9 @@ fn message_after_a_batch_of_any_size_causes_a_turn() {
 #[test]
 fn ticks_keep_their_pace_and_missed_ticks_come_as_one() {
     let mut world = World::new();
-    [99, 105, 200, 3000, 3000, 3099, 3100].into_iter().for_each(|ms| world.turn_at(ms));
+    for ms in [99, 105, 200, 3000, 3000, 3099, 3100] {
+        world.turn_at(ms);
+    }
     assert_eq!(world.driver.actor.ticks, [(105, 0), (200, 0), (3000, 0), (3100, 0)]);
 }
 

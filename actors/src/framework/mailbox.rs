@@ -195,8 +195,8 @@ impl<M> Mailbox<M> {
         }
     }
 
-    /// Waits for room, and returns a function that sends one message without waiting. The function drops
-    /// the message if the actor has ended.
+    /// Waits for room, and returns a function that sends one message without waiting. The function
+    /// drops the message if the actor has ended.
     pub async fn reserve(self) -> impl FnOnce(M) {
         let permit = self.sender.reserve_owned().await;
         move |message| {
@@ -390,7 +390,8 @@ pub struct ThreadInbox<M> {
 }
 
 impl<M> ThreadInbox<M> {
-    /// The next queued message, if there is one. Wakes `waker` at once if a further message is queued, or else when one arrives.
+    /// The next queued message, if there is one. Wakes `waker` at once if a further message is
+    /// queued, or else when one arrives.
     pub(super) fn take_and_register(&self, waker: &Waker) -> Option<M> {
         self.waker.register(waker);
         let message = self.receiver.try_recv().ok()?;

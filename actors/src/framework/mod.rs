@@ -10,7 +10,8 @@
 //!
 //! A [`Driver`] owns one actor and runs it in *turns*. In a member, [`Runtime`] makes the driver an
 //! actix actor, or gives it a thread of its own if it must wait for the disk. The simulator calls
-//! [`Driver::turn`] itself. PeerTransport is the one actor that it replaces, by a simulated network.
+//! [`Driver::turn`] itself. PeerTransport is the one actor that it replaces, by a simulated
+//! network.
 //!
 //! A complete actor, run as in the simulator:
 //!

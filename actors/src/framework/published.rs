@@ -46,8 +46,8 @@ impl<T> Publisher<T> {
 /// ```
 #[derive(Debug)]
 pub struct Published<T> {
-    /// A sender rather than a receiver: it keeps the channel open after the publisher has stopped, so
-    /// that subscribers go on waiting instead of failing.
+    /// A sender rather than a receiver: it keeps the channel open after the publisher has stopped,
+    /// so that subscribers go on waiting instead of failing.
     channel: watch::Sender<Arc<T>>,
 }
 

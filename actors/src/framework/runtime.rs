@@ -1,5 +1,5 @@
-//! Gives the actors of a running member their turns: on an arbiter of actix, which actors share, or on
-//! a thread of their own, where they may block.
+//! Gives the actors of a running member their turns: on an arbiter of actix, which actors share, or
+//! on a thread of their own, where they may block.
 
 use std::io;
 use std::pin::Pin;
@@ -68,11 +68,12 @@ impl Runtime {
     }
 }
 
-/// Lets a thread sleep between turns. It never spins or yields: on a busy core, each yield would give a
-/// whole time slice to another process.
+/// Lets a thread sleep between turns. It never spins or yields: on a busy core, each yield would
+/// give a whole time slice to another process.
 struct Parker {
     thread: Thread,
-    /// The thread's park token is not enough, because a blocking send also parks the thread and can consume the token.
+    /// The thread's park token is not enough, because a blocking send also parks the thread and can
+    /// consume the token.
     is_woken: AtomicBool,
 }
 
@@ -123,7 +124,8 @@ impl<A: Actor> ActorFuture<Driver<A>> for Turns {
             return Poll::Ready(());
         }
         let Some(deadline) = driver.deadline() else { return Poll::Pending };
-        // A timer that fires before the deadline is not reset: one empty turn costs less than a reset in every turn.
+        // A timer that fires before the deadline is not reset: one empty turn costs less than a
+        // reset in every turn.
         if self.timer.is_elapsed() || deadline < self.timer.deadline().into_std() {
             self.timer.as_mut().reset(deadline.into());
         }

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::sync::Semaphore;
 
 /// Maximum number of one connection's writes in raft. Further writes wait, so that other
-/// connections can overtake them. With 10 ms for a commit, a connection can write 25,000 times a second.
+/// connections can overtake them. With 10 ms for a commit, a connection can write 25,000 times a
+/// second.
 const PROPOSED_MAX: usize = 256;
 
 /// The pending writes of one connection.

@@ -271,7 +271,9 @@ mod tests {
             let cutoff = seed as i64 % 40;
             let Some((_, objects)) = before.expired(Timestamp(cutoff)) else { continue };
             let mut after = before.clone();
-            objects.iter().for_each(|it| after.forget(&it.name.to_string()));
+            for it in objects.iter() {
+                after.forget(&it.name.to_string());
+            }
             deleted += objects.len();
             assert!(after.base_count() >= 2, "{seed}");
             assert!(

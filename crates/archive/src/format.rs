@@ -323,7 +323,9 @@ mod tests {
 
     fn encode(key: Option<&Key>) -> Vec<u8> {
         let mut encoder = Encoder::new(Vec::new(), key).unwrap();
-        changes().into_iter().for_each(|change| encoder.push_change(change).unwrap());
+        for change in changes() {
+            encoder.push_change(change).unwrap();
+        }
         encoder.finish(Trailer { name: "a".into(), ..Trailer::default() }).unwrap()
     }
 

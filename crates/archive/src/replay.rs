@@ -122,7 +122,9 @@ impl Replay {
             let mut leases = bucket.check(segment).await?.leases;
             leases.retain(|lease| self.metadata.unanswered_leases.contains(&lease.id));
             is_waiting = leases.iter().any(|lease| lease.ttl_s == Lease::UNANSWERED);
-            leases.into_iter().for_each(|lease| self.metadata.record_lease(lease));
+            for lease in leases {
+                self.metadata.record_lease(lease);
+            }
         }
         Ok(())
     }

@@ -301,7 +301,9 @@ async fn write(
             outcome = Outcome::Done;
         }
     }
-    batch.iter_mut().for_each(|step| step.outcome = outcome.clone());
+    for step in batch.iter_mut() {
+        step.outcome = outcome.clone();
+    }
     Ok(())
 }
 

@@ -150,7 +150,9 @@ impl Metadata {
                     "leases {kind} get a TTL of {ttl_s} s: {count}, such as {examples}"
                 ));
             }
-            ids.into_iter().for_each(|id| self.grant(id, ttl_s));
+            for id in ids {
+                self.grant(id, ttl_s);
+            }
         }
     }
 }
@@ -207,7 +209,9 @@ impl<'a> Snapshot<'a> {
             let (pieces, received) = sync_channel::<Bytes>(4);
             let hashing = scope.spawn(move || {
                 let mut digest = Context::new(&SHA256);
-                received.iter().for_each(|piece| digest.update(&piece));
+                for piece in received.iter() {
+                    digest.update(&piece);
+                }
                 digest.finish()
             });
             // The disk works while later pages are encoded.

@@ -112,7 +112,9 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<W> {
         let further_pages = (pages - 1) as u32;
         self.buffer.clear();
         self.buffer.extend(Header { number, kind, elements, further_pages }.encode());
-        content.iter().for_each(|part| self.buffer.extend_from_slice(part));
+        for part in content.iter() {
+            self.buffer.extend_from_slice(part);
+        }
         self.buffer.resize(pages * PAGE_BYTES, 0);
         (self.write)(&self.buffer)?;
         self.next += pages as u64;

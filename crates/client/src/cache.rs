@@ -154,7 +154,9 @@ impl Snapshot {
             }
             Ok(Change::Events { revision, events }) => {
                 self.revision = revision;
-                events.iter().for_each(|event| self.apply_event(event));
+                for event in events.iter() {
+                    self.apply_event(event);
+                }
             }
             Ok(Change::Resumed) => self.interruption = None,
             Ok(Change::Reset(cause)) => {

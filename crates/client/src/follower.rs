@@ -169,7 +169,9 @@ impl Follower {
             self.request.start_revision = revision + 1;
             let header = self.received.header.or(response.header).unwrap_or_default();
             self.received.header = Some(ResponseHeader { revision, ..header });
-            events.iter().for_each(|event| self.received.record(event));
+            for event in events.iter() {
+                self.received.record(event);
+            }
             self.send(Change::Events { revision, events: events.to_vec() }).await;
         }
     }

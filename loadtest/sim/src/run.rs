@@ -196,7 +196,9 @@ fn finish(settings: &Settings, mut world: World, faults: &[PlannedFault]) -> Out
     };
     recording.keep_alives_at_leader = std::mem::take(&mut world.monitor.keep_alives);
     recording.watch_history.lease_ends = std::mem::take(&mut world.monitor.lease_ends);
-    clients.iter_mut().for_each(|client| client.record_into(&mut recording));
+    for client in clients.iter_mut() {
+        client.record_into(&mut recording);
+    }
     let counts = [
         ("lease held", recording.leases.len()),
         ("lock held", recording.lock_holds.len()),

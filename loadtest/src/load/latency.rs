@@ -36,7 +36,9 @@ impl Default for Latencies {
 impl From<Buckets> for Latencies {
     fn from(buckets: Buckets) -> Self {
         let mut latencies = Self::default();
-        buckets.into_iter().for_each(|(latency_ns, count)| latencies.record_ns(latency_ns, count));
+        for (latency_ns, count) in buckets {
+            latencies.record_ns(latency_ns, count);
+        }
         latencies
     }
 }

@@ -91,7 +91,9 @@ impl Report {
 }
 
 pub(crate) fn add_counts(sum: &mut BTreeMap<String, u64>, other: BTreeMap<String, u64>) {
-    other.into_iter().for_each(|(text, count)| *sum.entry(text).or_default() += count);
+    for (text, count) in other {
+        *sum.entry(text).or_default() += count;
+    }
 }
 
 fn verdict_word(has_passed: bool) -> &'static str {

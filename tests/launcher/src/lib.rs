@@ -1,4 +1,5 @@
-//! Starts castd or etcd as a process, for the tests in Rust. A failure panics with the server's log.
+//! Starts castd or etcd as a process, for the tests in Rust. A failure panics with the server's
+//! log.
 
 #[path = "../../../loadtest/src/cluster/free_port.rs"]
 mod free_port;

@@ -18,7 +18,8 @@ const UNREAD_LINES_MAX: usize = 4096;
 #[derive(Debug)]
 pub struct ServerProcess {
     child: Child,
-    /// The unread lines of standard error. `None` once the server is ready: then they are discarded.
+    /// The unread lines of standard error. `None` once the server is ready: then they are
+    /// discarded.
     log: Option<Receiver<String>>,
 }
 

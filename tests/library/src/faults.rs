@@ -69,7 +69,9 @@ pub async fn run() -> Result<()> {
             break;
         }
     }
-    tallies.iter().for_each(|tally| tally.is_stopped.store(true, Relaxed));
+    for tally in tallies.iter() {
+        tally.is_stopped.store(true, Relaxed);
+    }
     in_time("the end of the tasks", tasks.join_all()).await;
 
     let client = builder().connect().await?;

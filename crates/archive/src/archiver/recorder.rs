@@ -135,7 +135,9 @@ impl Recorder {
         } else if self.is_confirmed && age == -1 {
             digests.push(digest);
             digests.drain(..digests.len().saturating_sub(COMPARED_REVISIONS));
-            changes.iter().for_each(|change| self.push_change(change));
+            for change in changes.iter() {
+                self.push_change(change);
+            }
             self.name.to.revision = revision;
             self.name.kind = Kind::Segment;
             self.trailer.chain_digest = self.trailer.chain_digest.wrapping_add(digest);

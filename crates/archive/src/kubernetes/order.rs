@@ -83,7 +83,9 @@ fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<(usize, &
     }
     // Each cycle, and each node outside of cycles, follows its prerequisites.
     let mut cycles = tarjan_scc(&graph);
-    cycles.iter_mut().for_each(|cycle| cycle.sort_by_key(|node| graph[*node].create_revision));
+    for cycle in cycles.iter_mut() {
+        cycle.sort_by_key(|node| graph[*node].create_revision);
+    }
     split_into_stages(registry, &graph, cycles.concat())
 }
 

@@ -157,7 +157,9 @@ impl Incident {
                 );
             }
         }
-        edges.into_iter().for_each(|(owner, dependent)| objects[owner].dependents.push(dependent));
+        for (owner, dependent) in edges {
+            objects[owner].dependents.push(dependent);
+        }
         Ok(objects)
     }
 

@@ -113,8 +113,8 @@ pub fn human_bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
     let mut unit = 0;
     while value >= 1000.0 && unit + 1 < UNITS.len() {
-        value = value / 1000.0;
-        unit = unit + 1;
+        value /= 1000.0;
+        unit += 1;
     }
     let rounded = (value * 10.0 + 0.5).floor() / 10.0;
     let decimals = usize::from(rounded < 10.0);

@@ -176,8 +176,8 @@ fn paged_bytes(records: impl Iterator<Item = u64>) -> u64 {
             leaf_bytes = 0;
             leaf_records = 0;
         }
-        leaf_bytes = leaf_bytes + size_bytes;
-        leaf_records = leaf_records + 1;
+        leaf_bytes += size_bytes;
+        leaf_records += 1;
         largest_bytes = largest_bytes.max(size_bytes);
     }
     total_bytes += leaf_bytes.next_multiple_of(PAGE_BYTES);

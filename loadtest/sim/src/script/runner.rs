@@ -138,7 +138,9 @@ impl Runner {
         let world = self.world()?;
         let problems = std::mem::take(&mut world.monitor.problems);
         let events = world.trace.take_events();
-        problems.iter().for_each(|problem| self.output.push(format!("!! {problem}")));
+        for problem in problems.iter() {
+            self.output.push(format!("!! {problem}"));
+        }
         if !self.is_quiet {
             let shown = events.iter().filter(|event| self.shows_heartbeats || !event.is_heartbeat);
             self.output.extend(shown.map(format_event));

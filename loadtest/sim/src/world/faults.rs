@@ -175,7 +175,9 @@ impl World {
         self.monitor.count("leader refused");
         self.network.cut.add(&directions);
         self.network.refused.add(&directions);
-        directions.iter().for_each(|(from, to)| self.reset_link(*from, *to));
+        for (from, to) in directions.iter() {
+            self.reset_link(*from, *to);
+        }
         self.schedule(duration, Event::Fault(Fault::EndRefusal(directions)));
     }
 

@@ -62,7 +62,9 @@ pub(crate) struct CutLinks(BTreeMap<(u64, u64), usize>);
 
 impl CutLinks {
     pub(crate) fn add(&mut self, directions: &[(u64, u64)]) {
-        directions.iter().for_each(|direction| *self.0.entry(*direction).or_default() += 1);
+        for direction in directions.iter() {
+            *self.0.entry(*direction).or_default() += 1;
+        }
     }
 
     /// Removes one cut of each direction.

@@ -34,7 +34,9 @@ pub(super) fn report(results: &ChaosReport) -> Report {
         ],
         ..Report::new(results.has_succeeded(), &results.to_json())
     };
-    rounds.iter().for_each(|round| add_round(&mut report, round));
+    for round in rounds.iter() {
+        add_round(&mut report, round);
+    }
     let mut kinds =
         Table::new(1, &["kind of fault", "faults", "median without a write", "longest"]);
     for (name, kind) in &results.kinds {

@@ -254,6 +254,8 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
 fn add_rows(rows: &mut Vec<Row>, round: usize, mut new: Vec<Row>) {
     // A failed call can be fast and cheap, so its figures would flatter the server.
     new.iter_mut().filter(|row| row.has_only_failures).for_each(|row| row.metrics.clear());
-    new.iter().for_each(|row| eprintln!("round {}  {row}", round + 1));
+    for row in new.iter() {
+        eprintln!("round {}  {row}", round + 1);
+    }
     rows.extend(new);
 }

@@ -155,7 +155,9 @@ impl<'a> Trial<'a> {
         let window = Window::new(Instant::now() + START_DELAY, warmup, duration, false);
         let since_1970 = UNIX_EPOCH.elapsed().unwrap_or_default() + START_DELAY + warmup;
         report.started_unix_ms = since_1970.as_millis() as u64;
-        meters.iter().for_each(|(_, meter)| meter.start(window));
+        for (_, meter) in meters.iter() {
+            meter.start(window);
+        }
         self.stop.store(!is_ready, Ordering::Relaxed);
         self.gate.open(window.start);
         let recording = if is_ready { self.supervise(window, &mut report).await } else { None };

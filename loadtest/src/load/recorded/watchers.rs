@@ -173,7 +173,9 @@ impl Watcher {
             };
             let Ok(responses) = result else { return };
             last_response = Instant::now();
-            responses.iter().for_each(|response| self.record(index, response));
+            for response in responses.iter() {
+                self.record(index, response);
+            }
             let watch_session = &mut self.watch_history.borrow_mut().watch_sessions[index];
             if self.processes.is_etcd(self.member) && begins_without_prev_kv(watch_session.events())
             {

@@ -124,7 +124,9 @@ impl KvClient {
         let success = puts.iter().cloned().map(Request::RequestPut).map(op).collect();
         let header =
             self.channel.call(&TxnRequest { success, ..TxnRequest::default() }).await?.header;
-        puts.iter().for_each(|put| self.workload().values.record_put(&put.value, header));
+        for put in puts.iter() {
+            self.workload().values.record_put(&put.value, header);
+        }
         self.check_revision(header)?;
         Ok(Done::keys(keys.len() as u64))
     }

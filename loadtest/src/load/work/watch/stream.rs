@@ -110,7 +110,9 @@ impl StreamThread<'_> {
                 let finished = unfinished.extract_if(.., |(_, it)| it.get() >= revision).count();
                 progress.finished_streams.fetch_add(finished as u64, Ordering::Relaxed);
                 // etcd ignores the request while a watcher of the stream is behind.
-                unfinished.iter().for_each(|(requests, _)| requests.request_progress());
+                for (requests, _) in unfinished.iter() {
+                    requests.request_progress();
+                }
             }
             self.signal.has_changed().is_err()
         };
