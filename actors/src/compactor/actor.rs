@@ -2,6 +2,7 @@
 //! alarm.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CompactorMessage, HashRequest, Schedule};
@@ -18,7 +19,7 @@ use crate::raft_node::RaftStatus;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 /// Number of compactions whose hashes are kept, as in etcd.
 const HASHES_MAX: usize = 10;
@@ -38,7 +39,7 @@ const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which the schedule is checked.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pace of scrubbing.
+/// The pace of scrubbing, which frees compacted revisions in small steps.
 #[derive(Clone, Copy, Debug)]
 pub struct ScrubPace {
     /// Records in one step.
@@ -75,7 +76,7 @@ pub struct CompactorEdges {
     pub hashes: Publisher<Vec<HashKv>>,
 }
 
-/// The actor; see the module's documentation.
+/// The actor that compacts automatically, and frees and hashes compacted history.
 pub struct Compactor {
     schedule: Schedule,
     settings: CompactorSettings,
@@ -91,6 +92,9 @@ pub struct Compactor {
     scrub_started_ms: Option<u64>,
     /// The earliest time of the next automatic defragmentation.
     next_defragmentation_ms: u64,
+    /// Has one permit, which a `Defragment` holds until Mvcc has handled it. Otherwise the requests
+    /// would fill the mailbox of a stalled Mvcc, where ApplyLoop's batches must always fit.
+    defragment_window: Arc<Semaphore>,
     /// The compact revision of the last finished scrub.
     scrubbed_revision: i64,
     /// The compactions that wait to be hashed, oldest first.
@@ -118,6 +122,7 @@ impl Compactor {
             must_scrub_again: false,
             scrub_started_ms: None,
             next_defragmentation_ms: 0,
+            defragment_window: Arc::new(Semaphore::new(1)),
             scrubbed_revision,
             to_hash: VecDeque::new(),
             is_hashing: false,
@@ -256,15 +261,16 @@ impl Compactor {
         context.run_when_ready(compact, |_, _, ()| {});
     }
 
-    /// Starts a defragmentation if enough space is unused. As after a compaction, Mvcc then asks
-    /// this actor to drive the steps that rewrite the blocks.
+    /// Starts a defragmentation if enough space is unused. Mvcc then sends this actor a `Compacted`,
+    /// and the following scrub steps rewrite the blocks.
     fn defragment_if_due(&mut self, context: &mut Context<Self>) {
         let sizes = self.edges.view.get().db_sizes();
         let is_paused = context.now_ms() < self.next_defragmentation_ms;
         if self.is_scrubbing || is_paused || !self.settings.quota.wants_defragmentation(sizes) {
             return;
         }
-        let (begun, _) = QueryReply::new(None);
+        let Ok(permit) = Arc::clone(&self.defragment_window).try_acquire_owned() else { return };
+        let (begun, _) = QueryReply::new(Some(permit));
         // If the mailbox is full, the next check tries again.
         if self.edges.mvcc.try_send(MvccMessage::Defragment { begun }).is_ok() {
             tracing::info!(
@@ -374,50 +380,91 @@ impl Actor for Compactor {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
     use std::task::Waker;
 
     use prometheus::IntCounter;
 
     use super::*;
     use crate::compactor::AutoCompaction;
-    use crate::framework::{Credits, Driver, MailboxRegistry, Runtime};
-    use crate::mvcc::Store;
+    use crate::framework::{
+        Clock, Credits, Driver, Mailbox, MailboxRegistry, Runtime, ThreadInbox,
+    };
+    use crate::mvcc::{ScrubProgress, Store};
     use crate::{LogIndex, Term};
+
+    /// A Compactor on a manual clock, whose messages to Mvcc stay in the mailbox.
+    struct World {
+        driver: Driver<Compactor>,
+        mailbox: Mailbox<CompactorMessage>,
+        mvcc: ThreadInbox<MvccMessage>,
+        view: Published<View>,
+        clock_ms: Arc<AtomicU64>,
+    }
+
+    impl World {
+        fn new(quota: Quota) -> Self {
+            let mailboxes = MailboxRegistry::default();
+            let (mailbox, inbox) = mailboxes.mailbox("compactor", 16);
+            let (raft, _) = mailboxes.mailbox("raft", 1);
+            let (mvcc, mvcc_inbox) = mailboxes.thread_mailbox("mvcc", 16);
+            let member_id = MemberId::new(1);
+            let view = Store::default().view(LogIndex::new(1), Term::new(1), Arc::default());
+            let view = Published::new(view);
+            let edges = CompactorEdges {
+                proposer: Proposer::new(raft, Credits::new(0), member_id, 1),
+                mvcc,
+                view: view.clone(),
+                raft: Published::new(RaftStatus::default()),
+                hashes: Publisher::new(Vec::new()),
+            };
+            let pace = ScrubPace { records: 1, pause: Duration::ZERO };
+            let settings = CompactorSettings { pace, quota, member_id, serves_as_learner: false };
+            let schedule = Schedule::new(AutoCompaction::Off, 0);
+            let compactor = Compactor::new(schedule, settings, edges, inbox);
+            let clock_ms = Arc::default();
+            let clock = Clock::manual(Arc::clone(&clock_ms));
+            let driver = Driver::new(compactor, &Runtime { clock, ..Runtime::default() });
+            Self { driver, mailbox, mvcc: mvcc_inbox, view, clock_ms }
+        }
+
+        fn run_for_seconds(&mut self, seconds: u64) {
+            for _ in 0..seconds {
+                self.clock_ms.fetch_add(1000, Relaxed);
+                self.driver.turn(Waker::noop());
+            }
+        }
+    }
 
     #[test]
     fn hashes_are_counted_as_dropped_when_queue_is_full() {
-        let mailboxes = MailboxRegistry::default();
-        let (mailbox, inbox) = mailboxes.mailbox("compactor", 16);
-        let (raft, _raft_inbox) = mailboxes.mailbox("raft", 1);
-        let (mvcc, _mvcc_inbox) = mailboxes.thread_mailbox("mvcc", 1);
-        let member_id = MemberId::new(1);
-        let view =
-            Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default()));
-        let edges = CompactorEdges {
-            proposer: Proposer::new(raft, Credits::new(0), member_id, 1),
-            mvcc,
-            view: view.clone(),
-            raft: Published::new(RaftStatus::default()),
-            hashes: Publisher::new(Vec::new()),
-        };
-        let settings = CompactorSettings {
-            pace: ScrubPace { records: 1, pause: Duration::ZERO },
-            quota: Quota::default(),
-            member_id,
-            serves_as_learner: false,
-        };
-        let compactor =
-            Compactor::new(Schedule::new(AutoCompaction::Off, 0), settings, edges, inbox);
-
+        let mut world = World::new(Quota::default());
         // The first request is hashed at once, the next ones fill the queue, and two are too many.
         let dropped = IntCounter::new("dropped", "Dropped hashes.").unwrap();
         for _ in 0..1 + HASHES_WAITING_MAX + 2 {
-            let request =
-                HashRequest { view: view.get(), previous: 0, dropped_hashes: dropped.clone() };
-            mailbox.try_send(CompactorMessage::Hash(request)).unwrap();
+            let view = world.view.get();
+            let request = HashRequest { view, previous: 0, dropped_hashes: dropped.clone() };
+            world.mailbox.try_send(CompactorMessage::Hash(request)).unwrap();
         }
-        Driver::new(compactor, &Runtime::default()).turn(Waker::noop());
+        world.driver.turn(Waker::noop());
         assert_eq!(dropped.get(), 2);
+    }
+
+    #[test]
+    fn stalled_mvcc_gets_only_one_defragmentation_request() {
+        let mut world = World::new(Quota { unused_bytes_max: Some(0), ..Quota::default() });
+        let Some(MvccMessage::Scrub { progress, .. }) = world.mvcc.try_take_into_batch() else {
+            panic!("Compactor scrubs at its start");
+        };
+        progress.send(ScrubProgress { done: true, marked: 0, has_lacked_room: false });
+
+        world.run_for_seconds(10);
+        assert_eq!(world.mvcc.stats().depth(), 1);
+
+        let request = world.mvcc.try_take_into_batch();
+        assert!(matches!(request, Some(MvccMessage::Defragment { .. })));
+        drop(request);
+        world.run_for_seconds(1);
+        assert_eq!(world.mvcc.stats().depth(), 1, "a handled request makes room for the next");
     }
 }
