@@ -162,7 +162,7 @@ impl RunReport {
             of_members.any(|outage| outage.seconds() * 1e3 > OUTAGE_FACTOR * paused_ms);
         (!is_outdone && (explains_rate || explains_latency)).then(|| {
             let share = percent(paused);
-let longest = milliseconds(workload.evidence.generator_lag.max_ms);
+            let longest = milliseconds(workload.evidence.generator_lag.max_ms);
             let advice = format!(
                 "The generator was the limit: it got no CPU for {share} of the time, and was up to {longest} late. \
                  Give it cores of its own."
@@ -207,9 +207,9 @@ let longest = milliseconds(workload.evidence.generator_lag.max_ms);
     fn clients(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
         (workload.lacks_clients() && workload.is_unhindered()).then(|| {
             let name = printable(&workload.name);
-let evidence = &workload.evidence;
+            let evidence = &workload.evidence;
             let clients = count(evidence.clients);
-let call = milliseconds(evidence.call_p50_ms);
+            let call = milliseconds(evidence.call_p50_ms);
             let advice = format!(
                 "The number of `clients` was the limit: {name} has {clients}, and a call occupies one for {call}. \
                  A workload needs more than its rate times that time. With more, another limit may show."
