@@ -6,7 +6,7 @@
 #
 # `docker compose kill m2` and `docker compose start m2` stop and restart a member. The
 # advertised client URLs are those for clients on the host. A member that has lost its volume
-# joins again: see docs/HELM.md#docker-compose.
+# joins again: see docs/CLUSTER.md#docker-compose.
 name: castd
 
 x-member: &member

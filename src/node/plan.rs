@@ -379,7 +379,7 @@ mod tests {
             row("keys and history alone", plans.map(|plan| plan.services.keys.used_bytes)),
             row("pending writes", plans.map(|plan| plan.actors.pending_bytes)),
         ];
-        let manual = include_str!("../../docs/DIFFERENCES.md");
+        let manual = include_str!("../../docs/LIMITS.md");
         let missing: Vec<String> =
             rows.chain(further).filter(|row| !manual.contains(row)).collect();
         assert!(missing.is_empty(), "{}", missing.join("\n"));

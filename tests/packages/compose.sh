@@ -44,7 +44,7 @@ eventually "$PROGRAMS/castctl" put greeting hello
 eventually serves hello
 podman healthcheck run castd-m1-1
 
-eval "$(manual_block sh HELM 'Docker Compose')"
+eval "$(manual_block sh CLUSTER 'Docker Compose')"
 eventually has_logged m2 'joined the cluster as a voter'
 eventually serves hello
 
