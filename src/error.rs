@@ -5,10 +5,10 @@ use castd_actors::{Code, Error};
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ServiceError {
-    /// One of etcd's errors, whose texts clients match on.
+    /// One of etcd's errors. Clients recognize these errors by their exact text.
     #[error(transparent)]
     Etcd(#[from] Error),
-    /// The number of a gRPC status code, and a text that is not in etcd's table.
+    /// An error that etcd does not define: a numeric gRPC status code, and a message.
     #[error("{1}")]
     Other(i32, String),
 }
@@ -18,13 +18,14 @@ impl ServiceError {
         Self::Other(code as i32, text.into())
     }
 
-    /// Wraps a temporary failure of a login. The text differs from etcd's error texts, because Go's
-    /// client cancels a watch permanently on any of them.
+    /// Wraps a temporary login failure in an error that clients retry. The message deliberately
+    /// differs from all of etcd's error messages, because those make etcd's Go client cancel a
+    /// watch permanently.
     pub(crate) fn retry_login(cause: Error) -> Self {
         Self::new(Code::Unavailable, format!("castd: try to log in again: {cause}"))
     }
 
-    /// The number of the gRPC status code.
+    /// The numeric gRPC status code.
     pub(crate) fn code(&self) -> i32 {
         match self {
             Self::Etcd(error) => error.code() as i32,

@@ -3,7 +3,7 @@
 //! This crate is everything between the network and the actor system (`castd-actors`), which
 //! stores and replicates the data.
 //!
-//! A module uses only the modules of its own line and of the lines below it.
+//! A module may use only the modules in its own row of this table and in the rows below.
 //!
 //! | modules | contents |
 //! |---|---|
@@ -34,7 +34,7 @@ pub mod services;
 mod threads;
 pub mod tools;
 
-// The paths of versions 0.1 and 0.2.
+// Re-exports that keep the module paths of castd 0.1 and 0.2 working.
 pub use api::{grpc, http, json as gateway};
 pub use castd_common::{logging, signals};
 pub use tools::{ctl, utl};

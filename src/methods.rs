@@ -1,13 +1,14 @@
 //! The table of gRPC methods.
 
-/// Who may make a request while auth is enabled.
+/// The permission that a caller needs while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// Everybody.
+    /// Any caller, even without a login.
     Anyone,
-    /// Users with permissions for the keys that are read or written. The store checks them.
+    /// Users with permissions for the keys that the request reads or writes. The store checks these
+    /// permissions.
     Keys,
-    /// Every user. The handler may require more.
+    /// Any authenticated user. The method's handler may check further permissions.
     User,
     /// Users with the role `root`.
     Admin,
@@ -20,7 +21,7 @@ pub enum Kind {
     Unary,
     /// One request, many responses.
     ServerStream,
-    /// Many of both.
+    /// Many requests, many responses.
     BidiStream,
 }
 
@@ -37,7 +38,7 @@ impl Kind {
 
 macro_rules! methods {
     ($($variant:ident: $service:literal / $name:literal $kind:ident $rule:ident;)*) => {
-        /// A gRPC method. Its number is the index in tables of metrics.
+        /// A gRPC method. `method as usize` is its index in the tables of per-method metrics.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Method {
@@ -45,10 +46,10 @@ macro_rules! methods {
         }
 
         impl Method {
-            /// Every method, by its number.
+            /// All methods, each at the index `method as usize`.
             pub const ALL: &'static [Method] = &[$(Method::$variant,)*];
 
-            /// The method with this path.
+            /// Finds the method for a request path, such as `/etcdserverpb.KV/Put`.
             pub fn find(path: &str) -> Option<Self> {
                 match path {
                     $(concat!("/", $service, "/", $name) => Some(Self::$variant),)*
@@ -66,25 +67,26 @@ macro_rules! methods {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// The service and the name, as in a path.
+            /// The service and the method name, such as `etcdserverpb.KV/Put`.
             pub fn full_name(self) -> &'static str {
                 match self { $(Self::$variant => concat!($service, "/", $name),)* }
             }
 
-            /// Who may call the method.
+            /// The permission needed to call the method.
             pub(crate) fn rule(self) -> Rule {
                 match self { $(Self::$variant => Rule::$rule,)* }
             }
 
-            /// Whether learners serve at least some of its requests.
+            /// Whether a learner serves this method, at least for some requests.
             pub fn is_for_learners(self) -> bool {
                 matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity)
             }
 
-            /// Whether the method reads or changes keys, which a quarantined member must not do.
+            /// Whether the method reads or changes keys. A member refuses such methods while it is
+            /// quarantined because its data may be corrupt.
             pub(crate) fn uses_keys(self) -> bool {
                 match self {
-                    // The leader renews leases.
+                    // The leader renews leases, so this member's data is not involved.
                     Self::LeaseKeepAlive => false,
                     Self::Compact | Self::LeaseGrant | Self::LeaseRevoke | Self::LeaseLeases => true,
                     method => method.rule() == Rule::Keys,
@@ -155,7 +157,7 @@ methods! {
     HealthList: "grpc.health.v1.Health" / "List" Unary Anyone;
 }
 
-/// The error text of grpc-go for an unknown path.
+/// The error message that grpc-go returns for a request to an unknown path.
 pub(crate) fn unknown(path: &str) -> String {
     let trimmed = path.strip_prefix('/').unwrap_or(path);
     let Some((service, method)) = trimmed.rsplit_once('/') else {

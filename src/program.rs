@@ -1,4 +1,5 @@
-//! The program `castd`: runs a member or a proxy, or checks one.
+//! The entry point of the `castd` program. It runs a member or a proxy, or one of the commands
+//! `castd health` and `castd check`.
 
 use std::process::ExitCode;
 
@@ -9,7 +10,7 @@ use crate::node::{self, PurgeSchedule, StopReason};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
-// Links the library that has `mi_collect`.
+// Makes the linker include mimalloc, which provides `mi_collect`.
 use mimalloc as _;
 
 unsafe extern "C" {
@@ -20,8 +21,9 @@ unsafe extern "C" {
 /// Runs the command line of this process. The global allocator must be mimalloc.
 pub fn run() -> ExitCode {
     castd_common::signals::end_process_one_on_signals();
-    // With huge pages, a partially received request occupies 2 MiB, and its event loop is blocked
-    // while the kernel clears them. Fails on old kernels.
+    // Disable transparent huge pages. With them, even a partially received request occupies 2 MiB,
+    // and the event loop is blocked while the kernel zeroes those pages. The call fails on old
+    // kernels, which is ignored.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
@@ -39,6 +41,7 @@ pub fn run() -> ExitCode {
     }
 }
 
+/// Runs `castd health`. `target` is the URL of a member, or `--container`.
 fn health(target: &str) -> ExitCode {
     let (name, result) = match target {
         "--container" => {
@@ -59,8 +62,10 @@ fn health(target: &str) -> ExitCode {
     }
 }
 
+/// Runs `castd check`, and prints its report.
 fn check() -> ExitCode {
-    // The word `check` takes the place of the program's name.
+    // `load` ignores its first argument, which is normally the program's name. Skipping the real
+    // name makes `load` ignore the word `check` instead.
     let config = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
         Outcome::Run(config) => config,
         Outcome::Exit(exit) => return print_and_exit(&exit),
@@ -83,6 +88,7 @@ fn print_and_exit(exit: &Exit) -> ExitCode {
     ExitCode::from(exit.code)
 }
 
+/// Runs a member until it stops.
 fn serve(config: Config) -> ExitCode {
     let logger = match logging::init(&config.log) {
         Ok(logger) => logger,
@@ -108,9 +114,11 @@ fn serve(config: Config) -> ExitCode {
     }
 }
 
-/// Returns freed memory to the system. mimalloc does this by itself one second after memory was
-/// freed, but only in a thread that allocates, which is blocked meanwhile. A purge takes 0.2
-/// seconds per gigabyte, so this task runs on the main thread, which serves no clients.
+/// Periodically returns freed memory to the operating system.
+///
+/// mimalloc would do this by itself, one second after the memory was freed. But it does so only
+/// during an allocation, and blocks the allocating thread for 0.2 seconds per gigabyte. This task
+/// runs on the main thread instead, which serves no clients.
 async fn purge_memory() {
     let schedule = PurgeSchedule::of_process();
     loop {
@@ -119,18 +127,21 @@ async fn purge_memory() {
     }
 }
 
-/// Ends the process by the signal, as its parent expects.
+/// Ends the process by raising `signal` again with its default action, because the parent process
+/// expects to see that the signal has killed the process.
 fn exit_by_signal(signal: i32) -> ExitCode {
-    // A build instrumented for profile-guided optimization (`packaging/optimize`) writes its
-    // profile in `exit`, which a signal skips. `black_box` keeps the branch in the optimized build
-    // too: the compiler discards the profile of code whose control flow differs.
+    // A build that is instrumented for profile-guided optimization (`packaging/optimize`) must end
+    // with `exit`, because `exit` writes the profile. `black_box` keeps the check for such a build
+    // in the optimized build too. Without it the control flow of the two builds would differ, and
+    // the compiler would discard this function's profile.
     let is_instrumented = std::hint::black_box(cfg!(instrumented));
-    // Signals have no default action for process 1 of a container, where etcd exits with 0.
-    // Returning instead of exiting would wait for DNS lookups that are still running.
+    // Process 1 of a container cannot be ended this way, because signals have no default action for
+    // it. It exits with code 0 instead, as etcd does. It calls `exit` directly, because returning
+    // would wait for DNS lookups that are still running.
     if std::process::id() == 1 || is_instrumented {
         std::process::exit(0);
     }
-    // Returns only if the signal has no default action.
+    // This call ends the process. It returns only if the signal has no default action.
     let _ = signal_hook::low_level::emulate_default_handler(signal);
     ExitCode::FAILURE
 }

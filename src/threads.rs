@@ -1,4 +1,4 @@
-//! Threads for work that would delay the network.
+//! Thread pools for blocking work that would otherwise delay the network threads.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ pub(crate) async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 /// A pool of threads for blocking work.
 #[derive(Debug)]
 pub(crate) struct Threads {
-    /// Only the runtime's blocking threads are used. `None` while being dropped.
+    /// The pool consists of this runtime's blocking threads; no async tasks run on the runtime.
+    /// Always `Some`, until `drop` takes the runtime out.
     runtime: Option<Runtime>,
 }
 
@@ -55,7 +56,8 @@ impl Threads {
 }
 
 impl Drop for Threads {
-    /// Dropping a runtime blocks, which is not allowed in an async context.
+    /// Shuts the runtime down in the background. Simply dropping the runtime would block, which is
+    /// not allowed in an async context.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();

@@ -1,5 +1,6 @@
-//! Measures how long LeaseManager's core blocks RaftNode's thread, with many leases of ten
-//! minutes: `cargo run --release -p castd-actors --example lease_cost -- LEASES`.
+//! Measures how long the operations of `LeaseCore` block RaftNode's thread, on which they run. Uses
+//! LEASES leases with a TTL of ten minutes:
+//! `cargo run --release -p castd-actors --example lease_cost -- LEASES`.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ fn print_duration(name: &str, duration: Duration) {
     println!("{name}: {:.2} ms", duration.as_secs_f64() * 1000.0);
 }
 
+/// Steps `core` until it has no work left, and prints the total time and the longest step.
 fn finish_steps(core: &mut LeaseCore) {
     let mut steps = 0;
     let mut longest = Duration::ZERO;
@@ -38,7 +40,8 @@ fn finish_steps(core: &mut LeaseCore) {
     print_duration("  longest step", longest);
 }
 
-/// Lists all leases in pages and sorts them, as `LeaseHandle::leases` does.
+/// Lists all leases in pages and sorts them, as `LeaseHandle::leases` does. Prints the durations,
+/// and returns the number of leases.
 fn list(core: &LeaseCore) -> usize {
     let mut leases: Vec<LeaseDeadline> = Vec::new();
     let mut longest = Duration::ZERO;
@@ -63,12 +66,12 @@ fn list(core: &LeaseCore) -> usize {
 fn main() {
     let leases = std::env::args().nth(1).and_then(|text| text.parse().ok()).unwrap_or(1_000_000);
     let settings = LeaseSettings { stall_ms: u64::MAX, ..LeaseSettings::default() };
-    let state = || {
+    let new_leases = || {
         (1..=leases)
             .map(|id: i64| LeaseMeta { id, ttl_s: TTL_S, remaining_s: 0 })
             .collect::<Vec<_>>()
     };
-    let first = state();
+    let first = new_leases();
     let mut core = measure("new", || LeaseCore::new(settings, first, 0));
     measure("lead in term 1", || core.set_leader_term(Some(Term::new(1)), 1));
     finish_steps(&mut core);
@@ -87,12 +90,12 @@ fn main() {
     assert_eq!(list(&core) as i64, leases, "all leases exist");
     measure("step down", || core.set_leader_term(None, 4));
     finish_steps(&mut core);
-    let second = state();
+    let second = new_leases();
     measure("reset as a follower", || core.reset(second, 5));
     finish_steps(&mut core);
     measure("lead in term 5", || core.set_leader_term(Some(Term::new(5)), 6));
     finish_steps(&mut core);
-    let third = state();
+    let third = new_leases();
     measure("reset as a leader", || core.reset(third, 7));
     finish_steps(&mut core);
 }

@@ -29,7 +29,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 
-/// Refuses snapshots and questions, which this example does not use.
+/// A stub that refuses all requests for snapshots and all questions from peers. This example needs
+/// neither.
 struct Refuse;
 
 impl SnapshotSource for Refuse {
@@ -53,6 +54,7 @@ struct Member {
     url: String,
 }
 
+/// Starts a member's PeerTransport, and its peer service on a free loopback port.
 async fn member(member_id: MemberId) -> Member {
     let registry = MailboxRegistry::default();
     let (raft, inbound) = registry.mailbox("raft_inbound", 256);
@@ -91,20 +93,23 @@ async fn member(member_id: MemberId) -> Member {
     Member { transport, inbound, url }
 }
 
+/// A raft message from the member `from` to the other member.
 fn message(kind: MessageType, from: u64, index: u64) -> Message {
-    Message { msg_type: kind.into(), from, to: 3 - from, index, term: 3, ..Message::default() }
+    let to = if from == LEADER.get() { FOLLOWER.get() } else { LEADER.get() };
+    Message { msg_type: kind.into(), from, to, index, term: 3, ..Message::default() }
 }
 
 async fn send(to: &Mailbox<PeerMessage>, message: Message) {
     to.send(PeerMessage::Send(vec![message])).await.expect("the transport runs");
 }
 
+/// Acknowledges each append that the follower receives.
 async fn follow(mut follower: Member) {
     while let Some(batch) = follower.inbound.next().await {
         for inbound in batch {
             let RaftInbound::Step(messages) = inbound else { continue };
             for append in messages {
-                let answer = message(MessageType::MsgAppendResponse, 2, append.index);
+                let answer = message(MessageType::MsgAppendResponse, FOLLOWER.get(), append.index);
                 send(&follower.transport, answer).await;
             }
         }
@@ -123,13 +128,13 @@ async fn run(batches: u64, entries: u64, window: u64) {
     }
     actix::spawn(follow(follower));
     let entry = Entry { term: 3, data: Bytes::from(vec![7; 300]), ..Entry::default() };
-    let cpu = cpu_time();
-    let clock = Instant::now();
+    let cpu_before = cpu_time();
+    let started = Instant::now();
     let mut sent = 0;
     let mut acknowledged = 0;
     while acknowledged < batches {
         while sent < batches && sent < acknowledged + window {
-            let mut append = message(MessageType::MsgAppend, 1, sent);
+            let mut append = message(MessageType::MsgAppend, LEADER.get(), sent);
             append.entries = vec![entry.clone(); usize::try_from(entries).unwrap_or(1)];
             send(&leader.transport, append).await;
             sent += 1;
@@ -140,12 +145,12 @@ async fn run(batches: u64, entries: u64, window: u64) {
             }
         }
     }
-    let cpu = cpu_time() - cpu;
-    let clock = clock.elapsed();
+    let cpu = cpu_time() - cpu_before;
+    let elapsed = started.elapsed();
     println!(
         "{batches} appends of {entries} entries and their acknowledgements: {:.0} appends per \
          second, {:.1} us of CPU per append, {:.2} us per entry",
-        batches as f64 / clock.as_secs_f64(),
+        batches as f64 / elapsed.as_secs_f64(),
         cpu.as_secs_f64() * 1e6 / batches as f64,
         cpu.as_secs_f64() * 1e6 / (batches * entries) as f64
     );

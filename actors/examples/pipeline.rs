@@ -1,4 +1,5 @@
-//! Measures puts without network services:
+//! Measures the throughput and CPU cost of puts on a single member. The clients call the actors
+//! directly, without gRPC:
 //! `cargo run --release -p castd-actors --example pipeline -- DIR PUTS CLIENTS`.
 
 use std::num::NonZeroUsize;
@@ -38,8 +39,8 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
             .expect("the directory is usable");
     let (actors, running) = start(opened, &config()).expect("the actors start");
     actors.read_index().await.expect("the only voter leads");
-    let cpu = cpu_time();
-    let clock = Instant::now();
+    let cpu_before = cpu_time();
+    let started = Instant::now();
     let puts_per_client = puts / clients;
     let tasks: Vec<_> = (0..clients)
         .map(|client| actix::spawn(client_loop(actors.clone(), client, puts_per_client)))
@@ -47,12 +48,12 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
     for task in tasks {
         task.await.expect("a client does not panic");
     }
-    let cpu = cpu_time() - cpu;
-    let clock = clock.elapsed();
+    let cpu = cpu_time() - cpu_before;
+    let elapsed = started.elapsed();
     let done = puts_per_client * clients;
     println!(
         "{done} puts, {:.0} per second, {:.1} us of CPU each",
-        done as f64 / clock.as_secs_f64(),
+        done as f64 / elapsed.as_secs_f64(),
         cpu.as_secs_f64() * 1e6 / done as f64
     );
     running.stop();
@@ -60,6 +61,7 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
 
 async fn client_loop(actors: ActorSystem, client: u64, puts: u64) {
     for n in 0..puts {
+        // The multiplication scatters consecutive numbers over the whole key space.
         let key = (client * puts + n).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         let request = PutRequest {
             key: key.to_vec().into(),
@@ -101,7 +103,7 @@ fn config() -> ActorSystemConfig {
     }
 }
 
-/// CPU time of this process, all threads.
+/// The CPU time that all threads of this process have used.
 fn cpu_time() -> Duration {
     let usage = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(usage.tv_sec.unsigned_abs(), u32::try_from(usage.tv_nsec).unwrap_or(0))

@@ -13,14 +13,16 @@
 //! | [`cluster_monitor`] | compares versions and hashes with the other members |
 //! | [`peer_transport`] | connections to the other members |
 //!
-//! Three modules have no actor. [`data_dir`] opens a member's data, [`actor_system`] starts the
-//! actors and is the API for the network services, and [`framework`] has mailboxes and the driver.
-//! The store, the file formats and the other code that needs no actors are in [`castd_storage`];
-//! each module here re-exports its part.
+//! Three modules have no actor. [`data_dir`] opens a member's data. [`actor_system`] starts the
+//! actors, and is the API for the network services. [`framework`] has the mailboxes, and the driver
+//! that runs an actor.
+//!
+//! The store, the file formats and the other code that needs no actors are in [`castd_storage`].
+//! Each module here re-exports the related items of that crate.
 //!
 //! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of
-//! a [`framework::Publisher`] can replace such a state. CONCURRENCY.md lists the little memory that
-//! is shared.
+//! a [`framework::Publisher`] can replace such a state. CONCURRENCY.md lists the few other places
+//! where threads share memory.
 
 #![forbid(unsafe_code)]
 
@@ -54,7 +56,7 @@ pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
 pub use castd_storage::{disk, pinned, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
-// The path of version 0.2.
+// Keeps `castd_actors::shared` working, which was the path of `framework` in castd 0.2.
 pub use framework as shared;
 pub use framework::{Code, Error, MailboxStats};
 pub use mvcc::{Applied, HashKv, Outcome, View};

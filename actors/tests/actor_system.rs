@@ -254,15 +254,15 @@ async fn canceled_requests_do_not_fill_mvcc_mailbox() {
     let (actors, running) = start_member(dir.path(), NO_CHECKPOINTS);
     write(&actors, put("k", "1")).await;
     for _ in 0..5000 {
-        // Polled once and dropped, as for a client with a short deadline.
+        // Poll the request once and drop it, as happens when a client's short deadline expires.
         let _ = futures::poll!(std::pin::pin!(actors.defragment()));
     }
     assert_eq!(write(&actors, put("k", "2")).await, 3);
     stop(running);
 }
 
-/// Puts until the quota is exceeded. The puts skip the quota check, like writes that come from
-/// other members.
+/// Proposes puts until one fails because the quota is exceeded. The puts skip the quota check that
+/// precedes a client's proposal, like writes that come from other members.
 async fn fill(actors: &ActorSystem) {
     let value = "v".repeat(500);
     let refused = loop {

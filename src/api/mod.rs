@@ -1,9 +1,9 @@
-//! The protocols in which a member serves its [`services`](crate::services).
+//! The protocols through which clients reach a member's [`services`](crate::services).
 //!
 //! | module | protocol |
 //! |---|---|
 //! | [`grpc`] | etcd's gRPC API |
-//! | [`json`] | the same methods with JSON over HTTP |
+//! | [`json`] | the gRPC methods as JSON over HTTP |
 //! | `v2` | the v2 API |
 //! | [`http`] | health checks, versions, metrics |
 

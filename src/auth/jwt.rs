@@ -1,5 +1,5 @@
-//! JSON web tokens (RFC 7519): signed by the member that a user logs in to, and verified by any
-//! member.
+//! JSON web tokens (RFC 7519). The member that handles a login signs the token, and any member can
+//! verify it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,15 +26,15 @@ use x509_parser::parse_x509_certificate;
 pub struct JwtOptions {
     /// The name of the algorithm, such as `RS256` (`sign-method`).
     pub method: String,
-    /// Verifies tokens (`pub-key`). Not needed if there is a private key.
+    /// The file with the key that verifies tokens (`pub-key`). Optional if `private_key` is set.
     pub public_key: Option<PathBuf>,
-    /// Signs tokens (`priv-key`).
+    /// The file with the key that signs tokens (`priv-key`).
     pub private_key: Option<PathBuf>,
-    /// The validity of a token (`ttl`).
+    /// How long a token is valid (`ttl`).
     pub ttl: Duration,
 }
 
-/// An algorithm of RFC 7518 or RFC 8037.
+/// A signature algorithm for tokens, as defined in RFC 7518 or RFC 8037.
 #[derive(Clone, Copy)]
 enum Method {
     Hmac(hmac::Algorithm),
@@ -78,7 +78,8 @@ enum Signer {
 }
 
 impl Signer {
-    /// Reads the private key of a method.
+    /// Creates a signer from a key file. For HMAC, the whole file is the secret. For the other
+    /// methods, the file must contain a private key in PEM format.
     fn load(method: Method, KeyFile { path, text }: &KeyFile<'_>) -> Result<Self, String> {
         if let Method::Hmac(algorithm) = method {
             return Ok(Self::Hmac(hmac::Key::new(algorithm, text)));
@@ -131,7 +132,8 @@ enum Verifier {
 }
 
 impl Verifier {
-    /// A verifier with a public key, as the algorithm or X.509 encodes it.
+    /// Creates a verifier from `public_key`, which is either in the algorithm's own format or an
+    /// X.509 `SubjectPublicKeyInfo`. For HMAC, `public_key` is the shared secret.
     fn new(method: Method, public_key: &[u8]) -> Self {
         let algorithm = match method {
             Method::Hmac(algorithm) => {
@@ -143,14 +145,15 @@ impl Verifier {
         Self::PublicKey(UnparsedPublicKey::new(algorithm, public_key.to_vec()))
     }
 
-    /// Reads a public key or a certificate.
+    /// Creates a verifier from the first usable public key or certificate in a PEM file.
     fn load(method: Method, KeyFile { path, text }: &KeyFile<'_>) -> Result<Self, String> {
         let blocks = pem::blocks(text, path).into_iter();
         let mut verifiers = blocks.map(|block| match parse_x509_certificate(&block.contents) {
             Ok((_, certificate)) => Self::new(method, certificate.public_key().raw),
             Err(_) => Self::new(method, &block.contents),
         });
-        let is_usable = |it: &Self| matches!(it, Self::PublicKey(key) if key.parse().is_ok());
+        let is_usable =
+            |verifier: &Self| matches!(verifier, Self::PublicKey(key) if key.parse().is_ok());
         verifiers.find(is_usable).ok_or_else(|| invalid_key(method, path))
     }
 
@@ -164,6 +167,7 @@ impl Verifier {
 
 /// Signs and verifies tokens.
 pub struct JwtKey {
+    /// The name of the signature algorithm, such as `RS256`.
     name: String,
     ttl: Duration,
     /// `None` for a member that only verifies tokens.
@@ -182,26 +186,31 @@ struct Header {
     alg: String,
 }
 
-/// The claims that etcd requires or checks. Numbers may have fractions.
+/// The JWT claims that etcd requires or checks. The numbers are `f64`, because a token may contain
+/// fractional numbers.
 #[derive(Deserialize)]
 struct Claims {
     username: String,
     revision: f64,
+    /// The Unix time in seconds at which the token expires.
     #[serde(default = "never")]
     exp: f64,
+    /// "Not before": the Unix time in seconds at which the token becomes valid.
     #[serde(default)]
     nbf: f64,
 }
 
+/// The expiry time of a token that has no `exp` claim.
 fn never() -> f64 {
     f64::INFINITY
 }
 
 impl JwtKey {
-    /// Reads the keys.
+    /// Reads the key files that `options` names.
     ///
     /// # Errors
-    /// When a key is missing or invalid, or the keys do not belong together.
+    /// When the method is unknown, a key is missing or invalid, or the public key does not match
+    /// the private key.
     pub fn load(options: &JwtOptions) -> Result<Self, String> {
         let method = Method::find(&options.method).ok_or_else(|| {
             format!("auth: invalid auth signature method {:?} in --auth-token", options.method)
@@ -209,6 +218,7 @@ impl JwtKey {
         let private_key = KeyFile::read(options.private_key.as_deref())?;
         let signer = private_key.map(|file| Signer::load(method, &file)).transpose()?;
         let public_key = match method {
+            // HMAC signs and verifies with the same secret, so a public key is ignored.
             Method::Hmac(_) => None,
             _ => options.public_key.as_deref(),
         };
@@ -218,6 +228,7 @@ impl JwtKey {
             (None, None) => return Err("auth: missing key data in --auth-token".to_owned()),
         };
         let key = Self { name: options.method.clone(), ttl: options.ttl, signer, verifier };
+        // Check that the two keys match, by signing and verifying an empty message.
         if let Some(signer) = &key.signer {
             let signature = signer.sign(b"").map_err(|_| "auth: the private key cannot sign")?;
             if !key.verifier.is_valid(b"", &signature) {
@@ -227,10 +238,11 @@ impl JwtKey {
         Ok(key)
     }
 
-    /// A token for a user who has logged in at this auth revision.
+    /// Creates a signed token for `username`. `revision` is the auth revision at the time of the
+    /// login.
     ///
     /// # Errors
-    /// [`Error::TokenVerifyOnly`] without a private key.
+    /// [`Error::TokenVerifyOnly`] if this member has no private key, or if signing fails.
     pub fn sign(&self, username: &str, revision: u64) -> Result<String, Error> {
         let signer = self.signer.as_ref().ok_or(Error::TokenVerifyOnly)?;
         let expiry = (now() + self.ttl.as_secs_f64()) as u64;
@@ -245,7 +257,7 @@ impl JwtKey {
     pub fn verify(&self, token: &str) -> Option<Caller> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
-        // Only the configured algorithm is accepted. A token must not choose its own.
+        // Accept only the configured algorithm, so that a forged token cannot select a weaker one.
         if decode::<Header>(header)?.alg != self.name {
             return None;
         }
@@ -254,8 +266,9 @@ impl JwtKey {
             return None;
         }
         let claims: Claims = decode(claims)?;
-        // etcd drops the fractions.
-        if !(claims.nbf.floor()..claims.exp.floor()).contains(&now()) {
+        // Like etcd, round both times down to whole seconds.
+        let validity_period = claims.nbf.floor()..claims.exp.floor();
+        if !validity_period.contains(&now()) {
             return None;
         }
         Some(Caller { username: claims.username.into(), revision: claims.revision as u64 })
@@ -268,7 +281,8 @@ struct KeyFile<'a> {
 }
 
 impl<'a> KeyFile<'a> {
-    /// As in etcd, an empty file counts as no file. So the secret of HMAC is never empty.
+    /// Reads the key file at `path`. Returns `None` if there is no path or, as in etcd, if the file
+    /// is empty. This also rules out an empty HMAC secret.
     fn read(path: Option<&'a Path>) -> Result<Option<Self>, String> {
         let Some(path) = path else { return Ok(None) };
         let text =
@@ -292,13 +306,15 @@ fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
+/// Encodes the header or the claims of a token as JSON in base64.
 fn encode(part: &serde_json::Value) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(part.to_string())
 }
 
+/// Decodes the header or the claims of a token from JSON in base64.
 fn decode<T: for<'a> Deserialize<'a>>(part: &str) -> Option<T> {
     let json = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
-    // Parsed as an object first, because serde also reads a struct from an array.
+    // Parse into a JSON object first. Parsing directly into `T` would also accept a JSON array.
     let object = serde_json::from_slice(&json).ok()?;
     serde_json::from_value(serde_json::Value::Object(object)).ok()
 }

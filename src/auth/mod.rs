@@ -1,8 +1,8 @@
-//! How clients prove who they are: passwords, tokens and certificates.
+//! Authentication of clients by password, token or certificate.
 //!
-//! Owns: the threads that verify passwords, and the keys of JSON web tokens. Receives: credentials
-//! from the [`services`](crate::services). Never does: decide what a user may do. That follows from
-//! the replicated state, [`castd_actors::auth::AuthState`].
+//! Owns: the threads that verify passwords, and the keys for JSON web tokens. Receives: credentials
+//! from the [`services`](crate::services). Never: decides what a user may do. Permissions are part
+//! of the replicated state; see [`castd_actors::auth::AuthState`].
 
 mod jwt;
 mod passwords;
@@ -17,7 +17,7 @@ pub(crate) use verifier::LoginLimits;
 pub enum Tokens {
     /// Random tokens that all members know.
     Simple,
-    /// Signed tokens that name the user.
+    /// Signed JSON web tokens, which contain the user's name.
     Jwt(JwtKey),
     /// No token is valid. Users can authenticate only with certificates.
     Disabled,

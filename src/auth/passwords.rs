@@ -13,16 +13,18 @@ use super::verifier::{LoginLimits, Verifier};
 use crate::error::ServiceError;
 use crate::threads::{Threads, acquire};
 
-/// The range of costs that bcrypt supports, and the default that replaces a cost outside the range.
+/// The lowest cost that bcrypt supports.
 const COST_MIN: u32 = 4;
+/// The highest cost that bcrypt supports.
 const COST_MAX: u32 = 31;
+/// The cost that is used if the configured cost is out of range.
 const DEFAULT_COST: u32 = 10;
 
-/// The longest password that bcrypt reads.
+/// bcrypt uses only this many bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Hashes and verifies passwords on threads of its own, since bcrypt takes some 50 ms. Hashing
-/// has a separate thread, so that logins do not delay changes of passwords.
+/// Hashes and verifies passwords on dedicated threads, because one bcrypt run takes about 50 ms.
+/// Hashing and verification use separate threads, so that logins do not delay password changes.
 #[derive(Debug)]
 pub struct Passwords {
     cost: u32,
@@ -32,7 +34,8 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// Hashes with this bcrypt cost, or with 10 when it is not between 4 and 31.
+    /// Creates an instance that hashes with the bcrypt cost `cost`. A cost outside the range 4 to
+    /// 31 is replaced by 10.
     pub fn new(cost: u32) -> Self {
         Self::with_limits(cost, LoginLimits::default())
     }
@@ -65,7 +68,7 @@ impl Passwords {
         Secret::from(password)
     }
 
-    /// The bcrypt hash of a password, in base64 as in etcd's log entries.
+    /// Hashes a password with bcrypt. Returns the hash in base64, as in etcd's Raft entries.
     ///
     /// # Errors
     /// When the password is longer than bcrypt supports.
@@ -78,14 +81,14 @@ impl Passwords {
         let hashing = move || bcrypt::hash_with_result(password.reveal(), cost);
         let parts = self.threads.run(acquire(&self.hashing).await, hashing).await?;
         let parts = parts.map_err(|error| ServiceError::new(Code::Unknown, error.to_string()))?;
-        // The version that Go writes.
+        // Use the prefix `$2a$`, like Go's bcrypt package.
         Ok(BASE64_STANDARD.encode(parts.format_for_version(Version::TwoA)))
     }
 
-    /// Whether the password has this bcrypt hash.
+    /// Whether `password` matches the bcrypt hash `hash`.
     ///
     /// # Errors
-    /// `TooManyRequests`, or when the member stops.
+    /// `TooManyRequests` if too many logins are waiting. Also fails when the member stops.
     pub(crate) async fn verify(&self, password: Secret, hash: &[u8]) -> Result<bool, ServiceError> {
         self.verifier.verify(password, hash).await
     }

@@ -1,11 +1,10 @@
-//! Verifies passwords, so that many clients that reconnect at once need only one bcrypt run for
-//! each user.
+//! Verifies passwords. When many clients reconnect at once, bcrypt runs only once for each user.
 //!
-//! - Logins with the same password and stored hash share one verification. The verification is
-//!   cancelled when its last login is dropped, unless it is already running.
+//! - Concurrent logins with the same password and stored hash share one verification. If all of
+//!   these logins are dropped before the verification starts, it is cancelled.
 //! - Each user has at most one verification waiting for a thread, so users take turns.
-//! - A correct password is cached. The cache key includes the stored hash, so a change of the
-//!   password invalidates the entry.
+//! - A correct password is cached. The cache key includes the stored hash, so changing the password
+//!   invalidates the entry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,22 +22,24 @@ use tokio::sync::Semaphore;
 use crate::error::ServiceError;
 use crate::threads::{Threads, acquire};
 
-/// The most correct passwords in the cache.
+/// The capacity of the cache of correct passwords.
 const VERIFIED_MAX: usize = 20_000;
-/// The most different passwords of one user that wait for verification. Guesses at one user's
-/// password must leave room for the other users.
+/// The maximum number of distinct passwords that may wait for verification for one user. With this
+/// limit, an attacker who guesses one user's password leaves room for the logins of other users.
 const PASSWORDS_MAX: usize = 256;
 
-/// A keyed hash of a password and a stored hash.
+/// Identifies a pair of a password and a stored bcrypt hash. It is an HMAC of both, so the cache
+/// holds no passwords.
 type Tag = [u8; 32];
 type Verification = BoxFuture<'static, Result<bool, ServiceError>>;
 
-/// The resources for logins.
+/// Limits on the resources that logins may use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LoginLimits {
+    /// The number of threads that verify passwords.
     pub(crate) threads: usize,
-    /// The most logins that wait for a verification. Limited, because unauthenticated clients can
-    /// send logins.
+    /// The maximum number of logins that wait for a verification. A limit is needed because
+    /// unauthenticated clients can send logins.
     pub(crate) waiting_max: usize,
 }
 
@@ -52,8 +53,11 @@ impl Default for LoginLimits {
 pub(super) struct Verifier {
     threads: Threads,
     free_threads: Arc<Semaphore>,
+    /// Each login holds one permit while it waits for its verification.
     waiting: Semaphore,
+    /// The random key with which each `Tag` is computed.
     key: hmac::Key,
+    /// The tags of passwords that were found to be correct.
     verified: Cache<Tag, ()>,
     /// The queue of each user, keyed by the user's stored hash.
     queues: Mutex<HashMap<Arc<[u8]>, UserQueue>>,
@@ -61,6 +65,7 @@ pub(super) struct Verifier {
 
 #[derive(Debug, Default)]
 struct UserQueue {
+    /// Held by the user's one verification that is running or waiting for a thread.
     turn: Arc<tokio::sync::Mutex<()>>,
     verifications: HashMap<Tag, WeakShared<Verification>>,
 }
@@ -90,6 +95,7 @@ impl Verifier {
         password: Secret,
         hash: &[u8],
     ) -> Result<bool, ServiceError> {
+        // The length prefix marks where the hash ends and the password begins.
         let text = [&hash.len().to_le_bytes(), hash, password.reveal().as_bytes()].concat();
         let tag =
             Tag::try_from(hmac::sign(&self.key, &text).as_ref()).expect("SHA-256 has 32 bytes");
@@ -100,6 +106,8 @@ impl Verifier {
         self.join_or_enqueue(password, hash.into(), tag)?.await
     }
 
+    /// Returns the pending verification for `tag`. If there is none, adds a new verification to the
+    /// user's queue.
     fn join_or_enqueue(
         self: &Arc<Self>,
         password: Secret,
@@ -124,6 +132,7 @@ impl Verifier {
 }
 
 impl QueueEntry {
+    /// Waits for the user's turn and for a free thread, and then runs bcrypt on that thread.
     async fn verify(
         self,
         password: Secret,
@@ -134,10 +143,11 @@ impl QueueEntry {
         let verifier = Arc::clone(&self.verifier);
         let hash = Arc::clone(&self.hash);
         let tag = self.tag;
-        // The thread remembers the result, for a client that gives up meanwhile and tries again.
+        // The bcrypt thread itself caches a correct password. So the result is not lost if the
+        // client gives up in the meantime, and the client's retry succeeds at once.
         let work = move || {
             let hash = str::from_utf8(&hash).unwrap_or_default();
-            // An error means that there is no valid hash, which no password matches.
+            // bcrypt fails if the stored hash is malformed. No password matches such a hash.
             let is_valid = verifier.verified.contains_key(&tag)
                 || bcrypt::verify(password.reveal(), hash).unwrap_or(false);
             if is_valid {
@@ -218,7 +228,8 @@ mod tests {
         assert!(verifier.verify("more".to_owned().into(), hash.as_bytes()).await.is_err());
         logins.push(queued(&verifier, "right", &other));
         drop(busy);
-        // The third verification begins only after the second has remembered its password.
+        // The other user's correct password is verified second. The third verification starts only
+        // after that password is cached, so wait for three results.
         assert_eq!(logins.take(3).count().await, 3);
         assert_eq!(verifier.verified.len(), 1);
     }

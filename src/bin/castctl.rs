@@ -1,4 +1,4 @@
-//! `castctl`: a client for the command line.
+//! `castctl`: the command-line client, which replaces `etcdctl`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `castd`: a member, or a proxy.
+//! `castd`: the server binary, which runs a cluster member or a proxy.
 
 use std::process::ExitCode;
 

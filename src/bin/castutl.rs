@@ -1,4 +1,4 @@
-//! `castutl`: works on the files of members that do not run.
+//! `castutl`: the tool for the data files of stopped members, which replaces `etcdutl`.
 
 use std::process::ExitCode;
 

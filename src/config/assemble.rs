@@ -25,11 +25,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
-/// etcd warns about larger request limits.
+/// A `--max-request-bytes` above this size causes a warning, as in etcd.
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
 /// The shortest interval of progress notifications, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// Builds the [`Config`] from validated settings, and appends warnings to `notices`. `has_data`
+/// tells whether the member already has a WAL.
 pub(crate) fn assemble(
     settings: &mut Settings,
     has_data: bool,
@@ -37,7 +39,7 @@ pub(crate) fn assemble(
     system: &System<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<Config, String> {
-    fill_cluster_from_name(settings, system, notices)?;
+    fill_derived_defaults(settings, system, notices)?;
     replace_negative_values(settings, notices);
     let data_dir = data_dir(settings);
     if settings.text("data-dir").is_empty() {
@@ -45,6 +47,7 @@ pub(crate) fn assemble(
         notices.push(notice.with("data-dir", data_dir.to_string_lossy()));
     }
     let (discovery, initial_cluster) = match bootstrap(settings) {
+        // A member with data does not bootstrap, so invalid bootstrap flags are ignored.
         Err(_) if has_data => (Discovery::Static, InitialCluster::default()),
         result => result?,
     };
@@ -118,6 +121,7 @@ pub(crate) fn assemble(
     Ok(config)
 }
 
+/// Returns `--watch-progress-notify-interval`. A value below the minimum is raised, with a warning.
 fn progress_interval(settings: &Settings, notices: &mut Vec<Notice>) -> Duration {
     let interval = duration_or_default(settings, "watch-progress-notify-interval");
     if interval < PROGRESS_INTERVAL_MIN {
@@ -194,8 +198,9 @@ fn cluster_state(settings: &Settings) -> ClusterState {
     }
 }
 
-/// The token that member and cluster ids are derived from: with discovery, the discovery token or
-/// URL.
+/// Returns the token from which the member IDs and the cluster ID are derived. This is the
+/// discovery URL with v2 discovery, the discovery token with v3 discovery, and
+/// `--initial-cluster-token` otherwise.
 fn cluster_token(settings: &Settings, discovery: &Discovery) -> String {
     match discovery {
         Discovery::V2 { url } => url.clone(),
@@ -204,6 +209,7 @@ fn cluster_token(settings: &Settings, discovery: &Discovery) -> String {
     }
 }
 
+/// Selects the discovery method from the flags that are set.
 fn discovery(settings: &Settings) -> Result<Discovery, String> {
     let endpoints = settings.list("discovery-endpoints");
     let domain = settings.text("discovery-srv");
@@ -233,7 +239,8 @@ fn discovery(settings: &Settings) -> Result<Discovery, String> {
     Ok(Discovery::Srv { domain: domain.to_owned(), suffix })
 }
 
-/// User and password for the discovery service: as `user:password`, or as two flags.
+/// Reads the credentials for the discovery service. They are given either as
+/// `--discovery-user=user:password`, or as `--discovery-user` and `--discovery-password`.
 fn credentials(settings: &Settings) -> Result<Option<Credentials>, String> {
     let user = settings.text("discovery-user");
     let password = settings.text("discovery-password");
@@ -250,7 +257,7 @@ fn credentials(settings: &Settings) -> Result<Option<Credentials>, String> {
     }
 }
 
-/// TLS to the discovery service.
+/// Returns the TLS options for connections to the discovery service, or `None` if TLS is not used.
 fn discovery_tls(settings: &Settings) -> Result<Option<TlsOptions>, String> {
     let options = TlsOptions {
         client: tls::key_pair(settings, "discovery-cert", "discovery-key")?,
@@ -259,14 +266,15 @@ fn discovery_tls(settings: &Settings) -> Result<Option<TlsOptions>, String> {
         ..TlsOptions::default()
     };
     let mut endpoints = settings.list("discovery-endpoints").iter();
-    // As in etcd, any of these flags enables TLS.
+    // As in etcd, TLS is enabled by any TLS flag, by turning off the insecure transport, or by an
+    // `https` endpoint.
     let is_used = options != TlsOptions::default()
         || !settings.bool("discovery-insecure-transport")
         || endpoints.any(|endpoint| endpoint.trim().starts_with("https://"));
     Ok(is_used.then_some(options))
 }
 
-/// How members are found, and the members known from the configuration alone.
+/// Returns the discovery method, and the initial members that are known before discovery runs.
 fn bootstrap(settings: &Settings) -> Result<(Discovery, InitialCluster), String> {
     let discovery = discovery(settings)?;
     let members = match discovery {
@@ -288,9 +296,10 @@ fn max_learners(settings: &Settings) -> Result<u32, String> {
     }
 }
 
-/// Fills in unset values: the advertised URLs from the default host, and the initial cluster from
-/// `--name`.
-fn fill_cluster_from_name(
+/// Derives the values of settings that still have their defaults:
+/// - If the member listens on `0.0.0.0`, it advertises the host's default address.
+/// - The initial cluster is built from `--name` and the advertised peer URLs.
+fn fill_derived_defaults(
     settings: &mut Settings,
     system: &System<'_>,
     notices: &mut Vec<Notice>,
@@ -316,9 +325,9 @@ fn fill_cluster_from_name(
             }
         }
     }
-    let default = table::find("initial-cluster").map_or("", |flag| flag.default);
+    let default_cluster = table::find("initial-cluster").map_or("", |flag| flag.default);
     let name = settings.text("name");
-    if name != "default" && settings.text("initial-cluster") == default {
+    if name != "default" && settings.text("initial-cluster") == default_cluster {
         let name = if name.is_empty() { "default" } else { name };
         let part = |url: &Url| format!("{name}={url}");
         let parts: Vec<String> =
@@ -343,18 +352,19 @@ fn data_dir(settings: &Settings) -> PathBuf {
     }
 }
 
-/// Whether the member has a WAL, of castd or of etcd. An unreadable directory fails the start
-/// later.
+/// Whether the WAL directory contains a WAL file, written by castd or by etcd. An unreadable
+/// directory counts as empty here. A later step of the startup reports that error.
 pub(super) fn has_data(settings: &Settings) -> bool {
     let dir = dedicated_wal_dir(settings).unwrap_or_else(|| data_dir(settings).join("member/wal"));
-    let mut files = dir.read_dir().into_iter().flatten().flatten();
+    let Ok(entries) = dir.read_dir() else { return false };
+    let mut files = entries.flatten();
     files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
 }
 
 fn quota_bytes(settings: &Settings) -> Option<u64> {
     match settings.int("quota-backend-bytes") {
         0 => Some(DEFAULT_QUOTA_BYTES),
-        // Negative: unlimited.
+        // A negative value disables the quota, and becomes `None`.
         bytes => u64::try_from(bytes).ok(),
     }
 }
@@ -384,13 +394,13 @@ fn metrics(settings: &Settings, notices: &mut Vec<Notice>) -> MetricsDetail {
     }
 }
 
-/// A number, or `None` when it is 0.
+/// Returns the value of the setting `name`, or `None` if the value is 0.
 fn uint_unless_zero(settings: &Settings, name: &str) -> Option<u64> {
     let value = settings.uint(name);
     (value != 0).then_some(value)
 }
 
-/// A number, or its default when it is 0.
+/// Returns the value of the setting `name`, or the setting's default if the value is 0.
 fn uint_or_default(settings: &Settings, name: &str) -> u64 {
     let value = settings.uint(name);
     let flag = settings.get(name).flag;
@@ -401,13 +411,15 @@ fn uint_or_default(settings: &Settings, name: &str) -> u64 {
 }
 
 fn batch_limit(settings: &Settings) -> u64 {
+    const DEFAULT_BATCH_LIMIT: u64 = 1000;
     match settings.int("compaction-batch-limit") {
-        ..=0 => 1000,
+        ..=0 => DEFAULT_BATCH_LIMIT,
         limit => limit.unsigned_abs(),
     }
 }
 
-/// Replaces negative values that have no meaning by 0. etcd starts with them.
+/// Replaces negative durations and a negative `--compaction-batch-limit` by 0, with a warning.
+/// These values make no sense, but they are not rejected, because etcd accepts them.
 fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
     for flag in table::all().filter(|flag| flag.support == Support::Works) {
         let zero = match settings.get(flag.name).value {
@@ -420,7 +432,7 @@ fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
     }
 }
 
-/// A duration, or its default when it is 0.
+/// Returns the duration of the setting `name`, or the setting's default if the duration is 0.
 fn duration_or_default(settings: &Settings, name: &str) -> Duration {
     let value = settings.duration(name).to_std();
     let flag = settings.get(name).flag;

@@ -1,4 +1,4 @@
-//! The settings of users and tokens.
+//! Builds the authentication settings: tokens and the bcrypt cost.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,7 +26,8 @@ pub(super) fn auth(settings: &Settings, notices: &mut Vec<Notice>) -> Result<Aut
     })
 }
 
-/// Parses `simple`, or `jwt` with options, separated by commas. Empty disables tokens.
+/// Parses the value of `--auth-token`, which is `simple` or `jwt,key=value,...`. An empty value
+/// disables tokens.
 fn token_kind(text: &str, notices: &mut Vec<Notice>) -> Result<TokenKind, String> {
     let invalid = |detail: &str| {
         format!("--auth-token {}: auth: invalid auth options: {detail}", quote(text))
@@ -51,7 +52,7 @@ fn token_kind(text: &str, notices: &mut Vec<Notice>) -> Result<TokenKind, String
                 Some(ttl) => parse_duration(ttl).map_err(|error| invalid(&error))?.to_std(),
                 None => DEFAULT_JWT_TTL,
             };
-            let options_of_jwt = JwtOptions {
+            let jwt_options = JwtOptions {
                 method: take("sign-method").unwrap_or_default().to_owned(),
                 public_key: take("pub-key").map(PathBuf::from),
                 private_key: take("priv-key").map(PathBuf::from),
@@ -61,7 +62,7 @@ fn token_kind(text: &str, notices: &mut Vec<Notice>) -> Result<TokenKind, String
                 let keys: Vec<&str> = options.into_keys().collect();
                 notices.push(Notice::warn("unknown JWT options").with("keys", keys.join(",")));
             }
-            Ok(TokenKind::Jwt(options_of_jwt))
+            Ok(TokenKind::Jwt(jwt_options))
         }
         other => Err(invalid(&format!("there is no token type {}", quote(other)))),
     }

@@ -1,12 +1,13 @@
-//! Whether this member may bootstrap or join a cluster. Never touches the data directory.
+//! Checks whether the configuration allows this member to bootstrap or join a cluster. Never
+//! touches the data directory.
 
 use super::model::{Config, Discovery};
 use super::url::{self, Url};
 use std::net::SocketAddr;
 
 impl Config {
-    /// The URLs that [`Self::check_bootstrap`] resolves: none when the advertised URLs equal this
-    /// member's URLs in the initial cluster.
+    /// Returns the URLs that the caller must resolve for [`Self::check_bootstrap`]. The list is
+    /// empty if the advertised peer URLs equal this member's URLs in the initial cluster.
     pub(crate) fn urls_to_resolve(&self) -> Vec<&Url> {
         match self.own_urls() {
             Ok(own) if own != self.advertise_peer_urls => {
@@ -16,18 +17,24 @@ impl Config {
         }
     }
 
-    /// Whether this member may bootstrap a cluster. Only for a data directory without a WAL.
-    /// `resolve` must know the [`Self::urls_to_resolve`]. Fails with etcd's texts.
+    /// Checks that this member may bootstrap a cluster. Call it only if the member has no WAL.
+    /// `resolve` must be able to resolve the URLs from [`Self::urls_to_resolve`].
+    ///
+    /// # Errors
+    /// When the initial cluster lacks this member, lists other URLs for it than the advertised peer
+    /// URLs, or contains a URL twice. The messages match etcd's.
     pub(crate) fn check_bootstrap(&self, resolve: &ResolveUrl<'_>) -> Result<(), String> {
         let own = self.own_urls()?;
         if let Err(reason) = check_same_urls(&self.advertise_peer_urls, own, resolve) {
-            return Err(self.mismatch(own, &reason));
+            return Err(self.url_mismatch_message(own, &reason));
         }
         self.initial_cluster.check_unique_urls("initial cluster")
     }
 
-    /// Whether this member may join a cluster. Unlike in `check_bootstrap`, the member's URLs in
-    /// the initial cluster may differ from its advertised URLs: the cluster stored them when the
+    /// Checks that this member may join an existing cluster.
+    ///
+    /// Unlike `check_bootstrap`, this check allows the member's URLs in the initial cluster to
+    /// differ from its advertised URLs. The cluster already stored the member's URLs when the
     /// member was added.
     pub fn check_join(&self) -> Result<(), String> {
         self.own_urls()?;
@@ -52,38 +59,38 @@ impl Config {
 
     /// The error text for advertised URLs that differ from this member's URLs in the initial
     /// cluster.
-    fn mismatch(&self, own: &[Url], reason: &str) -> String {
+    fn url_mismatch_message(&self, own: &[Url], reason: &str) -> String {
         let advertised = url::join(&self.advertise_peer_urls);
         let name = &self.name;
         let pairs = |urls: &[&Url]| {
             urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
         };
-        let all: Vec<&Url> = self.advertise_peer_urls.iter().collect();
-        let missing: Vec<&Url> =
+        let advertised_urls: Vec<&Url> = self.advertise_peer_urls.iter().collect();
+        let not_advertised: Vec<&Url> =
             own.iter().filter(|url| !self.advertise_peer_urls.contains(url)).collect();
-        if !missing.is_empty() {
+        if !not_advertised.is_empty() {
             return format!(
                 "--initial-cluster has {} but missing from \
                  --initial-advertise-peer-urls={advertised} ({reason})",
-                pairs(&missing)
+                pairs(&not_advertised)
             );
         }
-        let missing: Vec<&str> = self
+        let not_in_cluster: Vec<&str> = self
             .advertise_peer_urls
             .iter()
             .filter(|url| !own.contains(url))
             .map(Url::as_str)
             .collect();
-        if !missing.is_empty() {
+        if !not_in_cluster.is_empty() {
             return format!(
                 "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
-                missing.join(","),
-                pairs(&all)
+                not_in_cluster.join(","),
+                pairs(&advertised_urls)
             );
         }
         format!(
             "failed to resolve {advertised} to match --initial-cluster={} ({reason})",
-            pairs(&all)
+            pairs(&advertised_urls)
         )
     }
 }
@@ -91,13 +98,16 @@ impl Config {
 /// Resolves a URL to an address, or fails with the resolver's error.
 pub(crate) type ResolveUrl<'a> = dyn Fn(&Url) -> Result<SocketAddr, String> + 'a;
 
-/// Whether a URL has a host to resolve. `localhost` needs none.
+/// Whether the host of `url` must be resolved. Unix sockets and `localhost` are not resolved.
 pub(crate) fn needs_lookup(url: &Url) -> bool {
     !url.scheme().is_unix() && url.host() != "localhost"
 }
 
-/// Whether two sorted lists have the same URLs, as text or after resolving their hosts. Fails
-/// with etcd's text.
+/// Checks that two sorted lists contain the same URLs, either as text or after resolving their
+/// hosts.
+///
+/// # Errors
+/// When the lists differ, or a host cannot be resolved. The messages match etcd's.
 pub(crate) fn check_same_urls(
     a: &[Url],
     b: &[Url],
@@ -131,7 +141,7 @@ pub(crate) fn check_same_urls(
     Ok(())
 }
 
-/// Prints a list like Go's `%q`.
+/// Formats URLs as Go's `%q` formats a list of strings: `["a" "b"]`.
 fn quoted_list(urls: &[Url]) -> String {
     let quoted: Vec<String> =
         urls.iter().map(|url| castd_common::go::quote(url.as_str())).collect();

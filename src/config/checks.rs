@@ -1,4 +1,5 @@
-//! etcd's validation rules, in etcd's order and with its texts.
+//! etcd's rules for validating a configuration. They run in the same order as in etcd, and their
+//! error messages match etcd's.
 //!
 //! Receives: settings. Sends: the first error. Never: changes a value.
 
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 const MAX_ELECTION_MS: u64 = 50_000;
 
-/// The error for client listeners without advertised URLs.
+/// The error message when `--listen-client-urls` is set without `--advertise-client-urls`.
 pub(crate) const ADVERTISE_UNSET: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
 
@@ -135,10 +136,14 @@ fn check_timing(settings: &Settings) -> Result<(), String> {
 }
 
 fn check_tls_versions(settings: &Settings) -> Result<(), String> {
+    // Maps a version to a number that can be compared. A version that is not set ranks lowest.
+    const UNSET: u8 = 0;
+    const TLS_1_2: u8 = 12;
+    const TLS_1_3: u8 = 13;
     let rank = |name: &str| match settings.text(name) {
-        "" => Ok(0),
-        "TLS1.2" => Ok(12),
-        "TLS1.3" => Ok(13),
+        "" => Ok(UNSET),
+        "TLS1.2" => Ok(TLS_1_2),
+        "TLS1.3" => Ok(TLS_1_3),
         other => {
             let shown = quote(other);
             Err(format!("unexpected TLS version {shown} (must be one of: TLS1.2, TLS1.3)"))
@@ -146,14 +151,14 @@ fn check_tls_versions(settings: &Settings) -> Result<(), String> {
     };
     let min = rank("tls-min-version")?;
     let max = rank("tls-max-version")?;
-    if max != 0 && min > max {
+    if max != UNSET && min > max {
         return Err(format!(
             "min version ({}) is greater than max version ({})",
             settings.text("tls-min-version"),
             settings.text("tls-max-version")
         ));
     }
-    if min == 13 && !settings.list("cipher-suites").is_empty() {
+    if min == TLS_1_3 && !settings.list("cipher-suites").is_empty() {
         let text = "cipher suites cannot be configured when only TLS1.3 is enabled";
         return Err(text.to_owned());
     }
@@ -180,6 +185,7 @@ pub(crate) fn logging(settings: &Settings) -> Result<LogConfig, String> {
     }
     outputs.sort();
     outputs.dedup();
+    // `/dev/null` among the outputs turns off the whole log.
     if names.iter().any(|name| name == "/dev/null") {
         outputs.clear();
     }
@@ -194,7 +200,11 @@ pub(crate) fn logging(settings: &Settings) -> Result<LogConfig, String> {
     Ok(LogConfig { level, format, outputs, rotation })
 }
 
-/// The rotation of the log file, if enabled. It requires exactly one file among the outputs.
+/// Returns the settings for log rotation, or `None` if rotation is disabled.
+///
+/// # Errors
+/// When the JSON settings are invalid, when `outputs` has several files, or when the only output is
+/// not a file.
 fn log_rotation(settings: &Settings, outputs: &[String]) -> Result<Option<LogRotation>, String> {
     if !settings.bool("enable-log-rotation") {
         return Ok(None);
@@ -209,6 +219,7 @@ fn log_rotation(settings: &Settings, outputs: &[String]) -> Result<Option<LogRot
     LogRotation::parse(settings.text("log-rotation-config-json")).map(Some)
 }
 
+/// Parses one entry of `--log-outputs`.
 fn output(name: &str) -> Result<Output, String> {
     match name {
         "default" | "stderr" => Ok(Output::Stderr),
@@ -226,6 +237,10 @@ fn output(name: &str) -> Result<Output, String> {
     }
 }
 
+/// Parses `--auto-compaction-mode` and `--auto-compaction-retention`.
+///
+/// A plain number means hours in periodic mode, and revisions in revision mode. Any other retention
+/// is parsed as a Go duration.
 pub(crate) fn auto_compaction(
     settings: &Settings,
     notices: &mut Vec<Notice>,
@@ -240,13 +255,13 @@ pub(crate) fn auto_compaction(
         warn("auto compaction is off, because its mode is empty");
         return Ok(AutoCompaction::Off);
     }
-    let periodic = mode == "periodic";
-    let plain = text.trim_start_matches('+').bytes().all(|b| b.is_ascii_digit());
-    let count = if plain { parse_decimal(text) } else { None };
+    let is_periodic = mode == "periodic";
+    let is_plain_number = text.trim_start_matches('+').bytes().all(|b| b.is_ascii_digit());
+    let count = if is_plain_number { parse_decimal(text) } else { None };
     if let Some(count) = count {
         return Ok(match count {
             0 => AutoCompaction::Off,
-            hours if periodic => {
+            hours if is_periodic => {
                 AutoCompaction::Periodic(Duration::from_secs(hours.saturating_mul(3600)))
             }
             revisions => AutoCompaction::Revision(revisions),
@@ -260,8 +275,9 @@ pub(crate) fn auto_compaction(
             Ok(AutoCompaction::Off)
         }
         Ok(0) => Ok(AutoCompaction::Off),
-        Ok(nanos) if periodic => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
+        Ok(nanos) if is_periodic => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
         Ok(nanos) => {
+            // In revision mode, etcd reads a duration's nanoseconds as a number of revisions.
             warn("auto compaction keeps one revision for each nanosecond of its retention");
             Ok(AutoCompaction::Revision(nanos))
         }
@@ -270,8 +286,10 @@ pub(crate) fn auto_compaction(
 
 /// Parses a decimal number like Go's `Atoi`, which accepts leading zeros.
 fn parse_decimal(text: &str) -> Option<u64> {
+    // Remove leading zeros, because `parse_int` would read them as the prefix of an octal number.
     let digits = text.strip_prefix('+').unwrap_or(text).trim_start_matches('0');
     if digits.is_empty() {
+        // The text had either only zeros, which is 0, or no digits at all, which is invalid.
         return text.ends_with('0').then_some(0);
     }
     parse_int(digits).ok().and_then(|number| u64::try_from(number).ok())

@@ -1,7 +1,7 @@
-//! The `ETCD_` variables.
+//! Applies `ETCD_` environment variables to the settings.
 //!
-//! Receives: the environment as pairs. Sends: the values it sets, and log lines about them.
-//! Never: reads the process environment.
+//! Receives: the variables as (name, value) pairs. Sends: the values that they set, and log lines
+//! about them. Never: reads the process environment itself.
 
 use castd_common::go::quote;
 use castd_common::logging::{Level, Notice};
@@ -11,14 +11,14 @@ use super::settings::{Settings, Source};
 use super::table;
 use std::collections::BTreeSet;
 
-/// The `ETCD_` variables of the process, in their order.
+/// The `ETCD_` variables as (name, value) pairs, in the order of the process environment.
 pub(crate) type Variables = Vec<(String, String)>;
 
 /// Why the environment is rejected.
 pub(crate) enum EnvironmentError {
     /// A value cannot be parsed. The text names the variable.
     InvalidValue(String),
-    /// A setting is set both by its flag and by its variable. The notice names it.
+    /// A setting is given both as a flag and as a variable. The log line names the variable.
     Conflict(Notice),
 }
 
@@ -40,9 +40,12 @@ pub(crate) fn apply(
         notices.push(notice.with("key", "ETCD_VERSION").with("value", value));
         variables.retain(|(key, _)| key != "ETCD_VERSION");
     }
+    // `used` collects the variables that were read. `shadowed` collects the variable names of the
+    // flags that are set on the command line.
     let mut used = BTreeSet::new();
     let mut shadowed = BTreeSet::new();
     let mut bad_value = None;
+    // The set sorts the flags alphabetically, which is the order in which etcd visits them.
     let names: BTreeSet<&str> =
         table::all().filter(|flag| flag.is_on_command_line()).map(|flag| flag.name).collect();
     for flag in names.into_iter().filter_map(table::find) {
@@ -76,7 +79,8 @@ pub(crate) fn apply(
     }
 }
 
-/// Warns about unknown `ETCD_` variables, and rejects a variable whose flag is set as well.
+/// Checks the variables that were not applied. Fails if a variable's flag is also set on the
+/// command line, and warns about every other such variable.
 fn check_unused(
     variables: &Variables,
     used: &BTreeSet<String>,

@@ -1,8 +1,8 @@
-//! The configuration file, YAML or JSON, in etcd's format: durations as integer nanoseconds,
-//! TLS settings as objects, lists of URLs as one string.
+//! Reads the configuration file, which is YAML or JSON in etcd's format. In that format, durations
+//! are integer nanoseconds, TLS settings are nested objects, and a list of URLs is one string.
 //!
-//! Receives: the file's bytes. Sends: the values it sets, or an error with key and line. Never:
-//! opens a file.
+//! Receives: the file's bytes. Sends: the values that the file sets, or an error with the key and
+//! the line. Never: opens a file.
 
 use castd_common::go::GoDuration;
 use castd_common::logging::Notice;
@@ -55,35 +55,37 @@ pub(crate) fn apply(
     }
 }
 
-/// What a key sets.
+/// What a key in the file refers to: a setting, a nested object, or nothing that castd knows.
 enum KeyTarget {
     Setting(&'static Flag),
     Object(&'static str),
     Unknown,
 }
 
-/// Finds what a key in `object` sets. Ignores case, like Go's JSON decoder.
+/// Looks up `key` inside the object at the path `object`, which is empty for the top level. Ignores
+/// case, like Go's JSON decoder.
 fn find_key(object: &str, key: &str) -> KeyTarget {
-    let is_key = |flag: &&Flag| match flag.file {
+    let matches_flag = |flag: &&Flag| match flag.file {
         FileKey::SameName => object.is_empty() && flag.name.eq_ignore_ascii_case(key),
         FileKey::Inside(outer, inner) | FileKey::OnlyInside(outer, inner) => {
             outer == object && inner.eq_ignore_ascii_case(key)
         }
         FileKey::None => false,
     };
-    if let Some(flag) = table::all().find(is_key) {
+    if let Some(flag) = table::all().find(matches_flag) {
         return KeyTarget::Setting(flag);
     }
-    let inside = |(outer, name, _): &&(&str, &str, &'static str)| {
+    let matches_object = |(outer, name, _): &&(&str, &str, &'static str)| {
         *outer == object && name.eq_ignore_ascii_case(key)
     };
-    match OBJECTS.iter().find(inside) {
+    match OBJECTS.iter().find(matches_object) {
         Some((_, _, path)) => KeyTarget::Object(path),
         None => KeyTarget::Unknown,
     }
 }
 
-/// The objects in the file: parent object, key, and path in the settings table.
+/// The nested objects that a file may contain. Each entry has the path of the parent object, the
+/// object's key, and the object's full path as the settings table spells it.
 const OBJECTS: [(&str, &str, &str); 7] = [
     ("", "client-transport-security", "client-transport-security"),
     ("", "peer-transport-security", "peer-transport-security"),
@@ -94,7 +96,8 @@ const OBJECTS: [(&str, &str, &str); 7] = [
     ("discovery-config.client", "auth", "discovery-config.client.auth"),
 ];
 
-/// Applies an object of the file; `name` is empty for the top level.
+/// Applies the keys of one object in the file to `settings`. `name` is the path of the object, and
+/// is empty for the top level.
 fn apply_object(
     name: &'static str,
     node: &Node,
@@ -103,14 +106,20 @@ fn apply_object(
 ) -> Result<(), FileError> {
     let mut entries: Vec<_> = match &node.content {
         Content::Object(object) => object.iter().collect(),
-        _ if node.is_null() => return Ok(()),
-        _ if name.is_empty() => return Err(FileError::NoObject(describe(node))),
         _ => {
+            if node.is_null() {
+                return Ok(());
+            }
+            if name.is_empty() {
+                return Err(FileError::NoObject(describe(node)));
+            }
             let error = ValueError::Type { found: describe(node), expected: "an object", name };
             return Err(FileError::Value { key: name.to_owned(), error, position: node.position });
         }
     };
+    // Visit the keys in the order of the file.
     entries.sort_by_key(|(_, value)| value.position);
+    // Maps each case-folded key to its spelling in the file, to find keys that differ only in case.
     let mut spellings = HashMap::new();
     for (key, value) in entries {
         let path = if name.is_empty() { key.clone() } else { format!("{name}.{key}") };
@@ -128,7 +137,7 @@ fn apply_object(
             (_, Some(other)) => return Err(refuse(ValueError::Ambiguous(other.clone()))),
             // A key without a value is ignored. etcd's sample file has many such keys.
             _ if value.is_null() => {}
-            (KeyTarget::Setting(flag), None) => match ValueReader(flag).read(value) {
+            (KeyTarget::Setting(flag), None) => match ValueReader::new(flag).read(value) {
                 Err(error) if flag.may_be_invalid() => {
                     let notice = Notice::warn("invalid value of a removed setting, ignored");
                     notices.push(notice.with("key", path).with("error", error.to_string()));
@@ -141,7 +150,7 @@ fn apply_object(
     Ok(())
 }
 
-/// A value and its type, for errors.
+/// Describes the type and the value of `node` for an error message.
 fn describe(node: &Node) -> String {
     match &node.content {
         Content::List(_) => "sequence".to_owned(),
@@ -156,8 +165,10 @@ fn describe(node: &Node) -> String {
     }
 }
 
-/// Whether a scalar is accepted where a string is expected. This includes `off` and `007`, which
-/// are text in YAML 1.2.
+/// Whether a scalar is accepted for a setting that expects a string.
+///
+/// Besides strings, this accepts values such as `off`, `007` and `1_000`. The parser reads them as
+/// booleans or numbers, as YAML 1.1 does, but the user may have meant them as text.
 fn is_text(Scalar { text, meaning }: &Scalar) -> bool {
     match meaning {
         Meaning::Bool(_) => yaml::parse_switch(text).is_some(),
@@ -169,12 +180,20 @@ fn is_text(Scalar { text, meaning }: &Scalar) -> bool {
     }
 }
 
-/// Reads the value of one setting; `None` keeps the default.
-struct ValueReader(&'static Flag);
+/// Converts a YAML node to the value of one setting. A result of `Ok(None)` means that the setting
+/// keeps its default.
+struct ValueReader {
+    flag: &'static Flag,
+}
 
 impl ValueReader {
+    fn new(flag: &'static Flag) -> Self {
+        Self { flag }
+    }
+
+    /// Describes the type that the setting expects, for an error message.
     fn expected(&self) -> &'static str {
-        match self.0.kind {
+        match self.flag.kind {
             Kind::Bool => "true or false",
             Kind::Uint | Kind::Uint32 => "a non-negative integer",
             Kind::Int => "an integer",
@@ -188,13 +207,15 @@ impl ValueReader {
         }
     }
 
-    /// Parses a string of the file.
+    /// Parses a string value from the file.
     fn read_text(&self, text: &str) -> Result<Option<Value>, String> {
-        match self.0.kind {
+        match self.flag.kind {
             Kind::Text | Kind::Ignored | Kind::SomeOf(_) => Ok(Some(Value::Text(text.to_owned()))),
+            // For all other kinds, an empty string keeps the default.
             _ if text.is_empty() => Ok(None),
+            // etcd has a special error message for this one setting.
             Kind::OneOf(valid)
-                if !valid.contains(&text) && self.0.name == "initial-cluster-state" =>
+                if !valid.contains(&text) && self.flag.name == "initial-cluster-state" =>
             {
                 Err(format!("unexpected clusterState {}", castd_common::go::quote(text)))
             }
@@ -202,17 +223,17 @@ impl ValueReader {
                 let urls = Url::parse_list(text).map_err(|e| self.setup_error(&e))?;
                 Ok(Some(Value::Urls(urls)))
             }
-            Kind::Origins => self.0.kind.parse(text).map_err(|e| self.setup_error(&e)),
+            Kind::Origins => self.flag.kind.parse(text).map_err(|e| self.setup_error(&e)),
             kind => kind.parse(text),
         }
     }
 
     fn setup_error(&self, error: &str) -> String {
-        format!("unexpected error setting up {}: {error}", self.0.name)
+        format!("unexpected error setting up {}: {error}", self.flag.name)
     }
 
     fn read(&self, node: &Node) -> Result<Option<Value>, ValueError> {
-        let is_list = matches!(self.0.kind, Kind::List | Kind::UniqueList);
+        let is_list = matches!(self.flag.kind, Kind::List | Kind::UniqueList);
         match &node.content {
             Content::List(items) if is_list => {
                 let items = items.iter().map(|item| match &item.content {
@@ -229,9 +250,10 @@ impl ValueReader {
     }
 
     fn read_scalar(&self, scalar: &Scalar, node: &Node) -> Result<Option<Value>, ValueError> {
-        // `1e3` and `100.0` are integers. Above 2^53 a float is not exact.
+        // A float without a fraction, such as `1e3` or `100.0`, counts as an integer. This holds
+        // only up to 2^53, because a larger float may have been rounded.
         const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
-        let value = match (self.0.kind, scalar.meaning) {
+        let value = match (self.flag.kind, scalar.meaning) {
             (Kind::Bool, Meaning::Bool(on)) => Some(Value::Bool(on)),
             (Kind::Bool, _) => yaml::parse_switch(&scalar.text).map(Value::Bool),
             (Kind::Uint | Kind::Uint32 | Kind::Int | Kind::Duration, meaning) => match meaning {
@@ -248,18 +270,18 @@ impl ValueReader {
     }
 
     fn read_integer(&self, number: i128) -> Result<Value, ValueError> {
-        let value = match self.0.kind {
+        let value = match self.flag.kind {
             Kind::Uint => number.try_into().map(Value::Uint),
             Kind::Uint32 => u32::try_from(number).map(|number| Value::Uint(number.into())),
             Kind::Duration => number.try_into().map(|nanos| Value::Duration(GoDuration(nanos))),
             _ => number.try_into().map(Value::Int),
         };
         let expected = self.expected();
-        let name = self.0.name;
+        let name = self.flag.name;
         value.map_err(|_| ValueError::Range { found: number, expected, name })
     }
 
     fn type_error(&self, node: &Node) -> ValueError {
-        ValueError::Type { found: describe(node), expected: self.expected(), name: self.0.name }
+        ValueError::Type { found: describe(node), expected: self.expected(), name: self.flag.name }
     }
 }

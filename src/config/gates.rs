@@ -47,19 +47,20 @@ impl Gate {
     }
 }
 
-/// A member compares its store with the other members' stores before it serves clients.
+/// The gate that makes a member compare its store with its peers' stores before it serves clients.
 pub(crate) const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
 
-/// Hashes the history before each compaction, and compares the hashes of all members.
+/// The gate that makes members hash their history before each compaction, and makes the leader
+/// compare these hashes.
 pub(crate) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 
-/// Writes the remaining TTLs of leases to the log.
+/// The gate that makes the leader write the remaining TTLs of leases to the Raft log.
 pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
 
-/// Stores the checkpoints of [`LEASE_CHECKPOINT`].
+/// The gate that makes etcd persist the remaining TTLs that [`LEASE_CHECKPOINT`] records.
 pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
 
-/// Connects to peers from an advertised address.
+/// The gate that makes connections to peers use an advertised address as their source address.
 pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
 
 /// Every gate of etcd 3.6 and 3.7.
@@ -75,12 +76,16 @@ pub const GATES: [Gate; 9] = [
     Gate::no_effect(Beta, "TxnModeWriteWithSharedBuffer", "it tunes etcd's read buffer"),
 ];
 
-/// Parses `--feature-gates`. Fails with etcd's texts.
+/// Parses `--feature-gates`, and returns the value of every gate.
+///
+/// # Errors
+/// When a gate is unknown or has no boolean value. The messages match etcd's.
 pub(crate) fn parse(text: &str) -> Result<BTreeMap<&'static str, bool>, String> {
     resolve(&read(text)?)
 }
 
-/// The values of a gate list by name, not yet checked against the known gates.
+/// Parses a list of the form `Name=true,...` into a map. Does not check that the names are known
+/// gates.
 fn read(text: &str) -> Result<BTreeMap<String, bool>, String> {
     let mut given = BTreeMap::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -100,21 +105,24 @@ fn read(text: &str) -> Result<BTreeMap<String, bool>, String> {
     Ok(given)
 }
 
-/// Each gate's value: the value given for the gate, else for its stage (`AllAlpha` or `AllBeta`),
-/// else the default.
+/// Determines the value of every gate. A value given for the gate itself comes first, then a value
+/// given for its stage (`AllAlpha` or `AllBeta`), and then the gate's default.
+///
+/// # Errors
+/// When `given` names an unknown gate.
 fn resolve(given: &BTreeMap<String, bool>) -> Result<BTreeMap<&'static str, bool>, String> {
-    let known = |name: &str| {
+    let is_known = |name: &str| {
         matches!(name, "AllAlpha" | "AllBeta") || GATES.iter().any(|gate| gate.name == name)
     };
-    if let Some(name) = given.keys().find(|name| !known(name)) {
+    if let Some(name) = given.keys().find(|name| !is_known(name)) {
         return Err(format!("unrecognized feature gate: {name}"));
     }
-    let of_stage = |stage| match stage {
+    let given_for_stage = |stage| match stage {
         Alpha => given.get("AllAlpha"),
         Beta => given.get("AllBeta"),
     };
     let value = |gate: &Gate| {
-        *given.get(gate.name).or_else(|| of_stage(gate.stage)).unwrap_or(&gate.default)
+        *given.get(gate.name).or_else(|| given_for_stage(gate.stage)).unwrap_or(&gate.default)
     };
     Ok(GATES.iter().map(|gate| (gate.name, value(gate))).collect())
 }
@@ -123,7 +131,7 @@ fn resolve(given: &BTreeMap<String, bool>) -> Result<BTreeMap<&'static str, bool
 pub(crate) fn features(text: &str) -> Result<Vec<Feature>, String> {
     let given = read(text)?;
     let values = resolve(&given)?;
-    let all = [("AllAlpha", Alpha), ("AllBeta", Beta)].map(|(name, stage)| {
+    let stage_gates = [("AllAlpha", Alpha), ("AllBeta", Beta)].map(|(name, stage)| {
         let enabled = given.get(name).copied().unwrap_or(false);
         Feature { name, stage: stage.label(), enabled }
     });
@@ -131,7 +139,7 @@ pub(crate) fn features(text: &str) -> Result<Vec<Feature>, String> {
         let enabled = values.get(gate.name).copied().unwrap_or(gate.default);
         Feature { name: gate.name, stage: gate.stage.label(), enabled }
     });
-    Ok(all.into_iter().chain(gates).collect())
+    Ok(stage_gates.into_iter().chain(gates).collect())
 }
 
 /// A gate's line in the help text.

@@ -16,7 +16,7 @@ pub const GIT_SHA: &str = match option_env!("CASTD_GIT_SHA") {
     None => "Not provided",
 };
 
-/// Printed to standard error below a command line error.
+/// The usage text. It is printed at the top of `--help`, and after a command-line error.
 pub(crate) const USAGE: &str = "\
 Usage:
 
@@ -81,7 +81,9 @@ pub(crate) fn help() -> String {
     out
 }
 
+/// Appends the help text of one flag to `out`.
 fn describe(out: &mut String, flag: &Flag) {
+    // The default data directory depends on `--name`, so the table has no value for it.
     let default = if flag.name == "data-dir" { "${name}.etcd" } else { flag.default };
     let _ = writeln!(out, "  --{} '{default}'", flag.name);
     if !flag.help.is_empty() {
@@ -98,7 +100,8 @@ fn describe(out: &mut String, flag: &Flag) {
 }
 
 impl Support {
-    /// The sentence that follows the description of a flag.
+    /// Returns the sentence about castd's support that `--help` prints after a flag's description.
+    /// Returns `None` if the flag behaves as in etcd.
     pub fn remark(self) -> Option<String> {
         Some(match self {
             Self::AlwaysMet => "castd always does this.".to_owned(),

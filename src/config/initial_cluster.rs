@@ -14,7 +14,7 @@ impl InitialCluster {
     /// Parses `name=url,name=url,...`. A member with several URLs is named several times.
     ///
     /// # Errors
-    /// etcd's text for an invalid URL.
+    /// When a URL is invalid. The message matches etcd's.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -36,11 +36,12 @@ impl InitialCluster {
         Self { members: [(name.to_owned(), urls)].into() }
     }
 
-    /// Fails when a URL appears twice. `kind` begins the error text.
+    /// Fails if a URL appears twice. The error message begins with `kind`, such as
+    /// `initial cluster`.
     pub fn check_unique_urls(&self, kind: &str) -> Result<(), String> {
-        let all = || self.members.values().flatten();
-        let distinct: BTreeSet<&Url> = all().collect();
-        if distinct.len() < all().count() {
+        let all_urls = || self.members.values().flatten();
+        let distinct: BTreeSet<&Url> = all_urls().collect();
+        if distinct.len() < all_urls().count() {
             return Err(format!("{kind} {self} has duplicate url"));
         }
         Ok(())
@@ -54,10 +55,10 @@ impl InitialCluster {
 
 impl fmt::Display for InitialCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pair = |(name, urls): (&String, &Vec<Url>)| -> Vec<String> {
+        let member_pairs = |(name, urls): (&String, &Vec<Url>)| -> Vec<String> {
             urls.iter().map(|url| format!("{name}={url}")).collect()
         };
-        let mut pairs: Vec<String> = self.members.iter().flat_map(pair).collect();
+        let mut pairs: Vec<String> = self.members.iter().flat_map(member_pairs).collect();
         pairs.sort();
         f.write_str(&pairs.join(","))
     }

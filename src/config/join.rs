@@ -1,9 +1,10 @@
-//! The command line of `castd join`: the flags of a member, and `--endpoints`.
+//! Parses the command line of `castd join`, which accepts `--endpoints` in addition to a member's
+//! usual flags.
 
 use castd_common::go::quote;
 
-/// What `castd join` needs besides the settings of a member. These options also apply with
-/// `--config-file`.
+/// The options that only `castd join` has. Unlike other flags, they are not ignored when
+/// `--config-file` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinOptions {
     /// `--endpoints`: client URLs of the cluster, with commas between them.
@@ -14,12 +15,15 @@ pub struct JoinOptions {
 #[error("flag needs an argument: {}", quote(.0))]
 pub(super) struct MissingValue(String);
 
-/// Removes the word `join` and its flag from the arguments, which begin with the program's name.
+/// If the subcommand is `join`, removes `join` and `--endpoints` from `args`, and returns the
+/// options. Otherwise leaves `args` unchanged and returns `None`. `args[0]` is the program's name.
 pub(super) fn take(args: &mut Vec<String>) -> Result<Option<JoinOptions>, MissingValue> {
     if args.get(1).is_none_or(|word| word != "join") {
         return Ok(None);
     }
     let mut options = JoinOptions::default();
+    // Keep only the program's name in `args`, and skip `join`. The loop puts all arguments except
+    // `--endpoints` back.
     let mut rest = args.split_off(1).into_iter().skip(1);
     while let Some(word) = rest.next() {
         let (name, value) = match word.split_once('=') {

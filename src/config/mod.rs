@@ -76,8 +76,8 @@ pub struct Exit {
     pub stderr: String,
     /// Log lines, written after `stdout` and `stderr`.
     pub notices: Vec<Notice>,
-    /// Logger configuration for `notices`: the default configuration if the log flags were not read
-    /// yet.
+    /// The logger configuration with which to write `notices`. It is the default configuration if
+    /// loading ended before the log flags were read.
     pub log: LogConfig,
 }
 
@@ -85,7 +85,8 @@ pub struct Exit {
 pub struct System<'a> {
     /// Reads the configuration file.
     pub read_file: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
-    /// The host's default address, advertised when no URL is configured.
+    /// Returns the host's default address. The member advertises this address if it listens on
+    /// `0.0.0.0` and no advertised URL is configured.
     pub default_host: &'a dyn Fn() -> io::Result<IpAddr>,
 }
 
@@ -123,11 +124,11 @@ pub fn load_with(
     }
 }
 
-/// Why no member is started.
+/// The reason why the process exits without starting a member.
 enum EarlyExit {
     /// Text to print: help, version, or a usage error.
     Output { code: u8, stdout: String, stderr: String },
-    /// An error that is in the loader's notices.
+    /// The configuration is invalid. The error has already been added to `Loader::notices`.
     Notices,
 }
 
@@ -138,6 +139,7 @@ impl EarlyExit {
     }
 }
 
+/// Loads a configuration, and collects the log lines that are written once the logger is open.
 struct Loader<'a> {
     notices: Vec<Notice>,
     log: LogConfig,
@@ -145,6 +147,7 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
+    /// Parses the command line, handles `--help` and `--version`, and builds the configuration.
     fn load(
         &mut self,
         args: impl IntoIterator<Item = OsString>,
@@ -165,14 +168,16 @@ impl Loader<'_> {
             }
             Parsed::Flags { positional } => positional,
         };
+        // Arms that do not return early produce the error message, which is logged below.
         let error = match positional {
             Some(arg) => {
                 let command = nearest(
                     &arg,
                     ["check", "join", "health", "gateway", "grpc-proxy", "--version", "--help"],
                 );
-                let hint =
-                    command.map(|it| format!("; did you mean 'castd {it}'?")).unwrap_or_default();
+                let hint = command
+                    .map(|name| format!("; did you mean 'castd {name}'?"))
+                    .unwrap_or_default();
                 format!("{} is not a valid flag{hint}", castd_common::go::quote(&arg))
             }
             None if settings.bool("version") => {
@@ -202,8 +207,11 @@ impl Loader<'_> {
         self.notices.push(Notice::info("Running: ").with("args", redact_arguments(args.to_vec())));
     }
 
-    /// Applies variables and the file, and validates. Returns `None` after an error that is already
-    /// in the notices.
+    /// Builds and validates the configuration. With a configuration file, the file replaces
+    /// `settings`. Without one, the `ETCD_` variables are applied to `settings`.
+    ///
+    /// Returns `Ok(None)` if a variable conflicts with a flag. That error has already been added to
+    /// `self.notices`.
     fn build_config(
         &mut self,
         mut settings: Settings,
@@ -256,7 +264,7 @@ impl Loader<'_> {
         Ok(settings)
     }
 
-    /// Raises raft timeouts to etcd's minimum.
+    /// Raises the Raft read and write timeouts to etcd's minimum of 5 seconds, if they are shorter.
     fn raise_raft_timeouts(&mut self, settings: &mut Settings) {
         const MIN: GoDuration = GoDuration(5_000_000_000);
         for name in ["raft-read-timeout", "raft-write-timeout"] {
@@ -269,8 +277,10 @@ impl Loader<'_> {
     }
 }
 
-/// Removes two defaults: the advertised client URLs when listen URLs are set without them, and
-/// the initial cluster when the members are discovered.
+/// Clears two default values that do not fit the other settings:
+/// - The advertised client URLs, if a flag or a variable sets `--listen-client-urls`. Validation
+///   then requires `--advertise-client-urls`.
+/// - The initial cluster, if discovery is used.
 fn clear_unwanted_defaults(settings: &mut Settings) {
     let from_file = |name: &str| settings.get(name).source == settings::Source::File;
     if settings.is_set("listen-client-urls")
@@ -279,11 +289,11 @@ fn clear_unwanted_defaults(settings: &mut Settings) {
     {
         settings.replace("advertise-client-urls", Value::Urls(Vec::new()));
     }
-    let discovers = !settings.text("discovery-srv").is_empty()
+    let uses_discovery = !settings.text("discovery-srv").is_empty()
         || !settings.text("discovery").is_empty()
         || !settings.text("discovery-srv-name").is_empty()
         || !settings.list("discovery-endpoints").is_empty();
-    if discovers && !settings.is_set("initial-cluster") {
+    if uses_discovery && !settings.is_set("initial-cluster") {
         settings.replace("initial-cluster", Value::Text(String::new()));
     }
 }
@@ -292,7 +302,8 @@ fn to_strings(args: impl IntoIterator<Item = OsString>) -> Result<Vec<String>, O
     args.into_iter().map(OsString::into_string).collect()
 }
 
-/// The `ETCD_` variables. Only these must be UTF-8.
+/// Collects the `ETCD_` variables from `env`. Fails if one of their values is not UTF-8. Other
+/// variables may contain any bytes.
 fn etcd_variables(
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Variables, String> {
@@ -309,7 +320,8 @@ fn etcd_variables(
     Ok(variables)
 }
 
-/// The source address of the default route. Connecting a UDP socket sends no packet.
+/// Returns the local address of the default route. To find it, connects a UDP socket to an address
+/// that is reserved for documentation (RFC 5737). This sends no packet.
 fn default_host() -> io::Result<IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.connect(("192.0.2.1", 9))?;

@@ -20,27 +20,33 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// A separate directory for the WAL (`--wal-dir`).
     pub dedicated_wal_dir: Option<PathBuf>,
-    /// Number of applied entries between two truncations of the raft log in memory.
+    /// The in-memory Raft log is truncated each time this many entries have been applied.
     pub snapshot_count: u64,
-    /// Number of applied entries that stay in the raft log in memory, for slow followers.
+    /// The number of applied entries that the in-memory Raft log keeps, so that slow followers can
+    /// catch up without a snapshot.
     pub snapshot_catchup_entries: u64,
-    /// The raft tick, in milliseconds; above 0.
+    /// The heartbeat interval in milliseconds, which is also the length of a Raft tick. Never 0.
     pub heartbeat_ms: u64,
-    /// The election timeout, in milliseconds; at least five ticks, at most 50000.
+    /// The election timeout in milliseconds. It is at least five heartbeat intervals, and at most
+    /// 50000.
     pub election_ms: u64,
     /// Whether the first election after boot may start before the election timeout.
     pub initial_election_tick_advance: bool,
     /// The listeners.
     pub listen: Listen,
-    /// The maximum number of unneeded WAL files; 0 is unlimited.
+    /// The maximum number of obsolete WAL files to keep for reuse (`--max-wals`). With 0, only
+    /// castd's own limit applies.
     pub max_wals: u64,
     /// The space quota in bytes; `None` is unlimited.
     pub quota_backend_bytes: Option<u64>,
-    /// The member defragments by itself when this many bytes are unused; `None` if it does not.
+    /// The member defragments automatically when this many bytes of the store are unused. `None`
+    /// disables automatic defragmentation.
     pub auto_defrag_threshold_bytes: Option<u64>,
-    /// `--memory-budget`; `None` for the default.
+    /// The size of the value cache in bytes (`--memory-budget`). With `None`, the size is derived
+    /// from the memory limit.
     pub memory_budget: Option<u64>,
-    /// `--cores`; `None` for the number of cores that the process may use.
+    /// The number of CPU cores for which threads are started (`--cores`). `None` means all cores
+    /// that the process may use.
     pub cores: Option<usize>,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: u64,
@@ -54,7 +60,8 @@ pub struct Config {
     pub raft_read_timeout: Duration,
     /// The write timeout of peer connections; at least five seconds.
     pub raft_write_timeout: Duration,
-    /// Whether connections to peers start from an advertised address (gate `SetMemberLocalAddr`).
+    /// Whether connections to peers use an advertised address as their source address (feature gate
+    /// `SetMemberLocalAddr`).
     pub set_member_local_addr: bool,
     /// Whether the JSON gateway is enabled (`--enable-grpc-gateway`).
     pub enable_grpc_gateway: bool,
@@ -64,7 +71,7 @@ pub struct Config {
     pub cors_origins: Vec<String>,
     /// The host names that HTTP requests may be addressed to (`--host-whitelist`), or `*`.
     pub host_whitelist: Vec<String>,
-    /// Whether the process calls mlockall.
+    /// Whether the process locks its memory with `mlockall`, so that it is never swapped out.
     pub memory_mlock: bool,
     /// Whether fsync is disabled. A power cut then loses data.
     pub unsafe_no_fsync: bool,
@@ -73,8 +80,9 @@ pub struct Config {
     pub advertise_peer_urls: Vec<Url>,
     /// The advertised client URLs.
     pub advertise_client_urls: Vec<Url>,
-    /// The initial members of a new cluster. With v3 discovery only this member, with SRV
-    /// discovery empty. Also empty if the flags are invalid and the member has data.
+    /// The initial members of a new cluster. With v2 or v3 discovery, it contains only this member.
+    /// With SRV discovery, it is empty. It is also empty if the bootstrap flags are invalid, which
+    /// is tolerated for a member that already has data.
     pub initial_cluster: InitialCluster,
     /// How the other members are found.
     pub discovery: Discovery,
@@ -86,7 +94,7 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// The maximum number of learners in the cluster.
     pub max_learners: u32,
-    /// Set by `castd join`.
+    /// The options of `castd join`; `None` if the member was not started with that command.
     pub join: Option<super::JoinOptions>,
     /// Whether this member serves all requests while it is a learner.
     pub serve_as_learner: bool,
@@ -97,22 +105,24 @@ pub struct Config {
     /// Automatic compaction.
     pub auto_compaction: AutoCompaction,
 
-    /// TLS.
+    /// The TLS settings for clients and peers.
     pub tls: TlsConfig,
-    /// Users and tokens.
+    /// The authentication settings.
     pub auth: AuthConfig,
 
     /// Format and outputs of the log.
     pub log: LogConfig,
-    /// The detail of `/metrics`.
+    /// The level of detail of `/metrics`.
     pub metrics: MetricsDetail,
-    /// Whether CPU profiles are served: with `--enable-pprof`, and as in etcd at the level `debug`.
+    /// Whether CPU profiles are served. This is enabled by `--enable-pprof` and, as in etcd, by the
+    /// log level `debug`.
     pub enable_pprof: bool,
-    /// The export of traces, if it is enabled.
+    /// The settings for exporting traces; `None` if tracing is disabled.
     pub traces: Option<TraceOptions>,
     /// The values of all feature gates, including `AllAlpha` and `AllBeta`.
     pub features: Vec<Feature>,
-    /// Whether a restarted member compares its store with its peers' before it serves clients.
+    /// Whether a restarted member compares its store with its peers' stores before it serves
+    /// clients.
     pub initial_corrupt_check: bool,
     /// The interval at which a leader compares the stores of all members; 0 disables it.
     pub corrupt_check_time: Duration,
@@ -122,9 +132,9 @@ pub struct Config {
     pub downgrade_check_time: Duration,
     /// Whether the gate `LeaseCheckpoint` is on.
     pub lease_checkpoint: bool,
-    /// Requests that take longer to apply are logged.
+    /// A request is logged with a warning if applying it takes longer than this duration.
     pub warning_apply_duration: Duration,
-    /// Unary requests that take longer are logged.
+    /// A unary request is logged with a warning if it takes longer than this duration.
     pub warning_unary_request_duration: Duration,
     /// The maximum number of revisions removed in one batch of a compaction.
     pub compaction_batch_limit: u64,
@@ -146,31 +156,33 @@ pub struct TraceOptions {
     pub service_name: String,
     /// The attribute `service.instance.id`; left out if it is empty.
     pub instance_id: String,
-    /// Number of traced calls per million. Applies to calls without a sampling decision of the
-    /// client.
+    /// The number of calls to trace out of every million. If a client sends its own sampling
+    /// decision, that decision applies instead.
     pub samples_per_million: u32,
 }
 
 /// The settings of TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// For connections of clients and metrics scrapers.
+    /// The TLS options for connections from clients and metrics scrapers.
     pub client: TlsOptions,
     /// Whether to generate a certificate for the client listeners (`--auto-tls`).
     pub client_auto: bool,
-    /// Whether a scraper's certificate need not be valid for its address.
+    /// Whether metrics listeners skip the check that a client's certificate is valid for the
+    /// client's address.
     pub skip_client_address: bool,
-    /// For connections between members.
+    /// The TLS options for connections between members.
     pub peer: TlsOptions,
     /// Whether to generate a certificate for the peer listeners (`--peer-auto-tls`).
     pub peer_auto: bool,
-    /// Whether a member's certificate need not be valid for its address.
+    /// Whether peer listeners skip the check that a peer's certificate is valid for the peer's
+    /// address.
     pub skip_peer_address: bool,
-    /// The validity of generated certificates.
+    /// The number of years for which generated certificates are valid.
     pub self_signed_years: u32,
 }
 
-/// The settings of users and tokens.
+/// The authentication settings: tokens and password hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthConfig {
     /// How clients prove that they have logged in (`--auth-token`).
@@ -188,18 +200,19 @@ pub enum TokenKind {
     Simple,
     /// JSON web tokens.
     Jwt(JwtOptions),
-    /// No tokens: users need certificates.
+    /// Tokens are disabled. Users can authenticate only with client certificates.
     Disabled,
 }
 
 /// The listeners of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
-    /// For peers.
+    /// The URLs to listen on for peers.
     pub peer_urls: Vec<Url>,
-    /// For clients, gRPC and HTTP.
+    /// The URLs to listen on for gRPC and HTTP requests from clients.
     pub client_urls: Vec<Url>,
-    /// For HTTP clients. If not empty, `client_urls` serve only gRPC.
+    /// The URLs to listen on for HTTP requests from clients. If this list is not empty,
+    /// `client_urls` serve only gRPC.
     pub client_http_urls: Vec<Url>,
     /// Additional listeners for metrics and health.
     pub metrics_urls: Vec<Url>,
@@ -212,11 +225,12 @@ pub struct Listen {
 /// Keepalive of client connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepAlive {
-    /// The minimum interval of client pings. Zero allows any.
+    /// The minimum time between two pings from a client. Zero means no minimum.
     pub min_time: Duration,
     /// The interval of server pings. Zero disables them.
     pub interval: Duration,
-    /// The timeout of a server ping, after which the connection is closed. Zero disables it.
+    /// The connection is closed if a server ping is not answered within this time. Zero disables
+    /// the timeout.
     pub timeout: Duration,
 }
 
@@ -229,12 +243,13 @@ pub enum Discovery {
     Srv {
         /// The domain.
         domain: String,
-        /// The suffix of the service name, with its dash; may be empty.
+        /// The suffix of the SRV service name, including its leading dash. Empty if
+        /// `--discovery-srv-name` is not set.
         suffix: String,
     },
     /// From a v2 discovery service.
     V2 {
-        /// Where the members of the new cluster register.
+        /// The URL at which the members of the new cluster register.
         url: String,
     },
     /// From a v3 discovery service.
@@ -244,7 +259,7 @@ pub enum Discovery {
 /// A running etcd cluster where the members of a new cluster register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryService {
-    /// The name of the new cluster in the registry.
+    /// The token that identifies the new cluster in the discovery service.
     pub token: String,
     /// The client endpoints of the service, `host:port` or URLs.
     pub endpoints: Vec<String>,
@@ -297,13 +312,13 @@ impl ClusterState {
 pub enum AutoCompaction {
     /// Disabled.
     Off,
-    /// Keeps the history of this duration.
+    /// Keeps the revisions that are newer than this duration.
     Periodic(Duration),
     /// Keeps this many of the latest revisions.
     Revision(u64),
 }
 
-/// The detail of `/metrics`.
+/// The level of detail of `/metrics`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricsDetail {
     /// All metrics except the histograms of gRPC methods.
@@ -328,7 +343,8 @@ impl Config {
         Duration::from_millis(self.election_ticks() * self.heartbeat_ms)
     }
 
-    /// The timeout of client requests: five seconds for queues and the disk, and two elections.
+    /// The timeout of client requests: five seconds for queueing and disk I/O, plus twice the
+    /// election timeout.
     pub fn request_timeout(&self) -> Duration {
         castd_actors::framework::request_timeout(self.election_timeout())
     }

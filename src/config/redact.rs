@@ -1,29 +1,31 @@
-//! Passwords in the configuration, which logs and `/debug/vars` must not show.
+//! Hides the passwords in the configuration, so that logs and `/debug/vars` do not show them.
 
 const HIDDEN: &str = "***";
 
+/// Whether the flag or variable `name` may hold a password. This includes `--discovery-user`, whose
+/// value may be `user:password`.
 fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     name.contains("password") || name.ends_with("discovery-user")
 }
 
-/// The value of a flag or variable as it may be shown.
+/// Returns `***` if the flag or variable `name` may hold a password, and `value` otherwise.
 pub(super) fn redact_value<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) { HIDDEN } else { value }
 }
 
-/// Command-line arguments as they may be shown.
+/// Returns the command-line arguments with each password replaced by `***`.
 pub fn redact_arguments(args: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut is_value_secret = false;
+    let mut follows_secret_flag = false;
     let mut shown = Vec::new();
     for arg in args {
-        if is_value_secret {
-            is_value_secret = false;
+        if follows_secret_flag {
+            follows_secret_flag = false;
             shown.push(HIDDEN.to_owned());
         } else if let Some((name, value)) = arg.split_once('=') {
             shown.push(format!("{name}={}", redact_value(name, value)));
         } else {
-            is_value_secret = arg.starts_with('-') && is_secret(&arg);
+            follows_secret_flag = arg.starts_with('-') && is_secret(&arg);
             shown.push(arg);
         }
     }

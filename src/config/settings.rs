@@ -63,12 +63,14 @@ impl Settings {
         Self { entries: table::all().map(entry).collect() }
     }
 
-    /// Sets a value; `None` keeps the value and records only the source.
+    /// Sets the value of a setting, and records its `source`. If `value` is `None`, the current
+    /// value is kept.
     pub(crate) fn set(&mut self, flag: &'static Flag, value: Option<Value>, source: Source) {
         let Some(setting) = self.entries.get_mut(flag.name) else { return };
         setting.source = source;
         match (&mut setting.value, value) {
-            // As in etcd, repeated lists of gates add up.
+            // As in etcd, a repeated `--feature-gates` extends the earlier list instead of
+            // replacing it.
             (Value::Text(gates), Some(Value::Text(more))) if flag.kind == Kind::Gates => {
                 *gates = format!("{gates},{more}");
             }
@@ -142,10 +144,14 @@ impl Settings {
         }
     }
 
-    /// Moves values that were set by a deprecated name to the current name.
+    /// Copies the values of deprecated settings to the settings that replace them. Returns a
+    /// warning for each deprecated setting that is used.
     ///
-    /// Variables and files may have both names, to suit several releases of etcd: each release
-    /// ignores the name that it does not know. The current name then takes precedence.
+    /// The environment or the file may set both the deprecated and the current name, so that one
+    /// configuration works with several etcd releases. The current name then takes precedence.
+    ///
+    /// # Errors
+    /// When both names are given on the command line.
     pub(crate) fn resolve_aliases(&mut self) -> Result<Vec<Notice>, String> {
         let mut notices = Vec::new();
         let aliases: Vec<Setting> = self
@@ -156,8 +162,8 @@ impl Settings {
             .collect();
         for setting in aliases {
             let Support::AliasOf(current) = setting.flag.support else { continue };
-            let is_shadowed = self.is_set(current);
-            if is_shadowed && self.are_both_flags(&setting, current) {
+            let is_current_set = self.is_set(current);
+            if is_current_set && self.are_both_on_command_line(&setting, current) {
                 return Err(format!(
                     "both --{} and --{current} flags are set. Use only --{current}",
                     setting.flag.name
@@ -167,7 +173,7 @@ impl Settings {
                 "--{} is deprecated, use --{current} instead",
                 setting.flag.name
             )));
-            if !is_shadowed && let Some(target) = self.entries.get_mut(current) {
+            if !is_current_set && let Some(target) = self.entries.get_mut(current) {
                 target.value = setting.value;
                 target.source = setting.source;
             }
@@ -180,11 +186,14 @@ impl Settings {
         Ok(notices)
     }
 
-    fn are_both_flags(&self, alias: &Setting, current: &str) -> bool {
+    /// Whether both the deprecated setting `alias` and its replacement `current` were given on the
+    /// command line.
+    fn are_both_on_command_line(&self, alias: &Setting, current: &str) -> bool {
         alias.source == Source::CommandLine && self.get(current).source == Source::CommandLine
     }
 
-    /// Moves the flags that feature gates replaced to `--feature-gates`.
+    /// Converts each deprecated flag that a feature gate has replaced into an entry of
+    /// `--feature-gates`.
     fn resolve_gate_aliases(&mut self, notices: &mut Vec<Notice>) -> Result<(), String> {
         let mut gates = self.text("feature-gates").to_owned();
         for setting in self.iter().filter(|setting| setting.source != Source::Default) {
@@ -192,7 +201,7 @@ impl Settings {
             let flag = setting.flag.name;
             let value = self.bool(setting.flag.name);
             if self.text("feature-gates").contains(gate)
-                && self.are_both_flags(setting, "feature-gates")
+                && self.are_both_on_command_line(setting, "feature-gates")
             {
                 return Err(format!(
                     "cannot specify both flags: --{flag}={value} and --feature-gates={gate} at \
@@ -202,6 +211,7 @@ impl Settings {
             notices.push(Notice::warn(format!(
                 "--{flag} is deprecated, use --feature-gates={gate}={value} instead"
             )));
+            // Prepend the entry. Later entries win, so an explicit feature gate takes precedence.
             gates = format!("{gate}={value},{gates}");
         }
         self.replace("feature-gates", Value::Text(gates));

@@ -1,7 +1,8 @@
-//! The log line with the versions and the effective settings, under etcd's keys.
+//! Builds the startup log line, which lists the versions and the effective settings. Its field
+//! names are the same as etcd's.
 //!
-//! Never: shows the URL, token, user or password of discovery, with which anyone could join a new
-//! cluster.
+//! The line never shows the discovery URL, token, user or password, because anyone who knows them
+//! could join the new cluster.
 
 use std::time::Duration;
 
@@ -17,15 +18,15 @@ use super::settings::Settings;
 pub(super) fn notice(config: &Config, settings: &Settings, has_data: bool) -> Notice {
     let gates = config.features.iter().map(|gate| format!("{}={}", gate.name, gate.enabled));
     let quota = config.quota_backend_bytes.map_or(json!(-1), |bytes| json!(bytes));
-    let retention = go_text(match config.auto_compaction {
+    let retention = format_duration(match config.auto_compaction {
         AutoCompaction::Off => Duration::ZERO,
         AutoCompaction::Periodic(retention) => retention,
-        // etcd shows revisions as nanoseconds.
+        // etcd logs a number of revisions as if it were a duration in nanoseconds.
         AutoCompaction::Revision(count) => Duration::from_nanos(count),
     });
     let duration = |name| settings.duration(name).to_string();
-    // As in etcd, the flags that a member with data ignores are empty.
-    let at_bootstrap = |text: String| if has_data { String::new() } else { text };
+    // A member with data ignores the bootstrap flags. As in etcd, they are then logged as empty.
+    let unless_has_data = |text: String| if has_data { String::new() } else { text };
     Notice::info("starting an etcd server")
         .with("etcd-version", ETCD_VERSION)
         .with("castd-version", CASTD_VERSION)
@@ -37,8 +38,8 @@ pub(super) fn notice(config: &Config, settings: &Settings, has_data: bool) -> No
         .with("wal-dir-dedicated", settings.text("wal-dir"))
         .with("member-dir", config.member_dir().to_string_lossy())
         .with("force-new-cluster", config.force_new_cluster)
-        .with("heartbeat-interval", go_text(config.heartbeat()))
-        .with("election-timeout", go_text(config.election_timeout()))
+        .with("heartbeat-interval", format_duration(config.heartbeat()))
+        .with("election-timeout", format_duration(config.election_timeout()))
         .with("initial-election-tick-advance", config.initial_election_tick_advance)
         .with("snapshot-count", config.snapshot_count)
         .with("max-wals", config.max_wals)
@@ -51,9 +52,12 @@ pub(super) fn notice(config: &Config, settings: &Settings, has_data: bool) -> No
         .with("listen-metrics-urls", json!(config.listen.metrics_urls))
         .with("cors", json!(config.cors_origins))
         .with("host-whitelist", json!(config.host_whitelist))
-        .with("initial-cluster", at_bootstrap(config.initial_cluster.to_string()))
+        .with("initial-cluster", unless_has_data(config.initial_cluster.to_string()))
         .with("initial-cluster-state", config.initial_cluster_state.as_str())
-        .with("initial-cluster-token", at_bootstrap(settings.text("initial-cluster-token").into()))
+        .with(
+            "initial-cluster-token",
+            unless_has_data(settings.text("initial-cluster-token").into()),
+        )
         .with("quota-backend-bytes", quota)
         .with("max-request-bytes", config.max_request_bytes)
         .with("max-concurrent-streams", config.max_concurrent_streams)
@@ -70,6 +74,7 @@ pub(super) fn notice(config: &Config, settings: &Settings, has_data: bool) -> No
         .with("max-learners", config.max_learners)
 }
 
-fn go_text(duration: Duration) -> String {
+/// Formats a duration as Go does, for example `1m30s`.
+fn format_duration(duration: Duration) -> String {
     GoDuration(duration.as_nanos().try_into().unwrap_or(i64::MAX)).to_string()
 }

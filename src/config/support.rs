@@ -9,10 +9,14 @@ use super::gates::{self, GATES, Gate};
 use super::settings::{Setting, Settings};
 use super::table::Support;
 
-/// Refused settings that etcd ignores once the member has data.
+/// Unsupported settings that matter only at bootstrap. Once the member has data, etcd ignores them,
+/// so castd warns about them instead of refusing them.
 const ONLY_AT_BOOTSTRAP: [&str; 2] = ["proxy", "discovery-proxy"];
 
-/// Returns the warnings about settings without effect. Fails with all refused settings.
+/// Returns a warning for each setting that has no effect in castd.
+///
+/// # Errors
+/// When any setting is refused. The message lists all refused settings.
 pub(super) fn check(settings: &Settings, has_data: bool) -> Result<Vec<Notice>, String> {
     let mut warnings = gate_warnings(settings)?;
     let mut errors = Vec::new();
@@ -36,10 +40,12 @@ enum Verdict {
     Refuse(&'static str),
 }
 
+/// Decides whether a setting that the user has set is accepted, causes a warning, or is refused.
 fn judge(setting: &Setting, settings: &Settings, has_data: bool) -> Verdict {
     let no_effect =
         |reason: &str| Notice::warn("flag has no effect in castd").with("reason", reason);
-    Verdict::Warn(match (setting.flag.name, setting.flag.support) {
+    let warning = match (setting.flag.name, setting.flag.support) {
+        // These three cases cause a warning even if the value equals the default.
         ("max-snapshots", Support::NoEffect(reason)) => {
             Notice::warn("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.")
                 .with("reason", reason)
@@ -52,6 +58,8 @@ fn judge(setting: &Setting, settings: &Settings, has_data: bool) -> Verdict {
         (_, Support::Works | Support::AliasOf(_) | Support::GateAlias(_)) => {
             return Verdict::Accept;
         }
+        // The default value of every remaining setting is accepted without a warning. The arms
+        // below handle only changed values.
         _ if !setting.is_changed() => return Verdict::Accept,
         ("bootstrap-defrag-threshold-megabytes", Support::NoEffect(reason)) => {
             Notice::warn("Skipping defragmentation").with("reason", reason)
@@ -67,9 +75,12 @@ fn judge(setting: &Setting, settings: &Settings, has_data: bool) -> Verdict {
         (_, Support::NotYet(reason) | Support::RefusedWith { reason, .. }) => {
             return Verdict::Refuse(reason);
         }
-    })
+    };
+    Verdict::Warn(warning)
 }
 
+/// Returns a warning for each feature gate that differs from its default but has no effect in
+/// castd.
 fn gate_warnings(settings: &Settings) -> Result<Vec<Notice>, String> {
     let values = gates::parse(settings.text("feature-gates"))?;
     let is_ignored = |gate: &&Gate| !gate.has_effect && values[gate.name] != gate.default;

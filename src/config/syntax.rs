@@ -21,13 +21,18 @@ pub(crate) enum Parsed {
     Help,
 }
 
-/// Applies `args` to `settings`. Errors are printed above the usage text.
+/// Parses the flags in `args`, and stores their values in `settings`.
+///
+/// # Errors
+/// When a flag is malformed or unknown, or its value is missing or invalid. The caller prints the
+/// message above the usage text.
 pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, String> {
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         if arg == "--" {
             return Ok(Parsed::Flags { positional: rest.next().cloned() });
         }
+        // As in Go, a single `-` is a positional argument, and a flag may have one dash or two.
         if arg.len() < 2 || !arg.starts_with('-') {
             return Ok(Parsed::Flags { positional: Some(arg.clone()) });
         }
@@ -43,9 +48,9 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
             if name == "help" || name == "h" {
                 return Ok(Parsed::Help);
             }
-            let names = table::all().filter(|it| it.is_on_command_line()).map(|it| it.name);
+            let names = table::all().filter(|flag| flag.is_on_command_line()).map(|flag| flag.name);
             let hint = nearest(name, names.chain(["help"]))
-                .map(|it| format!("\nHint: did you mean --{it}?"));
+                .map(|similar| format!("\nHint: did you mean --{similar}?"));
             return Err(format!(
                 "flag provided but not defined: -{name}{}",
                 hint.unwrap_or_default()

@@ -52,8 +52,8 @@ pub(super) fn tls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<TlsC
     let validity_years = settings.uint("self-signed-cert-validity");
     let client = options(settings, &CLIENT, suites.clone())?;
     let peer = options(settings, &PEER, suites)?;
-    let client_auto = auto(settings, "auto-tls", &client, notices);
-    let peer_auto = auto(settings, "peer-auto-tls", &peer, notices);
+    let client_auto = uses_auto_tls(settings, "auto-tls", &client, notices);
+    let peer_auto = uses_auto_tls(settings, "peer-auto-tls", &peer, notices);
     if (client_auto || peer_auto) && validity_years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
@@ -76,6 +76,7 @@ pub(super) fn tls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<TlsC
     })
 }
 
+/// Builds the TLS options for client connections or for peer connections, depending on `flags`.
 fn options(settings: &Settings, flags: &Flags, suites: CipherSuites) -> Result<TlsOptions, String> {
     let names = settings.list(flags.allowed_cn);
     let hosts = settings.list(flags.allowed_hostname);
@@ -101,7 +102,8 @@ fn options(settings: &Settings, flags: &Flags, suites: CipherSuites) -> Result<T
     })
 }
 
-/// A certificate and its key, given by two flags.
+/// Returns the certificate file and the key file from the flags named `cert` and `key`. Fails if
+/// only one of the two flags is set.
 pub(super) fn key_pair(
     settings: &Settings,
     cert: &str,
@@ -122,7 +124,8 @@ pub(super) fn path(settings: &Settings, name: &str) -> Option<PathBuf> {
 }
 
 fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<CipherSuites, String> {
-    // Other values were refused before.
+    // `checks::check` has already rejected unknown versions, so `default` applies only to an empty
+    // value.
     let version = |name, default| match settings.text(name) {
         "TLS1.2" => Version::Tls12,
         "TLS1.3" => Version::Tls13,
@@ -138,8 +141,14 @@ fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<Ciphe
     Ok(suites)
 }
 
-/// Whether a certificate is generated.
-fn auto(settings: &Settings, flag: &str, options: &TlsOptions, notices: &mut Vec<Notice>) -> bool {
+/// Whether to generate a self-signed certificate, as the auto-TLS flag `flag` requests. If a
+/// certificate is already configured, the flag is ignored with a warning.
+fn uses_auto_tls(
+    settings: &Settings,
+    flag: &str,
+    options: &TlsOptions,
+    notices: &mut Vec<Notice>,
+) -> bool {
     let is_set = settings.bool(flag);
     if is_set && options.server.is_some() {
         let kind = if flag == "auto-tls" { "client" } else { "peer" };

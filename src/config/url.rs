@@ -53,7 +53,10 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses one URL. Fails with etcd's texts.
+    /// Parses one URL.
+    ///
+    /// # Errors
+    /// When the URL is malformed, or is not in a form that etcd accepts. The messages match etcd's.
     pub fn parse(input: &str) -> Result<Self, String> {
         let input = input.trim();
         let parts = split(input)?;
@@ -103,20 +106,23 @@ impl Url {
         &self.authority
     }
 
-    /// The host; an IPv6 address without brackets.
+    /// The host. An IPv6 address is returned without its brackets.
     pub fn host(&self) -> &str {
         split_host_port(&self.authority).map_or("", |(host, _)| host)
     }
 
-    /// The host if it is an IP address, without the zone of a link-local address.
+    /// Returns the host as an IP address, or `None` if it is a name. The zone of a link-local IPv6
+    /// address is dropped.
     pub fn ip(&self) -> Option<IpAddr> {
+        // In a URL, the `%` before the zone is escaped as `%25`, as in `fe80::1%25eth0`.
         match self.host().split_once("%25") {
             Some((address, zone)) if !zone.is_empty() => address.parse().ok().map(IpAddr::V6),
             _ => self.host().parse().ok(),
         }
     }
 
-    /// The port; `None` for a Unix socket. An empty port is 0: any free port.
+    /// The port; `None` for a Unix socket. An empty port is returned as 0, which selects any free
+    /// port.
     pub fn port(&self) -> Option<u16> {
         if self.scheme.is_unix() {
             return None;
@@ -130,7 +136,7 @@ impl Url {
         self.scheme.is_unix().then(|| PathBuf::from(format!("{}{}", self.authority, self.path)))
     }
 
-    /// The URL with another host.
+    /// Returns a copy of this URL with its host replaced by `host`.
     pub(crate) fn with_host(&self, host: &str) -> Result<Self, String> {
         let port = split_host_port(&self.authority).map_or("", |(_, port)| port);
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -156,7 +162,7 @@ impl serde::Serialize for Url {
     }
 }
 
-/// URLs to listen on must have an IP address or `localhost` as host.
+/// Checks that the host of each listen URL is an IP address or `localhost`. Skips Unix sockets.
 pub(crate) fn check_bind(urls: &[Url]) -> Result<(), String> {
     for url in urls.iter().filter(|url| !url.scheme.is_unix()) {
         let (host, _) = split_host_port(&url.authority)?;
@@ -167,7 +173,7 @@ pub(crate) fn check_bind(urls: &[Url]) -> Result<(), String> {
     Ok(())
 }
 
-/// URLs to advertise must have a host.
+/// Checks that each advertised URL has a host. Skips Unix sockets.
 pub(crate) fn check_host(urls: &[Url]) -> Result<(), String> {
     for url in urls.iter().filter(|url| !url.scheme.is_unix()) {
         let (host, _) = split_host_port(&url.authority)?;
@@ -193,12 +199,13 @@ struct Parts<'a> {
 fn split(input: &str) -> Result<Parts<'_>, String> {
     let message = |reason: &str| format!("parse {}: {reason}", quote(input));
     let fail = |reason: &str| Err(message(reason));
-    if input.bytes().any(|b| b < 0x20 || b == 0x7f) {
+    if input.bytes().any(|b| b.is_ascii_control()) {
         return fail("net/url: invalid control character in URL");
     }
     let scheme_end = input.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c));
     let starts_with_letter = input.starts_with(|c: char| c.is_ascii_alphabetic());
     let Some(end) = scheme_end.filter(|&end| input[end..].starts_with(':')) else {
+        // There is no scheme, so the whole input is a path.
         return Ok(Parts { scheme: "", authority: "", path: input, has_authority: false });
     };
     if end == 0 {
@@ -210,7 +217,8 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
     let scheme = &input[..end];
     let rest = &input[end + 1..];
     let Some(after) = rest.strip_prefix("//") else {
-        // For Go, a URL without a slash here is opaque: no host, no path.
+        // Without `//` there is no host. If the scheme is not followed by any slash, Go treats the
+        // URL as opaque, and it has no path either.
         let path = if rest.starts_with('/') { rest } else { "" };
         return Ok(Parts { scheme, authority: "", path, has_authority: false });
     };
@@ -230,6 +238,8 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
     Ok(Parts { scheme, authority, path, has_authority: true })
 }
 
+/// Checks that the port in `authority`, if there is one, consists of digits. A TCP port must also
+/// fit in 16 bits.
 fn check_port(scheme: &str, authority: &str) -> Result<(), String> {
     let after_host = match authority.rfind(']') {
         Some(end) => &authority[end + 1..],
@@ -238,10 +248,11 @@ fn check_port(scheme: &str, authority: &str) -> Result<(), String> {
     let Some(port) = after_host.strip_prefix(':') else {
         return Ok(());
     };
-    let digits = port.bytes().all(|b| b.is_ascii_digit());
-    // For a Unix socket the digits are only a part of its name.
+    let is_numeric = port.bytes().all(|b| b.is_ascii_digit());
+    // The "port" of a Unix socket is only a part of its file name, so it may be any number.
     let is_tcp = !scheme.starts_with("unix");
-    if !digits || (is_tcp && !port.is_empty() && port.parse::<u16>().is_err()) {
+    let is_invalid_tcp_port = is_tcp && !port.is_empty() && port.parse::<u16>().is_err();
+    if !is_numeric || is_invalid_tcp_port {
         return Err(format!("invalid port {} after host", quote(after_host)));
     }
     Ok(())
@@ -257,6 +268,8 @@ fn split_host_port(authority: &str) -> Result<(&str, &str), String> {
         let Some(end) = inner.find(']') else {
             return fail("missing ']' in address");
         };
+        // The colon must directly follow `]`. `end` is an index into `inner`, which lacks the
+        // leading `[`, so the index after `]` in `authority` is `end + 2`.
         if end + 2 != colon {
             return fail("missing port in address");
         }

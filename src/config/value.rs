@@ -25,13 +25,14 @@ pub enum Kind {
     Duration,
     /// URLs separated by commas. An empty text keeps the default.
     Urls,
-    /// `*`, or the URLs of origins, separated by commas.
+    /// CORS origins: either `*`, or URLs separated by commas.
     Origins,
-    /// Texts separated by commas.
+    /// Strings separated by commas.
     List,
-    /// Texts separated by commas, sorted and without duplicates.
+    /// Strings separated by commas. Parsing sorts them and removes duplicates.
     UniqueList,
-    /// Like [`Kind::UniqueList`], but a single string in a file.
+    /// Host names. Parsed like [`Kind::UniqueList`], but a configuration file gives them as one
+    /// comma-separated string instead of a list.
     Hosts,
     /// Feature gates, `Name=true,...`.
     Gates,
@@ -42,17 +43,17 @@ pub enum Kind {
 /// A setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Of [`Kind::Bool`].
+    /// The value of [`Kind::Bool`].
     Bool(bool),
-    /// Of [`Kind::Uint`] and [`Kind::Uint32`].
+    /// The value of [`Kind::Uint`] and [`Kind::Uint32`].
     Uint(u64),
-    /// Of [`Kind::Int`].
+    /// The value of [`Kind::Int`].
     Int(i64),
-    /// Of [`Kind::Text`], [`Kind::OneOf`], [`Kind::Gates`] and [`Kind::Ignored`].
+    /// The value of [`Kind::Text`], [`Kind::OneOf`], [`Kind::Gates`] and [`Kind::Ignored`].
     Text(String),
-    /// Of [`Kind::Duration`].
+    /// The value of [`Kind::Duration`].
     Duration(GoDuration),
-    /// Of [`Kind::Urls`].
+    /// The value of [`Kind::Urls`].
     Urls(Vec<Url>),
     /// The value of every kind that is a list of strings.
     List(Vec<String>),
@@ -64,8 +65,12 @@ impl Kind {
         matches!(self, Self::Bool | Self::Ignored)
     }
 
-    /// Parses the text of a flag or variable. `Ok(None)` keeps the current value. Fails with the
-    /// texts of Go's flag package.
+    /// Parses the text of a flag or a variable. `Ok(None)` means that the setting keeps its current
+    /// value.
+    ///
+    /// # Errors
+    /// When the text is not a valid value of this kind. The messages match those of Go's flag
+    /// package.
     pub fn parse(self, text: &str) -> Result<Option<Value>, String> {
         let to_text = |e: ParseError| e.to_string();
         let value = match self {
@@ -102,7 +107,8 @@ impl Kind {
         Ok(Some(value))
     }
 
-    /// Parses a default of the table. An empty text is an empty list.
+    /// Parses a default value from the table of settings. For the list kinds `Urls` and `SomeOf`,
+    /// an empty default means an empty list.
     pub(crate) fn default_value(self, text: &str) -> Value {
         match self {
             Self::Urls if text.is_empty() => Value::Urls(Vec::new()),

@@ -1,4 +1,4 @@
-//! How clients are told apart.
+//! Identifies clients in reports, by user, host and connection.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::tally::Group;
 
-/// User names are shown up to this number of characters.
+/// Reports truncate user names to this number of characters.
 const NAME_CHARS_MAX: usize = 100;
 
 /// A client, or a group of clients.
@@ -50,7 +50,8 @@ impl Group for Client {
     }
 }
 
-/// `user@host:port`, without the parts that are unknown or differ within the group.
+/// Formats a connection as `user@host:port`, a host as `user@host`, a user as `user@*`, and all
+/// clients as an empty string. `user@` is omitted if there is no user.
 impl fmt::Display for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Self::Connection(_, Some(user)) | Self::Host(_, Some(user)) | Self::User(user) = self
@@ -67,7 +68,7 @@ impl fmt::Display for Client {
     }
 }
 
-/// The name of a user as it is shown; `None` for no user.
+/// Truncates a user name for reports. Returns `None` for an empty name, which means no user.
 pub(super) fn user_name(name: &Arc<str>) -> Option<Arc<str>> {
     match name.len() {
         0 => None,

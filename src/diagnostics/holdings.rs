@@ -10,17 +10,29 @@ use super::tally::{Counts, Group, Tally};
 
 const ROWS_MAX: usize = 256;
 
-/// The name of a client: `user@host:port`, the same without the port, or empty for all clients.
+/// The name of a client that holds watchers or leases: `user@host:port` for a connection,
+/// `user@host` for all connections of a host, or empty for all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Holder(Arc<str>);
+struct Holder {
+    name: Arc<str>,
+}
 
 impl Group for Holder {
     fn parent(&self) -> Option<Self> {
-        (!self.0.is_empty()).then(|| Self(host_of(&self.0).unwrap_or_default().into()))
+        if self.name.is_empty() {
+            return None;
+        }
+        // A connection belongs to its host. A host belongs to all clients, whose name is empty.
+        let parent_name = host_of(&self.name).unwrap_or_default();
+        Some(Self { name: parent_name.into() })
     }
 
     fn depth(&self) -> usize {
-        usize::from(!self.0.is_empty()) + usize::from(host_of(&self.0).is_some())
+        if self.name.is_empty() {
+            return 0;
+        }
+        let is_connection = host_of(&self.name).is_some();
+        if is_connection { 2 } else { 1 }
     }
 }
 
@@ -41,8 +53,8 @@ impl Counts for Held {
     }
 }
 
-/// The clients with the most watchers and leases, in descending order. A host's connections that
-/// hold only a few are merged into one row.
+/// Returns the clients that hold the most watchers and leases, in descending order. Connections
+/// that hold only a few are merged into one row for their host.
 pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error> {
     let watchers = actors.watchers_by_stream().await?;
     let leases = actors.lease_manager().leases_by_client().await?;
@@ -50,16 +62,17 @@ pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error
     summing.await.map_err(|_| Error::Stopped)
 }
 
+/// Adds up the counts of watchers and of leases by client name, and returns the largest rows.
 fn sum(watchers: Vec<(Arc<str>, u64)>, leases: Vec<(Arc<str>, u64)>) -> Vec<Holding> {
     let mut tally: Tally<Holder, Held> = Tally::new(ROWS_MAX);
     for (client, count) in watchers {
-        tally.row(Holder(client)).watchers += count;
+        tally.row(Holder { name: client }).watchers += count;
     }
     for (client, count) in leases {
-        tally.row(Holder(client)).leases += count;
+        tally.row(Holder { name: client }).leases += count;
     }
     let row = |(client, Held { watchers, leases }): (Holder, Held)| Holding {
-        client: client.0.to_string(),
+        client: client.name.to_string(),
         watchers,
         leases,
     };

@@ -1,9 +1,12 @@
-//! Tells the operator who causes the load, and where the time of a request goes.
+//! Shows the operator which clients cause the load, and where requests spend their time.
 //!
 //! Owns: the record of each call, the log of slow requests, the traffic by client and by key
-//! prefix, and the export of traces. Receives: the progress of calls from the adapters and the
-//! handlers. Never does: keep a value, a password or a token; let a call wait; use more memory for
-//! more clients or keys.
+//! prefix, and the export of traces.
+//!
+//! Receives: the progress of each call, from the API adapters and the request handlers.
+//!
+//! Never: stores a value, a password or a token; makes a call wait; uses more memory as the number
+//! of clients or keys grows.
 
 mod client;
 mod holdings;
@@ -38,9 +41,9 @@ use traffic::{Traffic, TrafficReport};
 /// The settings of the diagnostics.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// A request that takes longer is logged.
+    /// A request that takes longer than this is logged as slow.
     pub(crate) slow_request: Duration,
-    /// A read that takes longer is logged as a slow apply, as in etcd.
+    /// A read that takes longer than this is logged as `apply request took too long`, as in etcd.
     pub(crate) slow_apply: Duration,
     pub(crate) traces: Option<Traces>,
 }
@@ -52,7 +55,8 @@ pub(crate) struct Diagnostics {
     store_counters: StoreCounters,
     started: Instant,
     slow: SlowLog,
-    /// The traffic of each network thread, so that the threads do not wait for each other.
+    /// One set of traffic counters per network thread, so that the threads do not contend for a
+    /// lock.
     threads: Mutex<Vec<Arc<Mutex<Traffic>>>>,
 }
 
@@ -79,7 +83,7 @@ impl Diagnostics {
         Arc::new(Observer { diagnostics: Arc::clone(self), traffic, remote: None, name: None })
     }
 
-    /// The traffic and the slow requests.
+    /// Reports the recent traffic of all network threads, and the recent slow requests.
     pub(crate) fn report(&self) -> ActivityResponse {
         let now = Instant::now();
         let mut report = TrafficReport::new(self.started, now);
@@ -94,7 +98,7 @@ impl Diagnostics {
 pub(crate) struct Observer {
     pub(crate) diagnostics: Arc<Diagnostics>,
     traffic: Arc<Mutex<Traffic>>,
-    /// `None` for a Unix socket.
+    /// The client's address; `None` for a Unix socket.
     remote: Option<SocketAddr>,
     /// The common name of the client's certificate.
     name: Option<Arc<str>>,
@@ -106,7 +110,7 @@ impl Observer {
         client::Client::new(self.remote, None).to_string()
     }
 
-    /// The observer for a connection of the same thread.
+    /// Creates the observer for a new connection, which runs on the same network thread as `self`.
     pub(crate) fn for_connection(
         &self,
         remote: Option<SocketAddr>,

@@ -12,17 +12,17 @@ use tokio::sync::Semaphore;
 
 use crate::metrics::Memory;
 
-/// Samples in a second of CPU time, as in Go.
+/// Number of samples per second of CPU time. Go uses the same rate.
 const FREQUENCY_HZ: i32 = 100;
 
-/// The profiler takes about 100 MB. The rest is for the requests that are served during the
-/// profile.
+/// A profile starts only if this much of the memory limit is free. The profiler itself takes about
+/// 100 MB, and the rest is for the requests that are served meanwhile.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Allows one profile at a time, because the process has only one profiling timer.
 static PROFILER: Semaphore = Semaphore::const_new(1);
 
-/// Why there is no profile.
+/// Why a CPU profile could not be taken.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProfileError {
     #[error("cpu profiling already in use")]
@@ -48,10 +48,12 @@ pub(crate) async fn cpu_profile(
     if memory_limit_bytes.is_some_and(|limit| limit < used + FREE_BYTES_MIN) {
         return Err(ProfileError::NoMemory);
     }
-    // The guard is dropped before the permit, so this profiler stops before the next one can start.
+    // A tuple drops its fields in order, so the guard stops this profiler before the permit lets
+    // the next profiler start.
     let running = tokio::task::spawn_blocking(|| start().map(|guard| (guard, permit))).await??;
     tokio::time::sleep(duration).await;
     tokio::task::spawn_blocking(move || {
+        // `running.0` is the profiler's guard.
         let report = running.0.report().build()?;
         drop(running);
         let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
@@ -61,9 +63,11 @@ pub(crate) async fn cpu_profile(
     .await?
 }
 
+/// Starts sampling the process. Sampling ends when the returned guard is dropped.
 fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
-    // The first sample loads the unwind tables, and allocates. That sample must not interrupt the
-    // allocator, so this thread triggers it by hand, a second before the timer would fire.
+    // Taking the first sample loads the unwind tables, which allocates memory. That is unsafe if
+    // the signal has interrupted the allocator. So start a warm-up profiler at 1 Hz, and raise its
+    // signal here, long before its timer fires.
     let warm_up = ProfilerGuard::new(1)?;
     signal_hook::low_level::raise(signal_hook::consts::SIGPROF)?;
     drop(warm_up);
@@ -75,14 +79,14 @@ fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
 struct Builder {
     profile: Profile,
     strings: HashMap<String, u64>,
-    /// Function ids by the string index of the function's name. Each function has one location with
-    /// the same id.
+    /// Maps the string index of a function's name to the function's id. The same id also identifies
+    /// the function's only `Location`.
     functions: HashMap<u64, u64>,
 }
 
 impl Builder {
     fn build(mut self, report: &Report) -> Profile {
-        // The format requires the empty string first.
+        // pprof requires the empty string at index 0 of the string table.
         self.string("");
         let period_ns = 1_000_000_000 / i64::from(FREQUENCY_HZ);
         let count = ValueType { name: self.string("samples"), unit: self.string("count") };
@@ -108,6 +112,7 @@ impl Builder {
         }
     }
 
+    /// Returns the index of `text` in the profile's string table. Adds `text` if it is new.
     fn string(&mut self, text: &str) -> u64 {
         *self.strings.entry(text.to_owned()).or_insert_with(|| {
             self.profile.strings.push(text.to_owned());
@@ -115,6 +120,8 @@ impl Builder {
         })
     }
 
+    /// Returns the location id of the function with this name. Adds the function and its location
+    /// to the profile if the function is new.
     fn location(&mut self, function: &str) -> u64 {
         let name = self.string(function);
         *self.functions.entry(name).or_insert_with(|| {
@@ -127,8 +134,8 @@ impl Builder {
     }
 }
 
-// The fields of pprof's `profile.proto` that are written. Names and units are indexes into
-// `strings`.
+// The messages below are the subset of pprof's `profile.proto` that castd writes. Text, such as a
+// name or a unit, is stored as an index into `Profile::strings`.
 
 #[derive(Message)]
 struct Profile {
@@ -164,7 +171,7 @@ struct ValueType {
 
 #[derive(Message)]
 struct Sample {
-    /// The innermost frame first.
+    /// The location ids of the call stack, innermost frame first.
     #[prost(uint64, repeated, tag = "1")]
     locations: Vec<u64>,
     #[prost(int64, repeated, tag = "2")]

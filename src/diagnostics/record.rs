@@ -1,5 +1,5 @@
-//! The client, keys, sizes and stage times of one call. The gRPC layer and the handler fill them
-//! in.
+//! Records the client, keys, sizes and time per stage of one call. The gRPC layer and the request
+//! handler fill in the record.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,12 +22,12 @@ use super::traffic::{Amount, Cause};
 use crate::methods::{Kind, Method};
 use crate::metrics::Metrics;
 
-/// Above this request size, the summary copies the request's keys, so that the request can be
-/// freed.
+/// A request's summary normally shares the request's buffer. For a request larger than this, the
+/// summary copies the keys instead, so that the buffer can be freed.
 const SHARED_REQUEST_BYTES_MAX: u64 = 1024;
 
-/// A call in progress. It is reported when it [fails](Self::end) or is dropped, so a successful
-/// call includes the encoding of its response.
+/// The record of a call in progress. A failed call is reported by [`Self::end`]. A successful call
+/// is reported when the record is dropped, so that its duration includes encoding the response.
 pub(crate) struct CallRecord {
     observer: Arc<Observer>,
     method: Method,
@@ -49,7 +49,7 @@ struct Progress {
 }
 
 impl CallRecord {
-    /// Starts a call of a client.
+    /// Creates the record for a client's call, and counts the call as started.
     pub(crate) fn start(
         observer: &Arc<Observer>,
         method: Method,
@@ -73,7 +73,7 @@ impl CallRecord {
         Arc::new(Self { observer: Arc::clone(observer), method, started, progress })
     }
 
-    /// A record for a request of the member itself, which is not reported.
+    /// Creates a record that is never reported, for a request that the member makes itself.
     pub(crate) fn unreported(observer: &Arc<Observer>) -> Arc<Self> {
         let observer = Arc::clone(observer);
         let progress = Mutex::new(None);
@@ -88,21 +88,22 @@ impl CallRecord {
         &self.observer.diagnostics.metrics
     }
 
+    /// Applies `change` to the progress, unless the call is already reported or is never reported.
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         if let Some(progress) = &mut *self.progress.lock() {
             change(progress);
         }
     }
 
-    /// Begins a stage, and returns the time.
+    /// Begins `stage`, and returns its start time.
     pub(crate) fn enter(&self, stage: Stage) -> Instant {
         let now = Instant::now();
         self.update(|progress| progress.enter(stage, now));
         now
     }
 
-    /// Begins [`Stage::Raft`]. [`Stage::Apply`] begins at the time that is sent on the returned
-    /// notice.
+    /// Begins [`Stage::Raft`], and returns its start time and a sender for the proposal's commit
+    /// time. [`Stage::Apply`] is counted from that commit time.
     pub(crate) fn enter_raft(&self) -> (Instant, CommitNotice) {
         let now = Instant::now();
         let (notice, committed) = oneshot::channel();
@@ -129,7 +130,7 @@ impl CallRecord {
         self.update(|progress| progress.user = user_name(name));
     }
 
-    /// Notes the number of keys that were found or deleted.
+    /// Records the number of keys that the request found or deleted.
     pub(crate) fn set_response_count(&self, count: i64) {
         self.update(|progress| progress.response_count = count);
     }
@@ -140,7 +141,7 @@ impl CallRecord {
         Client::new(self.observer.remote, user).to_string()
     }
 
-    /// Counts a message of the client.
+    /// Counts a message received from the client.
     pub(crate) fn received(&self, bytes: usize) {
         self.metrics().calls.record_received(self.method, bytes);
         self.update(|progress| {
@@ -152,16 +153,18 @@ impl CallRecord {
         });
     }
 
-    /// Counts a message to the client.
+    /// Counts a message sent to the client.
     pub(crate) fn sent(&self, bytes: usize) {
         self.sent_messages(1, bytes, &[]);
     }
 
-    /// Counts encoded messages to the client.
+    /// Counts a chunk of already encoded messages sent to the client.
     pub(crate) fn sent_chunk(&self, chunk: &Chunk) {
         self.sent_messages(u64::from(chunk.responses), chunk.message_bytes(), &chunk.events);
     }
 
+    /// Counts `messages` sent messages with a total size of `bytes`. `events` has the number of
+    /// watch events in these messages, by key prefix.
     fn sent_messages(&self, messages: u64, bytes: usize, events: &[(KeyPrefix, u32)]) {
         self.metrics().calls.record_sent_batch(self.method, messages, bytes);
         let bytes = bytes as u64;
@@ -170,11 +173,13 @@ impl CallRecord {
             if self.method.kind() == Kind::Unary {
                 return;
             }
-            // A stream may never end, so its traffic is counted at once.
+            // A unary call's traffic is counted when the call ends. A stream may never end, so its
+            // traffic is counted with each message.
             let now = Instant::now();
             if events.is_empty() {
                 self.count(progress, None, Amount { bytes, ..Amount::default() }, now);
             }
+            // Divide the bytes among the prefixes in proportion to their numbers of events.
             let all_events: u64 = events.iter().map(|(_, count)| u64::from(*count)).sum();
             for (prefix, count) in events {
                 let events = u64::from(*count);
@@ -184,9 +189,11 @@ impl CallRecord {
         });
     }
 
-    /// Adds `amount` to the traffic. Without `prefix`, the prefix of the request's key is used.
+    /// Adds `amount` to the traffic of the client and of `prefix`. If `prefix` is `None`, the
+    /// prefix of the request's key is used.
     fn count(&self, progress: &Progress, prefix: Option<KeyPrefix>, amount: Amount, now: Instant) {
-        // Otherwise the activity reports themselves would be the largest traffic of an idle member.
+        // Requests for the traffic report are not counted, because they would be the largest
+        // traffic of an idle member.
         if self.method == Method::Activity {
             return;
         }
@@ -199,8 +206,8 @@ impl CallRecord {
         self.observer.traffic.lock().count(&cause, amount, now);
     }
 
-    /// Counts the call's status code. Reports a failed call at once, because tasks of its handler
-    /// may keep the record much longer.
+    /// Counts the call as completed with `code`. A failed call is reported now instead of on drop,
+    /// because tasks of its handler may keep the record alive much longer.
     pub(crate) fn end(&self, code: Code) {
         let seconds = || self.started.elapsed().as_secs_f64();
         self.metrics().calls.record_handled(self.method, code as usize, seconds);
@@ -212,9 +219,12 @@ impl CallRecord {
         }
     }
 
+    /// Reports the ended call: ends its trace span and, for a unary call, counts its traffic and
+    /// logs the call if it was slow.
     fn report(&self, progress: &mut Progress, code: Code) {
         let now = Instant::now();
         progress.notice_commit();
+        // Re-enter the current stage, to add its elapsed time to the timeline.
         progress.enter(progress.timeline.current, now);
         let no_summary = Summary::default();
         let call = EndedCall {
@@ -254,7 +264,7 @@ impl Progress {
         self.switch(stage, now);
     }
 
-    /// Begins [`Stage::Apply`] if the proposal is committed.
+    /// If the pending proposal has been committed, begins [`Stage::Apply`] at the commit time.
     fn notice_commit(&mut self) {
         if let Some(mut committed) = self.committed.take()
             && let Ok(at) = committed.try_recv()
@@ -263,6 +273,7 @@ impl Progress {
         }
     }
 
+    /// Ends the current stage and begins `stage`, in the timeline and in the trace span.
     fn switch(&mut self, stage: Stage, now: Instant) {
         let ended = self.timeline.current;
         let entered = self.timeline.enter(stage, now);

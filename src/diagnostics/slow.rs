@@ -1,5 +1,5 @@
-//! The log of slow requests, and at the level `debug` of all unary requests, with the messages and
-//! fields of etcd.
+//! Logs slow requests, with the same messages and fields as etcd. At the log level `debug`, logs
+//! every unary request.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,7 +20,8 @@ use super::timeline::{Stage, Timeline};
 use crate::methods::Method;
 use crate::metrics::code_name;
 
-/// Maximum number of requests that are logged per second.
+/// Maximum number of slow requests that are logged per second. Slow reads have a separate limit of
+/// the same size.
 const LOGGED_PER_SECOND: u32 = 20;
 
 /// Number of logged requests that are kept for reports.
@@ -49,8 +50,9 @@ impl EndedCall<'_> {
         if self.is_abandoned() { "abandoned" } else { code_name(self.code as usize) }
     }
 
-    /// The duration that is compared with the threshold for slow requests. It excludes waiting for
-    /// a lock or an election, and is zero for the reports that `castctl top` requests.
+    /// The duration that is compared with the threshold for slow requests. It excludes the time
+    /// that `Lock` and `Campaign` wait for their turn. It is zero for `Activity`, so that the
+    /// requests of `castctl top` never count as slow.
     fn working_time(&self) -> Duration {
         match self.method {
             Method::Lock | Method::Campaign => {
@@ -61,11 +63,12 @@ impl EndedCall<'_> {
         }
     }
 
-    /// The duration that etcd compares with `--warning-apply-duration`: the time of a read,
-    /// including its read index. Zero for other calls.
+    /// The time that a read-only `Range` or `Txn` spent on the read index and on reading the store.
+    /// etcd compares this duration with `--warning-apply-duration`. Zero for all other calls.
     fn reading_time(&self) -> Duration {
         let spent = |stage| self.timeline.spent(stage);
         let is_read = matches!(self.method, Method::Range | Method::Txn);
+        // A `Txn` that writes has spent time in raft.
         if is_read && spent(Stage::Raft).is_zero() {
             spent(Stage::ReadIndex) + spent(Stage::Read)
         } else {
@@ -77,6 +80,7 @@ impl EndedCall<'_> {
         self.remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string())
     }
 
+    /// The time spent in each stage, as a JSON object. Stages that took no time are left out.
     fn stages(&self) -> Json {
         let mut stages: Map<String, Value> = Map::new();
         for stage in Stage::ALL {
@@ -88,13 +92,16 @@ impl EndedCall<'_> {
         Json::of(&stages)
     }
 
+    /// Logs etcd's `request stats` line. `suppressed` is the number of lines that the rate limit
+    /// has dropped since the last logged line.
     fn log_stats(&self, is_slow: bool, suppressed: u64) {
         let request_count = match self.summary.detail {
             Detail::Put { .. } => 1,
             Detail::Txn { success, failure, .. } => success + failure,
             _ => 0,
         };
-        // The size would tell the length of the password.
+        // The size of these requests is not logged, because it would reveal the length of the
+        // password.
         let has_password = matches!(
             self.method,
             Method::Authenticate | Method::UserAdd | Method::UserChangePassword
@@ -103,7 +110,7 @@ impl EndedCall<'_> {
         let start_time = format_time(SystemTime::now() - self.took);
         let path = format!("/{}", self.method.full_name());
         let has_failed = self.code != Code::Ok;
-        // The level of an event must be a constant.
+        // This is a macro because `tracing` requires the level of an event to be a constant.
         macro_rules! log {
             ($level:expr) => {
                 tracing::event!(
@@ -115,7 +122,7 @@ impl EndedCall<'_> {
                       user = self.user.map(|user| &**user), outcome = self.outcome(),
                       "ended in" = has_failed.then(|| self.timeline.current.name()),
                       stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed),
-                      // castd 0.1 logged these fields.
+                      // These fields are kept for compatibility with castd 0.1.
                       request_type = self.method.name(), time_spent = ?self.took, succeeded = !has_failed },
                     "request stats"
                 )
@@ -151,14 +158,14 @@ impl EndedCall<'_> {
 }
 
 impl Diagnostics {
-    /// Logs a unary call, if it was slow or the level is `debug`.
+    /// Logs a unary call if it was slow, or if the log level is `debug`.
     pub(super) fn report_call(&self, call: &EndedCall<'_>, now: Instant) {
         if !self.report_if_slow(call, now) && tracing::event_enabled!(Level::DEBUG) {
             call.log_stats(false, 0);
         }
     }
 
-    /// Counts and logs a call if it was slow. Returns whether its `request stats` were logged.
+    /// Counts and logs a call if it was slow. Returns whether the `request stats` line was logged.
     fn report_if_slow(&self, call: &EndedCall<'_>, now: Instant) -> bool {
         let slow_request = self.settings.slow_request;
         let slow_apply = self.settings.slow_apply;
@@ -186,7 +193,7 @@ impl Diagnostics {
     }
 }
 
-/// The state of the log.
+/// The rate limits for logging slow requests and slow reads, and the most recent slow requests.
 pub(super) struct SlowLog {
     requests: Mutex<RateLimit>,
     reads: Mutex<RateLimit>,
@@ -210,15 +217,15 @@ impl SlowLog {
 }
 
 struct RateLimit {
-    /// The start of the current second.
+    /// The start of the current one-second window.
     since: Instant,
     logged: u32,
     suppressed: u64,
 }
 
 impl RateLimit {
-    /// Returns `None` if a line must be suppressed now. Otherwise returns the number of lines that
-    /// were suppressed since the last logged line.
+    /// Decides whether a line may be logged now. If so, returns the number of lines that were
+    /// suppressed since the last logged line. Otherwise returns `None`.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
             self.since = now;

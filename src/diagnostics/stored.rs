@@ -1,4 +1,4 @@
-//! The stored bytes by key prefix.
+//! Reports how many keys and bytes the store holds under each key prefix.
 
 use castd_actors::View;
 use castd_actors::prefix::KeyPrefix;
@@ -21,7 +21,8 @@ impl Counts for Stored {
     }
 }
 
-/// The prefixes with the most bytes or keys, the largest first. Visits every revision in memory.
+/// Returns the prefixes with the most bytes or keys, the largest first. Scans every revision in the
+/// store, but reads nothing from disk.
 pub(crate) fn stored_by_prefix(view: &View) -> Vec<Stored> {
     let mut tally: Tally<KeyPrefix, Stored> = Tally::new(ROWS_MAX);
     for record in view.record_sizes() {

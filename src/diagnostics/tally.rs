@@ -1,8 +1,9 @@
-//! Finds the largest of any number of clients or prefixes in fixed memory.
+//! Finds the clients or key prefixes with the highest counts. Uses a fixed amount of memory,
+//! however many clients or prefixes there are.
 //!
-//! When a table is full, each small row is added to its parent: a connection to its host, a prefix
-//! to the next shorter prefix. Sums stay exact, and many small rows with the same parent still show
-//! as one large row.
+//! When a table is full, each small row is merged into its parent row: a connection into its host,
+//! and a prefix into the next shorter prefix. Totals stay exact, and many small rows with the same
+//! parent show up as one large row.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,13 +13,16 @@ use castd_actors::prefix::KeyPrefix;
 /// The highest [`Group::depth`].
 const DEPTH_MAX: usize = 3;
 
-/// A row is reported if one of its measures is at least the total divided by this number.
+/// A row is reported if, in any of its [`Counts::measures`], it has at least 1/`REPORTED_ONE_IN` of
+/// the total of all rows.
 const REPORTED_ONE_IN: u64 = 25;
 
-/// The key of a row.
+/// The key of a row: a group of clients or of keys. Groups form a tree.
 pub(super) trait Group: Clone + Eq + Hash {
-    /// The next larger group, which has a lower depth; `None` for the group of everything.
+    /// The group that directly contains this group, and so has a lower depth. `None` for the root
+    /// group, which contains everything.
     fn parent(&self) -> Option<Self>;
+    /// The level of this group in the tree; 0 for the root group.
     fn depth(&self) -> usize;
 }
 
@@ -51,10 +55,12 @@ impl<G: Group, C: Counts> Tally<G, C> {
         Self { rows: HashMap::default(), rows_max }
     }
 
-    /// The counts of a group. Inserts the row if it is missing.
+    /// Returns the counts of `group`, and inserts its row if it is missing. If the table is full,
+    /// merges small rows first.
     pub(super) fn row(&mut self, group: G) -> &mut C {
         if self.rows.len() >= self.rows_max {
-            // At most a quarter of the rows can be large in each of the three measures.
+            // At most `rows_max / 4` rows can be large in one measure. There are three measures, so
+            // merging frees about a quarter of the table or more.
             self.merge_small_rows(self.rows_max as u64 / 4);
         }
         self.rows.entry(group).or_default()
@@ -66,7 +72,7 @@ impl<G: Group, C: Counts> Tally<G, C> {
         }
     }
 
-    /// The large rows, the largest first.
+    /// Merges small rows into their parents, and returns the remaining rows, the largest first.
     pub(super) fn into_report(mut self) -> Vec<(G, C)> {
         self.merge_small_rows(REPORTED_ONE_IN);
         let mut rows: Vec<(G, C)> = self.rows.into_iter().collect();
@@ -80,10 +86,18 @@ impl<G: Group, C: Counts> Tally<G, C> {
         for counts in self.rows.values() {
             all.add(counts);
         }
-        let least = all.measures().map(|total| total.div_ceil(one_in).max(1));
-        let is_small = |counts: &C| counts.measures().iter().zip(least).all(|(it, min)| *it < min);
+        let thresholds = all.measures().map(|total| total.div_ceil(one_in).max(1));
+        let is_small = |counts: &C| {
+            counts
+                .measures()
+                .iter()
+                .zip(thresholds)
+                .all(|(measure, threshold)| *measure < threshold)
+        };
+        // Start with the deepest rows, so that a parent is judged after it received its children.
         for depth in (1..=DEPTH_MAX).rev() {
-            let small = self.rows.extract_if(|group, it| is_small(it) && group.depth() == depth);
+            let small =
+                self.rows.extract_if(|group, counts| is_small(counts) && group.depth() == depth);
             for (group, counts) in small.collect::<Vec<_>>() {
                 let parent = group.parent().expect("its depth is above 0");
                 self.rows.entry(parent).or_default().add(&counts);

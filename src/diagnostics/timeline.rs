@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 pub(crate) enum Stage {
     /// The request is received and checked, and its caller identified.
     Admission,
-    /// The proposal waits for a leader, and for the disks of a majority.
+    /// The proposal waits for a leader, and until a majority has written it to disk.
     Raft,
-    /// The committed entry waits for Mvcc, and is applied.
+    /// The committed entry waits for the `Mvcc` actor, which then applies it to the store.
     Apply,
-    /// The leader confirms the commit index, and this member applies up to it.
+    /// The leader confirms its commit index, and this member applies the entries up to that index.
     ReadIndex,
     /// The store is read, perhaps after a wait for a read thread.
     Read,
@@ -47,7 +47,7 @@ impl Stage {
     }
 }
 
-/// The time of a call by stage. A stage may be entered several times.
+/// The time that a call has spent in each stage. A stage may be entered several times.
 #[derive(Clone, Debug)]
 pub(super) struct Timeline {
     pub(super) current: Stage,
@@ -60,7 +60,8 @@ impl Timeline {
         Self { current: Stage::Admission, entered: started, spent_ns: [0; Stage::ALL.len()] }
     }
 
-    /// Ends the current stage, and returns when it was entered.
+    /// Ends the current stage and begins `stage`. Returns the start time of the stage that has
+    /// ended.
     pub(super) fn enter(&mut self, stage: Stage, now: Instant) -> Instant {
         let spent = now.saturating_duration_since(self.entered);
         self.spent_ns[self.current as usize] += spent.as_nanos() as u64;
@@ -68,7 +69,7 @@ impl Timeline {
         std::mem::replace(&mut self.entered, now)
     }
 
-    /// The time in a stage, up to the last call of [`Self::enter`].
+    /// The total time spent in `stage`, up to the last call of [`Self::enter`].
     pub(super) fn spent(&self, stage: Stage) -> Duration {
         Duration::from_nanos(self.spent_ns[stage as usize])
     }

@@ -1,4 +1,5 @@
-//! The address of a collector of traces, which is a target in gRPC's notation.
+//! Parses the address of the trace collector. The address uses gRPC's target syntax, such as
+//! `dns:///host:port` or `unix:path`.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_PORT: u16 = 443;
 
-/// Why an address names no collector.
+/// Why a collector's address is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TargetError {
     #[error(
@@ -29,11 +30,13 @@ pub(super) enum TargetError {
 pub(super) enum Target {
     /// A host and a port.
     Tcp(Authority),
-    /// A path, or a zero byte and an abstract name.
+    /// The path of a Unix socket. An abstract socket is written as a zero byte followed by its
+    /// name.
     Unix(String),
 }
 
 impl Target {
+    /// Parses `scheme://server/path`, `scheme:path`, or a plain `host:port`.
     pub(super) fn parse(address: &str) -> Result<Self, TargetError> {
         let (scheme, rest) = address.split_once(':').unwrap_or_default();
         let (server, path) = match rest.strip_prefix("//") {
@@ -50,12 +53,14 @@ impl Target {
         }
     }
 
+    /// Parses `host:port`. The host defaults to `localhost`, and the port to [`DEFAULT_PORT`].
     fn tcp(address: &str) -> Result<Self, TargetError> {
         let parse = |text: String| text.parse::<Authority>().map_err(|_| TargetError::Invalid);
         let default_host = if address.starts_with(':') { "localhost" } else { "" };
         let authority = parse(format!("{default_host}{address}"))?;
         match authority.port() {
             Some(_) => Ok(Self::Tcp(authority)),
+            // The address has more than a host, but no valid port, as in `host:abc`.
             None if authority.host() != authority => Err(TargetError::Invalid),
             None => parse(format!("{authority}:{DEFAULT_PORT}")).map(Self::Tcp),
         }

@@ -1,7 +1,8 @@
-//! Sends a span for each sampled call, and one for each of its stages, to an OpenTelemetry
-//! collector.
+//! Exports traces to an OpenTelemetry collector: one span for each sampled call, with a child span
+//! for each stage of the call.
 //!
-//! A thread of the SDK exports the spans. Its queue holds 2,048 spans, and drops further spans.
+//! A background thread of the OpenTelemetry SDK exports the spans. Its queue holds 2,048 spans.
+//! While the queue is full, new spans are dropped.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -27,11 +28,11 @@ use crate::config::TraceOptions;
 use crate::methods::Method;
 use crate::metrics::code_name;
 
-/// Maximum number of stages of one call that get a span. A `Lock` call repeats its stages many
-/// times.
+/// Maximum number of stage spans per call. The limit is needed because a `Lock` call can repeat its
+/// stages many times.
 const STAGES_MAX: usize = 32;
 
-/// How long a stopping member waits for its collector.
+/// How long a stopping member waits for the collector to accept the remaining spans.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shortest time between two warnings about the collector.
@@ -45,7 +46,7 @@ pub struct TraceError {
     source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// The export of traces. Clones share it.
+/// A handle to the trace exporter. All clones use the same exporter.
 #[derive(Clone, Debug)]
 pub struct Traces {
     provider: SdkTracerProvider,
@@ -79,14 +80,16 @@ impl Traces {
         Ok(Self { tracer: provider.tracer("castd"), provider })
     }
 
-    /// Sends the spans that are queued, if the collector responds soon.
+    /// Sends the queued spans and stops the export. Gives up if the collector does not respond
+    /// soon.
     pub async fn stop(self) {
         let stopping = move || self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
         // The exporter logs its own failures.
         let _ = tokio::task::spawn_blocking(stopping).await;
     }
 
-    /// Starts the span of a call, in the client's trace if it has one. `None` if it is not sampled.
+    /// Starts the span of a call. If `headers` carry the client's trace context, the span joins
+    /// that trace. Returns `None` if the call is not sampled.
     pub(super) fn start_call(
         &self,
         method: Method,
@@ -125,6 +128,8 @@ struct StageSpan {
 }
 
 impl CallSpan {
+    /// Records a period spent in `stage`. Extends the previous period instead, if the new period
+    /// directly continues it.
     pub(super) fn add_stage(&mut self, stage: Stage, start: Instant, end: Instant) {
         if let Some(last) = self.stages.last_mut()
             && last.stage == stage
@@ -136,6 +141,7 @@ impl CallSpan {
         }
     }
 
+    /// Creates a child span for each recorded stage, and ends the call's span.
     pub(super) fn end(self, call: &EndedCall<'_>) {
         let Self { tracer, mut span, started, start_time, stages } = self;
         let time = |at: Instant| start_time + at.saturating_duration_since(started);
@@ -162,6 +168,7 @@ impl CallSpan {
     }
 }
 
+/// Lets OpenTelemetry read the trace context from HTTP headers.
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
@@ -174,7 +181,7 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// Logs that spans are lost.
+/// Wraps the exporter, and logs a warning when spans are lost because an export failed.
 #[derive(Debug)]
 struct LoggingExporter {
     exporter: opentelemetry_otlp::SpanExporter,

@@ -1,4 +1,5 @@
-//! Requests, bytes and watch events of the last seconds, by client and by key prefix.
+//! Counts the requests, bytes and watch events of the last 5 to 10 seconds, by client and by key
+//! prefix.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -10,10 +11,12 @@ use super::client::Client;
 use super::tally::{Counts, Group, Tally};
 use crate::methods::Method;
 
-/// A report covers the current period and the previous period.
+/// Traffic is counted in periods of this length. A report covers the current and the previous
+/// period.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Maximum number of rows in a table. A thread has four tables, and a row takes about 250 bytes.
+/// Maximum number of rows in a table. A row takes about 250 bytes. Each network thread has four
+/// tables: clients and prefixes, for each of two periods.
 const ROWS_MAX: usize = 448;
 
 /// The traffic of a request or of a part of a stream.
@@ -36,11 +39,13 @@ pub(super) struct Cause {
 #[derive(Debug, Default)]
 struct Usage {
     sum: Amount,
-    /// The size in bytes and the cause of the largest single amount.
+    /// The largest single [`Amount`] in this row: its size in bytes, and its cause.
     largest: Option<(u64, Cause)>,
 }
 
 impl Usage {
+    /// Adds `amount` to the sum. `amount` may itself be a sum, so `largest_bytes` and `cause`
+    /// describe its largest part.
     fn count(&mut self, amount: Amount, largest_bytes: u64, cause: &Cause) {
         self.sum.requests += amount.requests;
         self.sum.bytes += amount.bytes;
@@ -101,12 +106,15 @@ impl Traffic {
         }
     }
 
+    /// Starts a new period if the current period has ended by `now`.
     fn advance(&mut self, now: Instant) {
         if now < self.period_end {
             return;
         }
         let skipped = whole_periods(now - self.period_end);
         let ended = std::mem::take(&mut self.current);
+        // If whole periods have passed without traffic, the previous period is one of them, and is
+        // empty.
         self.previous = if skipped.is_zero() { ended } else { Tables::default() };
         self.period_end += skipped + PERIOD;
     }
@@ -127,6 +135,7 @@ pub(super) struct TrafficReport {
 impl TrafficReport {
     pub(super) fn new(started: Instant, now: Instant) -> Self {
         let uptime = now - started;
+        // The window runs from the start of the previous period until now.
         let window = uptime - whole_periods(uptime).saturating_sub(PERIOD);
         Self { tables: Tables::default(), now, window }
     }
@@ -149,6 +158,7 @@ impl TrafficReport {
     }
 }
 
+/// Converts a tally into the rows of the `Activity` response.
 fn rows<G: Group + Display>(tally: Tally<G, Usage>) -> Vec<castdpb::Traffic> {
     let row = |(group, usage): (G, Usage)| {
         let Amount { requests, bytes, events } = usage.sum;

@@ -149,13 +149,14 @@ impl ActorSystemCollector {
         Ok(Self { actors, version: version.to_owned(), descs })
     }
 
+    /// The metrics whose labels carry the ids and versions of this member and of its cluster.
     fn identity(&self, view: &View) -> Vec<MetricFamily> {
         let id = self.actors.identity().member_id.to_string();
         let mut cluster = Family::new(CLUSTER_VERSION);
         if let Some(version) = &view.cluster().version {
-            // Without the patch number, as in etcd.
-            let (minor, _patch) = version.rsplit_once('.').unwrap_or((version, ""));
-            cluster = cluster.with(&[("cluster_version", minor)], 1.0);
+            // As in etcd, the label omits the patch number: `3.6.0` becomes `3.6`.
+            let (major_minor, _patch) = version.rsplit_once('.').unwrap_or((version, ""));
+            cluster = cluster.with(&[("cluster_version", major_minor)], 1.0);
         }
         vec![
             Family::new(SERVER_ID).with(&[("server_id", &id)], 1.0).build(),
@@ -185,7 +186,7 @@ impl Collector for ActorSystemCollector {
         families.push(VALUES_ON_DISK.with_value(view.saved_bytes().saturating_sub(cached) as f64));
         families.extend(mailbox_metrics(&self.actors.mailboxes()));
         families.push(QUOTA.with_value(self.actors.quota().signed_bytes() as f64));
-        // The text format does not support families without values.
+        // Prometheus' text encoder rejects a metric family without values.
         families.retain(|family| !family.get_metric().is_empty());
         families
     }
@@ -222,7 +223,8 @@ fn store_metrics(view: &View) -> Vec<MetricFamily> {
         REVISION.with_value(view.revision() as f64),
         COMPACTED.with_value(view.compact_revision() as f64),
         AUTH_REVISION.with_value(view.cluster().auth.revision() as f64),
-        // Not from the raft status, which is updated only after the responses are sent.
+        // The applied index comes from the store's view. The raft status would lag, because it is
+        // updated only after clients have received their responses.
         APPLIED.with_value(view.applied_index().get() as f64),
     ]
 }

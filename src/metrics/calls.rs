@@ -1,6 +1,6 @@
 //! Metrics of gRPC calls, with the names that etcd dashboards use.
 //!
-//! All counters are created at start, so that a call only adds to atomics.
+//! The per-method counters are created at startup, so recording a call only increments atomics.
 
 use std::sync::OnceLock;
 
@@ -30,12 +30,16 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// The name of a status code, as Go writes it.
+/// The gRPC status code `Unknown`.
+const UNKNOWN_CODE: usize = 2;
+
+/// The name of a gRPC status code, spelled as in grpc-go.
 pub(crate) fn code_name(code: usize) -> &'static str {
     CODES.get(code).unwrap_or(&"Unknown")
 }
 
-/// Number of client versions with their own counters. Limited, as clients choose the text.
+/// Maximum number of client versions that get their own counters. The limit is needed because a
+/// client can send any text as its version.
 const MAX_VERSIONS: usize = 64;
 
 /// Metrics of one method.
@@ -110,11 +114,12 @@ impl CallMetrics {
         self.of(method).started.inc();
     }
 
-    /// Counts a completed call. `seconds` is evaluated only for extensive metrics.
+    /// Counts a completed call. `seconds` returns the duration of the call, and is called only if
+    /// extensive metrics are enabled.
     pub fn record_handled(&self, method: Method, code: usize, seconds: impl FnOnce() -> f64) {
         let metrics = self.of(method);
-        // Codes above 16 are invalid, and count as Unknown like in clients.
-        metrics.handled.get(code).unwrap_or(&metrics.handled[2]).inc();
+        // Codes above 16 are invalid. They count as `Unknown`, which is how clients treat them.
+        metrics.handled.get(code).unwrap_or(&metrics.handled[UNKNOWN_CODE]).inc();
         if let Some(histogram) = &metrics.seconds {
             histogram.observe(seconds());
         }
@@ -159,8 +164,8 @@ struct Version {
     stream: IntCounter,
 }
 
-/// Request counters by client version. Few versions are in use at a time, so a scan is faster
-/// than a hash map.
+/// Request counters by client version. Few versions are in use at a time, so a linear search of an
+/// array is faster than a hash map.
 struct ClientVersions {
     vec: IntCounterVec,
     known: [OnceLock<Version>; MAX_VERSIONS],
@@ -188,9 +193,12 @@ impl ClientVersions {
         }
     }
 
+    /// Returns the counters of the version `name`, and creates them on first use. Once all slots
+    /// are taken, new versions share the counters labelled `others`.
     fn find(&self, name: &str) -> &Version {
         for slot in &self.known {
-            // The first free slot is taken for this version.
+            // Slots fill in order, so reaching an empty slot means that `name` is new. It then
+            // takes that slot.
             let known = slot.get_or_init(|| version(&self.vec, name));
             if &*known.name == name {
                 return known;

@@ -1,4 +1,5 @@
-//! Builds Prometheus metric families for values that are stored elsewhere.
+//! Builds Prometheus metric families at scrape time, for values that are not kept in Prometheus
+//! counters or gauges.
 
 use std::collections::HashMap;
 
@@ -43,9 +44,10 @@ impl Family {
         Self { desc, metrics: Vec::new() }
     }
 
+    /// Adds a value with these labels to the family.
     pub(crate) fn with(mut self, labels: &[(&str, &str)], value: f64) -> Self {
         let mut pairs: Vec<LabelPair> = labels.iter().map(|pair| label(*pair)).collect();
-        // Sorted like in the other families and in etcd.
+        // Sort the labels by name, as the `prometheus` crate and etcd do.
         pairs.sort_by(|a, b| a.name().cmp(b.name()));
         let mut metric = Metric::from_label(pairs);
         if self.desc.is_counter {

@@ -1,4 +1,4 @@
-//! The metric of feature gates.
+//! The metric that shows which feature gates are enabled.
 
 use prometheus::{IntGaugeVec, Registry};
 

@@ -1,8 +1,9 @@
 //! Prometheus metrics of the member, in the registry that `/metrics` serves.
 //!
 //! Owns: the metrics of the network services, and the metrics that are read from the actor system
-//! on each scrape. Actors register their own metrics (fsyncs, batches) in the same registry. Never:
-//! does more per call than adding to an atomic.
+//! on each scrape. Actors register their own metrics (fsyncs, batches) in the same registry.
+//!
+//! Never: does more work for a call than incrementing atomics.
 
 mod actor_system;
 mod calls;
@@ -32,7 +33,8 @@ pub struct Metrics {
     pub services: ServiceMetrics,
 }
 
-/// The text of `/metrics`. Reads files in `/proc`, so it needs a thread that may block.
+/// Renders the response body of `/metrics`. This reads files in `/proc`, so call it on a thread
+/// that may block.
 pub(crate) fn gather_text(registry: &Registry) -> prometheus::Result<String> {
     prometheus::TextEncoder::new().encode_to_string(&registry.gather())
 }

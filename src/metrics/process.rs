@@ -48,7 +48,8 @@ impl Collector for ProcessCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let mut families = self.process.collect();
-        // The crate rounds the CPU time down to whole seconds, too coarse for short intervals.
+        // The `prometheus` crate rounds the CPU time down to whole seconds, which is too coarse for
+        // rates over short intervals. Replace its value with the exact time.
         let cpu = families.iter_mut().find(|family| family.name() == "process_cpu_seconds_total");
         if let Some(metric) = cpu.and_then(|family| family.mut_metric().first_mut()) {
             let time = clock_gettime(ClockId::ProcessCPUTime);
@@ -56,7 +57,8 @@ impl Collector for ProcessCollector {
             counter.set_value(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9);
             metric.set_counter(counter);
         }
-        // Counting descriptors lists a directory, so both names share one count.
+        // etcd's `os_fd_*` metrics copy the values of `process_*_fds`, because counting the
+        // descriptors again would list a directory in `/proc` a second time.
         for (name, desc) in [("process_open_fds", USED), ("process_max_fds", LIMIT)] {
             let value = families
                 .iter()
@@ -75,11 +77,14 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// A counter of `/proc/net/netstat`, where a line of values follows each line of names.
+/// Finds the counter `name` in the text of `/proc/net/netstat`. The text has two `IpExt:` lines:
+/// the first lists the names, and the second lists the values.
 fn ip_counter(netstat: &str, name: &str) -> Option<f64> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
-    let mut counters = lines.next()?.split(' ').zip(lines.next()?.split(' '));
-    counters.find(|(found, _)| *found == name)?.1.parse().ok()
+    let names = lines.next()?.split(' ');
+    let values = lines.next()?.split(' ');
+    let (_, value) = names.zip(values).find(|(found, _)| *found == name)?;
+    value.parse().ok()
 }
 
 /// The file descriptor limit of the process; `None` is unlimited.
@@ -92,7 +97,7 @@ pub fn descriptor_limit() -> Option<u64> {
 pub struct Memory {
     /// Resident memory.
     pub resident: u64,
-    /// Resident memory without files: heap and stacks.
+    /// Resident memory that is not backed by files: the heap and the stacks.
     pub anonymous: u64,
 }
 

@@ -20,7 +20,7 @@ macro_rules! request_kinds {
         }
 
         impl RequestKind {
-            /// All names, each at the index of its discriminant.
+            /// The names of all variants, each at the index `kind as usize`.
             const NAMES: &'static [&'static str] = &[$(stringify!($name),)*];
         }
     };
@@ -52,7 +52,9 @@ request_kinds! {
 
 /// Metrics of client requests.
 pub struct ServiceMetrics {
+    /// Request latencies, indexed by `RequestKind` and then by outcome: 0 is failure, 1 is success.
     requests: Vec<[Histogram; 2]>,
+    /// Durations of range reads, indexed by outcome: 0 is failure, 1 is success.
     range_seconds: [Histogram; 2],
     /// Number of proposals that are not committed yet.
     pub proposals_pending: IntGauge,
@@ -151,12 +153,13 @@ impl ServiceMetrics {
         self.requests[kind as usize][usize::from(success)].observe(took.as_secs_f64());
     }
 
-    /// Records the duration of reading a range, without the time before the read.
+    /// Records how long reading a range from the store took. `took` excludes any waiting before the
+    /// read.
     pub fn record_range(&self, success: bool, took: Duration) {
         self.range_seconds[usize::from(success)].observe(took.as_secs_f64());
     }
 
-    /// Records the result of the check `name` of `endpoint`.
+    /// Records the result of the health check `name`, which ran for the HTTP endpoint `endpoint`.
     pub fn record_health_check(&self, endpoint: &str, name: &str, success: bool) {
         let status = if success { "success" } else { "error" };
         self.health_last.with_label_values(&[endpoint, name]).set(i64::from(success));
@@ -164,6 +167,7 @@ impl ServiceMetrics {
     }
 }
 
+/// Registers the latency histograms. Returns `[failure, success]` for each [`RequestKind`].
 fn requests(registry: &Registry) -> prometheus::Result<Vec<[Histogram; 2]>> {
     let options = HistogramOpts::new(
         "etcd_server_request_duration_seconds",
@@ -185,7 +189,8 @@ fn range_seconds(registry: &Registry) -> prometheus::Result<[Histogram; 2]> {
     Ok(["false", "true"].map(|success| vec.with_label_values(&[success])))
 }
 
-/// A histogram from 10 ms on, with this number of buckets.
+/// Registers a histogram for long operations. The first bucket ends at 10 ms, and each further
+/// bucket doubles that bound.
 fn long_seconds(
     registry: &Registry,
     name: &str,

@@ -1,4 +1,4 @@
-//! Metrics of the keys of the v2 API.
+//! Metrics of the v2 API's key store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -24,7 +24,8 @@ const WATCH_REQUESTS: MetricDesc = MetricDesc::counter(
 const WATCHERS: MetricDesc =
     MetricDesc::gauge("etcd_debugging_store_watchers", "Open watches of v2 keys on this member.");
 
-/// Reads and watches of the v2 API on this member. Replicated changes are counted by the store.
+/// Counts the reads and watches of the v2 API on this member. Writes are replicated, so the v2
+/// store counts them itself.
 #[derive(Debug, Default)]
 pub(crate) struct V2Reads {
     pub(crate) succeeded: AtomicU64,
@@ -32,6 +33,7 @@ pub(crate) struct V2Reads {
     /// The reads that were recursive, whether or not they succeeded.
     pub(crate) recursive: AtomicU64,
     pub(crate) started_watches: AtomicU64,
+    /// Number of watches that are open now.
     pub(crate) watches: AtomicU64,
 }
 
@@ -59,9 +61,10 @@ impl Collector for V2Collector {
         let store = self.actors.v2_store().borrow().counters().clone();
         let load = |counter: &AtomicU64| counter.load(Relaxed) as f64;
         let recursive = load(&self.reads.recursive);
-        let plain = (load(&self.reads.succeeded) + load(&self.reads.failed) - recursive).max(0.0);
+        let non_recursive =
+            (load(&self.reads.succeeded) + load(&self.reads.failed) - recursive).max(0.0);
         let reads = Family::new(READS)
-            .with(&[("action", "get")], plain)
+            .with(&[("action", "get")], non_recursive)
             .with(&[("action", "getRecursive")], recursive);
         let actions = [
             ("set", store.set),

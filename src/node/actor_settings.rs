@@ -1,4 +1,5 @@
-//! Translates the configuration and the plan into the settings of the actors and their storage.
+//! Translates the configuration and the resource plan ([`Plan`]) into the settings of the actors
+//! and their storage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +24,14 @@ use crate::config::{self, Config, ETCD_VERSION};
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
-/// The log size and the number of entries that trigger a checkpoint. A restart replays up to twice
-/// as much, as writes continue during a checkpoint. Values stay in memory until a checkpoint has
-/// saved them.
+/// A checkpoint starts when this many bytes or entries have been logged since the last checkpoint.
+/// A restart may replay up to twice as much, because writes continue while a checkpoint is written.
+/// Values stay in memory until a checkpoint has saved them.
 const CHECKPOINT_POLICY: CheckpointPolicy =
     CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000 };
 
-/// As in etcd since 3.6, the raft log in memory is truncated this often, whatever
-/// `--snapshot-count` says.
+/// The in-memory raft log is truncated after at most this many entries, even if `--snapshot-count`
+/// is higher. etcd does the same since 3.6.
 const TRUNCATION_ENTRIES_MAX: u64 = 100;
 
 pub(super) fn wal_options(config: &Config) -> WalOptions {
@@ -65,7 +66,7 @@ pub(super) fn actor_system_config(
     peers: PeerConfig,
     monitor: MonitorSettings,
 ) -> ActorSystemConfig {
-    let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
+    let fragment_bytes = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
     let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
     ActorSystemConfig {
         heartbeat: config.heartbeat(),
@@ -93,7 +94,7 @@ pub(super) fn actor_system_config(
         watch_threads: plan.watch_threads,
         watch_progress: config.watch_progress_notify_interval,
         watch_response_bytes_max: PIECE_BYTES,
-        watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
+        watch_fragment_bytes: usize::try_from(fragment_bytes).unwrap_or(usize::MAX),
         peers,
         lease_checkpoints: config.lease_checkpoint,
         token_ttl: config.auth.simple_token_ttl,
@@ -103,6 +104,8 @@ pub(super) fn actor_system_config(
     }
 }
 
+/// The settings of the cluster monitor. `is_taken_over` says whether this start has imported etcd's
+/// data.
 pub(super) fn monitor_settings(
     config: &Config,
     is_taken_over: bool,
@@ -154,8 +157,8 @@ fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
     }
 }
 
-/// Called when a stateful actor fails: exits the process. The next start rebuilds the state from
-/// disk.
+/// Returns the callback that runs when a stateful actor fails. The callback logs the failure and
+/// exits the process. The next start rebuilds the state from disk.
 fn fatal(config: &Config) -> FatalReport {
     let disk = DiskSpace::new(config);
     Arc::new(move |actor, reason| {

@@ -1,5 +1,5 @@
-//! Bootstraps a new cluster, or joins a running one, for a member without data. Decides from
-//! the configuration and the responses of other members; touches no disk.
+//! Bootstraps a new cluster, or joins a running cluster, for a member without data. This module
+//! uses only the configuration and the responses of other members, and never accesses the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +15,9 @@ use super::resolve::Addresses;
 use super::{discovery, discovery_v2, peers, srv};
 use crate::config::{self, Config, Discovery, ETCD_VERSION, InitialCluster, Url, check_same_urls};
 
-/// Timeout of requests to other members. A member that accepts connections and does not respond is
-/// still reading its disk. A member that is itself bootstrapping rejects requests.
+/// Timeout of requests to other members. A member that is still loading its data accepts
+/// connections, but responds late. A member that is itself bootstrapping causes no wait, because it
+/// rejects requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for connecting to the other initial members, which may not be running yet.
@@ -25,7 +26,8 @@ const FOUNDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Determines the identity of a new member and the members of its cluster.
 ///
 /// # Errors
-/// With etcd's texts.
+/// When the cluster settings are invalid or conflict with the running cluster, when discovery
+/// fails, or when the cluster to join cannot be reached. The messages match etcd's.
 pub(super) async fn bootstrap_or_join(
     config: &Config,
     dialer: &Dialer,
@@ -40,17 +42,20 @@ pub(super) async fn bootstrap_or_join(
     }
 }
 
-/// The identity and the cluster of a member that is restored from a snapshot, both derived from the
-/// configuration.
+/// Derives the identity and the cluster membership from the configuration alone, as needed for a
+/// member that is restored from a snapshot.
 ///
 /// # Errors
-/// With etcd's texts.
+/// When the settings for the initial cluster are inconsistent, or two members get the same id. The
+/// messages match etcd's.
 pub async fn restored_cluster(config: &Config) -> Result<(Identity, ClusterState), String> {
     let addresses = Addresses::resolve(config.urls_to_resolve()).await;
     config.check_bootstrap(&|url| addresses.of(url))?;
     new_cluster(config, &config.initial_cluster)
 }
 
+/// Determines the identity and the members for a new cluster. With a discovery service, waits until
+/// all members have registered.
 async fn bootstrap(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialState), String> {
     let (mut identity, mut cluster) = restored_cluster(config).await?;
     check_founders(config, identity, dialer).await?;
@@ -65,12 +70,14 @@ async fn bootstrap(config: &Config, dialer: &Dialer) -> Result<(Identity, Initia
         let found = InitialCluster::parse(&text)?;
         found.check_unique_urls("discovery cluster")?;
         (identity, cluster) = new_cluster(config, &found)?;
+        // Keep the id under which this member has registered with the discovery service.
         identity.member_id = own;
     }
     Ok((identity, InitialState::Bootstrap(cluster)))
 }
 
-/// Derives all ids of a new cluster.
+/// Derives the member ids and the cluster id of a new cluster from the peer URLs and the cluster
+/// token.
 ///
 /// # Errors
 /// When two members have the same id.
@@ -96,8 +103,12 @@ fn new_cluster(
     Ok((Identity { cluster_id, member_id: own }, state))
 }
 
-/// Refuses to bootstrap a cluster together with etcd members, or if a peer lists this member as
-/// already started. Such a member has lost its data, including its votes and acknowledged entries.
+/// Asks the other initial members whether this member may bootstrap.
+///
+/// # Errors
+/// When a peer lists this member as already started: this member has then lost its data, including
+/// its votes and acknowledged entries. Also when another initial member runs etcd, because etcd and
+/// castd cannot bootstrap a cluster together.
 async fn check_founders(
     config: &Config,
     identity: Identity,
@@ -105,13 +116,15 @@ async fn check_founders(
 ) -> Result<(), String> {
     let urls = other_peer_urls(config);
     let own = identity.member_id;
-    // Usually all requests fail, because the others bootstrap as well.
+    // These requests usually all fail, because the other members are bootstrapping too.
     let options =
         Requests { connect: FOUNDER_CONNECT_TIMEOUT, ..Requests::new(dialer, REQUEST_TIMEOUT) };
     let requests = urls.iter().map(|url| remote::cluster_at(url, options));
     let clusters = futures::future::join_all(requests).await;
     let mut members = clusters.iter().flatten().flat_map(|cluster| &cluster.members);
-    if members.any(|member| member.id == own && !member.client_urls.is_empty()) {
+    // A member publishes its client URLs when it starts for the first time.
+    let has_run_before = members.any(|member| member.id == own && !member.client_urls.is_empty());
+    if has_run_before {
         tracing::warn!(
             "this member has lost its data: check --data-dir, or start it with 'castd join'"
         );
@@ -136,6 +149,8 @@ fn other_peer_urls(config: &Config) -> Vec<Url> {
     urls
 }
 
+/// Fetches this member's id and the member list from the running cluster, and checks that this
+/// member is compatible with the cluster.
 async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialState), String> {
     config.check_join()?;
     let running = remote::cluster(&other_peer_urls(config), Requests::new(dialer, REQUEST_TIMEOUT))
@@ -145,7 +160,10 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
         format!("error validating peerURLs {}: {error}", format_cluster(&running))
     })?;
     let own = ids.get(&config.name).copied().unwrap_or(MemberId::NONE);
-    if running.members.iter().any(|member| member.id == own && !member.client_urls.is_empty()) {
+    // A member publishes its client URLs when it starts for the first time.
+    let has_run_before =
+        running.members.iter().any(|member| member.id == own && !member.client_urls.is_empty());
+    if has_run_before {
         tracing::warn!(
             { "data-dir" = %config.data_dir.display() },
             "this member has run before, but starts without data: check --data-dir, and that its volume is mounted"
@@ -166,7 +184,8 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
 }
 
 /// Finds each configured member in the running cluster by its peer URLs, and returns the ids by
-/// name. Resolves only the hosts of members whose URLs differ as text.
+/// member name. URLs are compared as text first. Host names are resolved only for the members that
+/// remain unmatched.
 async fn match_members(
     running: &RemoteCluster,
     configured: &InitialCluster,
@@ -190,7 +209,8 @@ async fn match_members(
             None => unmatched.push((member, urls)),
         }
     }
-    // Both sides have the same number of members, so `missing` is empty when `unmatched` is.
+    // Both clusters have the same number of members. So if every running member was matched above,
+    // `missing` is empty too, and no host name is resolved.
     let urls = unmatched.iter().flat_map(|(_, urls)| urls);
     let addresses = Addresses::resolve(urls.chain(missing.values().copied().flatten())).await;
     for (member, urls) in unmatched {
@@ -200,7 +220,8 @@ async fn match_members(
     Ok(ids)
 }
 
-/// The name of the configured member whose peer URLs resolve to the same addresses.
+/// Returns the name of the configured member whose peer URLs resolve to the same addresses as
+/// `urls`, the peer URLs of the running `member`.
 fn find_by_address<'a>(
     member: &MemberInfo,
     urls: &[Url],
@@ -222,7 +243,7 @@ fn find_by_address<'a>(
     ))
 }
 
-/// Formats a cluster like etcd.
+/// Formats a cluster as etcd does in its error messages.
 fn format_cluster(cluster: &RemoteCluster) -> String {
     let member = |m: &MemberInfo| {
         let peers = m.peer_urls.join(" ");
@@ -241,10 +262,10 @@ fn format_cluster(cluster: &RemoteCluster) -> String {
     format!("{{ClusterID:{id} Members:[{members}] RemovedMemberIDs:[]}}")
 }
 
-/// Whether this member supports the cluster version of its data.
+/// Checks that this member supports the cluster version stored in its data.
 ///
 /// # Errors
-/// With etcd's text, when the cluster version is newer.
+/// When the cluster version is newer than this member's version. The message matches etcd's.
 pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
     let own = Version::parse(ETCD_VERSION);
     let current = cluster.version.as_deref().and_then(Version::parse);

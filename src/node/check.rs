@@ -1,4 +1,5 @@
-//! `castd check`: whether castd can replace the etcd that runs with these flags. Changes nothing.
+//! `castd check` tests whether castd can replace the etcd member that runs with the same flags. The
+//! command changes nothing.
 
 use std::fmt;
 use std::io;
@@ -37,9 +38,9 @@ use super::tls;
 use crate::config::{ClusterState, Config, Url};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Reading etcd's database can fail while etcd writes it.
+/// Number of attempts to read etcd's database. A read can fail while etcd is writing to the file.
 const READ_ATTEMPTS: usize = 10;
-/// Space for castd's log and its next checkpoints.
+/// Free disk space that castd needs for its WAL and its next checkpoints.
 const RESERVE_BYTES: u64 = 256 << 20;
 
 const NO_MEMBER_RUNS: &str =
@@ -156,6 +157,8 @@ pub async fn check(config: &Config) -> CheckReport {
     report
 }
 
+/// Reports how castd would divide its resources, and checks that etcd's keys and history fit into
+/// the memory planned for them.
 fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
     report.add_line("ok", "plan", plan);
     if !plan.fits() {
@@ -173,6 +176,7 @@ fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
     }
 }
 
+/// Reports certificates that have expired or expire soon.
 fn check_expiries(config: &Config, report: &mut CheckReport) {
     let now = unix_now();
     let options = [config.tls.client.clone(), config.tls.peer.clone()];
@@ -186,10 +190,13 @@ fn check_expiries(config: &Config, report: &mut CheckReport) {
     }
 }
 
+/// Checks that the server options are valid, that the log files are writable, and that
+/// `--force-new-cluster` is not set.
 fn check_settings(config: &Config, plan: &Plan) -> Result<&'static str, Problem> {
     server_options(config, plan).map_err(Problem::Setting)?;
     for output in &config.log.outputs {
         let Output::File(path) = output else { continue };
+        // If the log file does not exist yet, its directory must be writable.
         let target = if path.metadata().is_ok() { path.clone() } else { path.with_file_name(".") };
         access(target, Access::WRITE_OK)
             .map_err(|error| Problem::File(path.clone(), error.into()))?;
@@ -197,6 +204,8 @@ fn check_settings(config: &Config, plan: &Plan) -> Result<&'static str, Problem>
     if config.force_new_cluster { Err(Problem::ForceNew) } else { Ok("castd accepts them") }
 }
 
+/// Checks that castd can access the data directory and start on its content. Returns a description
+/// of that content.
 fn check_directory(config: &Config) -> Result<String, Problem> {
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
@@ -230,7 +239,8 @@ fn existing(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.metadata().is_ok()).unwrap_or(Path::new("."))
 }
 
-/// Checks the free disk space. etcd's files are kept, so the store needs as much space again.
+/// Checks the free disk space. The migration keeps etcd's files, so castd's copy of the data needs
+/// as much free space as etcd's database takes.
 fn check_space(config: &Config) -> Result<String, Problem> {
     let check = |dir: PathBuf, needed: u64| {
         let space = Space::of(existing(&dir)).map_err(|error| Problem::File(dir.clone(), error))?;
@@ -243,8 +253,8 @@ fn check_space(config: &Config) -> Result<String, Problem> {
     Ok(format!("{} free, {} needed", human_bytes(free), human_bytes(needed)))
 }
 
-/// Warns of the calls that will need a login, unless this member's etcd is known to require a login
-/// for them already.
+/// If authentication is enabled, lists the calls for which castd requires a login, unlike older
+/// etcd releases. The note is left out if this member's etcd is known to require the same logins.
 async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
     if !stored_cluster(config).is_some_and(|stored| stored.auth.is_enabled()) {
         return;
@@ -252,12 +262,17 @@ async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport)
     let urls: Vec<String> = config.advertise_peer_urls.iter().map(Url::to_string).collect();
     let versions = remote::versions(&urls, Requests::new(dialer, REQUEST_TIMEOUT)).await;
     let release = versions.and_then(|versions| EtcdRelease::parse(&versions.server));
-    // `TxnPermissions` was etcd's last fix to permissions, so a release with it has all of them.
-    if release.is_none_or(|release| release.fix_for(Difference::TxnPermissions).is_some()) {
+    // `TxnPermissions` is etcd's most recent permission fix. A release that has this fix also has
+    // the earlier fixes that require a login.
+    let may_lack_fixes =
+        release.is_none_or(|release| release.fix_for(Difference::TxnPermissions).is_some());
+    if may_lack_fixes {
         report.add_line("note", "clients", CALLS_THAT_NEED_A_LOGIN);
     }
 }
 
+/// Checks the running cluster: that this member belongs to it, that castd can work with the program
+/// of each peer, and that all members have the same data.
 async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
     let options = Requests::new(dialer, REQUEST_TIMEOUT);
     let cluster = match find_cluster(config, options).await {
@@ -273,8 +288,9 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
     let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
-    let mut members = Vec::new();
+    let mut answering = Vec::new();
     let mut is_member = false;
+    // The distinct etcd releases that the other members run.
     let mut releases = Vec::new();
     let stored = stored_cluster(config);
     let has_auth = stored.as_ref().is_some_and(|stored| stored.auth.is_enabled());
@@ -287,7 +303,7 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             note_missing_listeners(member, config, report);
         }
         if let Ok((_, url)) | Err(PeerError::Unsupported { url, .. }) = &found {
-            members.push((member, url.clone()));
+            answering.push((member, url.clone()));
         }
         let name = member.name.clone();
         let result = match found {
@@ -321,10 +337,10 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             note_upgrade_order(stored, &releases, report);
         } else {
             report.add_line(
-            "note",
-            "roles",
-            "not checked without etcd's database: run this check also at a member that runs etcd",
-        );
+                "note",
+                "roles",
+                "not checked without etcd's database: run this check also at a member that runs etcd",
+            );
         }
     }
     if cluster.members.len() > 1 {
@@ -336,12 +352,13 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         );
         report.add_line("note", "members", text);
     }
-    let is_stopped = |member: &&MemberInfo| {
-        Some(member.id) == own_id && members.iter().all(|(it, _)| it.id != member.id)
+    let is_own_and_stopped = |member: &&MemberInfo| {
+        Some(member.id) == own_id && answering.iter().all(|(other, _)| other.id != member.id)
     };
-    let stopped = cluster.members.iter().find(is_stopped);
+    let stopped = cluster.members.iter().find(is_own_and_stopped);
     let voters = cluster.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
-    let hashes = HashCheck { members, voters, requests: options, client: client_options(config) };
+    let hashes =
+        HashCheck { members: answering, voters, requests: options, client: client_options(config) };
     if hashes.members.len() > 1 {
         report.add("hashes", hashes.run().await);
     }
@@ -350,7 +367,8 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     }
 }
 
-/// Compares the database of this member, whose etcd does not answer, with its peers.
+/// Compares this member's database file with the data of its peers. This is used when this member's
+/// etcd does not answer, and so cannot be asked for a hash.
 async fn check_stopped_member(
     config: &Config,
     stopped: &MemberInfo,
@@ -378,6 +396,7 @@ fn stored_cluster(config: &Config) -> Option<castd_actors::ClusterState> {
     stored.ok().map(|(_, cluster)| cluster)
 }
 
+/// Calls `read` until it succeeds, at most [`READ_ATTEMPTS`] times.
 fn with_retries<T>(read: impl Fn() -> Result<T, EtcdError>) -> Result<T, EtcdError> {
     for _ in 1..READ_ATTEMPTS {
         if let Ok(value) = read() {
@@ -387,7 +406,8 @@ fn with_retries<T>(read: impl Fn() -> Result<T, EtcdError>) -> Result<T, EtcdErr
     read()
 }
 
-/// Reports roles with ambiguous permissions: as a failure, or as a note while auth is disabled.
+/// Reports the roles whose permissions etcd may hold in a different order than castd. Such a role
+/// is a failure if authentication is enabled, and only a note otherwise.
 fn check_roles(auth: &AuthState, report: &mut CheckReport) {
     for role in auth.ambiguous_roles() {
         let commands = commands_to_split(auth, role).join("\n    ");
@@ -403,8 +423,11 @@ fn check_roles(auth: &AuthState, report: &mut CheckReport) {
     }
 }
 
-/// Advises on the order of the swap and an upgrade to 3.7. etcd's files do not record which rules
-/// the peers apply, so castd applies the first entries by the rules of the cluster version.
+/// If the cluster version is below 3.7, advises how to combine an upgrade to etcd 3.7 with the swap
+/// from etcd to castd.
+///
+/// The order matters because etcd's files do not record by which version's rules the peers apply
+/// entries. Right after the swap, castd therefore uses the rules of the cluster version.
 fn note_upgrade_order(
     stored: &castd_actors::ClusterState,
     releases: &[EtcdRelease],
@@ -423,8 +446,9 @@ fn note_upgrade_order(
     report.add_line("note", "members", text);
 }
 
-/// Notes each peer URL that no listener matches. This is no failure, because a proxy or NAT may be
-/// in front of a listener.
+/// Adds a note for each peer URL of `member` whose scheme and port match none of
+/// `--listen-peer-urls`. This is not a failure, because a proxy or NAT may be in front of the
+/// listener.
 fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut CheckReport) {
     for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
         let fits =
@@ -443,10 +467,14 @@ fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut Che
 fn may_have_data_of(member: &MemberInfo, own_id: Option<MemberId>, config: &Config) -> bool {
     match own_id {
         Some(id) => id == member.id,
+        // Either the member has never started, and so has published no client URLs, or the
+        // directory may hold its data in the format of castd.
         None => member.client_urls.is_empty() || config.snap_dir().metadata().is_ok(),
     }
 }
 
+/// Checks that castd can work with the program that the member `name` runs. This member's own etcd
+/// always passes, because castd replaces it.
 fn check_program(
     name: String,
     program: Program,
@@ -466,9 +494,11 @@ fn check_program(
     Ok(format!("{name:?} runs {program}"))
 }
 
-/// Gets the member list from the first member that answers: a member in etcd's database, this
-/// member's etcd, or a configured peer. Returns `None` if the database lists members and every
-/// connection is refused.
+/// Fetches the member list from the first peer URL that answers. Tries the members stored in etcd's
+/// database, then this member's own URLs, then `--initial-cluster`.
+///
+/// Returns `None` if the whole cluster is stopped: the database lists members, but every connection
+/// is refused.
 async fn find_cluster(
     config: &Config,
     options: Requests<'_>,
@@ -502,7 +532,7 @@ async fn find_cluster(
     if have_all_stopped { Ok(None) } else { Err(Problem::NoCluster(failures)) }
 }
 
-/// A client with the certificate and the CAs of this member's client listeners.
+/// Client options that use the certificate and the CAs of this member's client listeners.
 fn client_options(config: &Config) -> ClientOptions {
     let tls = Connector::load(&config.tls.client).ok().map(Arc::new);
     ClientOptions { tls, ..ClientOptions::default() }

@@ -7,6 +7,7 @@ use castd_actors::auth::{AuthState, ORDERED_PERMISSIONS_MAX};
 use castd_actors::mixed::{Difference, EtcdRelease};
 use castd_proto::authpb::permission::Type;
 
+/// The advice to give while a peer runs an etcd release that has the difference.
 const TO_AVOID: [(Difference, &str); 3] = [
     (Difference::TxnPermissions, "do not enable authentication"),
     (Difference::LearnerUpdate, "do not run 'member update' for a learner"),
@@ -16,7 +17,8 @@ const TO_AVOID: [(Difference, &str); 3] = [
     ),
 ];
 
-/// The calls that older releases of etcd serve to anyone while authentication is enabled.
+/// The note about calls for which castd requires a login. Older etcd releases serve these calls to
+/// anyone, even while authentication is enabled.
 pub(super) const CALLS_THAT_NEED_A_LOGIN: &str = "authentication is enabled. Like current releases of etcd, \
     castd refuses calls that older releases serve without a login.\n    \
     These need a login: MemberList, Status, Alarm, LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases.\n    \
@@ -32,9 +34,11 @@ pub(super) fn operations_to_avoid(release: EtcdRelease) -> impl Iterator<Item = 
     })
 }
 
-/// Commands that move the ambiguous permissions of a role into new, small roles. No user loses a
-/// permission at any step.
+/// Returns `etcdctl` commands that move the ambiguous permissions of `role` into new roles. Each
+/// new role is small enough for etcd and castd to order its permissions alike. The commands grant
+/// before they revoke, so no user loses a permission at any step.
 pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
+    // Merge permissions on the same range into one: two different types add up to read-write.
     let mut ranges: BTreeMap<(Bytes, Bytes), Type> = BTreeMap::new();
     for permission in auth.ambiguous_permissions(role) {
         let kind = permission.perm_type();
@@ -44,18 +48,19 @@ pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
         }
     }
     let ranges = Vec::from_iter(ranges);
-    let names = (2..).map(|number| format!("{role}-{number}"));
-    let unused = names.filter(|name| auth.role(name).is_err()).map(|name| quote(name.as_bytes()));
+    let role_names = (2..).map(|number| format!("{role}-{number}"));
+    let unused_names =
+        role_names.filter(|name| auth.role(name).is_err()).map(|name| quote(name.as_bytes()));
     let has_role = |name: &&String| auth.user(name).is_some_and(|user| user.roles.contains(role));
     let mut commands = Vec::new();
-    for (ranges, new) in ranges.chunks(ORDERED_PERMISSIONS_MAX).zip(unused) {
-        commands.push(format!("role add -- {new}"));
-        for (range, kind) in ranges {
-            let names = format!("{new} {}", kind.as_str_name().to_lowercase());
-            commands.push(format!("role grant-permission {}", arguments(&names, range)));
+    for (chunk, new_role) in ranges.chunks(ORDERED_PERMISSIONS_MAX).zip(unused_names) {
+        commands.push(format!("role add -- {new_role}"));
+        for (range, kind) in chunk {
+            let role_and_type = format!("{new_role} {}", kind.as_str_name().to_lowercase());
+            commands.push(format!("role grant-permission {}", arguments(&role_and_type, range)));
         }
         for user in auth.user_names().filter(has_role) {
-            commands.push(format!("user grant-role -- {} {new}", quote(user.as_bytes())));
+            commands.push(format!("user grant-role -- {} {new_role}", quote(user.as_bytes())));
         }
     }
     for (range, _) in &ranges {
@@ -65,14 +70,15 @@ pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
     commands.into_iter().map(|command| format!("etcdctl {command}")).collect()
 }
 
-/// The arguments of a command for a permission. A range end of `\0` becomes `--from-key`, because a
-/// command line cannot contain a zero byte.
-fn arguments(names: &str, (key, end): &(Bytes, Bytes)) -> String {
+/// Formats the arguments of `role grant-permission` or `role revoke-permission` for a key range.
+/// `before_key` is the role name, followed by the permission type for a grant. A range end of `\0`
+/// becomes `--from-key`, because a command line cannot contain a zero byte.
+fn arguments(before_key: &str, (key, end): &(Bytes, Bytes)) -> String {
     match (&key[..], &end[..]) {
-        ([0], [0]) => format!("--from-key -- {names} ''"),
-        (key, [0]) => format!("--from-key -- {names} {}", quote(key)),
-        (key, []) => format!("-- {names} {}", quote(key)),
-        (key, end) => format!("-- {names} {} {}", quote(key), quote(end)),
+        ([0], [0]) => format!("--from-key -- {before_key} ''"),
+        (key, [0]) => format!("--from-key -- {before_key} {}", quote(key)),
+        (key, []) => format!("-- {before_key} {}", quote(key)),
+        (key, end) => format!("-- {before_key} {} {}", quote(key), quote(end)),
     }
 }
 

@@ -16,14 +16,16 @@ use http::StatusCode;
 use super::remote::{self, Requests};
 use crate::config::Url;
 
-/// A member reads its whole database for a hash.
+/// Timeout of a hash request. It is long, because the member reads its whole database to answer.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// Attempts of a comparison. It can fail because a member lags, or because a compaction runs
-/// between two responses.
+/// Number of attempts to compare the hashes. An attempt can fail despite equal data, because a
+/// member lags, or because a compaction runs between two responses.
 const ATTEMPTS: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// In a hash request, this revision stands for the newest revision of the member.
+const NEWEST_REVISION: i64 = 0;
 
-/// Why the members are not known to have the same data.
+/// Why the check could not confirm that the members have the same data.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HashProblem {
     #[error("{0:?} gives no hash: {1}")]
@@ -37,8 +39,9 @@ pub(super) enum HashProblem {
     Database(#[from] EtcdError),
 }
 
-/// The outcome of a comparison without a difference.
+/// The outcome of a comparison that found no evidence of different data.
 pub(super) enum Compared {
+    /// The hashes are equal. The text is for the report.
     Equal(String),
     /// After a compaction, the peers' hashes are not comparable with the stopped member's hash.
     Compacted,
@@ -46,7 +49,7 @@ pub(super) enum Compared {
 
 /// Compares the hashes of the members that answer.
 pub(super) struct HashCheck<'a> {
-    /// The members that answer, each with the peer URL at which it does.
+    /// The members that answer, each with the peer URL at which it was reached.
     pub(super) members: Vec<(&'a MemberInfo, Url)>,
     pub(super) voters: Vec<MemberId>,
     pub(super) requests: Requests<'a>,
@@ -55,6 +58,7 @@ pub(super) struct HashCheck<'a> {
 }
 
 impl HashCheck<'_> {
+    /// Compares the hashes of the running members, with retries. Returns the text for the report.
     pub(super) async fn run(&self) -> Result<String, HashProblem> {
         with_attempts(async || self.compare().await).await
     }
@@ -68,9 +72,9 @@ impl HashCheck<'_> {
         with_attempts(async || self.compare_stopped(stopped, history).await).await
     }
 
-    /// Compares the hashes at the newest revision of any member.
+    /// Compares the hashes at the highest revision that any member has reached.
     async fn compare(&self) -> Result<String, HashProblem> {
-        let mut digests = self.digests(0).await?;
+        let mut digests = self.digests(NEWEST_REVISION).await?;
         let revision = digests.values().map(|it| it.revision).max().unwrap_or_default();
         if digests.values().any(|it| it.revision != revision) {
             digests = self.digests(revision).await?;
@@ -87,9 +91,9 @@ impl HashCheck<'_> {
         history: &StoredHistory,
     ) -> Result<Compared, HashProblem> {
         let revision = history.revision();
-        // Ask for the newest revision first. At the revision of a compaction, etcd returns the hash
-        // from before that compaction.
-        let mut digests = self.digests(0).await?;
+        // Ask for the newest revision first, and name `revision` only if necessary. If a request
+        // names the revision of a compaction, etcd returns its hash from before that compaction.
+        let mut digests = self.digests(NEWEST_REVISION).await?;
         if digests.values().any(|it| it.revision != revision) {
             digests = self.digests(revision).await?;
         }
@@ -104,15 +108,18 @@ impl HashCheck<'_> {
             Ok(()) => Ok(Compared::Equal(format!(
                 "the stopped member agrees with its peers at revision {revision}"
             ))),
-            Err(_) if is_incomparable || (compact_revision > 0 && !history.has_keys()) => {
-                Ok(Compared::Compacted)
-            }
+            Err(_) if is_incomparable => Ok(Compared::Compacted),
+            // If no key exists, etcd's hash also covers compacted records, so the hashes may differ
+            // although the data is equal.
+            Err(_) if compact_revision > 0 && !history.has_keys() => Ok(Compared::Compacted),
             Err(problem) => Err(problem),
         }
     }
 
+    /// Checks that all digests are equal.
+    ///
     /// # Errors
-    /// When the digests are not all equal.
+    /// When digests differ. The error says for each member whether a majority agrees with it.
     fn judge(
         &self,
         digests: &Digests,
@@ -147,7 +154,7 @@ impl HashCheck<'_> {
             let mut asked_revision = revision;
             let mut answer = self.ask(member, url, asked_revision).await.map_err(no_hash)?;
             if let Err(Error::FutureRevision | Error::Compacted) = answer {
-                asked_revision = 0;
+                asked_revision = NEWEST_REVISION;
                 answer = self.ask(member, url, asked_revision).await.map_err(no_hash)?;
             }
             let hash = answer.map_err(|error| no_hash(io::Error::other(error)))?;
@@ -166,8 +173,11 @@ impl HashCheck<'_> {
     ) -> io::Result<Result<HashKv, Error>> {
         let requests = Requests { response: HASH_TIMEOUT, ..self.requests };
         let response = remote::send(url, hash_request(revision), requests).await?;
-        // An etcd without the hash endpoint routes the request to `/members/<id>`, and rejects it.
-        if ![StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&response.status()) {
+        // An old etcd has no hash endpoint in its peer API. It takes the path for `/members/<id>`,
+        // and answers 404 or 405. Such a member is asked through its client API instead.
+        let lacks_endpoint =
+            [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&response.status());
+        if !lacks_endpoint {
             return Ok(hash_answer(response));
         }
         let options =
@@ -187,7 +197,7 @@ impl HashCheck<'_> {
     }
 }
 
-/// Repeats a comparison that fails.
+/// Calls `compare` until it succeeds, at most [`ATTEMPTS`] times.
 async fn with_attempts<T>(
     compare: impl AsyncFn() -> Result<T, HashProblem>,
 ) -> Result<T, HashProblem> {

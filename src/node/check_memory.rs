@@ -7,7 +7,7 @@ use castd_common::cli::human_bytes;
 
 use super::plan::Plan;
 
-/// The memory that keys and history need, and their budget.
+/// The memory that the keys and their history need, and the memory that castd would allow them.
 #[derive(Debug)]
 pub(super) struct KeyRoom {
     needed_bytes: u64,
@@ -27,7 +27,7 @@ impl fmt::Display for KeyRoom {
     }
 }
 
-/// Keys and history do not fit.
+/// The keys and their history need more memory than castd would allow them.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0}: castd would refuse puts, or be killed at its start. Compact, or raise the memory limit"

@@ -1,4 +1,4 @@
-//! Reads the limits of memory and CPU that control groups put on the process.
+//! Reads the memory limits and the CPU throttling of the cgroups that contain this process.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,7 +8,7 @@ pub(super) struct ControlGroup {
     dir: PathBuf,
     limit: &'static str,
     usage: &'static str,
-    /// The fields of `memory.stat` that count the page cache.
+    /// The line prefixes in `memory.stat` whose values add up to the size of the page cache.
     cached: [&'static str; 2],
 }
 
@@ -37,6 +37,8 @@ impl ControlGroup {
         self.read(self.limit, "")
     }
 
+    /// The group's memory limit minus its usage. The page cache does not count as used, because the
+    /// kernel can reclaim it.
     pub(super) fn available_bytes(&self) -> Option<u64> {
         let limit = self.limit_bytes()?;
         let cached: Option<u64> = self.cached.iter().map(|it| self.read("memory.stat", it)).sum();
@@ -49,18 +51,20 @@ impl ControlGroup {
 pub(super) fn control_groups() -> Vec<ControlGroup> {
     let mut found = Vec::new();
     for line in std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default().lines() {
+        // A line is `id:controllers:path`. In cgroup v2, `controllers` is empty.
         let fields = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'));
         let Some((controllers, group)) = fields else { continue };
         let root = Path::new("/sys/fs/cgroup").join(controllers);
         let group = root.join(group.trim_start_matches('/'));
         let dirs = group.ancestors().take_while(|dir| dir.starts_with(&root));
-        found.extend(dirs.map(|dir| ControlGroup::new(dir, controllers.is_empty())));
+        let is_version_2 = controllers.is_empty();
+        found.extend(dirs.map(|dir| ControlGroup::new(dir, is_version_2)));
     }
     found
 }
 
-/// The time for which CPU limits have throttled the process's control groups and their ancestors,
-/// summed over the cores.
+/// The total time for which CPU limits have throttled the process's control groups, including their
+/// ancestors. The times of all cores are added up.
 pub(super) fn throttled_time() -> Duration {
     let of_group = |group: &ControlGroup| {
         let in_version_2 = group.read("cpu.stat", "throttled_usec ").map(Duration::from_micros);

@@ -15,10 +15,11 @@ use super::owner::AsOwner;
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval of the check whether a pinned directory was replaced, for example by a mount.
+/// How often to check whether the path of a pinned directory now leads to another directory, for
+/// example after a mount. See [`pinned`].
 const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The name of the directory `member` while a snapshot is restored.
+/// The temporary name of the directory `member` while a snapshot is being restored into it.
 pub(crate) const RESTORING: &str = "member.restoring";
 
 /// Why a data directory cannot be used.
@@ -55,15 +56,16 @@ impl From<FileError> for DataDirError {
 pub struct DataDir {
     /// The operating system releases the lock when the process ends, even after a crash.
     lock: File,
+    /// The directories that are kept open, to detect when their paths lead to other directories.
     pinned: Vec<PinnedDir>,
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it. As in etcd, waits while another
-    /// process has locked it: the previous process may be about to exit.
+    /// Creates the data directory if it is missing, and locks it. If another process holds the
+    /// lock, waits for it as etcd does, because that process may be about to exit.
     ///
     /// # Errors
-    /// [`DataDirError`], but not [`DataDirError::InUse`].
+    /// When a file operation fails, or a snapshot restore into the directory was interrupted.
     pub async fn open_when_unlocked(
         data_dir: &Path,
         member_dir: &Path,
@@ -79,10 +81,11 @@ impl DataDir {
         }
     }
 
-    /// As [`Self::open_when_unlocked`], without waiting.
+    /// Like [`Self::open_when_unlocked`], but fails instead of waiting for the lock.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// When another process holds the lock, a file operation fails, or a snapshot restore into the
+    /// directory was interrupted.
     pub fn open(data_dir: &Path, member_dir: &Path) -> Result<Self, DataDirError> {
         let failed = |action, path: &Path| {
             let path = path.to_path_buf();
@@ -91,6 +94,7 @@ impl DataDir {
         if exists(&data_dir.join(RESTORING))? && !exists(member_dir)? {
             return Err(DataDirError::NotRestored(data_dir.to_path_buf()));
         }
+        // If this process runs as root, create the files below as the owner of the member's data.
         let _owner = AsOwner::of(&member_dir.join("snap"))?;
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
@@ -112,8 +116,9 @@ impl DataDir {
         }
     }
 
-    /// Pins another directory of the member, so that its replacement is detected. The directory may
-    /// be on a separate volume.
+    /// Keeps `dir` open too, so that [`wait_for_replacement`] detects when its path leads to
+    /// another directory. `dir` needs this check of its own, because it may be on a separate
+    /// volume.
     pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
         self.pinned.push(PinnedDir::open(dir).map_err(exchange::failed("open", dir))?);
         Ok(())
@@ -125,8 +130,9 @@ impl DataDir {
     }
 }
 
-/// Waits until a pinned directory is replaced. The member must then stop: its open WAL would go on
-/// accepting writes, which the next start would not find.
+/// Waits until the path of a pinned directory leads to another directory, for example after a
+/// mount. The member must then stop. Otherwise it would keep writing to its open WAL in the old
+/// directory, and the next start would not find these writes.
 pub(super) async fn wait_for_replacement() -> DirReplaced {
     loop {
         tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
@@ -136,12 +142,13 @@ pub(super) async fn wait_for_replacement() -> DirReplaced {
     }
 }
 
-/// The data directories directly above and below `data_dir`. A directory that cannot be read is
-/// left out.
+/// Finds other data directories among the parent and the direct children of `data_dir`. They
+/// suggest that `--data-dir` is off by one level. Unreadable directories are skipped.
 pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let above = std::path::absolute(data_dir).ok().and_then(|dir| Some(dir.parent()?.to_owned()));
     let below = data_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    // Look only for `member` itself: after a restore by root, its content is unreadable.
+    // Check only that the directory `member` exists. Its content is unreadable if root has restored
+    // it from a snapshot.
     let has_member = |dir: &PathBuf| dir.join("member").metadata().is_ok_and(|it| it.is_dir());
     above.into_iter().chain(below).filter(has_member)
 }

@@ -2,14 +2,16 @@
 
 use crate::server::ConnectionLimits;
 
-/// Number of descriptors that client connections cannot use. The same as in etcd.
+/// Number of descriptors that client connections cannot use. etcd reserves the same number.
 const RESERVED: u64 = 150;
 
-/// The part of [`RESERVED`] for block files. It suffices for a store of [`SMALL_STORE_BYTES`].
+/// The part of [`RESERVED`] for block files, the files that hold the store's values. This many
+/// files suffice for a store of [`SMALL_STORE_BYTES`].
 const SMALL_STORE_FILES: u64 = 40;
 const SMALL_STORE_BYTES: u64 = 2 << 30;
 
-/// A larger store gets one more descriptor for each this many bytes. Most block files are larger.
+/// One more descriptor is reserved for every this many bytes of quota above [`SMALL_STORE_BYTES`].
+/// That is enough, because most block files are larger than this.
 const BLOCK_FILE_BYTES: u64 = 16 << 20;
 
 /// Additional descriptors for block files if the store has no quota.
@@ -18,8 +20,8 @@ const BLOCK_FILES: u64 = 256;
 /// The part of [`RESERVED`] for connections to metrics listeners.
 const METRICS: usize = 32;
 
-/// The part of [`RESERVED`] for incoming peer connections. The rest is for the log, snapshots and
-/// listeners.
+/// The part of [`RESERVED`] for incoming peer connections. The reserved descriptors that remain
+/// after block files, metrics and peers are for the WAL, snapshots and listeners.
 const PEERS: usize = 54;
 
 /// Number of further descriptors reserved for each other member: three connections in each
@@ -30,10 +32,10 @@ const RESERVED_PER_MEMBER: u64 = 18;
 /// three outgoing connections and their replacements.
 const PEERS_PER_MEMBER: usize = 12;
 
-/// The descriptors of the event loop of each network or watch thread.
+/// Number of descriptors reserved for the event loop of each network thread and watch thread.
 const RESERVED_PER_THREAD: u64 = 4;
 
-/// The limit of open files leaves no client connections.
+/// The file descriptor limit is so low that no descriptor is left for client connections.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the file descriptor limit of the process is too low: {limit}, of which {reserved} are reserved; please raise it"
@@ -43,8 +45,9 @@ pub struct TooFewDescriptors {
     reserved: u64,
 }
 
-/// Maximum number of concurrent requests to an etcd peer before they borrow descriptors from client
-/// connections. Each request takes a descriptor, and a low limit leaves few in reserve.
+/// Maximum number of concurrent requests to an etcd peer that use reserved descriptors. Each
+/// request needs one descriptor, and further requests borrow theirs from the share of client
+/// connections. The maximum is smaller if the process's descriptor `limit` is low.
 pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
     if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }
 }
@@ -53,25 +56,28 @@ pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
 pub(super) fn block_files_max(limit: Option<u64>, quota_bytes: Option<u64>) -> usize {
     let limit = limit.unwrap_or(u64::MAX);
     let ConnectionLimits { clients, metrics, peers } = ConnectionLimits::MAX;
-    // The other half is for threads and outgoing connections.
+    // Block files may use half of the descriptors that incoming connections can never use. The
+    // other half is for threads and outgoing connections.
     let unused = limit.saturating_sub((clients + metrics + peers) as u64) / 2;
     let files = SMALL_STORE_FILES + further_block_files(limit, quota_bytes).max(unused);
     usize::try_from(files).unwrap_or(usize::MAX)
 }
 
+/// Number of descriptors to reserve for block files in addition to [`SMALL_STORE_FILES`].
 fn further_block_files(limit: u64, quota_bytes: Option<u64>) -> u64 {
     let files = quota_bytes
         .map_or(BLOCK_FILES, |bytes| bytes.saturating_sub(SMALL_STORE_BYTES) / BLOCK_FILE_BYTES);
-    // Operators set a huge quota to disable it, so block files get half of the limit at most.
+    // Some operators set a huge quota to disable it. Such a quota must not reserve all descriptors,
+    // so the result is capped at half of the limit.
     files.min(limit / 2)
 }
 
-/// Divides the limit between client, metrics and peer connections, for a cluster with this many
-/// members, these threads and this quota. Descriptors beyond the client maximum go to metrics and
-/// peer connections.
+/// Divides the descriptor `limit` among client, metrics and peer connections. First sets aside a
+/// reserve, which depends on `members`, `threads` and `quota_bytes`. Client connections get the
+/// rest, up to their maximum. Any surplus is split between metrics and peer connections.
 ///
 /// # Errors
-/// When the limit leaves no client connections.
+/// When no descriptor is left for client connections.
 pub(super) fn max_connections(
     limit: Option<u64>,
     members: usize,
@@ -89,12 +95,13 @@ pub(super) fn max_connections(
     if left == 0 {
         return Err(TooFewDescriptors { limit, reserved });
     }
-    let half = left.saturating_sub(max.clients) / 2;
+    let half_surplus = left.saturating_sub(max.clients) / 2;
     let peers = PEERS.saturating_add(PEERS_PER_MEMBER.saturating_mul(others));
     Ok(ConnectionLimits {
         clients: left.min(max.clients),
-        metrics: METRICS.saturating_add(half).min(max.metrics),
-        peers: peers.saturating_add(half).min(max.peers.max(peers)),
+        metrics: METRICS.saturating_add(half_surplus).min(max.metrics),
+        // A very large cluster may need more peer connections than `max.peers`, and gets them.
+        peers: peers.saturating_add(half_surplus).min(max.peers.max(peers)),
     })
 }
 

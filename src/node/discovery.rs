@@ -1,9 +1,9 @@
 //! v3 discovery: the members of a new cluster find each other through a registry in another
 //! etcd cluster.
 //!
-//! The registry is below `/_etcd/registry/<token>`. The operator sets `_config/size`, the number
-//! of members. Each member writes `name=url,...` below `members/`. The first `size` members form
-//! the cluster.
+//! The registry is the keys under `/_etcd/registry/<token>`. The operator sets the key
+//! `_config/size` to the number of members. Each member writes `name=url,...` to its own key under
+//! `members/`. The first `size` members to register form the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::config::{DiscoveryService, InitialCluster};
 /// Number of failed attempts after which the backoff no longer doubles.
 const MAX_DOUBLINGS: u32 = 8;
 
-/// Discovery errors, with etcd's texts.
+/// Why discovery has failed. The messages match etcd's.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiscoveryError {
     #[error("discovery: invalid peer URL")]
@@ -50,11 +50,12 @@ impl From<Status> for DiscoveryError {
     }
 }
 
-/// Registers this member and waits until the cluster is complete. Returns its members in the
-/// format of `--initial-cluster`. Retries forever while the service does not respond.
+/// Registers this member and waits until all members have registered. Returns the members in the
+/// format of `--initial-cluster`. Retries forever while the discovery service does not respond.
 ///
 /// # Errors
-/// With etcd's texts.
+/// When the client cannot be created, the cluster size is missing or invalid, the cluster is full,
+/// or a registered URL is invalid. The messages match etcd's.
 pub(super) async fn join(
     service: &DiscoveryService,
     member_id: MemberId,
@@ -73,7 +74,7 @@ pub(super) async fn join(
 /// The registered members.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Registry {
-    /// In the order of their registration.
+    /// The members, in the order in which they registered.
     pub(super) members: Vec<Registration>,
 }
 
@@ -96,7 +97,8 @@ struct Listing {
 }
 
 impl Registry {
-    /// Adds a member, unless its value is invalid or its key is known.
+    /// Adds the member that `kv` registers. Ignores `kv` if its value is invalid, or its key was
+    /// already added.
     pub(super) fn add(&mut self, kv: &KeyValue) {
         let key = String::from_utf8_lossy(&kv.key).trim().to_owned();
         let line = String::from_utf8_lossy(&kv.value).trim().to_owned();
@@ -113,13 +115,14 @@ impl Registry {
         self.members.sort();
     }
 
-    /// Whether the member with this key is, or would be, among the first `size`.
+    /// Whether the member with this key is among the first `size` registered members. A member that
+    /// has not registered yet counts as the next to register.
     pub(super) fn can_join(&self, key: &str, size: usize) -> bool {
         let position = self.members.iter().position(|member| member.key == key);
         position.unwrap_or(self.members.len()) < size
     }
 
-    /// The first `size` members.
+    /// Formats the first `size` members as a value for `--initial-cluster`.
     pub(super) fn cluster(&self, size: usize) -> Result<String, DiscoveryError> {
         let lines: Vec<&str> =
             self.members.iter().take(size).map(|member| member.line.as_str()).collect();
@@ -135,6 +138,7 @@ struct DiscoveryClient<'a> {
     client: Client,
     prefix: String,
     own_key: String,
+    /// Number of consecutive failed requests, which determines the backoff.
     attempts: u32,
 }
 
@@ -156,7 +160,10 @@ impl<'a> DiscoveryClient<'a> {
         Ok(Self { service, client, prefix, own_key, attempts: 0 })
     }
 
+    /// Registers this member with the value `line`, waits for the other members, and returns the
+    /// cluster in the format of `--initial-cluster`.
     async fn join(&mut self, line: &str) -> Result<String, DiscoveryError> {
+        // Do not register in a cluster that is already full.
         self.check().await?;
         self.register(line).await;
         let Listing { mut registry, size, revision } = self.check().await?;
@@ -166,7 +173,7 @@ impl<'a> DiscoveryClient<'a> {
         registry.cluster(size)
     }
 
-    /// Reads the registry, with retries. Fails if the cluster is complete without this member.
+    /// Reads the registry, with retries. Fails if other members have already filled the cluster.
     async fn check(&mut self) -> Result<Listing, DiscoveryError> {
         loop {
             match self.fetch_registry().await {
@@ -208,28 +215,30 @@ impl<'a> DiscoveryClient<'a> {
 
     /// Watches the registry until it has `size` members.
     async fn wait_for_others(&mut self, registry: &mut Registry, size: usize, revision: i64) {
-        let mut next = revision + 1;
+        let mut next_revision = revision + 1;
         while registry.members.len() < size {
             let found = registry.members.len();
             tracing::info!(size, found, "waiting for peers from discovery service");
-            if let Err(status) = self.watch_members(registry, size, &mut next).await {
+            if let Err(status) = self.watch_members(registry, size, &mut next_revision).await {
                 self.back_off("watch for peers", &status).await;
             }
         }
         tracing::info!(size, "found all needed peers from discovery service");
     }
 
+    /// Adds new registrations to `registry` until it has `size` members. Advances `next_revision`,
+    /// so that the caller can resume the watch after an error.
     async fn watch_members(
         &mut self,
         registry: &mut Registry,
         size: usize,
-        next: &mut i64,
+        next_revision: &mut i64,
     ) -> Result<(), Status> {
         let prefix = format!("{}/members", self.prefix);
         let mut watcher = self.client.watch(WatchCreateRequest {
             range_end: prefix_end(prefix.as_bytes()),
             key: prefix.into(),
-            start_revision: *next,
+            start_revision: *next_revision,
             ..WatchCreateRequest::default()
         });
         while registry.members.len() < size {
@@ -245,7 +254,7 @@ impl<'a> DiscoveryClient<'a> {
                 }
             }
             if let Some(header) = response.header {
-                *next = (*next).max(header.revision + 1);
+                *next_revision = (*next_revision).max(header.revision + 1);
             }
             self.attempts = 0;
         }
@@ -265,6 +274,8 @@ impl<'a> DiscoveryClient<'a> {
         with_timeout(self.service, self.client.call(put)).await.map(|_| ())
     }
 
+    /// Logs that `step` has failed, and sleeps. The pause doubles with each consecutive failure, up
+    /// to a maximum.
     async fn back_off(&mut self, step: &str, status: &Status) {
         self.attempts += 1;
         let pause = Duration::from_secs(1 << self.attempts.min(MAX_DOUBLINGS));

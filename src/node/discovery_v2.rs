@@ -1,5 +1,6 @@
-//! v2 discovery: as v3 discovery, but the registry is in keys of the v2 API, below a URL such as
-//! `http://10.0.0.1:2379/v2/keys/_etcd/registry/<token>`.
+//! v2 discovery: the members of a new cluster find each other through a registry in another etcd
+//! cluster. It works like v3 discovery, but accesses the registry through the v2 API, under a URL
+//! such as `http://10.0.0.1:2379/v2/keys/_etcd/registry/<token>`.
 
 use std::time::Duration;
 
@@ -19,9 +20,10 @@ use crate::config::InitialCluster;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// The directory of the key `size`, which has the number of members.
+/// The registry's subdirectory with the key `size`, whose value is the number of members.
 const CONFIG: &str = "_config";
 
+// Error codes of the v2 API.
 const KEY_NOT_FOUND: u32 = 100;
 const KEY_EXISTS: u32 = 105;
 
@@ -41,11 +43,12 @@ struct Node {
     created_index: i64,
 }
 
-/// Registers this member and waits until the cluster is complete. Returns its members in the format
-/// of `--initial-cluster`. Retries forever while the service does not respond.
+/// Registers this member and waits until all members have registered. Returns the members in the
+/// format of `--initial-cluster`. Retries forever while the discovery service does not respond.
 ///
 /// # Errors
-/// With etcd's texts.
+/// When a URL is invalid, the cluster size is missing or invalid, the cluster is full, or this
+/// member's id is already registered. The messages match etcd's.
 pub(super) async fn join(
     url: &str,
     member_id: MemberId,
@@ -99,7 +102,8 @@ impl Service {
         Ok(Self { endpoint, path: uri.path().trim_end_matches('/').to_owned(), tls })
     }
 
-    /// Reads the registry. Fails if the cluster is complete without the member `own`.
+    /// Reads the registry. Fails if other members have already filled the cluster. `own` is this
+    /// member's id.
     async fn check(&self, own: &str) -> Result<Listing, DiscoveryError> {
         let (config, _) = self.request(Method::GET, &format!("/{CONFIG}/size"), "").await;
         if config.error_code == KEY_NOT_FOUND {
@@ -125,12 +129,13 @@ impl Service {
         }
     }
 
+    /// Creates the registry key `name` with the value `line`. Fails if the key already exists.
     async fn register(&self, name: &str, line: &str) -> Result<(), DiscoveryError> {
-        let escape = |byte: u8| match byte {
+        let percent_encode = |byte: u8| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(byte).to_string(),
             byte => format!("%{byte:02X}"),
         };
-        let body = format!("value={}", line.bytes().map(escape).collect::<String>());
+        let body = format!("value={}", line.bytes().map(percent_encode).collect::<String>());
         let (reply, _) =
             self.request(Method::PUT, &format!("/{name}?prevExist=false"), &body).await;
         match reply.error_code {
@@ -139,7 +144,8 @@ impl Service {
         }
     }
 
-    /// Waits for the next change of the registry. May return earlier.
+    /// Waits for the first change of the registry after `index`. May also return without a change,
+    /// for example when the connection is lost.
     async fn wait_for_change(&self, index: u64) {
         let query = format!("?recursive=true&wait=true&waitIndex={}", index + 1);
         if let Err(error) = self.request_once(Method::GET, &query, "").await {

@@ -6,16 +6,16 @@ use castd_actors::space::Space;
 
 use crate::config::Config;
 
-/// Space needed in addition to the store: for the WAL at the highest write rate, and for the
+/// Disk space needed in addition to the store. It covers the WAL at the highest write rate, and the
 /// checkpoint that is being written.
 const WORK_BYTES: u64 = 384 << 20;
 /// Additional space needed for a start: a new WAL segment and a checkpoint.
 const START_BYTES: u64 = 128 << 20;
 
-/// The texts of ENOSPC and EDQUOT, in lower case.
+/// The error messages of ENOSPC and EDQUOT, in lower case.
 const FULL_DISK_TEXTS: [&str; 2] = ["no space left on device", "quota exceeded"];
 
-/// The directories of a member.
+/// Measures the free disk space for a member's store and WAL directories.
 #[derive(Clone, Debug)]
 pub(super) struct DiskSpace {
     snap_dir: PathBuf,
@@ -27,15 +27,16 @@ impl DiskSpace {
         Self { snap_dir: config.snap_dir(), wal_dir: config.wal_dir() }
     }
 
-    /// The file systems of the store and of the log, which may be the same.
+    /// The space on the store's file system and on the WAL's file system, named `store` and `log`.
+    /// Both may be the same file system.
     pub(super) fn spaces(&self) -> impl Iterator<Item = (&'static str, Space)> {
         let dirs = [("store", &self.snap_dir), ("log", &self.wal_dir)];
         dirs.into_iter().filter_map(|(name, dir)| Some((name, space(dir)?)))
     }
 
-    /// Warns if the disk would be full before the store reaches its quota. Block files are
-    /// rewritten only when half of their bytes are unused, so they take up to twice the size of the
-    /// store.
+    /// Warns if the disk would be full before the store reaches its quota. The store's files can
+    /// take twice the quota, because a block file is rewritten only once half of its bytes are
+    /// unused.
     pub(super) fn check_quota(&self, quota_bytes: Option<u64>) {
         let (Some(quota), Some(free)) = (quota_bytes, free_bytes(&self.snap_dir)) else { return };
         let needed = quota.saturating_mul(2).saturating_add(WORK_BYTES);
@@ -59,9 +60,11 @@ impl DiskSpace {
                 "the disk of the {name} has no free inodes, and no data is lost: remove other files from it"
             ));
         }
-        // A start writes the replayed WAL entries into a checkpoint, so it needs their size again.
+        // A start replays the WAL and writes its entries into a checkpoint, so it needs as much
+        // free space as the WAL takes.
         let needed_mib = (files_bytes(&self.wal_dir) + START_BYTES).div_ceil(1 << 20);
         let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
+        // Name the directory with the least free space.
         let (free, dir) = dirs.into_iter().min()?;
         Some(format!(
             "the disk of {} is full, and no data is lost: it has {} MiB free, and the member starts \
@@ -72,8 +75,8 @@ impl DiskSpace {
     }
 }
 
-/// The space on the file system of `dir`, which need not exist yet. `None` if the file system
-/// reports no size.
+/// The space on the file system of `dir`, or of its nearest ancestor if `dir` does not exist yet.
+/// `None` if the file system reports no size.
 fn space(dir: &Path) -> Option<Space> {
     dir.ancestors().find_map(|dir| Space::of(dir).ok())?
 }

@@ -18,8 +18,9 @@ pub struct FileError {
     pub(super) source: io::Error,
 }
 
-/// Resolves the symbolic links in the path of a directory, so that a sibling of the result is on
-/// the directory's file system.
+/// Resolves the symbolic links in the path `dir`. A sibling of the resolved path is next to the
+/// real directory, whereas a sibling of a link could be on another file system. Returns `dir`
+/// unchanged if it does not exist.
 pub(super) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
     match dir.canonicalize() {
         Err(error) if is_missing(&error) => Ok(dir.to_path_buf()),
@@ -35,7 +36,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool, FileError> {
     }
 }
 
-/// The paths that exist.
+/// Returns only the `paths` that exist.
 pub(crate) fn existing<P: AsRef<Path>>(
     paths: impl IntoIterator<Item = P>,
 ) -> Result<Vec<P>, FileError> {
@@ -59,6 +60,7 @@ pub(super) fn create_file(path: &Path) -> Result<(), FileError> {
 
 /// The sibling of `dir` whose name has `extension` appended: `wal` becomes `wal.etcd`.
 pub(super) fn beside(dir: &Path, extension: &str) -> PathBuf {
+    // `components` drops a trailing slash.
     let mut name = dir.components().as_path().as_os_str().to_owned();
     name.push(extension);
     name.into()
@@ -75,16 +77,20 @@ pub(super) fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String
     Ok(names)
 }
 
-/// Moves files durably, without overwriting any. If one directory is inside the other, the order of
-/// the moves keeps the newest WAL files in the outer directory. So etcd never finds a WAL whose end
-/// is missing.
+/// Durably moves the files that pass `is_wanted` from the directory `from` to the directory `to`.
+/// Never overwrites a file.
+///
+/// If one directory is inside the other, files move inwards oldest first, and outwards newest
+/// first. An interrupted move thus leaves the newest WAL files in the outer directory, so etcd
+/// never finds a WAL there whose end is missing.
 pub(super) fn move_files(
     from: &Path,
     to: &Path,
     is_wanted: fn(&str) -> bool,
 ) -> Result<(), FileError> {
     let mut names = list(from, is_wanted)?;
-    if from.starts_with(to) {
+    let is_moving_outwards = from.starts_with(to);
+    if is_moving_outwards {
         names.reverse();
     }
     for name in names {
@@ -95,8 +101,11 @@ pub(super) fn move_files(
     Ok(())
 }
 
-/// Moves a file or a directory, without overwriting a file. overlayfs cannot rename a directory of
-/// a lower layer. Such a directory moves file by file, and a repeated call continues that move.
+/// Moves a file or a directory. Does nothing if `from` is a file and `to` already exists.
+///
+/// If a directory cannot be renamed, it is moved file by file. That happens on overlayfs, for a
+/// directory in a lower layer. If such a move is interrupted, calling this function again completes
+/// it.
 pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
     let is_dir = from.symlink_metadata().map_err(failed("look for", from))?.is_dir();
     if !exists(to)? {
@@ -113,7 +122,7 @@ pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Removes a file or directory durably, if it exists.
+/// Durably removes `path` with the function `remove`, if `path` exists.
 pub(super) fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result<(), FileError> {
     if exists(path)? {
         remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path))
@@ -122,11 +131,13 @@ pub(super) fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result
     }
 }
 
+/// Renames durably, by syncing the parent directory of `to`.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     fs::rename(from, to).map_err(failed("rename", from))?;
     sync_parent(to).map_err(failed("sync", to))
 }
 
+/// Returns a function for `map_err` that adds `action` and `path` to an I/O error.
 pub(super) fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> FileError {
     let path = path.to_path_buf();
     move |source| FileError { action, path: path.clone(), source }

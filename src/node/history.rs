@@ -9,25 +9,27 @@ use crate::config::AutoCompaction;
 
 /// The growth rate is measured over this period.
 const WINDOW: Duration = Duration::from_secs(3600);
-/// A store smaller than its quota divided by this number gets no prediction: a client that
-/// compacts, such as Kubernetes, may not have begun.
-const STORED_SHARE_MIN: u64 = 20;
-/// Periodic compaction first runs after the retention. Its interval is then the retention, but at
-/// most this long.
+/// No prediction is made while the store is smaller than its quota divided by this number. A client
+/// that runs the compactions, such as Kubernetes, may not have started them yet.
+const SMALL_STORE_DIVISOR: u64 = 20;
+/// The longest interval between periodic compactions. The first compaction runs once the retention
+/// time has passed. Later compactions repeat at the retention time or at this interval, whichever
+/// is shorter.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
-/// Twice the interval of `--auto-compaction-mode=revision`.
-const BY_REVISION_WITHIN: Duration = Duration::from_secs(600);
-/// The next compaction is overdue no sooner than this long after the previous compaction.
-const AGAIN_WITHIN: Duration = Duration::from_secs(60);
-/// A member that starts on compacted data does not know the interval of the compactions. The member
-/// waits this long for each of the first two compactions. Meanwhile it makes a prediction only if
-/// the quota would be reached within [`BY_REVISION_WITHIN`].
+/// How long to wait for a compaction with `--auto-compaction-mode=revision`: twice the interval of
+/// that mode.
+const REVISION_MODE_WAIT: Duration = Duration::from_secs(600);
+/// The minimum time after a compaction before the next compaction counts as overdue.
+const COMPACTION_WAIT_MIN: Duration = Duration::from_secs(60);
+/// How long to wait for a compaction while the interval between compactions is unknown. That is the
+/// case after a start on already compacted data, until two compactions have been seen. During this
+/// wait, a prediction is made only if the quota would be reached within [`REVISION_MODE_WAIT`].
 const UNKNOWN_INTERVAL_MAX: Duration = Duration::from_secs(2 * 3600);
-/// Writes count as ended if there was none for this long, and none in the newer half of the
-/// samples.
+/// Writing counts as ended if the revision has not changed during the newer half of the samples,
+/// and that half spans at least this long.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The store at one moment.
+/// A sample of the store's size and revisions at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Size {
     at: Instant,
@@ -51,8 +53,9 @@ impl Size {
         }
     }
 
-    /// Whether compactions have removed at least half as many revisions as were written since
-    /// `first`. Smaller compactions do not stop the growth.
+    /// Whether compactions since the sample `first` have removed at least half as many revisions as
+    /// were written in that time. Smaller compactions are ignored, because they do not stop the
+    /// growth.
     fn is_compacted_since(&self, first: &Self) -> bool {
         let removed = self.compact_revision - first.compact_revision;
         removed > 0 && 2 * removed >= self.revision - first.revision
@@ -67,7 +70,7 @@ pub(super) struct History {
     automatic_within: Duration,
     /// When the last compaction was seen. Before any compaction, the time of the first sample.
     compacted: Option<Instant>,
-    /// The time after which the next compaction is overdue.
+    /// How long after the last compaction the next compaction becomes overdue.
     expected_within: Duration,
     /// Number of compactions that must be seen before their interval is known.
     compactions_to_learn: u8,
@@ -80,9 +83,9 @@ impl History {
         let within = match mode {
             AutoCompaction::Off => Duration::ZERO,
             AutoCompaction::Periodic(retention) => {
-                retention.saturating_add(retention.min(PERIOD_MAX) + AGAIN_WITHIN)
+                retention.saturating_add(retention.min(PERIOD_MAX) + COMPACTION_WAIT_MIN)
             }
-            AutoCompaction::Revision(_) => BY_REVISION_WITHIN,
+            AutoCompaction::Revision(_) => REVISION_MODE_WAIT,
         };
         Self {
             quota_bytes,
@@ -94,15 +97,21 @@ impl History {
         }
     }
 
+    /// Adds the sample `now`, and drops samples older than [`WINDOW`]. If a compaction has
+    /// happened, drops all earlier samples, and updates when the next compaction is expected.
     pub(super) fn record(&mut self, now: Size) {
-        if self.compacted.is_none() && now.compact_revision > 0 {
+        let is_first_sample = self.compacted.is_none();
+        if is_first_sample && now.compact_revision > 0 {
+            // The data was compacted before this start, at an unknown interval. Measuring that
+            // interval takes two compactions.
             self.compactions_to_learn = 2;
         }
         let compacted = self.compacted.get_or_insert(now.at);
         if self.sizes.front().is_some_and(|first| now.is_compacted_since(first)) {
             let interval = now.at - *compacted;
             *compacted = now.at;
-            self.expected_within = (2 * interval).max(AGAIN_WITHIN).max(self.automatic_within);
+            self.expected_within =
+                (2 * interval).max(COMPACTION_WAIT_MIN).max(self.automatic_within);
             self.compactions_to_learn = self.compactions_to_learn.saturating_sub(1);
             self.sizes.clear();
         }
@@ -112,8 +121,8 @@ impl History {
         self.sizes.push_back(now);
     }
 
-    /// The seconds until the quota is reached. `None` if history does not grow, or a compaction is
-    /// expected sooner.
+    /// Predicts the number of seconds until the quota is reached. Returns `None` if history is not
+    /// growing, or if a compaction is expected before then.
     pub(super) fn seconds_to_quota(&self, now: Size) -> Option<f64> {
         let quota = self.quota_bytes?;
         let first = self.sizes.front()?;
@@ -122,21 +131,23 @@ impl History {
         }
         let growth = now.bytes_in_use - first.bytes_in_use;
         let new_keys = now.keys.saturating_sub(first.keys);
-        let is_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
+        // The growth is mostly history if fewer than half of the new revisions have added a key.
+        let is_mostly_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
         let middle = self.sizes.get(self.sizes.len() / 2)?;
-        let has_ended = middle.revision == now.revision && now.at - middle.at >= PAUSE_MAX;
-        let is_small = now.bytes < quota / STORED_SHARE_MIN;
-        if !is_history || has_ended || is_small || now.is_compacted_since(first) {
+        let has_writing_ended = middle.revision == now.revision && now.at - middle.at >= PAUSE_MAX;
+        let is_small = now.bytes < quota / SMALL_STORE_DIVISOR;
+        if !is_mostly_history || has_writing_ended || is_small || now.is_compacted_since(first) {
             return None;
         }
         let left_bytes = quota.saturating_sub(now.bytes);
         let seconds = (now.at - first.at).as_secs_f64() * left_bytes as f64 / growth as f64;
         let waited = now.at - self.compacted?;
         let until_compaction = if self.compactions_to_learn > 0 && waited < UNKNOWN_INTERVAL_MAX {
-            Some(BY_REVISION_WITHIN)
+            Some(REVISION_MODE_WAIT)
         } else {
             self.expected_within.checked_sub(waited)
         };
+        // `until_compaction` is `None` if the compaction is already overdue.
         let fills_first = until_compaction.is_none_or(|until| seconds < until.as_secs_f64());
         fills_first.then_some(seconds)
     }
@@ -146,8 +157,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// The prediction after `seconds` in which one byte a second was written, with a quota of
-    /// 10,000.
+    /// Simulates a store with a quota of 10,000 bytes that grows by one byte per second, and
+    /// returns the prediction after `seconds`. `change` can alter each sample.
     fn predict(mode: AutoCompaction, seconds: u64, change: fn(u64, &mut Size)) -> Option<f64> {
         let start = Instant::now();
         let mut history = History::new(Some(10_000), mode);

@@ -1,18 +1,18 @@
 //! Replaces castd's files in a data directory by files for etcd: the reverse of `migration`.
 //!
 //! The directories `wal` and `snap` stay where they are, and nothing outside them has to be
-//! writable:
+//! writable. The export takes these steps:
 //!
 //! 1. etcd's files are written into `wal.export` and `snap.export`.
 //! 2. `snap.export` becomes `snap.exported`. This rename commits the export. After an interruption,
 //!    the next export or start of castd rolls back an uncommitted export, and completes a committed
 //!    export.
-//! 3. castd's files move into `wal.keeping` and `snap.keeping`, together with the old etcd files
-//!    that a migration has kept.
-//! 4. etcd's files move to their places: the database first, the log last. Until then etcd cannot
-//!    start.
-//! 5. The kept directories are named `wal.castd` and `snap.castd`. They move next to `wal` and
-//!    `snap`, where the file system allows it.
+//! 3. castd's files move into `wal.keeping` and `snap.keeping`. So do any old etcd files that an
+//!    earlier migration has kept.
+//! 4. The new etcd files move into `snap` and `wal`: the database first, the WAL last. etcd cannot
+//!    start before this step is complete.
+//! 5. `wal.keeping` and `snap.keeping` are renamed to `wal.castd` and `snap.castd`. They move next
+//!    to `wal` and `snap` if the file system allows it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,11 +24,11 @@ use super::exchange::{
     rename, resolve,
 };
 
-/// A placeholder in the WAL directory. It keeps etcd from starting as a new member while the
-/// directory has no WAL.
+/// The name of a placeholder file in the WAL directory. While the directory has no real WAL, this
+/// file keeps etcd from starting as a new member.
 const GUARD: &str = "castd-export.wal";
 
-/// The subdirectory of `snap` that has etcd's files, once they are complete.
+/// The subdirectory of `snap` that holds the exported etcd files once they are completely written.
 const READY: &str = "snap.exported";
 
 /// Why the files cannot be exchanged.
@@ -45,20 +45,24 @@ pub enum ExportError {
     File(#[from] FileError),
 }
 
-/// The directory `wal` or `snap`, and the directories for the exchange of its files.
+/// One of the directories `wal` and `snap`. Provides the paths of the working directories through
+/// which its files are exchanged.
 struct Directory {
     path: PathBuf,
     name: &'static str,
-    /// Whether the parent directory belongs to the member, too.
+    /// Whether the parent directory also belongs to the member, so that kept files may be placed
+    /// there.
     may_use_parent: bool,
 }
 
 impl Directory {
+    /// The path of a working directory inside this directory: `.export` gives `wal/wal.export`.
     fn inside(&self, extension: &str) -> PathBuf {
         self.path.join(format!("{}{extension}", self.name))
     }
 
-    /// The possible paths of a directory with kept files, in order of preference.
+    /// The possible paths of the directory that has `extension` and holds kept files: next to this
+    /// directory (preferred), or inside it.
     fn places(&self, extension: &str) -> impl Iterator<Item = PathBuf> + use<> {
         let outer = self.may_use_parent.then(|| beside(&self.path, extension));
         outer.into_iter().chain([self.inside(extension)])
@@ -68,7 +72,8 @@ impl Directory {
     fn keep(&self, is_of_castd: fn(&str) -> bool) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
         move_files(&self.path, &keeping, is_of_castd)?;
-        // The files that an earlier migration has kept would block the next migration.
+        // Also move the etcd files that an earlier migration has kept, because they would block the
+        // next migration.
         for migrated in existing(self.places(".etcd"))? {
             if let Err(error) = move_entry(&migrated, &keeping.join(format!("{}.etcd", self.name)))
             {
@@ -78,8 +83,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Step 5: gives the directory with the kept files its final name. Files of earlier exports are
-    /// not replaced.
+    /// Step 5: renames the directory with the kept files to `<name>.castd`. If an earlier export
+    /// has taken that name, appends a number.
     fn name_kept_files(&self) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
         if !exists(&keeping)? {
@@ -101,8 +106,8 @@ impl Directory {
     }
 }
 
-/// The exchange in the directories of a stopped member. The caller holds the lock of the data
-/// directory.
+/// Exchanges the files in the directories of a stopped member. The caller must hold the lock of the
+/// data directory.
 pub(crate) struct InPlaceExport {
     snap: Directory,
     wal: Directory,
@@ -112,12 +117,13 @@ impl InPlaceExport {
     pub(crate) fn new(snap_dir: &Path, wal_dir: &Path) -> Result<Self, FileError> {
         let snap = resolve(snap_dir)?;
         let wal = resolve(wal_dir)?;
-        // The WAL directory may be the data directory itself, whose parent is not the member's.
+        // The WAL directory may be the data directory itself. Its parent then does not belong to
+        // the member.
         let wal = Directory { may_use_parent: !snap.starts_with(&wal), path: wal, name: "wal" };
         Ok(Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal })
     }
 
-    /// Checks that no export has stopped after step 2.
+    /// Fails if an export was committed, but was interrupted before all files were in place.
     pub(crate) fn check_complete(snap_dir: &Path) -> Result<(), ExportError> {
         if exists(&snap_dir.join(READY))? {
             Err(ExportError::Interrupted(snap_dir.to_path_buf()))
@@ -126,7 +132,8 @@ impl InPlaceExport {
         }
     }
 
-    /// Exchanges the files. `write` gets the directories for etcd's database and for its log.
+    /// Runs the export. `write` must write etcd's database into the first directory that it is
+    /// given, and etcd's WAL into the second.
     pub(crate) fn run<E: From<ExportError>>(
         &self,
         write: impl FnOnce((&Path, &Path)) -> Result<(), E>,
@@ -139,13 +146,14 @@ impl InPlaceExport {
             let committed = rename(&snap, &self.snap.path.join(READY));
             written = committed.map_err(|error| E::from(ExportError::File(error)));
         }
-        // Clean up even after an error, to free the space on a full disk.
+        // `recover` completes a committed export. After an error it removes the partial files
+        // instead, which frees their space if the disk is full.
         let recovered = self.recover();
         written?;
         Ok(recovered?)
     }
 
-    /// Completes or undoes an export that has begun.
+    /// Completes a committed export, or removes the files of an uncommitted export.
     pub(crate) fn recover(&self) -> Result<(), ExportError> {
         if exists(&self.snap.path.join(READY))? {
             self.finish()?;
@@ -156,7 +164,8 @@ impl InPlaceExport {
         Ok(())
     }
 
-    /// Steps 3 to 5.
+    /// Completes a committed export (steps 3 to 5): moves castd's files aside, and etcd's files
+    /// into place. Can be repeated after an interruption.
     fn finish(&self) -> Result<(), ExportError> {
         let Self { snap, wal } = self;
         let ready = snap.path.join(READY);
@@ -164,6 +173,8 @@ impl InPlaceExport {
         if !exists(&log)? {
             return Err(ExportError::Interrupted(snap.path.clone()));
         }
+        // If the database has left `ready`, an interrupted run has already moved castd's files
+        // aside.
         if exists(&ready.join("db"))? {
             create_file(&wal.path.join(GUARD))?;
             wal.keep(|name| {

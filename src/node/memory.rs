@@ -1,12 +1,16 @@
-//! The memory that the process may use, and when freed memory is returned.
+//! Finds the memory limit of the process, and schedules when freed memory is returned to the
+//! operating system.
 
 use std::time::Duration;
 
 use super::control_groups::control_groups;
 use crate::metrics::Memory;
 
-/// When freed memory is returned to the system. Until then it counts against the memory limit, but
-/// not against the budgets of the queues. So purges become more frequent as less memory is left.
+/// Schedules purges, in which the allocator returns freed memory to the operating system.
+///
+/// Until it is purged, freed memory still counts against the process's memory limit, although the
+/// budgets of the queues no longer count it. Purges therefore become more frequent as the process
+/// nears its limit.
 #[derive(Debug)]
 pub struct PurgeSchedule {
     limit_bytes: Option<u64>,
@@ -15,7 +19,7 @@ pub struct PurgeSchedule {
 impl PurgeSchedule {
     const PAUSE_MIN: Duration = Duration::from_millis(5);
     const PAUSE_MAX: Duration = Duration::from_millis(500);
-    /// An upper bound of what a member allocates in a millisecond.
+    /// An upper bound on the bytes that a member allocates per millisecond.
     const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
     /// The schedule for the memory limit of this process.
@@ -28,10 +32,12 @@ impl PurgeSchedule {
         Memory::now().map_or(Self::PAUSE_MAX, |memory| self.pause_at(memory.anonymous))
     }
 
+    /// The time until the next purge at this memory use: roughly the shortest time in which the
+    /// member could allocate all remaining memory.
     fn pause_at(&self, used_bytes: u64) -> Duration {
         let left_bytes = self.limit_bytes.unwrap_or(u64::MAX).saturating_sub(used_bytes);
-        // With over three quarters of its memory left, a member purges rarely, even under a small
-        // limit.
+        // While over three quarters of the limit are free, purge rarely. Without this rule, a small
+        // limit would cause frequent purges even in an idle member.
         if left_bytes / 3 > used_bytes {
             return Self::PAUSE_MAX;
         }
@@ -40,7 +46,8 @@ impl PurgeSchedule {
     }
 }
 
-/// The memory that the process may use.
+/// The memory that the process may use: the lowest cgroup limit or the machine's total memory,
+/// whichever is less.
 pub(crate) fn limit_bytes() -> Option<u64> {
     let of_groups = control_groups().into_iter().filter_map(|group| group.limit_bytes());
     of_groups.chain(machine_bytes("MemTotal:")).min()
@@ -52,6 +59,7 @@ pub(super) fn available_bytes() -> Option<u64> {
     of_groups.chain(machine_bytes("MemAvailable:")).min()
 }
 
+/// Reads a field of `/proc/meminfo`, in bytes.
 fn machine_bytes(field: &str) -> Option<u64> {
     let info = std::fs::read_to_string("/proc/meminfo").ok()?;
     let value = info.lines().find_map(|line| line.strip_prefix(field))?;

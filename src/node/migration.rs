@@ -1,15 +1,15 @@
-//! Replaces the files of etcd in a data directory by castd's.
+//! Converts etcd's files in a data directory into castd's files.
 //!
-//! The directories `wal` and `snap` stay where they are, as each may be a mount point, a link or
-//! the data directory itself. Their files are exchanged through directories inside them:
+//! The directories `wal` and `snap` stay where they are, because each may be a mount point, a link
+//! or the data directory itself. Their files are exchanged through subdirectories, in these steps:
 //!
 //! 1. castd's files are written into `wal.import` and `snap.import`.
 //! 2. etcd's log moves into `wal.etcd`. From then on etcd cannot start, and so cannot write data
 //!    that the import lacks.
 //! 3. `snap.import` becomes `snap.ready`. This rename commits the migration. After an interruption,
 //!    the next start rolls back an uncommitted migration, and completes a committed migration.
-//! 4. etcd's other files move into `snap.etcd`, and castd's files to their places.
-//! 5. `wal.etcd` and `snap.etcd` move next to `wal` and `snap`, where the file system allows it.
+//! 4. etcd's other files move into `snap.etcd`, and castd's files move into `wal` and `snap`.
+//! 5. `wal.etcd` and `snap.etcd` move next to `wal` and `snap` if the file system allows it.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,7 +30,7 @@ use super::exchange::{
 };
 use super::in_place_export::{ExportError, InPlaceExport};
 
-/// Why the files of etcd cannot be replaced. Nothing has changed then.
+/// Why etcd's files cannot be replaced. A failed migration loses no data.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
     /// etcd's files cannot be read.
@@ -60,7 +60,7 @@ pub enum MigrationError {
     /// A migration was interrupted, and cannot be completed with these settings.
     #[error("the migration in {0} was interrupted: start castd with the same flags as before")]
     Interrupted(PathBuf),
-    /// An export in place was interrupted, and is not completed.
+    /// An interrupted `castutl export --in-place` has not been completed.
     #[error(transparent)]
     Export(#[from] ExportError),
     /// A file operation failed.
@@ -81,17 +81,20 @@ impl From<FileError> for MigrationError {
     }
 }
 
-/// A placeholder in the WAL directory. It keeps etcd from starting as a new member while its WAL is
-/// moved away.
+/// The name of a placeholder file in the WAL directory. While the real WAL is moved away, this file
+/// keeps etcd from starting as a new member.
 const GUARD: &str = "castd-migration.wal";
 
-/// The subdirectory of `snap` that has castd's files, once they are complete.
+/// The subdirectory of `snap` that holds castd's files once they are completely written.
 const READY: &str = "snap.ready";
 
-/// The directory `wal` or `snap`, and the directories for the exchange of its files.
+/// One of the directories `wal` and `snap`, with the subdirectories through which its files are
+/// exchanged.
 struct Directory {
     path: PathBuf,
+    /// The subdirectory into which castd's files are written.
     import: PathBuf,
+    /// The subdirectory into which etcd's files are moved.
     kept: PathBuf,
 }
 
@@ -115,10 +118,10 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let snap = Directory::new(snap_dir, "snap")?;
     let wal = Directory::new(wal_dir, "wal")?;
     let database = snap_dir.join("db");
-    if !has_member(snap_dir)? {
-        let has_others =
+    if !has_etcd_database(snap_dir)? {
+        let has_only_snapshots =
             !has_checkpoint(snap_dir)? && !list(snap_dir, is_etcd_snapshot)?.is_empty();
-        return if has_others { Err(MigrationError::Missing(database)) } else { Ok(()) };
+        return if has_only_snapshots { Err(MigrationError::Missing(database)) } else { Ok(()) };
     }
     if !has_etcd_data(snap_dir)? || has_never_started(snap_dir, wal_dir)? {
         tracing::info!(path = %database.display(), "ignoring the empty database of etcd");
@@ -139,14 +142,14 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     Ok(())
 }
 
-/// Completes or undoes an interrupted migration or export. Returns the lock of etcd's database, if
-/// there is one.
+/// Completes or undoes an interrupted migration or export. If etcd's database exists, returns it as
+/// a locked file, which keeps etcd from starting until it is dropped.
 pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
     InPlaceExport::new(snap_dir, wal_dir)?.recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
     let snap = Directory::new(snap_dir, "snap")?;
     let wal = Directory::new(wal_dir, "wal")?;
-    let lock = if has_member(snap_dir)? { Some(lock_database(snap_dir)?) } else { None };
+    let lock = if has_etcd_database(snap_dir)? { Some(lock_database(snap_dir)?) } else { None };
     if exists(&snap.path.join(READY))? {
         finish(&snap, &wal)?;
     }
@@ -165,17 +168,18 @@ pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(),
     }
 }
 
-/// Whether the directory is still etcd's. An etcd that is started on castd's files fails, and
-/// leaves an unused database, which does not count.
+/// Whether the directory holds etcd's data that has not been migrated yet. An unused database next
+/// to castd's files does not count: etcd leaves such a database when it is started on castd's files
+/// and fails.
 ///
 /// # Errors
-/// When the directory has data of both, or a migration or export was interrupted.
+/// When the directory has data of both etcd and castd, or a migration or export was interrupted.
 pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
     InPlaceExport::check_complete(snap_dir)?;
     if exists(&snap_dir.join(READY))? {
         return Err(MigrationError::Interrupted(snap_dir.to_path_buf()));
     }
-    let has_database = has_member(snap_dir)?;
+    let has_database = has_etcd_database(snap_dir)?;
     let has_checkpoint = has_checkpoint(snap_dir)?;
     if has_database && has_checkpoint && !has_unused_database(snap_dir)? {
         return Err(MigrationError::Both(snap_dir.to_path_buf()));
@@ -183,7 +187,7 @@ pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
     Ok(has_database && !has_checkpoint)
 }
 
-/// Logs which program can start after a failed migration or export.
+/// After a failed migration or export, logs whether etcd or castd can start on the data directory.
 pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
     const MOVING: &str = "the move from etcd is incomplete, and nothing is lost: only castd can start on it, \
                           with the same flags as before";
@@ -212,7 +216,7 @@ pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
     tracing::error!("{advice}");
 }
 
-fn has_member(snap_dir: &Path) -> Result<bool, FileError> {
+fn has_etcd_database(snap_dir: &Path) -> Result<bool, FileError> {
     exists(&snap_dir.join("db"))
 }
 
@@ -220,11 +224,12 @@ fn has_checkpoint(snap_dir: &Path) -> Result<bool, FileError> {
     exists(&snap_dir.join("manifest"))
 }
 
+/// Whether `name` is one of etcd's files in `snap`: the database, or a snapshot file.
 fn is_etcd_snapshot(name: &str) -> bool {
     name == "db" || name.contains(".snap")
 }
 
-/// Steps 1 to 3.
+/// Writes castd's files, moves etcd's WAL aside, and commits the migration (steps 1 to 3).
 fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     remove(&wal.import, |path| fs::remove_dir_all(path))?;
     let files = BlockFiles::for_import(&snap.import).map_err(failed("create", &snap.import))?;
@@ -236,12 +241,18 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     Ok(rename(&snap.import, &snap.path.join(READY))?)
 }
 
-/// Undoes steps 1 and 2, if they have begun and step 3 has not.
+/// Rolls back a migration that has begun but is not committed: puts etcd's WAL back, and removes
+/// castd's files.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    // `GUARD` without `snap.import` is left by a start with another `--wal-dir`.
+    // `snap.import` can be missing although `GUARD` exists: a start with a different `--wal-dir`
+    // removes `snap.import`, but does not see this WAL directory.
     let has_begun =
-        exists(&snap.import)? || (exists(&wal.path.join(GUARD))? && has_member(&snap.path)?);
-    if !has_begun || exists(&snap.path.join(READY))? || has_checkpoint(&snap.path)? {
+        exists(&snap.import)? || (exists(&wal.path.join(GUARD))? && has_etcd_database(&snap.path)?);
+    if !has_begun {
+        return Ok(());
+    }
+    let is_committed = exists(&snap.path.join(READY))? || has_checkpoint(&snap.path)?;
+    if is_committed {
         return Ok(());
     }
     if has_purged_gap(wal)? {
@@ -254,10 +265,12 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     Ok(remove(&snap.import, |path| fs::remove_dir_all(path))?)
 }
 
-/// Whether a WAL file is missing between the moved files and the remaining files. etcd can run
-/// after an interrupted move, and purge its oldest files. etcd would not start if the moved files
-/// were put back before such a gap.
+/// Whether the sequence numbers have a gap between the WAL files that were moved aside and those
+/// still in the WAL directory. A gap arises if etcd runs after an interrupted move and purges its
+/// oldest files. The moved files must then not be put back, because etcd does not start on a WAL
+/// with a gap.
 fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
+    // The name of a WAL file starts with its sequence number, in 16 hexadecimal digits.
     let sequences = |dir: &Path| -> Result<Vec<u64>, FileError> {
         let names = list(dir, |name| name.ends_with(".wal"))?;
         Ok(names.iter().filter_map(|name| u64::from_str_radix(name.get(..16)?, 16).ok()).collect())
@@ -270,7 +283,8 @@ fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
     Ok(first_left.saturating_sub(*last_moved) > 1)
 }
 
-/// Steps 4 and 5. Returns the directory that has etcd's database.
+/// Completes a committed migration (steps 4 and 5): moves etcd's remaining files aside, and castd's
+/// files into place. Returns the directory in which etcd's database is kept.
 fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> {
     let ready = snap.path.join(READY);
     if !exists(&wal.kept)? {
@@ -286,14 +300,16 @@ fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> 
         let target = beside(&dir.path, ".etcd");
         if fs::rename(&dir.kept, &target).is_ok() { target } else { dir.kept.clone() }
     };
-    // If the WAL directory is the data directory itself, its parent is not the member's.
+    // If the WAL directory is the data directory itself, its parent does not belong to the member,
+    // so the kept WAL stays inside.
     if !snap.path.starts_with(&wal.path) {
         move_beside(wal);
     }
     Ok(move_beside(snap))
 }
 
-/// Completes an interrupted migration of castd 0.1, which renames whole directories, `wal` first.
+/// Completes an interrupted migration that castd 0.1 began. That version renamed whole directories
+/// instead of moving files, first `wal` and then `snap`.
 fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let has_begun =
         exists(&beside(wal_dir, ".etcd"))? && has_checkpoint(&beside(snap_dir, ".import"))?;
@@ -312,8 +328,8 @@ fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), Mi
     Ok(())
 }
 
-/// Locks etcd's database, so that etcd cannot start. The lock is shared, because NFS grants an
-/// exclusive lock only on a file that is open for writing.
+/// Locks etcd's database, so that etcd cannot start. A shared lock is used, because the file is
+/// opened read-only, and NFS grants an exclusive lock only on a file that is open for writing.
 fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
     let path = snap_dir.join("db");
     let file = File::open(&path).map_err(failed("open", &path))?;

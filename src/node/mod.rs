@@ -1,7 +1,8 @@
-//! Runs a member: start, service and shutdown.
+//! Runs a member: starts it, lets it serve, and shuts it down.
 //!
-//! Owns: the lock of the data directory, the order of start and shutdown, signal handling.
-//! Starts the actor system, then the network services. Never: decides anything about data.
+//! Owns: the lock on the data directory, the order of the steps of start and shutdown, and signal
+//! handling. The actor system starts first, then the network services.
+//! Never: decides anything about the stored data.
 
 mod actor_settings;
 mod bootstrap;

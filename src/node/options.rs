@@ -12,17 +12,19 @@ use crate::config::{Config, ETCD_VERSION, MetricsDetail, TokenKind, Url};
 use crate::server::{Endpoint, ServerOptions};
 use crate::services::ServiceOptions;
 
+/// Builds the server's options from the configuration and from the budgets in `plan`.
+///
 /// # Errors
-/// When the host of a URL cannot be resolved, or a file with keys cannot be read.
+/// When the host of a listen URL cannot be resolved, or the key for JWT tokens cannot be loaded.
 pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptions, String> {
-    let bytes = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
-    let interval = config.keepalive.interval;
+    let to_usize = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
+    let keepalive_interval = config.keepalive.interval;
     Ok(ServerOptions {
         services: ServiceOptions {
             version: ETCD_VERSION.to_owned(),
-            max_request_bytes: bytes(config.max_request_bytes),
+            max_request_bytes: to_usize(config.max_request_bytes),
             budgets: plan.services,
-            max_txn_ops: bytes(config.max_txn_ops),
+            max_txn_ops: to_usize(config.max_txn_ops),
             election_timeout: config.election_timeout(),
             slow_request: config.warning_unary_request_duration,
             slow_apply: config.warning_apply_duration,
@@ -47,7 +49,7 @@ pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptio
         reuse_port: config.listen.reuse_port,
         stream_window_bytes: plan.stream_window_bytes,
         max_concurrent_streams: config.max_concurrent_streams,
-        keepalive_interval: (!interval.is_zero()).then_some(interval),
+        keepalive_interval: (!keepalive_interval.is_zero()).then_some(keepalive_interval),
         keepalive_timeout: config.keepalive.timeout,
         keepalive_min_time: config.keepalive.min_time,
         ..ServerOptions::default()
@@ -62,12 +64,13 @@ fn tokens(kind: &TokenKind) -> Result<Tokens, String> {
     })
 }
 
+/// Converts listen URLs to the endpoints to bind. One URL may resolve to several endpoints.
 fn endpoints(urls: &[Url]) -> Result<Vec<Endpoint>, String> {
     let mut all = Vec::new();
     for url in urls {
         let endpoints = match url.socket_path() {
             Some(path) => vec![Endpoint::Unix(path)],
-            None => tcp(url)?,
+            None => tcp_endpoints(url)?,
         };
         for endpoint in endpoints {
             all.push(if url.scheme().is_tls() {
@@ -80,9 +83,10 @@ fn endpoints(urls: &[Url]) -> Result<Vec<Endpoint>, String> {
     Ok(all)
 }
 
-/// The local addresses of a URL's host. `localhost` may resolve to an IPv4 and an IPv6 address, and
-/// some containers lack one of them.
-fn tcp(url: &Url) -> Result<Vec<Endpoint>, String> {
+/// Resolves the host of a listen URL, and keeps only the addresses that this machine has. For
+/// example, `localhost` may resolve to an IPv4 and an IPv6 address, but some containers have only
+/// one of the two.
+fn tcp_endpoints(url: &Url) -> Result<Vec<Endpoint>, String> {
     let port = url.port().unwrap_or_default();
     let failed = |reason: &str| format!("cannot listen on {}: {reason}", url.as_str());
     let addresses = (castd_tls::decode_zone(url.host()), port)
@@ -96,8 +100,8 @@ fn tcp(url: &Url) -> Result<Vec<Endpoint>, String> {
     Ok(retain_local(addresses).into_iter().map(Endpoint::Tcp).collect())
 }
 
-/// Removes addresses that this host does not have. Keeps all if none is local, so that binding
-/// them reports the error.
+/// Removes the addresses that this machine does not have. If it has none of the addresses, all are
+/// kept, so that the later attempt to bind them fails with a useful error.
 fn retain_local(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     if addresses.iter().any(is_local) {
         addresses.retain(is_local);
@@ -105,14 +109,12 @@ fn retain_local(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses
 }
 
+/// Whether this machine has the IP address. Tests this by binding a UDP socket to the address.
 fn is_local(address: &SocketAddr) -> bool {
-    let absent = [Errno::ADDRNOTAVAIL, Errno::AFNOSUPPORT];
-    match UdpSocket::bind((address.ip(), 0)) {
-        Ok(_) => true,
-        Err(error) => {
-            !absent.iter().any(|absent| error.raw_os_error() == Some(absent.raw_os_error()))
-        }
-    }
+    let Err(error) = UdpSocket::bind((address.ip(), 0)) else { return true };
+    let has_code = |errno: Errno| error.raw_os_error() == Some(errno.raw_os_error());
+    let is_address_missing = has_code(Errno::ADDRNOTAVAIL) || has_code(Errno::AFNOSUPPORT);
+    !is_address_missing
 }
 
 #[cfg(test)]
@@ -122,7 +124,7 @@ mod tests {
     #[test]
     fn foreign_addresses_are_removed_unless_all_are_foreign() {
         let local: SocketAddr = "127.0.0.1:2380".parse().unwrap();
-        // Reserved for documentation.
+        // This address is reserved for documentation, so the test machine does not have it.
         let foreign: SocketAddr = "192.0.2.1:2380".parse().unwrap();
         assert_eq!(retain_local(vec![foreign, local]), [local]);
         assert_eq!(retain_local(vec![foreign]), [foreign], "binding it must fail with its name");

@@ -1,7 +1,8 @@
-//! Lets root create files in a member's directory that belong to the member's user.
+//! When root runs a command on a member's directory, makes the new files belong to the user that
+//! the member runs as.
 //!
-//! A `chown` afterwards would not be enough: an interrupted command would leave files that the
-//! member cannot use.
+//! Running `chown` at the end would not be enough: an interrupted command would leave files that
+//! belong to root, and that the member cannot use.
 
 use std::marker::PhantomData;
 use std::os::unix::fs::MetadataExt;
@@ -13,16 +14,22 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::exchange::{FileError, failed, is_missing};
 
-/// Until this is dropped, new files of the calling thread get the owner and group of a member's
-/// files.
+const ROOT_UID: u32 = 0;
+
+/// While this guard exists, files that the calling thread creates get the same owner and group as
+/// the member's existing files.
 #[derive(Debug)]
 pub(crate) struct AsOwner {
+    /// Makes the guard `!Send`, because it must be dropped on the thread that created it.
     _same_thread: PhantomData<*const ()>,
 }
 
 impl AsOwner {
-    /// Switches to the owner of `dir`, the member's directory `snap`. Returns `None` if `dir` is
-    /// missing, if `dir` and its data belong to root, or if the caller is not root.
+    /// Makes the calling thread create files as the owner of the member's data. `dir` is the
+    /// member's `snap` directory.
+    ///
+    /// Returns `None` and changes nothing if `dir` is missing, if `dir` and its data belong to
+    /// root, or if the process is not root or lacks the capabilities to switch users.
     pub(crate) fn of(dir: &Path) -> Result<Option<Self>, FileError> {
         Self::switch(dir).map_err(failed("act as the owner of", dir))
     }
@@ -32,9 +39,9 @@ impl AsOwner {
             return Ok(None);
         }
         let Some(owner) = find_owner(dir)? else { return Ok(None) };
-        let rights = capabilities(None)?;
+        let original_capabilities = capabilities(None)?;
         let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::DAC_OVERRIDE;
-        if !rights.effective.contains(needed) {
+        if !original_capabilities.effective.contains(needed) {
             tracing::warn!(
                 "new files will belong to root: afterwards run 'chown -R {}:{}' on the data and WAL directories",
                 owner.uid(),
@@ -42,11 +49,12 @@ impl AsOwner {
             );
             return Ok(None);
         }
-        let switched = Self { _same_thread: PhantomData };
+        let guard = Self { _same_thread: PhantomData };
         set_file_system_ids(owner.uid(), owner.gid());
-        // Changing the file system user has dropped root's access to all files.
-        set_capabilities(None, rights)?;
-        Ok(Some(switched))
+        // When the file system user changes, Linux drops the capabilities that let root access all
+        // files. Restore them.
+        set_capabilities(None, original_capabilities)?;
+        Ok(Some(guard))
     }
 }
 
@@ -56,12 +64,13 @@ impl Drop for AsOwner {
     }
 }
 
-/// Finds a file of the member whose owner is not root. The files come first, because the directory
-/// itself may belong to root and to the member's group.
+/// Returns the metadata of the first of `dir/manifest`, `dir/db` and `dir` that does not belong to
+/// root. The files are checked before the directory, because the directory may belong to root and
+/// give the member access only through its group.
 fn find_owner(dir: &Path) -> io::Result<Option<fs::Metadata>> {
     for path in [&dir.join("manifest"), &dir.join("db"), dir] {
         match fs::metadata(path) {
-            Ok(owner) if owner.uid() != 0 => return Ok(Some(owner)),
+            Ok(metadata) if metadata.uid() != ROOT_UID => return Ok(Some(metadata)),
             Err(error) if !is_missing(&error) => return Err(error),
             _ => {}
         }
@@ -70,7 +79,7 @@ fn find_owner(dir: &Path) -> io::Result<Option<fs::Metadata>> {
 }
 
 fn set_file_system_ids(user: u32, group: u32) {
-    // SAFETY: both calls take only numbers, and change only the calling thread.
+    // SAFETY: both calls take only integer arguments, and affect only the calling thread.
     unsafe {
         libc::setfsgid(group);
         libc::setfsuid(user);

@@ -12,19 +12,19 @@ use super::migration::has_etcd_data;
 use super::remote::{self, Requests};
 use crate::config::{Config, Url};
 
-/// A peer that does not answer in this time counts as stopped. The peer transport checks that peer
-/// again when it connects.
+/// Timeout for asking a peer which program it runs. A peer that does not answer in time is assumed
+/// to be stopped, and is checked later, when the peer transport connects to it.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why castd cannot work with a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// No member of the cluster answers at the peer's URLs.
+    /// At each of the peer's URLs, either nothing answers or the answer comes from another cluster.
     #[error("member {id} does not answer: {reason}")]
     Unreachable {
         /// The member.
         id: MemberId,
-        /// The failure at the member's last URL.
+        /// Why the request to the last of the member's URLs failed.
         reason: String,
     },
     /// The peer runs an etcd version outside of 3.5 to 3.7.
@@ -42,7 +42,8 @@ pub enum PeerError {
     },
 }
 
-/// The program of a member of this cluster, and the URL at which it answers.
+/// Asks `member` whether it runs castd or etcd, trying its peer URLs in order. Returns the program,
+/// and the URL that answered.
 pub(super) async fn identify(
     cluster_id: ClusterId,
     member: &MemberInfo,
@@ -55,6 +56,7 @@ pub(super) async fn identify(
             Err(error) => format!("{url}: {error}"),
             Ok(cluster) if cluster.id != cluster_id => format!("{url} belongs to another cluster"),
             Ok(cluster) if cluster.is_castd => return Ok((Program::Castd, url)),
+            // The member runs etcd. Find out which release.
             Ok(_) => match remote::versions(&[url.to_string()], options).await {
                 None => format!("{url} reports no version"),
                 Some(versions) => {
@@ -69,7 +71,8 @@ pub(super) async fn identify(
     Err(PeerError::Unreachable { id, reason })
 }
 
-/// Checks that none of these members runs an unsupported version.
+/// Checks that none of `members` runs an unsupported etcd version. Members that do not answer pass
+/// the check.
 pub(super) async fn check_programs(
     cluster_id: ClusterId,
     members: impl Iterator<Item = &MemberInfo>,
@@ -85,7 +88,8 @@ pub(super) async fn check_programs(
     Ok(())
 }
 
-/// Checks the peers of a data directory that is still etcd's.
+/// If the data directory is still in etcd's format, reads the member list from it, and checks that
+/// no peer runs an unsupported etcd version.
 pub(super) async fn check_before_migration(
     config: &Config,
     dialer: &Dialer,

@@ -1,9 +1,10 @@
 //! The plan: how a member divides its memory, cores and file descriptors. No other code derives a
 //! size from the memory limit.
 //!
-//! Memory goes first to the budgets that refuse a client when they are exceeded: keys, large
-//! requests and forwarded proposals. The queues and caches share the rest by weight. A smaller
-//! queue or cache only makes clients wait.
+//! Memory is first reserved for keys, large requests and forwarded proposals, because exceeding one
+//! of these budgets makes a client's request fail. The remaining memory is divided among the queues
+//! and caches by weight. They have lower priority because a small queue or cache only slows clients
+//! down.
 
 use std::fmt;
 use std::num::NonZero;
@@ -20,27 +21,30 @@ use crate::services::{KeyBudget, ServiceBudgets};
 
 const MIB: u64 = 1 << 20;
 
-/// The memory of an idle member, and of each network or watch thread.
+/// The memory that an idle member uses.
 const PROGRAM_BYTES: u64 = 10 * MIB;
+/// The memory that each network, watch or peer thread adds.
 const THREAD_BYTES: u64 = MIB / 4;
 
-/// Each network or watch thread needs this much of the memory limit, and of the limit of open
-/// files.
+/// At most one network or watch thread is started for each `MEMORY_PER_THREAD` bytes of the memory
+/// limit.
 const MEMORY_PER_THREAD: u64 = 16 * MIB;
+/// At most one network or watch thread is started for each `FILES_PER_THREAD` files that the
+/// process may open.
 const FILES_PER_THREAD: u64 = 128;
 
-/// With this many network threads, that is with 16 cores, a core is left for PeerTransport. Its own
-/// thread takes a third of the work off a leader's consensus thread, but costs a wake-up for each
-/// batch of raft messages.
+/// PeerTransport gets its own thread if there are at least this many network threads. That takes 16
+/// cores, which leaves a core free for the extra thread. The extra thread takes over a third of the
+/// work of a leader's consensus thread, but has to be woken for each batch of raft messages.
 const PEER_THREAD_NETWORK_THREADS_MIN: usize = 8;
 
-/// Maximum size of each of the thread pools for TLS handshakes and for password checks. Both pools
-/// work only when clients connect.
+/// Maximum number of threads in the pool for TLS handshakes, and likewise in the pool for password
+/// checks. Both pools are busy only while clients connect.
 const CONNECTING_THREADS_MAX: usize = 8;
 /// The number of waiting logins is limited to the memory limit divided by this size.
 const MEMORY_PER_LOGIN: u64 = 32 << 10;
 
-/// The weights of the queues and caches.
+/// The queues and caches divide the memory that is left for them in proportion to these weights.
 const CACHE_WEIGHT: u64 = 2;
 const WATCH_WEIGHT: u64 = 3;
 const LEARNERS_WEIGHT: u64 = 3;
@@ -48,7 +52,7 @@ const APPLYING_WEIGHT: u64 = 5;
 const RESPONSES_WEIGHT: u64 = 8;
 const UNSAVED_WEIGHT: u64 = 8;
 const LOG_WEIGHT: u64 = 11;
-const WEIGHTS: u64 = CACHE_WEIGHT
+const TOTAL_WEIGHT: u64 = CACHE_WEIGHT
     + WATCH_WEIGHT
     + LEARNERS_WEIGHT
     + APPLYING_WEIGHT
@@ -56,11 +60,16 @@ const WEIGHTS: u64 = CACHE_WEIGHT
     + UNSAVED_WEIGHT
     + LOG_WEIGHT;
 
-/// The queues and caches get this much even if the settings leave less.
+/// The queues and caches together get at least this much memory, even if the other budgets leave
+/// less.
 const SHARED_BYTES_MIN: u64 = 12 * MIB;
 
-/// Decoded, a transaction of small puts takes this many times its size.
+/// When a transaction of small puts is decoded, it takes this many times as much memory as its
+/// encoded form.
 const DECODED_FACTOR: u64 = 20;
+
+/// Stands in for an unknown memory limit. It is so large that it restricts nothing.
+const UNLIMITED_MEMORY_BYTES: u64 = 1 << 50;
 
 /// The resources and settings from which a plan is derived.
 #[derive(Clone, Copy, Debug)]
@@ -70,14 +79,15 @@ pub(super) struct Resources {
     pub(super) cores: usize,
     /// The limit of open files; `None` is unlimited.
     pub(super) open_files: Option<u64>,
-    /// `--memory-budget`.
+    /// The size of the value cache, if it is set with `--memory-budget`.
     pub(super) cache_bytes: Option<u64>,
     pub(super) max_request_bytes: u64,
     pub(super) quota_bytes: Option<u64>,
 }
 
 impl Resources {
-    /// The resources of this process. Also raises its limit of open files.
+    /// Determines the resources of this process. As a side effect, raises the process's limit of
+    /// open files.
     pub(super) fn of_process(config: &Config) -> Self {
         let own_cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
@@ -91,16 +101,16 @@ impl Resources {
     }
 }
 
-/// All budgets and numbers of threads.
+/// A member's memory budgets and thread counts, derived from its [`Resources`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub(super) resources: Resources,
-    /// With 0, the network shares the consensus thread.
+    /// Number of threads that serve connections. If it is 0, the consensus thread serves them.
     pub(super) network_threads: usize,
     pub(super) watch_threads: WatchThreads,
     /// Whether PeerTransport has a thread of its own.
     pub(super) has_peer_thread: bool,
-    /// For the TLS handshakes of clients.
+    /// Number of threads for TLS handshakes with clients.
     pub(super) handshake_threads: usize,
     pub(super) logins: LoginLimits,
     pub(super) cache_bytes: u64,
@@ -108,6 +118,7 @@ pub(super) struct Plan {
     pub(super) services: ServiceBudgets,
     /// The flow control window of a client's stream.
     pub(super) stream_window_bytes: u32,
+    /// Maximum number of block files that may be open at the same time.
     pub(super) block_files: usize,
     /// The number of network, watch and peer threads.
     own_threads: usize,
@@ -116,7 +127,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(resources: Resources) -> Self {
-        let memory = resources.memory_bytes.unwrap_or(1 << 50);
+        let memory = resources.memory_bytes.unwrap_or(UNLIMITED_MEMORY_BYTES);
         let (network_threads, watch_threads) = threads(&resources, memory);
         let has_peer_thread = network_threads >= PEER_THREAD_NETWORK_THREADS_MIN;
         let own_threads = network_threads + watch_threads.own() + usize::from(has_peer_thread);
@@ -124,21 +135,27 @@ impl Plan {
         let request_bytes =
             (memory / 8).min(256 * MIB).max(resources.max_request_bytes.saturating_mul(2));
         let forwarded_bytes = (memory / 8).clamp(16 * MIB, 64 * MIB);
-        // Released builds allow keys a third of the memory beyond 64 MiB, or an eighth of all of
-        // it. With five thirds of that share, the same keys still fit while they are deleted.
-        let keys_bytes = (memory.saturating_sub(64 * MIB) / 3).max(memory / 8) / 3 * 5;
-        let set_cache_bytes = resources.cache_bytes.unwrap_or(0);
-        let first = [program_bytes, request_bytes, forwarded_bytes, keys_bytes, set_cache_bytes];
-        let unit = left(memory, &first).max(SHARED_BYTES_MIN) / WEIGHTS;
-        let share = |weight: u64, max_mib: u64| (unit * weight).min(max_mib * MIB);
+        // Earlier releases let keys use a third of the memory above 64 MiB, or an eighth of all
+        // memory if that is more. Data that fitted then must still fit. Deleting keys needs extra
+        // memory, so five thirds of the old allowance are reserved.
+        let old_keys_bytes = (memory.saturating_sub(64 * MIB) / 3).max(memory / 8);
+        let keys_bytes = old_keys_bytes / 3 * 5;
+        let configured_cache_bytes = resources.cache_bytes.unwrap_or(0);
+        let reserved =
+            [program_bytes, request_bytes, forwarded_bytes, keys_bytes, configured_cache_bytes];
+        let bytes_per_weight =
+            remaining_bytes(memory, &reserved).max(SHARED_BYTES_MIN) / TOTAL_WEIGHT;
+        let share = |weight: u64, max_mib: u64| (bytes_per_weight * weight).min(max_mib * MIB);
 
-        // A larger cache gains little: other values are in the page cache.
+        // A value cache above 16 MiB gains little, because values that miss it are found in the
+        // kernel's page cache.
         let cache_bytes = resources.cache_bytes.unwrap_or(share(CACHE_WEIGHT, 16));
         let log_bytes = share(LOG_WEIGHT, 448);
         let raft = RaftBudgets {
             log_bytes,
             applied_log_bytes: log_bytes.min(64 * MIB),
             backlog_bytes: log_bytes / 4,
+            // The share has to hold the decoded entries, but this budget counts encoded bytes.
             applying_bytes: share(APPLYING_WEIGHT, 16 * DECODED_FACTOR) / DECODED_FACTOR,
             forwarded_bytes,
         };
@@ -151,7 +168,7 @@ impl Plan {
             mailbox_capacity_max: usize::MAX,
         };
         let response_bytes = share(RESPONSES_WEIGHT, 256);
-        let any_role = [
+        let budgets_of_any_member = [
             program_bytes,
             request_bytes,
             response_bytes,
@@ -159,17 +176,21 @@ impl Plan {
             actors.unsaved_bytes,
             actors.watch_log_bytes,
         ];
-        let rest = left(memory, &any_role);
-        let leading = [
+        let rest_bytes = remaining_bytes(memory, &budgets_of_any_member);
+        let budgets_of_leader = [
             forwarded_bytes,
             log_bytes,
             actors.learner_queues_bytes,
             raft.applying_bytes * DECODED_FACTOR,
         ];
+        // Keys get all memory that the other budgets leave, but at least what was reserved for keys
+        // above.
         let keys = KeyBudget {
-            // A follower builds a snapshot beside its old store.
-            used_bytes: (left(rest, &[raft.applied_log_bytes]) / 2).max(keys_bytes / 5 * 3),
-            deleting_bytes: left(rest, &leading).max(keys_bytes),
+            // Halved, because a follower that receives a snapshot holds two stores in memory: the
+            // old store, and the new store that it builds from the snapshot.
+            used_bytes: (remaining_bytes(rest_bytes, &[raft.applied_log_bytes]) / 2)
+                .max(keys_bytes / 5 * 3),
+            deleting_bytes: remaining_bytes(rest_bytes, &budgets_of_leader).max(keys_bytes),
         };
         let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
         let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
@@ -219,7 +240,8 @@ impl Plan {
         ]
     }
 
-    /// False if the memory limit is below 64 MiB, or the settings ask for too much of it.
+    /// Whether all budgets together fit within the memory limit. They do not fit if the limit is
+    /// below 64 MiB, or if `--memory-budget` or `--max-request-bytes` is too large.
     pub(super) fn fits(&self) -> bool {
         let mut total: u64 = 0;
         for (_, bytes) in self.parts() {
@@ -228,10 +250,10 @@ impl Plan {
         self.resources.memory_bytes.is_none_or(|limit| total <= limit)
     }
 
-    /// The connection limits of a member in a cluster of this size.
+    /// The connection limits of this member, if its cluster has `members` members.
     ///
     /// # Errors
-    /// When the limit of open files leaves no client connections.
+    /// When the limit of open files is so low that no descriptors are left for client connections.
     pub(super) fn connections(
         &self,
         members: usize,
@@ -248,14 +270,15 @@ impl Plan {
     }
 }
 
-/// The advice for a plan that exceeds the memory limit.
+/// The warning that is shown when the budgets exceed the memory limit.
 pub(super) const OVERDRAWN: &str = "the budgets exceed the memory limit: raise it to 64 MiB or more, or lower \
     --memory-budget or --max-request-bytes";
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Resources { memory_bytes, cores, open_files, .. } = self.resources;
-        let number = |it: Option<u64>| it.map_or("unlimited".to_owned(), |it| it.to_string());
+        let format_limit =
+            |limit: Option<u64>| limit.map_or("unlimited".to_owned(), |it| it.to_string());
         let threads = match self.network_threads {
             0 => "raft, network and watches share one thread".to_owned(),
             count => format!("{count} network and {} watch threads", self.watch_threads.own()),
@@ -263,8 +286,8 @@ impl fmt::Display for Plan {
         write!(
             f,
             "for {} MiB of memory, {cores} cores and {} open files: {threads}; in MiB",
-            number(memory_bytes.map(in_mib)),
-            number(open_files),
+            format_limit(memory_bytes.map(in_mib)),
+            format_limit(open_files),
         )?;
         for (name, bytes) in self.parts() {
             write!(f, ", {} for {name}", in_mib(bytes))?;
@@ -273,26 +296,31 @@ impl fmt::Display for Plan {
     }
 }
 
+/// Converts bytes to MiB, rounded to the nearest whole number.
 fn in_mib(bytes: u64) -> u64 {
     bytes.saturating_add(MIB / 2) / MIB
 }
 
-fn left(bytes: u64, taken: &[u64]) -> u64 {
-    taken.iter().fold(bytes, |rest, it| rest.saturating_sub(*it))
+/// Subtracts all `budgets` from `total_bytes`, stopping at 0.
+fn remaining_bytes(total_bytes: u64, budgets: &[u64]) -> u64 {
+    budgets.iter().fold(total_bytes, |rest, budget| rest.saturating_sub(*budget))
 }
 
-/// One network thread for every two cores, and one watch thread for every four, as far as memory
-/// and open files allow. With one or two cores, switching between threads costs more than
-/// parallelism gains.
+/// Returns the number of network threads, and the watch threads. There is one network thread for
+/// every two cores, and one watch thread for every four, as far as memory and open files allow.
+/// With one or two cores, the consensus thread does all this work, because switching between
+/// threads would cost more than parallelism gains.
 fn threads(resources: &Resources, memory_bytes: u64) -> (usize, WatchThreads) {
     let by_files = resources.open_files.map_or(u64::MAX, |files| files / FILES_PER_THREAD);
     let by_memory = memory_bytes / MEMORY_PER_THREAD;
     let threads_max = usize::try_from(by_files.min(by_memory)).unwrap_or(usize::MAX);
+    // Every four cores get three threads: two network threads and one watch thread.
     let cores_max = threads_max.saturating_mul(4) / 3;
     match resources.cores.min(cores_max) {
         0..=2 => (0, WatchThreads::Consensus),
         cores => {
-            (cores / 2, WatchThreads::Own(NonZero::new(cores / 4).unwrap_or(NonZero::<usize>::MIN)))
+            let watch_threads = NonZero::new(cores / 4).unwrap_or(NonZero::<usize>::MIN);
+            (cores / 2, WatchThreads::Own(watch_threads))
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `castd health`: one request to `/health`, for container images without another client.
+//! The command `castd health`, which sends one request to a member's `/health`. It is meant for
+//! container images that contain no other HTTP client.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -24,7 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 const HEALTH_PATH: &str = "/health";
 
-/// A health check that ignores a missing quorum and alarms, which a restart would not repair.
+/// The path of a health check that passes even without a quorum or with an active alarm, because
+/// restarting the container would repair neither problem.
 const LIVENESS_PATH: &str = "/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT";
 
 /// A response to `/health` with a status other than 200.
@@ -49,6 +51,7 @@ pub fn probe(url: &str) -> Result<String, String> {
     }
     let response = match get_health(url.authority(), url.authority(), HEALTH_PATH, None) {
         Ok(response) => response,
+        // A port that needs TLS causes this kind of error.
         Err(error) if error.kind() == io::ErrorKind::Other => {
             return Err(format!(
                 "{error}. If this port needs TLS, use the URL of --listen-metrics-urls"
@@ -59,34 +62,38 @@ pub fn probe(url: &str) -> Result<String, String> {
     healthy_body(&response).map_err(|error| error.to_string())
 }
 
-/// As [`probe`], for the member that runs in this container: its own settings say where it listens.
-/// Fails only if a member that has started refuses connections, does not answer in time, or cannot
-/// read its own data. Returns `None` if no member runs.
+/// Checks the health of the member that runs in this container. The member's address is taken from
+/// the settings of its process.
 ///
-/// Changes the working directory to the member's, against which its paths are resolved.
+/// Returns `None` if no member runs. Returns an error only if the member has finished starting, and
+/// then refuses connections, does not answer in time, or cannot read its own data.
+///
+/// Changes this process's working directory to that of the member's process, so that relative paths
+/// in the member's settings refer to the same files.
 pub fn probe_container() -> Option<Result<String, String>> {
-    for process in own_processes() {
+    for process in castd_processes() {
         if is_starting(&process) {
             let text = "the member is starting: it reads its data, or waits for its peers";
             return Some(Ok(text.into()));
         }
-        // If changing the directory is not permitted, absolute paths still work.
+        // A failure is ignored: absolute paths in the member's settings still work.
         let _ = std::env::set_current_dir(process.join("cwd"));
-        if let Some((config, has_file)) = member_config(&process) {
-            return Some(probe_member(&config, has_file));
+        if let Some((config, has_config_file)) = member_config(&process) {
+            return Some(probe_member(&config, has_config_file));
         }
     }
     None
 }
 
-/// The health of a container without a member. Only a gRPC proxy without TLS can show that it is
-/// unhealthy.
+/// Checks the health of a container in which no member runs. If a gRPC proxy without TLS runs
+/// there, the proxy is asked for its health. In all other cases the container counts as healthy.
 ///
 /// # Errors
 /// When a gRPC proxy in this container reports that it is unhealthy.
 pub fn probe_without_member() -> Result<String, Unhealthy> {
-    let address = own_processes().find_map(|it| proxy::grpc_address(read_list(&it, "cmdline")?));
-    if let Some(address) = address
+    let proxy_address = castd_processes()
+        .find_map(|process| proxy::grpc_address(read_nul_separated(&process, "cmdline")?));
+    if let Some(address) = proxy_address
         && let Ok(response) = get_health(&address, &address, HEALTH_PATH, None)
         && let Some(verdict) = verdict(&response)
     {
@@ -95,85 +102,103 @@ pub fn probe_without_member() -> Result<String, Unhealthy> {
     Ok("no member is seen to run here".into())
 }
 
-/// The directories in `/proc` of the processes that run this program in the same network namespace.
-fn own_processes() -> impl Iterator<Item = PathBuf> {
+/// Returns the `/proc/<pid>` directory of each process that has the same executable and the same
+/// network namespace as this process.
+fn castd_processes() -> impl Iterator<Item = PathBuf> {
     let identity =
-        |process: &Path| ["exe", "ns/net"].map(|it| fs::read_link(process.join(it)).ok());
-    let own = identity(Path::new("/proc/self"));
+        |process: &Path| ["exe", "ns/net"].map(|link| fs::read_link(process.join(link)).ok());
+    let own_identity = identity(Path::new("/proc/self"));
+    let [own_executable, _] = &own_identity;
+    let knows_own_executable = own_executable.is_some();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
-    processes.filter(move |process| own[0].is_some() && identity(process) == own)
+    processes.filter(move |process| knows_own_executable && identity(process) == own_identity)
 }
 
-/// Whether the process has the thread of [`startup`], and is not stopped by a signal.
+/// Whether the process is a member that is still starting. Such a member has a thread named
+/// [`startup::THREAD_NAME`]. A process that is suspended by a signal does not count as starting.
 fn is_starting(process: &Path) -> bool {
+    // A thread's `stat` file reads `<id> (<name>) <state> ...`. The state `T` means suspended.
     let name = format!("({}) ", startup::THREAD_NAME);
     let threads = fs::read_dir(process.join("task")).into_iter().flatten().flatten();
-    let mut states = threads.flat_map(|thread| fs::read_to_string(thread.path().join("stat")));
-    states.any(|text| text.split_once(&name).is_some_and(|(_, state)| !state.starts_with('T')))
+    let mut stats = threads.flat_map(|thread| fs::read_to_string(thread.path().join("stat")));
+    stats.any(|stat| stat.split_once(&name).is_some_and(|(_, state)| !state.starts_with('T')))
 }
 
-fn read_list(process: &Path, name: &str) -> Option<Vec<OsString>> {
+/// Reads a file of NUL-separated strings, such as `cmdline` or `environ`, from a process's
+/// directory in `/proc`.
+fn read_nul_separated(process: &Path, name: &str) -> Option<Vec<OsString>> {
     let bytes = fs::read(process.join(name)).ok()?;
     let items = bytes.strip_suffix(b"\0").unwrap_or(&bytes).split(|byte| *byte == 0);
     Some(items.map(|item| OsStr::from_bytes(item).to_owned()).collect())
 }
 
-/// The settings of a process in `/proc`, if it runs as a member, and whether they come from a file.
+/// Reconstructs the settings of a process from its command line and environment in `/proc`. Also
+/// returns whether the process uses a configuration file. Returns `None` if the process is not a
+/// member, or its settings cannot be read.
 fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
-    let has_file = Cell::new(false);
+    let has_config_file = Cell::new(false);
     let read_file = |path: &Path| {
-        has_file.set(true);
-        // Reading a pipe or `/dev/fd/N` here would not return what the member has read.
-        let is_plain =
+        has_config_file.set(true);
+        // Only regular files are read. A pipe or `/dev/fd/N` would not give this process the
+        // content that it gave the member.
+        let is_regular_file =
             path.metadata()?.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc");
-        if is_plain { fs::read(path) } else { Err(io::ErrorKind::Unsupported.into()) }
+        if is_regular_file { fs::read(path) } else { Err(io::ErrorKind::Unsupported.into()) }
     };
-    // The advertised host is not needed.
+    // The default host only affects the advertised URLs, which the health check does not use. So
+    // any address will do.
     let system = System { read_file: &read_file, default_host: &|| Ok(Ipv4Addr::LOCALHOST.into()) };
-    let variables = read_list(process, "environ")?;
+    let variables = read_nul_separated(process, "environ")?;
     let variables = variables.iter().filter_map(|variable| variable.to_str()?.split_once('='));
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    match config::load_with(read_list(process, "cmdline")?, variables, &system) {
-        Outcome::Run(config) => Some((config, has_file.get())),
+    match config::load_with(read_nul_separated(process, "cmdline")?, variables, &system) {
+        Outcome::Run(config) => Some((config, has_config_file.get())),
         Outcome::Exit(_) => None,
     }
 }
 
-fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
+/// Checks the health of the member with these settings. If the health cannot be determined, the
+/// result is `Ok`, with a text that says why.
+fn probe_member(config: &Config, has_config_file: bool) -> Result<String, String> {
     const ADVICE: &str = "for a check of its health, add an http URL to --listen-metrics-urls";
-    let listens = || Ok(format!("the member accepts connections; {ADVICE}"));
+    let accepts_connections = || Ok(format!("the member accepts connections; {ADVICE}"));
     let listen = &config.listen;
     let has_http_urls = !listen.client_http_urls.is_empty();
     let client_urls = if has_http_urls { &listen.client_http_urls } else { &listen.client_urls };
-    // Port 0 stands for a port that the system has chosen, which is unknown here.
+    // Skip URLs with port 0: the operating system has chosen their port, and the settings do not
+    // show it.
     let urls = listen.metrics_urls.iter().chain(client_urls).filter(|url| url.port() != Some(0));
+    // Prefer TCP to Unix sockets, and then plain HTTP to TLS.
     let Some(url) = urls.min_by_key(|url| (url.scheme().is_unix(), url.scheme().is_tls())) else {
         return Ok(format!("the member has no known port; {ADVICE}"));
     };
-    let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::ConnectionRefused if has_file => Ok(format!(
+    let judge_error = |error: io::Error| match error.kind() {
+        io::ErrorKind::ConnectionRefused if has_config_file => Ok(format!(
             "nothing listens at {}; the configuration file may have changed",
             url.as_str()
         )),
         io::ErrorKind::ConnectionRefused | io::ErrorKind::TimedOut => {
             Err(format!("{}: {error}", url.as_str()))
         }
-        // For example, the member's own certificate may be for servers only.
+        // Other errors do not prove that the member is unhealthy. For example, this check presents
+        // the member's certificate, which may not be valid as a client certificate.
         _ => Ok(format!("the member accepts connections, or cannot be asked ({error}); {ADVICE}")),
     };
     if let Some(path) = url.socket_path() {
         return match UnixStream::connect(path) {
-            Ok(_) => listens(),
-            Err(error) => failed(error),
+            Ok(_) => accepts_connections(),
+            Err(error) => judge_error(error),
         };
     }
     let port = url.port().unwrap_or_default();
     let address = match url.host().parse::<IpAddr>() {
         Ok(ip) if !ip.is_unspecified() => SocketAddr::new(ip, port).to_string(),
         Err(_) if !url.host().is_empty() => url.authority().to_owned(),
+        // The member listens on all interfaces.
         _ => format!("127.0.0.1:{port}"),
     };
-    // The request has no secret, and the member's certificate need not be valid for this address.
+    // The member's certificate is not verified, because it may not be valid for this address. That
+    // is safe, because the request contains no secret.
     let options = TlsOptions { skip_server_verification: true, ..config.tls.client.clone() };
     let mut tls = None;
     if url.scheme().is_tls() {
@@ -182,41 +207,48 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
         };
         tls = Some(connector);
     }
+    // With `--host-whitelist`, the `Host` header has to name one of the listed hosts.
     let host = config.host_whitelist.iter().find(|host| *host != "*").unwrap_or(&address);
     let response = match get_health(&address, host, LIVENESS_PATH, tls.as_ref()) {
         Ok(response) => response,
-        Err(error) => return failed(error),
+        Err(error) => return judge_error(error),
     };
     match verdict(&response) {
         Some(verdict) => verdict.map_err(|error| error.to_string()),
-        None => listens(),
+        None => accepts_connections(),
     }
 }
 
-/// `None` if the response says nothing about health, for example because it rejects the request.
+/// Interprets a response to `/health`. Returns `None` if the response says nothing about health,
+/// for example because the server has rejected the request.
 fn verdict(response: &Response<Bytes>) -> Option<Result<String, Unhealthy>> {
-    let tells = matches!(response.status(), StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE);
-    tells.then(|| healthy_body(response))
+    let reports_health =
+        matches!(response.status(), StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE);
+    reports_health.then(|| healthy_body(response))
 }
 
+/// Sends a GET request for `path` to `address`, with `host` as its `Host` header. Blocks until the
+/// response arrives or [`TIMEOUT`] has passed.
 fn get_health(
     address: &str,
     host: &str,
     path: &str,
     tls: Option<&Connector>,
 ) -> io::Result<Response<Bytes>> {
-    let request = || {
+    let send_request = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let request = Request::get(path).header(HOST, host).body(Full::default());
         let request = request.map_err(io::Error::other)?;
         runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, send(address, request, tls)).await? })
     };
-    // The caller's thread may have a runtime already.
-    std::thread::scope(|scope| scope.spawn(request).join())
+    // Use a new thread, because `block_on` panics if the caller's thread already runs a tokio
+    // runtime.
+    std::thread::scope(|scope| scope.spawn(send_request).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Returns the body of the response if its status is 200.
 fn healthy_body(response: &Response<Bytes>) -> Result<String, Unhealthy> {
     let body = String::from_utf8_lossy(response.body()).into_owned();
     match response.status() {

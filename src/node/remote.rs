@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::api::http::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER, MAX_LEARNERS_HEADER};
 use crate::config::Url;
 
-/// How to make requests to other members.
+/// The timeouts and the dialer for requests to other members.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Requests<'a> {
     /// Timeout for the lookup of a host name.
@@ -43,7 +43,8 @@ pub(super) struct RemoteCluster {
     pub members: Vec<MemberInfo>,
     /// Whether the responding member runs castd.
     pub is_castd: bool,
-    /// The responding member's limit of learners. etcd and castd 0.3 do not report it.
+    /// The maximum number of learners that the responding member allows. `None` for etcd and castd
+    /// 0.3, which do not report it.
     pub max_learners: Option<u32>,
 }
 
@@ -71,10 +72,10 @@ pub(super) struct RemoteVersions {
     pub cluster: String,
 }
 
-/// Requests the member list from one URL after the other until one responds.
+/// Requests the member list from each URL in turn, and returns the first valid response.
 ///
 /// # Errors
-/// With etcd's text, when none responds.
+/// When no URL gives a valid response, or the member list is empty. The messages match etcd's.
 pub(super) async fn cluster(urls: &[Url], options: Requests<'_>) -> Result<RemoteCluster, String> {
     for url in urls {
         match cluster_at(url, options).await {
@@ -103,14 +104,14 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<R
     let id = headers.get(&CLUSTER_ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default();
     let id = u64::from_str_radix(id, 16)
         .map_err(|error| io::Error::other(format!("invalid cluster ID {id:?}: {error}")))?;
-    let member = |member: RemoteMember| MemberInfo {
+    let to_member_info = |member: RemoteMember| MemberInfo {
         id: MemberId::new(member.id),
         name: member.name,
         peer_urls: member.peer_urls,
         client_urls: member.client_urls,
         is_learner: member.is_learner,
     };
-    let mut members: Vec<MemberInfo> = members.into_iter().map(member).collect();
+    let mut members: Vec<MemberInfo> = members.into_iter().map(to_member_info).collect();
     members.sort_by_key(|member| member.id);
     let is_castd = headers.contains_key(&CASTD_VERSION_HEADER);
     let max_learners =
@@ -118,11 +119,12 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<R
     Ok(RemoteCluster { id: ClusterId::new(id), members, is_castd, max_learners })
 }
 
-/// Requests the versions from one URL of a member after the other until one responds.
+/// Requests `/version` from each of a member's peer URLs in turn, and returns the first valid
+/// response.
 pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<RemoteVersions> {
     for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
-        let page = get(&url, "/version", options).await;
-        match page.and_then(|(_, body)| Ok(serde_json::from_slice(&body)?)) {
+        let response = get(&url, "/version", options).await;
+        match response.and_then(|(_, body)| Ok(serde_json::from_slice(&body)?)) {
             Ok(versions) => return Some(versions),
             Err(error) => tracing::warn!(
                 address = format!("{url}/version"),
@@ -134,7 +136,8 @@ pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<R
     None
 }
 
-/// Sends one GET request.
+/// Sends a GET request, and returns the headers and body of the response. Any status other than 200
+/// is an error.
 async fn get(url: &Url, path: &str, options: Requests<'_>) -> io::Result<(HeaderMap, Bytes)> {
     let request = Request::get(path).body(Body::empty()).map_err(io::Error::other)?;
     let (head, body) = send(url, request, options).await?.into_parts();
@@ -144,17 +147,17 @@ async fn get(url: &Url, path: &str, options: Requests<'_>) -> io::Result<(Header
     Ok((head.headers, body))
 }
 
-/// Sends one request on a connection of its own.
+/// Opens a new connection to `url`, and sends one request on it.
 pub(super) async fn send(
     url: &Url,
     request: Request<Body>,
     options: Requests<'_>,
 ) -> io::Result<Response<Bytes>> {
     let Requests { lookup, connect, response, dialer } = options;
-    let late =
+    let timeout_error =
         || io::Error::new(io::ErrorKind::TimedOut, format!("no response within {response:?}"));
     let mut connection = dialer.connect_http(url.as_str(), lookup, connect).await?;
-    timeout(response, connection.fetch(request)).await.map_err(|_| late())?
+    timeout(response, connection.fetch(request)).await.map_err(|_| timeout_error())?
 }
 
 #[cfg(test)]
@@ -171,7 +174,7 @@ mod tests {
         dialer: &Dialer { tls: None, local_address: None },
     };
 
-    /// A server with the same response to every request.
+    /// Starts a server that answers every request with `response`, and returns its URL.
     async fn server(response: String) -> Url {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();

@@ -1,10 +1,15 @@
 //! Decides which simple tokens a member keeps after its start.
 //!
-//! A token's TTL begins when its login is applied, so a replay of the log would revive expired
-//! tokens. The log has no timestamps. But a login after the end of the log that the member had at
-//! its start has happened during the member's downtime, its 'absence'. If the absence is shorter
-//! than the TTL, such a token is still valid. To measure its absence, the member records in its
-//! lock file when it last served with a leader.
+//! A token's TTL begins when the log entry of its login is applied. Replaying the log at a start
+//! would therefore revive tokens that have expired, and the log has no timestamps to tell which.
+//!
+//! However, a login that the member's log did not yet contain at the start must have happened after
+//! the member went down. This module calls that downtime the member's 'absence'. If the absence was
+//! shorter than the TTL, the tokens of such logins are still valid, and are kept. All other tokens
+//! are revoked.
+//!
+//! To measure its absence, the member regularly writes the current time to its lock file, as long
+//! as it serves clients and knows a leader.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -15,10 +20,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_actors::{ActorSystem, LogIndex, MemberId};
 
-/// The time is recorded this many times per TTL. An absence is overestimated by at most one such
-/// interval.
-const NOTES_PER_TTL: u32 = 10;
-const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// The current time is written to the lock file this many times per token TTL. So an absence is
+/// overestimated by at most the interval between two writes.
+const RECORDS_PER_TTL: u32 = 10;
+const RECORD_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 /// A member's downtime before this start.
 pub(super) struct Absence {
@@ -31,8 +36,8 @@ pub(super) struct Absence {
 }
 
 impl Absence {
-    /// Reads the recorded time and empties the lock file, so that a later start with other data
-    /// does not use that time.
+    /// Reads from the lock file when the member last served. Then empties the file, so that the
+    /// time is used only once: by the next start, the member's data may have been replaced.
     ///
     /// # Errors
     /// When the file cannot be read or emptied.
@@ -48,37 +53,42 @@ impl Absence {
         Ok(Self { lock: Arc::new(lock), token_ttl, since, log_end: LogIndex::MAX })
     }
 
-    /// Sets the end of the log of a member that has data. Without this call, all tokens are
-    /// revoked.
+    /// Sets the last log index that the member had on disk at this start. If this method is never
+    /// called, all tokens are revoked.
     pub(super) fn set_log_end(&mut self, index: LogIndex) {
         self.log_end = index;
     }
 
-    /// The log index up to which tokens may have expired, and must be revoked. Call this when the
-    /// member has caught up.
+    /// Returns the log index up to which all logins must have their tokens revoked, because the
+    /// tokens may have expired. Call this once the member has caught up with the cluster.
     pub(super) fn last_doubtful_index(&self, now: SystemTime) -> LogIndex {
-        // Fails if the clock was set back.
+        // `duration_since` fails if the clock was set back. The length of the absence is then
+        // unknown.
         let absence = self.since.and_then(|since| now.duration_since(since).ok());
         let is_short = absence.is_some_and(|absence| absence < self.token_ttl);
         if is_short { self.log_end } else { LogIndex::MAX }
     }
 
-    /// Records the time periodically, as long as the member has a leader.
-    pub(super) async fn note_presence(&self, actors: &ActorSystem) -> Infallible {
+    /// Periodically writes the current time to the lock file. Skips the write while the member
+    /// knows no leader.
+    pub(super) async fn record_time_periodically(&self, actors: &ActorSystem) -> Infallible {
         loop {
             if actors.raft_status().leader != MemberId::NONE {
                 let lock = Arc::clone(&self.lock);
-                // After a failure, the next start only drops more tokens.
-                let _ = tokio::task::spawn_blocking(move || note(&lock, SystemTime::now())).await;
+                // A failed write is harmless: the next start then only revokes more tokens than
+                // necessary.
+                let _ = tokio::task::spawn_blocking(move || record_time(&lock, SystemTime::now()))
+                    .await;
             }
-            tokio::time::sleep(NOTE_INTERVAL_MIN.max(self.token_ttl / NOTES_PER_TTL)).await;
+            tokio::time::sleep(RECORD_INTERVAL_MIN.max(self.token_ttl / RECORDS_PER_TTL)).await;
         }
     }
 }
 
-/// Writes the milliseconds since 1970, always with the same length. Needs no sync: an older time is
-/// safe.
-fn note(lock: &File, now: SystemTime) -> io::Result<()> {
+/// Writes `now` to the lock file, as milliseconds since 1970. The text has a fixed length, so it
+/// overwrites the previous time completely. No fsync is needed: if the write is lost, the next
+/// start only overestimates the absence.
+fn record_time(lock: &File, now: SystemTime) -> io::Result<()> {
     let millis = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     lock.write_all_at(format!("{millis:020}").as_bytes(), 0)
 }
@@ -100,7 +110,7 @@ mod tests {
     fn later_logins_are_kept_only_after_a_short_absence() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let stopped = UNIX_EPOCH + 1_800_000_000 * SECOND;
-        note(file.as_file(), stopped).unwrap();
+        record_time(file.as_file(), stopped).unwrap();
         let absence = start(&file);
         assert_eq!(absence.last_doubtful_index(stopped + TTL - SECOND), LogIndex::new(7));
         assert_eq!(absence.last_doubtful_index(stopped + TTL), LogIndex::MAX);

@@ -1,7 +1,8 @@
 //! Resolves the hosts of URLs, with retries.
 //!
-//! A DNS record may not exist yet when the member starts, as container runtimes create it with
-//! the container. Lookups run on other threads, so that signals are handled meanwhile.
+//! Retries are needed because container runtimes create a container's DNS record together with the
+//! container, so the record may not exist yet when the member starts. Lookups run on other threads,
+//! so that the member can handle signals while it waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::config::{Url, needs_lookup};
 
-/// Retries of lookups.
+/// How often and for how long a failed lookup is repeated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetryPolicy {
     /// The pause after a failed lookup.
@@ -23,15 +24,18 @@ pub(super) struct RetryPolicy {
 }
 
 impl Default for RetryPolicy {
-    /// The values of etcd.
+    /// The same interval and timeout as in etcd.
     fn default() -> Self {
         Self { interval: Duration::from_secs(1), timeout: Duration::from_secs(30) }
     }
 }
 
-/// The resolved address, or the last error, by host.
+/// The results of looking up several hosts.
 #[derive(Debug)]
-pub(super) struct Addresses(BTreeMap<String, Result<IpAddr, String>>);
+pub(super) struct Addresses {
+    /// For each host, its address, or the error of the last attempt to look it up.
+    by_host: BTreeMap<String, Result<IpAddr, String>>,
+}
 
 impl Addresses {
     /// Resolves the hosts of the URLs, with retries.
@@ -52,19 +56,20 @@ impl Addresses {
             urls.into_iter().filter(|url| needs_lookup(url)).map(Url::host).collect();
         let lookups = hosts.iter().map(|host| resolve_host(host, policy, &look_up));
         let addresses = join_all(lookups).await;
-        Self(hosts.into_iter().map(str::to_owned).zip(addresses).collect())
+        Self { by_host: hosts.into_iter().map(str::to_owned).zip(addresses).collect() }
     }
 
-    /// The address of a URL, or the last error of its lookup.
+    /// Returns the socket address of a URL, or the error of the last attempt to look up the URL's
+    /// host.
     pub(super) fn of(&self, url: &Url) -> Result<SocketAddr, String> {
-        match self.0.get(url.host()) {
+        match self.by_host.get(url.host()) {
             Some(found) => Ok(SocketAddr::new(found.clone()?, url.port().unwrap_or_default())),
             None => Err("the host was not looked up".to_owned()),
         }
     }
 }
 
-/// Looks up one host until it succeeds or the timeout is over.
+/// Repeats the lookup of `host` until the lookup succeeds or the policy's timeout has passed.
 async fn resolve_host<F, L>(host: &str, policy: RetryPolicy, look_up: &F) -> Result<IpAddr, String>
 where
     F: Fn(String) -> L,
@@ -132,7 +137,8 @@ mod tests {
         let found = Addresses::resolve_with(&urls, FAST, look_up).await;
         let ports: Vec<Option<u16>> =
             urls.iter().map(|url| Some(found.of(url).ok()?.port())).collect();
-        // `urls` is sorted, and localhost is never looked up.
+        // `urls` is sorted, so localhost comes third. It has no address, because it is never looked
+        // up.
         assert_eq!(ports, [Some(1), Some(2), None, Some(3)]);
         assert_eq!(lookups.into_inner(), ["late", "soon", "late", "late"]);
     }

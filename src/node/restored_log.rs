@@ -1,8 +1,8 @@
-//! Moves the log of a restore to `--wal-dir`.
+//! Moves the WAL that a snapshot restore has created to the directory given by `--wal-dir`.
 //!
-//! A restore without `--wal-dir` writes its log into the data directory, and etcd can then start
-//! with any empty WAL directory. Only a log that no member has used is moved: a used log may be an
-//! outdated copy.
+//! A restore without `--wal-dir` writes the WAL into the data directory. etcd can afterwards be
+//! started with any empty `--wal-dir`, so castd has to accept that too. The WAL is moved only if no
+//! member has run on it yet, because a WAL that has been used may be an outdated copy.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,14 +17,17 @@ use super::exchange::{FileError, exists, failed, list, move_entry, remove};
 use super::migration::{has_etcd_data, migrate, recover};
 use super::run::RunError;
 
-/// The term of a restored log. An election raises it.
+/// The term of a freshly restored WAL. The first election raises the term, so a WAL with this term
+/// is unused.
 const RESTORED_TERM: Term = Term::new(1);
 
-/// Moves an unused log from `member_dir` to `wal_dir`, if `wal_dir` has no log. Completes an
-/// interrupted move.
+/// Moves a freshly restored WAL from `member_dir/wal` to `wal_dir`, unless `wal_dir` already has a
+/// WAL. Also completes a move that was interrupted.
 pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
     let snap_dir = member_dir.join("snap");
     let restored = member_dir.join("wal");
+    // The restored WAL has this name while it is copied. If the name exists already, an earlier
+    // move was interrupted after it had passed the checks below.
     let moving = member_dir.join("wal.moving");
     if !exists(&moving)? {
         if !exists(&restored)? || has_log(wal_dir)? || !has_log(&restored)? {
@@ -32,11 +35,12 @@ pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(),
         }
         recover(&snap_dir, &restored)?;
         if has_etcd_data(&snap_dir)? {
-            if !read_term(&snap_dir, &restored).is_ok_and(|term| term == RESTORED_TERM) {
+            let is_unused = read_term(&snap_dir, &restored).is_ok_and(|term| term == RESTORED_TERM);
+            if !is_unused {
                 return Ok(());
             }
             migrate(&snap_dir, &restored)?;
-        } else if term(&snap_dir, &restored) != Some(RESTORED_TERM) {
+        } else if read_castd_term(&snap_dir, &restored) != Some(RESTORED_TERM) {
             return Ok(());
         }
     }
@@ -49,18 +53,20 @@ pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(),
     Ok(())
 }
 
-/// Whether the directory has a log of castd or etcd.
+/// Whether the directory contains WAL files, in castd's or etcd's format.
 fn has_log(dir: &Path) -> Result<bool, FileError> {
     Ok(!list(dir, |name| name.ends_with(".wal"))?.is_empty())
 }
 
-fn term(snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
+/// Reads the current term from data in castd's format. Returns `None` if the data cannot be read.
+fn read_castd_term(snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
     let opened = open_stopped(snap_dir, wal_dir).ok()?;
     let (_, hard_state, _) = opened.into_export().ok()?;
     Some(Term::new(hard_state.term))
 }
 
-/// Copies files durably. Each file gets its final name only when it is complete.
+/// Copies the regular files in `from` to `to`, and syncs them. Each copy is written under a
+/// temporary name, and is renamed when it is complete.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     sync_parent(to)?;

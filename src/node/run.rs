@@ -1,4 +1,4 @@
-//! Starts a member, serves, and stops it.
+//! Starts a member, runs it, and stops it.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -43,20 +43,20 @@ use crate::diagnostics::Traces;
 use crate::metrics::register_features;
 use crate::server::{Listeners, Role, ServeError, ServerHandle, serve};
 
-/// Timeout for the last checkpoint on shutdown. Without it the next start replays more of the
-/// log.
+/// How long a shutdown waits for the final checkpoint. If the checkpoint does not finish in time,
+/// the next start has to replay more of the log.
 const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a removed member continues to run.
+/// The minimum time for which a member keeps running after it was removed from its cluster.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// Time for a leadership transfer in addition to an election timeout.
+/// A leadership transfer may take one election timeout plus this much time.
 const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
 
-/// Number of heartbeat intervals for which a former leader keeps serving the followers that do not
-/// know the new leader yet.
+/// After transferring leadership, the former leader keeps serving for this many heartbeat
+/// intervals, because some followers may not know the new leader yet.
 const LEADER_TRANSFER_HEARTBEATS: u32 = 2;
 
 /// Why a member cannot run.
@@ -65,10 +65,11 @@ pub enum RunError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// A directory with the member's data was replaced, for example by a mount.
+    /// A directory with the member's data was replaced, for example because a volume was mounted
+    /// over it.
     #[error(transparent)]
     DirReplaced(#[from] DirReplaced),
-    /// The data of etcd cannot be taken over.
+    /// etcd's data cannot be migrated to castd's format.
     #[error(transparent)]
     Migration(#[from] MigrationError),
     /// A file operation failed.
@@ -77,9 +78,9 @@ pub enum RunError {
     /// The disk is full.
     #[error("{advice} ({source})")]
     DiskFull {
-        /// How much space is needed.
+        /// A message that tells the operator how much space is needed.
         advice: String,
-        /// The operation that has failed.
+        /// The error that the full disk has caused.
         source: Box<RunError>,
     },
     /// A peer runs a version of etcd that castd cannot work with.
@@ -140,12 +141,14 @@ pub enum StopReason {
 /// Runs a member until it receives a signal or is removed from its cluster.
 ///
 /// # Errors
-/// [`RunError`].
+/// When the member cannot start, or has to stop because it cannot rely on its data. [`RunError`]
+/// lists the causes.
 pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let disk = DiskSpace::new(&config);
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
-    // After an error, assume a migration, which then reports what is wrong with the files.
+    // If the directory cannot be inspected, assume that it has etcd's data. The migration then
+    // reports what is wrong with the files.
     let is_taken_over = has_etcd_data(&snap_dir).unwrap_or(true);
     let stopped = run_member(config, is_taken_over).await;
     if is_taken_over && stopped.is_err() {
@@ -159,7 +162,8 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
         );
     }
     stopped.map_err(|error| match disk.advice(&error.to_string()) {
-        // A migration needs more space than a start, and has its own error text.
+        // The advice states the space that a normal start needs. A migration needs more, and
+        // explains that in its own error message.
         Some(advice) if !matches!(error, RunError::Migration(_)) => {
             RunError::DiskFull { advice, source: Box::new(error) }
         }
@@ -167,6 +171,8 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     })
 }
 
+/// Runs all steps from the start of a member to its shutdown. `is_taken_over` means that the data
+/// directory is in etcd's format, and is migrated during this start.
 async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, RunError> {
     join::check_flags(&config)?;
     let mut signals = Signals::listen()?;
@@ -179,14 +185,16 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let member_dir = config.member_dir();
     let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
     let dialer = tls::configure(&config, plan.handshake_threads, &mut options)?;
-    // Check before binding the ports, so that members that start together do not wait for each
-    // other.
+    // Ask the peers for their versions before binding the ports. Otherwise members that start at
+    // the same time would accept each other's connections, and wait for answers that none of them
+    // can give yet.
     check_before_migration(&config, &dialer).await?;
-    // Bind first: a port in use fails before anything is written, and requests of other members
-    // wait in the backlog until this member has read its disk.
+    // Bind the ports before opening the data directory. That way, a port that is in use fails the
+    // start before anything is written. Also, connections from other members wait in the listen
+    // backlog until this member has read its data.
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
-    // Set the umask only after the Unix sockets are created, as it would affect their mode. Only
-    // the owner may read the data directory's files.
+    // The umask lets only the owner access new files in the data directory. It is set after the
+    // Unix sockets are created, because it would restrict their permissions too.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let mut data_dir = tokio::select! {
         opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
@@ -229,10 +237,11 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
           "client-connections-max" = options.max_connections.clients },
         "started member"
     );
-    // Peers are served immediately, as electing a leader needs them.
-    let handles = network_arbiters(&running, plan.network_threads);
+    // The server answers peers at once, because the members must talk to each other to elect a
+    // leader. Clients are accepted later, in `serve_clients`.
+    let arbiters = network_arbiters(&running, plan.network_threads);
     options.services.traces = start_traces(&config);
-    let server = serve(listeners, &actors, &registry, &options, &handles)?;
+    let server = serve(listeners, &actors, &registry, &options, &arbiters)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
         failed = serve_clients(&actors, &config, &server, &sampler, &absence, check_hashes, startup) => {
@@ -251,13 +260,14 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
         traces.stop().await;
     }
     match stop_reason {
-        // The member was removed before this start.
+        // The member never served clients, so it had already been removed before this start.
         StopReason::Removed if !was_serving => Err(RunError::Removed),
         stop_reason => Ok(stop_reason),
     }
 }
 
-/// As in etcd, a member also serves if it cannot send its traces.
+/// Starts distributed tracing, if it is configured. As in etcd, a failure is only logged, and does
+/// not stop the member.
 fn start_traces(config: &Config) -> Option<Traces> {
     let options = config.traces.as_ref()?;
     match Traces::start(options) {
@@ -272,8 +282,8 @@ fn start_traces(config: &Config) -> Option<Traces> {
     }
 }
 
-/// Takes over the data of etcd, if there is any. An interrupted migration is continued or started
-/// over at the next start.
+/// Migrates the data directory to castd's format, if it has etcd's data. An interrupted migration
+/// is continued or started over at the next start.
 async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunError> {
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
@@ -290,7 +300,8 @@ async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunE
     }
 }
 
-/// Bootstraps or joins a cluster; `None` for a member with data.
+/// Bootstraps a new cluster or joins an existing cluster, and returns the identity and initial
+/// state of this member. Returns `None` and does neither if the member already has data.
 async fn bootstrap_without_data(
     config: &Config,
     plan: &Plan,
@@ -314,20 +325,24 @@ async fn bootstrap_without_data(
             "starting without data, although a directory nearby has a member's data: check --data-dir"
         );
     }
-    // Members that start at the same time must not wait for each other's responses.
+    // This member cannot answer requests yet. It closes the connections of peers at once, so that
+    // members that start at the same time do not wait for each other's responses. With `castd
+    // join`, it closes all other connections too.
     let is_rejected = |role: Role| role == Role::Peer || config.join.is_some();
-    let entering = async {
+    let entering_cluster = async {
         match config.join {
             Some(_) => join::register(config, dialer).await,
             None => bootstrap_or_join(config, dialer).await.map_err(RunError::Bootstrap),
         }
     };
     tokio::select! {
-        result = entering => result.map(Some),
+        result = entering_cluster => result.map(Some),
         never = listeners.reject_connections(is_rejected) => match never {},
     }
 }
 
+/// Opens the member's WAL and store. `bootstrap` has the identity and initial state of a new
+/// member, and is `None` for a member that already has data.
 fn open_data(
     config: &Config,
     plan: &Plan,
@@ -335,12 +350,13 @@ fn open_data(
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<Opened, RunError> {
     let has_data = bootstrap.is_none();
-    // A member with data reads its identity and its state from disk, and ignores these values.
+    // A member that has data reads its identity and state from disk, so `open` ignores these
+    // placeholders.
     let (identity, initial_state) = bootstrap.unwrap_or_else(|| {
         let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
         (identity, InitialState::Bootstrap(ClusterState::default()))
     });
-    // As in etcd, the flag applies only to a member with data.
+    // As in etcd, `--force-new-cluster` applies only to a member that has data.
     let force_new = config.force_new_cluster && has_data;
     if config.force_new_cluster && !has_data {
         tracing::warn!("--force-new-cluster is ignored: this member has no data yet");
@@ -359,9 +375,12 @@ fn open_data(
     Ok(opened)
 }
 
-/// Publishes the member, opens the client listeners, and then runs the periodic tasks of the
-/// services. Once it is published, the member has caught up. If it accepted clients earlier, it
-/// would delay the requests that clients with several endpoints balance onto it.
+/// Waits until the member has caught up with the cluster, starts accepting clients, and then runs
+/// the periodic tasks.
+///
+/// The member has caught up once it has published its name and client URLs through raft. Clients
+/// are not accepted earlier, because a client with several endpoints would send some requests to
+/// this member, where they would have to wait.
 async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
@@ -372,26 +391,30 @@ async fn serve_clients(
     startup: Startup,
 ) -> Result<Infallible, RunError> {
     let catching_up = async {
-        // Afterwards this member has applied what was committed before its start.
+        // Publishing goes through the log. So when it returns, this member has applied all entries
+        // that were committed before its start.
         publish_attributes(actors, config).await;
         actors.revoke_tokens_up_to(absence.last_doubtful_index(SystemTime::now())).await;
     }
     .shared();
     let checking = async {
-        // While its corruption check waits for a majority, a member sends no snapshots. The cluster
-        // may then have no quorum until the check has run, so the wait is limited.
-        let is_waiting = actors.quarantine() == Quarantine::Undecided;
-        let patience = if is_waiting { config.request_timeout() } else { Duration::MAX };
-        let _ = tokio::time::timeout(patience, catching_up.clone()).await;
+        // The corruption check normally begins after the member has caught up. But a member whose
+        // previous check ended undecided sends no snapshots. That can leave the cluster without a
+        // quorum, so that catching up never finishes. Such a member therefore begins the check
+        // after a timeout at the latest.
+        let is_undecided = actors.quarantine() == Quarantine::Undecided;
+        let catch_up_timeout = if is_undecided { config.request_timeout() } else { Duration::MAX };
+        let _ = tokio::time::timeout(catch_up_timeout, catching_up.clone()).await;
         actors.begin_checks(check_hashes).await
     };
     try_join(catching_up.clone().map(Ok), checking).await?;
-    // Wait for the promotion first: a learner would refuse the clients that have connected
-    // meanwhile, and end their watches.
+    // A member that has joined as a learner waits for its promotion before it accepts clients, for
+    // at most one request timeout. As a learner, it would refuse the requests of clients that have
+    // already connected, and end their watches.
     let joining = join::finish(config, actors).shared();
     let _ = tokio::time::timeout(config.request_timeout(), joining.clone()).await;
     server.accept_clients();
-    // Testcontainers waits for this status.
+    // The Testcontainers library waits for this log line to detect that the member is ready.
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
     tracing::info!("ready to serve client requests");
     for url in &config.listen.client_urls {
@@ -404,12 +427,12 @@ async fn serve_clients(
         join3(v2_expiry::expire_periodically(actors), sampler.sample_periodically(), joining);
     tokio::select! {
         (never, ..) = tasks => Ok(never),
-        never = absence.note_presence(actors) => Ok(never),
+        never = absence.record_time_periodically(actors) => Ok(never),
         error = actors.wait_for_failed_check() => Err(error.into()),
     }
 }
 
-/// Publishes name and client URLs to the cluster. Retries until it succeeds.
+/// Publishes this member's name and client URLs to the cluster. Retries until that succeeds.
 async fn publish_attributes(actors: &ActorSystem, config: &Config) {
     let urls: Vec<String> =
         config.advertise_client_urls.iter().map(|url| url.as_str().to_owned()).collect();
@@ -431,8 +454,9 @@ async fn wait_for_stop(actors: &ActorSystem, signals: &mut Signals) -> StopReaso
     }
 }
 
-/// Returns some time after this member was removed from its cluster, so that it can still
-/// replicate the removal and respond to the client that requested it.
+/// Waits until this member is removed from its cluster, and then a little longer. The extra time
+/// lets the member replicate the removal to its peers, and respond to the client that requested the
+/// removal.
 async fn wait_until_removed(actors: &ActorSystem) {
     let raft = actors.raft();
     raft.wait_until_removed().await;
@@ -444,6 +468,8 @@ async fn wait_until_removed(actors: &ActorSystem) {
     tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), raft.wait_until_removal_is_known());
 }
 
+/// Starts `threads` network threads, and returns their arbiters. If `threads` is 0, returns the
+/// arbiter of the consensus thread instead.
 fn network_arbiters(running: &Running, threads: usize) -> Vec<ArbiterHandle> {
     match threads {
         0 => vec![running.consensus_arbiter()],
@@ -451,6 +477,8 @@ fn network_arbiters(running: &Running, threads: usize) -> Vec<ArbiterHandle> {
     }
 }
 
+/// Stops the server and the actors. After a signal, also transfers leadership first, and waits for
+/// a final checkpoint at the end.
 async fn stop(
     actors: &ActorSystem,
     server: ServerHandle,
@@ -481,8 +509,8 @@ async fn stop(
     tracing::info!("closed etcd server");
 }
 
-/// Transfers leadership while clients are still served, so that they do not wait for an
-/// election.
+/// Transfers leadership to another voter, if this member is the leader. Called while clients are
+/// still served, so that they do not have to wait for an election.
 async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
     if !actors.raft_status().is_leader || actors.view().cluster().voters().count() < 2 {
         return;
@@ -503,7 +531,8 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
 
 fn lock_memory() -> Result<(), RunError> {
     use rustix::mm::{MlockAllFlags, mlockall};
-    // Only pages in use are locked: the allocator and the stacks reserve far more.
+    // `ONFAULT` locks a page only when it is first used. The allocator and the thread stacks
+    // reserve far more memory than they use.
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
         |error| RunError::System {
             action: "lock memory (--memory-mlock needs an unlimited `ulimit -l`, or CAP_IPC_LOCK)",
@@ -515,7 +544,8 @@ fn lock_memory() -> Result<(), RunError> {
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// Signals that would end the process by default. As in etcd, they are ignored.
+    /// Handlers for SIGUSR1, SIGUSR2 and SIGALRM, which would otherwise end the process. As in
+    /// etcd, these signals are ignored.
     _ignored: [Signal; 3],
 }
 
@@ -535,6 +565,7 @@ impl Signals {
         })
     }
 
+    /// Waits for SIGTERM or SIGINT, and returns the signal's number.
     async fn next(&mut self) -> i32 {
         tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),

@@ -7,10 +7,11 @@ use castd_common::go::quote;
 
 use crate::config::{Config, InitialCluster, Url};
 
-/// Collects the members from the services `_etcd-server-ssl` and `_etcd-server` of the domain.
+/// Builds the initial cluster from the SRV records `_etcd-server-ssl` and `_etcd-server` of
+/// `domain`. `suffix` is appended to both service names.
 ///
 /// # Errors
-/// With etcd's texts, when there are no members or this one is not among them.
+/// When the records list no members, or do not list this member. The messages match etcd's.
 pub(super) async fn cluster(
     config: &Config,
     domain: &str,
@@ -40,7 +41,8 @@ pub(super) async fn cluster(
     Ok(cluster)
 }
 
-/// The members of one service, as `name=url`.
+/// Looks up the SRV records of one service, and returns the members that they list, each as
+/// `name=url`.
 async fn members(
     config: &Config,
     service: &str,
@@ -55,7 +57,7 @@ async fn members(
     found.map_err(|error| format!("error querying DNS SRV records for _{service} {error}"))
 }
 
-/// The addresses of this member's advertised URLs.
+/// Resolves this member's advertised peer URLs. Returns each address together with its URL.
 async fn own_addresses(
     resolver: &Resolver,
     urls: &[Url],
@@ -69,12 +71,15 @@ async fn own_addresses(
     Ok(addresses)
 }
 
-/// Formats the targets as `name=url`. This member's target gets its name, and the other targets get
-/// numbers. Skips targets without an address.
+/// Formats each SRV target as `name=url`. A target whose address is in `own_addresses` is this
+/// member, and is named `own_name`. The other targets are named 0, 1, 2 and so on.
+///
+/// Skips targets whose host could not be resolved, and this member's target if its advertised URL
+/// has another scheme. Fails if no target is left.
 fn name_targets(
     targets: &[Target],
-    own: &[(SocketAddr, Url)],
-    name: &str,
+    own_addresses: &[(SocketAddr, Url)],
+    own_name: &str,
     scheme: &str,
     service: &str,
 ) -> Result<Vec<String>, String> {
@@ -90,14 +95,14 @@ fn name_targets(
             }
         };
         let url = format!("{scheme}://{host}:{port}");
-        match own.iter().find(|(ours, _)| ours == address) {
-            Some((_, ours)) if ours.scheme().as_str() != scheme => {
+        match own_addresses.iter().find(|(own_address, _)| own_address == address) {
+            Some((_, own_url)) if own_url.scheme().as_str() != scheme => {
                 last_error = format!(
                     "bootstrap at {url} from DNS for {service} has scheme mismatch with \
-                     expected peer {ours}"
+                     expected peer {own_url}"
                 );
             }
-            Some(_) => members.push(format!("{name}={url}")),
+            Some(_) => members.push(format!("{own_name}={url}")),
             None => {
                 members.push(format!("{number}={url}"));
                 number += 1;

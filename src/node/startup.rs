@@ -1,8 +1,9 @@
-//! Shows supervisors that a member is still starting, with a thread that lives until the member
-//! serves clients.
+//! Tells systemd and container health checks that a member is still starting. A dedicated thread
+//! does this, and exits once the member serves clients.
 //!
-//! The thread extends systemd's timeout while the start makes progress. The health check of a
-//! container looks for the thread's name, because a starting member answers no request.
+//! The thread extends systemd's start timeout for as long as the start makes progress. A
+//! container's health check cannot ask a starting member, which answers no requests yet. So it
+//! looks in `/proc` for a thread with this thread's name.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -15,41 +16,46 @@ pub(super) const THREAD_NAME: &str = "starting";
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A start may stall for as long as it has lasted, within these limits.
+/// Whenever the start makes progress, systemd's timeout is extended by the time that the start has
+/// taken so far, but by at least `STALL_MIN` and at most `STALL_MAX`.
 const STALL_MIN: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(90);
 
 /// Tells whether the start has made progress since the last call.
 type ProgressCheck = Box<dyn FnMut() -> bool + Send>;
 
-/// The start ends when the last clone is dropped.
+/// A handle to the thread that reports the progress of the start. The thread exits when the last
+/// clone of the handle is dropped.
 #[derive(Clone)]
-pub(super) struct Startup(SyncSender<ProgressCheck>);
+pub(super) struct Startup {
+    /// Each check that is sent replaces the check that the thread has used so far.
+    checks: SyncSender<ProgressCheck>,
+}
 
 impl Startup {
     pub(super) fn begin() -> io::Result<Self> {
         let (sender, checks) = sync_channel(4);
         thread::Builder::new().name(THREAD_NAME.into()).spawn(move || report_progress(&checks))?;
-        Ok(Self(sender))
+        Ok(Self { checks: sender })
     }
 
-    /// From now on, the start makes progress whenever the calling thread uses CPU time. A thread
-    /// that hangs on its disk uses none.
+    /// From now on, counts it as progress when the calling thread uses CPU time. A thread that is
+    /// blocked on a hung disk uses no CPU time.
     pub(super) fn follow_this_thread(&self) {
         let mut clock = 0;
-        let mut last = None;
+        let mut last_cpu_time = None;
         // SAFETY: the calling thread exists, and `clock` is valid for a write.
         unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) };
         self.follow(move || {
-            let now = read_clock(clock);
-            let has_run = now != last;
-            last = now;
+            let cpu_time = read_clock(clock);
+            let has_run = cpu_time != last_cpu_time;
+            last_cpu_time = cpu_time;
             has_run
         });
     }
 
-    /// From now on, the start makes progress while entries are applied, or while the member has a
-    /// leader, which may be sending a snapshot.
+    /// From now on, counts it as progress when the member applies entries. Knowing a leader also
+    /// counts, because the leader may be sending a snapshot, during which nothing is applied.
     pub(super) fn follow_raft(&self, actors: ActorSystem) {
         let mut applied = LogIndex::ZERO;
         self.follow(move || {
@@ -61,10 +67,12 @@ impl Startup {
     }
 
     fn follow(&self, has_progressed: impl FnMut() -> bool + Send + 'static) {
-        self.0.send(Box::new(has_progressed)).expect("the thread outlives its senders");
+        self.checks.send(Box::new(has_progressed)).expect("the thread outlives its senders");
     }
 }
 
+/// The body of the thread. Periodically calls the most recently received check, and extends
+/// systemd's timeout if the check reports progress.
 fn report_progress(checks: &Receiver<ProgressCheck>) {
     let started = Instant::now();
     let mut has_progressed: ProgressCheck = Box::new(|| false);
@@ -80,10 +88,10 @@ fn report_progress(checks: &Receiver<ProgressCheck>) {
     }
 }
 
-/// The CPU time of a thread's clock. `None` once that thread has ended.
+/// Reads a thread's CPU-time clock. Returns `None` once that thread has ended.
 fn read_clock(clock: libc::clockid_t) -> Option<Duration> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is valid for a write, and an invalid clock is only an error.
+    // SAFETY: `time` is valid for a write. An invalid clock id only makes the call return an error.
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
     (result == 0).then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }

@@ -1,4 +1,4 @@
-//! The certificates of a member, from its configuration.
+//! Loads or generates a member's TLS certificates, as its configuration specifies.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,9 +15,9 @@ use castd_tls::{
 use crate::config::{Config, Discovery, Url};
 use crate::server::{ServerOptions, Tls};
 
-/// Protocols that clients and members can choose.
+/// The ALPN protocols that client and peer listeners offer.
 const HTTP: [&str; 2] = ["h2", "http/1.1"];
-/// Metrics listeners serve HTTP/1 only.
+/// The ALPN protocols that metrics listeners offer. They serve HTTP/1 only.
 const HTTP_1: [&str; 1] = ["http/1.1"];
 
 /// Why the certificates of a member cannot be used.
@@ -42,13 +42,14 @@ pub enum TlsError {
     RejectedByPeers {
         /// The advertised peer URL.
         url: Url,
-        /// The error of a trial handshake.
+        /// The error of a test handshake that the member has made with itself.
         source: io::Error,
     },
 }
 
-/// Adds the TLS settings of all listeners to `options`, and returns the dialer for peers. Generates
-/// certificates if configured.
+/// Adds the TLS settings of all listeners to `options`, and returns the dialer for connections to
+/// peers. Generates self-signed certificates if `--auto-tls` or `--peer-auto-tls` is set.
+/// `client_threads` is the number of threads for TLS handshakes with clients.
 ///
 /// # Errors
 /// When a file is missing or invalid.
@@ -68,6 +69,8 @@ pub(super) fn configure(
     if config.tls.peer_auto {
         generate(config, &mut peer, &dir("peer"), config.listen.peer_urls.iter())?;
     }
+    // With SRV discovery and no configured CA, the peers' certificates must be valid for the
+    // discovery domain.
     if let Discovery::Srv { domain, .. } = &config.discovery
         && peer.trusted_ca.is_none()
     {
@@ -83,16 +86,17 @@ pub(super) fn configure(
     options.client_tls = acceptor(&client, &HTTP, false, client_threads)?;
     options.metrics_tls = acceptor(&client, &HTTP_1, !config.tls.skip_client_address, 1)?;
     options.peer_tls = acceptor(&peer, &HTTP, !config.tls.skip_peer_address, 1)?;
-    let members = config.initial_cluster.members().values().flatten();
+    let initial_peer_urls = config.initial_cluster.members().values().flatten();
     let uses_tls = peer.server.is_some()
         || peer.trusted_ca.is_some()
-        || members.chain(&config.advertise_peer_urls).any(|url| url.scheme().is_tls());
+        || initial_peer_urls.chain(&config.advertise_peer_urls).any(|url| url.scheme().is_tls());
     let tls = if uses_tls { Some(Arc::new(Connector::load(&peer)?)) } else { None };
     Ok(Dialer { tls, local_address: local_address(config) })
 }
 
-/// As [`configure`], without generating certificates. Also checks that peers will accept this
-/// member's certificate.
+/// Checks that the TLS settings can be loaded, and returns the dialer for connections to peers.
+/// Unlike [`configure`], generates no certificates. Also checks that peers with the same CA will
+/// accept this member's certificate.
 pub(super) async fn check(config: &Config) -> Result<Dialer, TlsError> {
     let TlsOptions { server, trusted_ca, .. } = config.tls.peer.clone();
     let url = config.advertise_peer_urls.iter().find(|url| url.scheme().is_tls());
@@ -100,11 +104,14 @@ pub(super) async fn check(config: &Config) -> Result<Dialer, TlsError> {
         && server.is_some()
         && trusted_ca.is_some()
     {
+        // Make a handshake over an in-memory pipe, acting as both this member and a peer.
         let acceptor = Acceptor::load(&TlsOptions { server, ..TlsOptions::default() }, &HTTP)?;
         let peer = Connector::load(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
-        let (near, far) = tokio::io::duplex(1 << 20);
-        let (_, connected) =
-            tokio::join!(acceptor.accept(near), peer.handshake(url.host(), HTTP[0], far));
+        let (server_end, client_end) = tokio::io::duplex(1 << 20);
+        let (_, connected) = tokio::join!(
+            acceptor.accept(server_end),
+            peer.handshake(url.host(), HTTP[0], client_end)
+        );
         connected.map_err(|source| TlsError::RejectedByPeers { url: url.clone(), source })?;
     }
     let mut config = config.clone();
@@ -120,7 +127,8 @@ fn generated_dir(config: &Config, kind: &str) -> PathBuf {
     config.data_dir.join("fixtures").join(kind)
 }
 
-/// The settings for clients and for peers, with the files that [`configure`] has generated.
+/// Returns the TLS settings for clients and for peers, in that order. They include the paths of the
+/// self-signed certificates, if [`configure`] generates any.
 pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
     let with_generated = |options: &TlsOptions, is_generated: bool, kind: &str| {
         let mut options = options.clone();
@@ -138,15 +146,16 @@ pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
 
 /// The expiry time of each certificate file in these settings, in seconds since 1970.
 pub(super) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
-    let mut ends = BTreeMap::new();
-    for (file, end) in options.iter().flat_map(|options| options.expiries(unix_now())) {
-        let earliest = ends.entry(file).or_insert(end);
-        *earliest = end.min(*earliest);
+    let mut expiry_by_file = BTreeMap::new();
+    for (file, expiry) in options.iter().flat_map(|options| options.expiries(unix_now())) {
+        let earliest = expiry_by_file.entry(file).or_insert(expiry);
+        *earliest = expiry.min(*earliest);
     }
-    ends
+    expiry_by_file
 }
 
-/// The source address of connections to peers, which they compare with this member's certificate.
+/// The source address to use for connections to peers, or `None` to let the operating system
+/// choose. The address matters because peers check that this member's certificate is valid for it.
 fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.set_member_local_addr {
         return None;
@@ -156,6 +165,7 @@ fn local_address(config: &Config) -> Option<IpAddr> {
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
+/// Creates a self-signed certificate in `dir` for the hosts of `urls`, and makes `options` use it.
 fn generate<'a>(
     config: &Config,
     options: &mut TlsOptions,

@@ -1,5 +1,5 @@
-//! Removes keys of the v2 API that have expired. The leader decides when, so that all members
-//! remove them at the same place in the log.
+//! Removes expired keys of the v2 API. Only the leader checks for expired keys. It proposes their
+//! removal through raft, so that all members remove them at the same log index.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,7 +9,7 @@ use castd_actors::auth::Caller;
 use castd_proto::etcdserverpb::V2Request;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
-/// As in etcd.
+/// How often the leader checks for expired keys. etcd uses the same interval.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn expire_periodically(actors: &ActorSystem) -> Infallible {
@@ -21,6 +21,7 @@ pub(super) async fn expire_periodically(actors: &ActorSystem) -> Infallible {
         if !actors.raft_status().is_leader || !store.borrow().has_expired(time) {
             continue;
         }
+        // Applying a `SYNC` request removes all keys that have expired by `time`.
         let request = V2Request { method: "SYNC".to_owned(), time, ..V2Request::default() };
         if let Err(error) = actors.propose(&Caller::internal(), Op::V2(request)).await {
             tracing::warn!(%error, "failed to remove expired keys of the v2 API");

@@ -1,5 +1,6 @@
-//! Metrics of resources that run out slowly: certificates, disk, memory and quota. Also reports the
-//! watchers and leases that clients accumulate.
+//! Metrics of resources that run out slowly: the validity of certificates, disk space, memory and
+//! the storage quota. Also reports the largest number of watchers and of leases that a single
+//! client holds.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -93,7 +94,8 @@ struct MostHeld {
     leases: u64,
 }
 
-/// Collects the metrics on each scrape, partly from the state that the [`Sampler`] publishes.
+/// The Prometheus collector of these metrics. It computes most values on each scrape, and takes the
+/// rest from the latest samples of the [`Sampler`].
 pub(super) struct Vitals {
     actors: ActorSystem,
     disk: DiskSpace,
@@ -106,8 +108,9 @@ pub(super) struct Vitals {
 }
 
 impl Vitals {
-    /// Registers the metrics, and returns their sampler. Also starts the warnings about
-    /// certificates at once, because a member with an expired certificate may never become ready.
+    /// Registers the metrics, and returns their [`Sampler`], which the caller runs once the member
+    /// is ready. The task that warns about expiring certificates starts at once, because a member
+    /// with an expired certificate may never become ready.
     pub(super) fn register(
         config: &Config,
         key_budget: KeyBudget,
@@ -121,7 +124,7 @@ impl Vitals {
             most_held: Publisher::new(MostHeld::default()),
         };
         let certificates =
-            Arc::new(Certificates { options: tls::in_use(config), ends: Mutex::default() });
+            Arc::new(Certificates { options: tls::in_use(config), expiries: Mutex::default() });
         let vitals = Self {
             actors: actors.clone(),
             disk: DiskSpace::new(config),
@@ -147,8 +150,8 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    /// Samples until the member stops. Call this only once the member has caught up, so that the
-    /// replay of the log does not count as growth.
+    /// Takes samples until the member stops. Call this only once the member has caught up, so that
+    /// replaying the log is not mistaken for growth of the store.
     pub(super) async fn sample_periodically(&self) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -161,6 +164,8 @@ impl Sampler {
             let Ok(rows) = holdings(&self.actors).await else { return };
             let mut most = MostHeld::default();
             for row in &rows {
+                // `suspects` returns 0 for counts that cannot indicate a leak, such as the sum of
+                // the watchers on all connections of a host.
                 let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
                 most.watchers = most.watchers.max(watchers);
                 most.leases = most.leases.max(leases);
@@ -177,8 +182,8 @@ impl Collector for Vitals {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let mut expiries = Family::new(CERTIFICATE_EXPIRY);
-        for (file, end) in self.certificates.read() {
-            expiries = expiries.with(&[("file", &file.to_string_lossy())], end as f64);
+        for (file, expiry) in self.certificates.read() {
+            expiries = expiries.with(&[("file", &file.to_string_lossy())], expiry as f64);
         }
         let mut free = Family::new(DISK_FREE);
         let mut size = Family::new(DISK_SIZE);
@@ -189,7 +194,7 @@ impl Collector for Vitals {
             inodes = inodes.with(&[("disk", name)], space.free_inodes as f64);
         }
         let view = self.actors.view();
-        let to_quota = self.history.get().seconds_to_quota(Size::of(&view));
+        let seconds_to_quota = self.history.get().seconds_to_quota(Size::of(&view));
         let room_for_keys = self.actors.key_budget(self.key_budget).room_bytes(view.key_memory());
         let MostHeld { watchers, leases } = *self.most_held.get();
         let mut families = vec![
@@ -199,7 +204,7 @@ impl Collector for Vitals {
             inodes.build(),
             KEY_MEMORY_MAX.with_value(room_for_keys as f64),
             HISTORY_FILLS_QUOTA
-                .with_value(to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
+                .with_value(seconds_to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
             CLIENT_WATCHERS.with_value(watchers as f64),
             CLIENT_LEASES.with_value(leases as f64),
             CPU_THROTTLED.with_value(throttled_time().as_secs_f64()),
@@ -217,26 +222,30 @@ impl Collector for Vitals {
     }
 }
 
+/// Tracks when the member's certificates expire.
 struct Certificates {
+    /// The TLS settings for clients and for peers.
     options: [TlsOptions; 2],
-    /// The expiry time of each file. A file that has become unusable keeps its last time, because
-    /// the certificate that was loaded from it stays in use.
-    ends: Mutex<BTreeMap<PathBuf, i64>>,
+    /// The expiry time of each certificate file, in seconds since 1970. If a file can no longer be
+    /// loaded, its last known expiry time is kept, because the member keeps using the certificate
+    /// that it loaded earlier.
+    expiries: Mutex<BTreeMap<PathBuf, i64>>,
 }
 
 impl Certificates {
+    /// Reads the certificate files again, and returns the expiry time of each file.
     fn read(&self) -> BTreeMap<PathBuf, i64> {
         let found = tls::expiries(&self.options);
-        let mut ends = self.ends.lock();
-        ends.extend(found);
-        ends.clone()
+        let mut expiries = self.expiries.lock();
+        expiries.extend(found);
+        expiries.clone()
     }
 
     async fn warn_periodically(self: Arc<Self>) {
         loop {
-            for (file, end) in self.read() {
+            for (file, expiry) in self.read() {
                 let file = file.to_string_lossy();
-                if let Some(detail) = expiry_notice(&file, end, unix_now()) {
+                if let Some(detail) = expiry_notice(&file, expiry, unix_now()) {
                     tracing::warn!(%file, detail, "certificate expires soon or has expired");
                 }
             }

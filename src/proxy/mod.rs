@@ -1,4 +1,5 @@
-//! The proxies: `castd gateway start` for connections, `castd grpc-proxy start` for requests.
+//! The two proxies: `castd gateway start` forwards TCP connections, and `castd grpc-proxy start`
+//! forwards gRPC requests.
 
 mod grpc;
 mod tcp;
@@ -21,7 +22,8 @@ pub fn is_command(argument: &str) -> bool {
     matches!(argument, "gateway" | "grpc-proxy")
 }
 
-/// The address on which a gRPC proxy with this command line listens.
+/// Parses the command line of a process. If the process is a gRPC proxy, returns the address on
+/// which it listens.
 pub(crate) fn grpc_address(args: Vec<OsString>) -> Option<String> {
     match Cli::try_parse_from(args).ok()?.command {
         Command::GrpcProxy { command: GrpcProxy::Start(options) } => {
@@ -86,7 +88,8 @@ impl Servers {
         self.discovery_srv.as_deref().filter(|domain| !domain.is_empty())
     }
 
-    /// The endpoints from the SRV records if a domain is set, and otherwise from `--endpoints`.
+    /// Returns the members' endpoints. They come from DNS SRV records if `--discovery-srv` is set,
+    /// and otherwise from `--endpoints`.
     async fn discover(&self) -> Result<Vec<String>, Failure> {
         let Some(domain) = self.domain() else { return Ok(self.endpoints.clone()) };
         let found = srv::client_endpoints(domain, &self.discovery_srv_name).await;
@@ -129,6 +132,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     cli::finish(result)
 }
 
+/// Turns an address without a host, such as `:2379`, into `0.0.0.0:2379`.
 fn with_host(address: &str) -> String {
     let default_host = if address.starts_with(':') { "0.0.0.0" } else { "" };
     format!("{default_host}{address}")
@@ -152,7 +156,7 @@ fn bind_first(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     Err(last_error)
 }
 
-/// Serves each connection in a task of its own.
+/// Accepts connections forever, and runs `serve` for each connection in a separate task.
 async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -160,7 +164,8 @@ where
     loop {
         match listener.accept().await {
             Ok((socket, _)) => {
-                // Fails on a closed connection, which the first read then notices.
+                // The error is ignored: the call fails if the connection is already closed, and the
+                // first read detects that too.
                 let _ = set_tcp_options(&socket);
                 tokio::spawn(serve(socket));
             }
@@ -172,7 +177,7 @@ where
     }
 }
 
-/// Completes when the process is asked to end.
+/// Waits for SIGINT or SIGTERM.
 async fn termination() -> io::Result<()> {
     use tokio::signal::unix::SignalKind;
 

@@ -20,7 +20,8 @@ use super::{Servers, accept, listen, termination};
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The idle time and the interval of TCP's keep-alive probes, as in etcd's gateway.
+/// TCP keep-alive probes start after a connection has been idle for this long, and repeat at the
+/// same interval. etcd's gateway uses the same value.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
 #[derive(Args, Debug)]
@@ -41,8 +42,10 @@ pub(super) struct Options {
 /// A member to which connections are forwarded.
 struct Member {
     address: String,
+    /// The priority from the SRV record. Members with a lower number are preferred.
     priority: u16,
     weight: u16,
+    /// False for the duration of `--retry-delay` after an attempt to connect has failed.
     is_active: AtomicBool,
 }
 
@@ -75,6 +78,8 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     }
 }
 
+/// Returns the members to forward to. They come from DNS SRV records if `--discovery-srv` is set,
+/// and otherwise from `--endpoints`.
 async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
     let servers = &options.servers;
     let member = |address, priority, weight| Member {
@@ -84,7 +89,7 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
         is_active: AtomicBool::new(true),
     };
     let Some(domain) = servers.domain() else {
-        let address = |endpoint: &String| {
+        let parse_endpoint = |endpoint: &String| {
             let address = endpoint.split_once("://").map_or(&endpoint[..], |(_, address)| address);
             let address = address.trim_end_matches('/');
             match address.rsplit_once(':') {
@@ -94,13 +99,12 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
                 _ => Err(Failure::new(1, format!("endpoint {endpoint:?} has no port"))),
             }
         };
-        return servers.endpoints.iter().map(address).collect();
+        return servers.endpoints.iter().map(parse_endpoint).collect();
     };
     let found = srv::client_targets(domain, &servers.discovery_srv_name).await;
+    let targets = found.map_err(|error| Failure::new(1, error))?;
     let mut members = Vec::new();
-    for (scheme, Target { host, port, priority, weight, .. }) in
-        found.map_err(|error| Failure::new(1, error))?
-    {
+    for (scheme, Target { host, port, priority, weight, .. }) in targets {
         let address = format!("{host}:{port}");
         if scheme == "http" && !servers.insecure_discovery {
             tracing::warn!(address, "ignoring a discovered endpoint without TLS");
@@ -113,7 +117,8 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
     if members.is_empty() { Err(Failure::new(1, "no endpoints found")) } else { Ok(members) }
 }
 
-/// Checks the certificate of a member with `--trusted-ca-file`.
+/// Connects to a member, and verifies its certificate against `--trusted-ca-file`. Skips the check
+/// if that flag is not set, or the member does not use TLS.
 async fn check_certificate(options: &Options, scheme: &str, address: &str) -> Result<(), String> {
     let trusted_ca = non_empty(options.trusted_ca_file.as_ref()).cloned();
     if trusted_ca.is_none() || scheme != "https" {
@@ -127,7 +132,8 @@ async fn check_certificate(options: &Options, scheme: &str, address: &str) -> Re
     connected.map(|_| ()).map_err(|error| error.to_string())
 }
 
-/// Copies both directions until the member ends the connection, or one side has vanished.
+/// Copies bytes in both directions between a client and a member. Returns when the member closes
+/// its connection, or when either connection fails.
 async fn relay(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
     for socket in [&client, &server] {
@@ -137,7 +143,9 @@ async fn relay(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
     let (mut from_server, mut to_server) = server.split();
     let requests = async {
         copy(&mut from_client, &mut to_server).await?;
-        // The client may still wait for a response, or it may have left a member that has vanished.
+        // The client has stopped sending, but may still wait for a response, so the relay
+        // continues. The client may also have given up because the member is unreachable. In that
+        // case, this timeout ends the connection to the member.
         SockRef::from(to_server.as_ref()).set_tcp_user_timeout(Some(CONNECT_TIMEOUT))?;
         to_server.shutdown().await
     };
@@ -148,14 +156,15 @@ async fn relay(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
 }
 
 impl Gateway {
-    /// Forwards a connection. Closes it if no member is reached.
+    /// Forwards a client's connection to a member. Tries one member after the other, and closes the
+    /// client's connection if none can be reached.
     async fn forward(self: &Arc<Self>, client: TcpStream) {
         while let Some(member) = self.pick() {
             let connecting = castd_tls::connect_tcp(&member.address);
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(server) => {
-                    // Errors of a connection concern its client only.
+                    // A connection error affects only this client, so it is ignored.
                     let _ = relay(client, server).await;
                     return;
                 }
@@ -165,31 +174,32 @@ impl Gateway {
         tracing::warn!("closed a connection, because no endpoint can be reached");
     }
 
-    /// Picks an active member with the best priority: at random by weight, or round-robin if there
-    /// are no weights.
+    /// Picks one of the active members that have the lowest priority number. The pick is random, in
+    /// proportion to their weights. If all their weights are 0, they take turns.
     fn pick(&self) -> Option<&Member> {
         let active = || self.members.iter().filter(|m| m.is_active.load(Ordering::Relaxed));
-        let best = active().map(|member| member.priority).min()?;
-        let candidates: Vec<&Member> = active().filter(|m| m.priority == best).collect();
-        let total: u32 = candidates.iter().map(|member| u32::from(member.weight)).sum();
-        if total == 0 {
+        let best_priority = active().map(|member| member.priority).min()?;
+        let candidates: Vec<&Member> = active().filter(|m| m.priority == best_priority).collect();
+        let total_weight: u32 = candidates.iter().map(|member| u32::from(member.weight)).sum();
+        if total_weight == 0 {
             let turn = self.next.fetch_add(1, Ordering::Relaxed);
             return candidates.get(turn % candidates.len()).copied();
         }
-        let mut left = rand::rng().random_range(0..total);
+        let mut remaining_weight = rand::rng().random_range(0..total_weight);
         for member in candidates {
             let weight = u32::from(member.weight);
-            if left < weight {
+            if remaining_weight < weight {
                 return Some(member);
             }
-            left -= weight;
+            remaining_weight -= weight;
         }
         None
     }
 
-    /// Does not use a member until the retry delay has passed.
+    /// Marks a member as inactive, and makes it active again after the retry delay.
     fn deactivate(self: &Arc<Self>, member: &Member, error: &io::Error) {
-        if !member.is_active.swap(false, Ordering::Relaxed) {
+        let was_active = member.is_active.swap(false, Ordering::Relaxed);
+        if !was_active {
             return;
         }
         let address = member.address.clone();

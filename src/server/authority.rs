@@ -1,18 +1,19 @@
 //! Accepts clients whose `:authority` is invalid.
 //!
-//! Some versions of etcd's Go client send the endpoint as configured (`http://127.0.0.1:2379`) or a
-//! list of endpoints (`#initially=[127.0.0.1:2379]`). gRPC does not use the value, and Go servers
-//! accept any value. But h2 resets streams whose `:authority` is not valid in a URI, and neither h2
-//! nor hyper has an option for that.
+//! Some versions of etcd's Go client fill the `:authority` header with the endpoint exactly as it
+//! was configured (`http://127.0.0.1:2379`), or with a list of endpoints
+//! (`#initially=[127.0.0.1:2379]`). gRPC does not use the value, and Go servers accept any value.
+//! But h2 resets a stream whose `:authority` is not a valid URI authority, and neither h2 nor hyper
+//! has an option to turn that check off.
 //!
 //! So [`AuthorityFilter`] reads a connection before h2 does, and replaces an invalid value by a
-//! valid value of the same length. Both sides of a connection keep recent header fields in a table,
-//! and evict the oldest fields by size (HPACK, RFC 7541). With the same length the tables remain
-//! equal, and nothing else has to be changed.
+//! valid value of the same length. The length matters because client and server each keep a table
+//! of recent header fields, and evict the oldest fields by size (HPACK, RFC 7541). If the length is
+//! unchanged, both sides evict the same fields, so later references to the table stay correct.
 //!
-//! If the first request of a connection has a valid `:authority`, the rest is not inspected. Empty
-//! values are not replaced: there is no valid value of that length, and no client is known to send
-//! them.
+//! If the first request of a connection has a valid `:authority`, the rest of the connection is not
+//! inspected. An empty `:authority` is not replaced, because no valid value has length 0. No client
+//! is known to send an empty value.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -29,19 +30,27 @@ use super::read_filter::ReadFilter;
 /// The first bytes that an HTTP/2 client sends.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The largest payload that h2 accepts.
+/// The largest frame payload that h2 accepts.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const READ_BYTES: usize = 16 << 10;
 
-/// Flags for fields between the head and the header block.
+/// Flags of a HEADERS frame. Each announces an optional field between the frame header and the
+/// header block: the length of the padding, or the priority of the stream.
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
+
+/// A frame begins with the length of its payload, which has this many bytes.
+const LENGTH_BYTES: usize = 3;
+/// The position of the flags in a frame, after the length and the type.
+const FLAGS_OFFSET: usize = 4;
 
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 
-/// Characters by the length of their Huffman code in HPACK, from 0 to 13 bits. The code is
-/// canonical, so the order defines it. Characters with longer codes occur in no URI.
+/// HPACK's Huffman code. Entry `n` lists the characters whose code is `n` bits long, in the order
+/// of their codes. That is enough for decoding, because the code is canonical: codes of the same
+/// length are consecutive numbers. Characters with codes above 13 bits are left out, because they
+/// occur in no URI.
 const CHARACTERS: [&[u8]; 14] = [
     b"",
     b"",
@@ -64,15 +73,18 @@ pub(super) struct AuthorityFilter {
     state: State,
     /// Bytes that were read from the socket, but not yet by h2.
     buffer: Vec<u8>,
-    /// Length of the part of `buffer` that h2 may read: whole frames.
+    /// Number of bytes at the start of `buffer` that have been inspected, and that h2 may read. An
+    /// incomplete frame is held back until the rest of it arrives.
     checked: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// Waiting for the HTTP/2 preface.
     Preface,
+    /// Waiting for the first HEADERS frame.
     FirstRequest,
-    /// The first request had an invalid authority.
+    /// The first request had an invalid authority, so all later requests are inspected too.
     Replacing,
     /// The rest of the connection is not inspected.
     Done,
@@ -83,12 +95,13 @@ impl AuthorityFilter {
         Self { state: State::Preface, buffer: Vec::new(), checked: 0 }
     }
 
-    /// Checks the part of the buffer that is complete.
+    /// Inspects the complete frames in `buffer` that have not been checked yet, replaces invalid
+    /// authorities in them, and advances `checked`.
     fn check(&mut self) {
         if self.state == State::Preface {
             let length = PREFACE.len().min(self.buffer.len());
             if self.buffer[..length] != PREFACE[..length] {
-                // HTTP/1.
+                // The client does not speak HTTP/2, so there is nothing to replace.
                 self.state = State::Done;
             } else if length < PREFACE.len() {
                 return;
@@ -105,7 +118,7 @@ impl AuthorityFilter {
             };
             let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
             if payload_bytes > PAYLOAD_BYTES_MAX {
-                // h2 closes the connection.
+                // h2 will close the connection when it sees this oversized frame.
                 self.state = State::Done;
                 break;
             }
@@ -135,7 +148,8 @@ impl ReadFilter for AuthorityFilter {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         while self.checked == 0 {
-            // On the stack, so that a connection that waits for its first request has no buffer.
+            // Read into the stack first, so that an idle connection that has not sent its first
+            // request needs no heap buffer.
             let mut space = [MaybeUninit::uninit(); READ_BYTES];
             let mut input = ReadBuf::uninit(&mut space);
             ready!(Pin::new(&mut *socket).poll_read(context, &mut input))?;
@@ -159,38 +173,43 @@ impl ReadFilter for AuthorityFilter {
     }
 }
 
-/// Replaces the authority in a HEADERS frame. `None` if the frame has no invalid authority.
+/// Returns a copy of a HEADERS frame in which the invalid `:authority` is replaced by a valid
+/// placeholder. Returns `None` if the frame has no invalid `:authority`.
 fn replace_authority(frame: &[u8]) -> Option<Vec<u8>> {
-    let flags = frame[4];
+    let flags = frame[FLAGS_OFFSET];
     let padding_length_bytes = if flags & PADDED != 0 { 1 } else { 0 };
     let priority_bytes = if flags & PRIORITY != 0 { 5 } else { 0 };
     let block = frame.get(FRAME_HEAD_BYTES + padding_length_bytes + priority_bytes..)?;
-    let (value, authority) = find_authority(block)?;
+    let (value_range, authority) = find_authority(block)?;
     if authority.is_empty() || Authority::try_from(&authority[..]).is_ok() {
         return None;
     }
-    let start = frame.len() - block.len();
-    let before = &frame[..start + value.start];
-    let after = &frame[start + value.end..];
+    let block_start = frame.len() - block.len();
+    let before = &frame[..block_start + value_range.start];
+    let after = &frame[block_start + value_range.end..];
     let mut replaced = [before, &placeholder(authority.len())[..], after].concat();
     let payload_bytes = (replaced.len() - FRAME_HEAD_BYTES) as u32;
-    replaced[..3].copy_from_slice(&payload_bytes.to_be_bytes()[1..]);
+    // The length field has 24 bits, so the highest byte of the `u32` is left out.
+    replaced[..LENGTH_BYTES].copy_from_slice(&payload_bytes.to_be_bytes()[1..]);
     Some(replaced)
 }
 
-/// Finds the `:authority` in a header block. Returns the position of the encoded value, and the
-/// value. `None` if there is none, or a field before it is invalid.
+/// Finds the `:authority` field in an HPACK header block. Returns the byte range of its encoded
+/// value within `block`, and the decoded value. Returns `None` if the block has no such field, or
+/// an earlier field cannot be decoded.
 fn find_authority(block: &[u8]) -> Option<(Range<usize>, Vec<u8>)> {
     let mut rest = block;
     loop {
+        // The high bits of the first byte give the kind of entry (RFC 7541, section 6). The
+        // remaining `index_bits` bits begin an integer, which is usually a table index.
         let (index_bits, has_value) = match rest.first()? {
-            // A field from a table.
+            // An indexed field, whose name and value both come from a table.
             0x80.. => (7, false),
-            // A field that is added to the table.
+            // A literal field that is also added to the dynamic table.
             0x40.. => (6, true),
-            // A new size of the table.
+            // An update of the dynamic table's size.
             0x20.. => (5, false),
-            // Any other field.
+            // A literal field that is not added to the table.
             _ => (4, true),
         };
         let name_index = read_integer(&mut rest, index_bits)?;
@@ -198,6 +217,7 @@ fn find_authority(block: &[u8]) -> Option<(Range<usize>, Vec<u8>)> {
             continue;
         }
         let is_authority = match name_index {
+            // Index 0 means that the name follows as a string.
             0 => read_string(&mut rest)? == b":authority",
             index => index == AUTHORITY_INDEX,
         };
@@ -209,14 +229,16 @@ fn find_authority(block: &[u8]) -> Option<(Range<usize>, Vec<u8>)> {
     }
 }
 
-/// Reads an integer that begins in the last `bits` bits of the first byte.
+/// Reads an HPACK integer (RFC 7541, section 5.1), and advances `rest` past it. The integer begins
+/// in the lowest `bits` bits of the first byte. If all these bits are set, it continues in the
+/// following bytes, with 7 bits in each.
 fn read_integer(rest: &mut &[u8], bits: u32) -> Option<usize> {
-    let max = (1 << bits) - 1;
-    let mut value = usize::from(*rest.split_off_first()?) & max;
-    if value < max {
+    let prefix_max = (1 << bits) - 1;
+    let mut value = usize::from(*rest.split_off_first()?) & prefix_max;
+    if value < prefix_max {
         return Some(value);
     }
-    // Larger integers than this are invalid in a frame.
+    // Read at most four more bytes. An integer that needs more is too large for any valid frame.
     for shift in [0, 7, 14, 21] {
         let byte = *rest.split_off_first()?;
         value += usize::from(byte & 0x7f) << shift;
@@ -227,6 +249,7 @@ fn read_integer(rest: &mut &[u8], bits: u32) -> Option<usize> {
     None
 }
 
+/// Reads and decodes an HPACK string (RFC 7541, section 5.2), and advances `rest` past it.
 fn read_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let is_huffman_coded = rest.first()? & 0x80 != 0;
     let length = read_integer(rest, 7)?;
@@ -234,36 +257,38 @@ fn read_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
     if is_huffman_coded { decode_huffman(text) } else { Some(text.to_vec()) }
 }
 
-/// Decodes a string, without its padding. `None` if it has a character that is not in
-/// [`CHARACTERS`].
+/// Decodes a Huffman-coded string, ignoring the padding bits at its end. Returns `None` if the
+/// string has a character that is not in [`CHARACTERS`].
 fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    // `code` has the bits since the last character, and `length` counts them. `first` is the first
-    // Huffman code of that length.
+    // `code` holds the bits read since the last decoded character, and `length` is their number.
+    // `first_code` is the lowest Huffman code that has `length` bits.
     let mut code = 0_usize;
     let mut length = 0_usize;
-    let mut first = 0_usize;
+    let mut first_code = 0_usize;
     for byte in coded {
         for shift in (0..8).rev() {
             code = code << 1 | usize::from(byte >> shift & 1);
             length += 1;
-            first <<= 1;
+            first_code <<= 1;
             let characters = CHARACTERS.get(length)?;
-            if let Some(character) = characters.get(code - first) {
+            if let Some(character) = characters.get(code - first_code) {
                 text.push(*character);
                 code = 0;
                 length = 0;
-                first = 0;
+                first_code = 0;
             } else {
-                first += characters.len();
+                first_code += characters.len();
             }
         }
     }
     Some(text)
 }
 
-/// Encodes a valid authority with this number of characters.
+/// Returns a valid authority of `length` characters (`xxx...`), encoded as an HPACK string.
 fn placeholder(length: usize) -> Vec<u8> {
+    // The string begins with its length. The first byte holds up to 0x7f of the length. The rest
+    // follows in groups of 7 bits, where a set high bit means that another group follows.
     let mut encoded = vec![length.min(0x7f) as u8];
     if let Some(mut rest) = length.checked_sub(0x7f) {
         while rest >= 0x80 {

@@ -18,7 +18,8 @@ const END_HEADERS: u8 = 0x04;
 const DATA: u8 = 0;
 const SETTINGS: u8 = 4;
 
-/// Authorities that h2 refuses, as etcd's Go clients encode them.
+/// `:authority` values that h2 refuses, in the HPACK encoding that etcd's Go clients send. The
+/// comment above each value shows its text.
 const INVALID: [&[u8]; 4] = [
     // http://127.0.0.1:2379
     b"\x8f\x9d\x29\xae\xe3\x0c\x04\x4e\xae\x05\xc0\xb8\x6e\x09\x97\x5f",
@@ -30,7 +31,7 @@ const INVALID: [&[u8]; 4] = [
     // unix:/some/socket
     b"\x8c\xb6\xa3\x79\xb8\xc2\x0f\x49\x58\x41\xc9\xd4\xa9",
 ];
-/// 127.0.0.1:2379
+/// The valid authority `127.0.0.1:2379`, in HPACK encoding.
 const VALID: &[u8] = b"\x8a\x08\x9d\x5c\x0b\x81\x70\xdc\x13\x2e\xbf";
 
 const PATH: &str = "/etcdserverpb.Maintenance/Status";
@@ -39,7 +40,8 @@ const PATH: &str = "/etcdserverpb.Maintenance/Status";
 fn first_block(authority: &[u8]) -> Vec<u8> {
     let path = b"\x45\x97\x60\xa9\x24\x88\x2d\x9d\xcb\x65\x71\xaf\xa0\x66\xa9\x25\xa8\x75\x10\xac\
                  \x6e\x48\xd3\x6a\x3f";
-    // application/grpc, grpc-go/1.26.0, and `te: trailers`.
+    // The headers `content-type: application/grpc`, `user-agent: grpc-go/1.26.0` and `te:
+    // trailers`.
     let others = b"\x5f\x8b\x1d\x75\xd0\x62\x0d\x26\x3d\x4c\x4d\x65\x64\
                    \x7a\x8a\x9a\xca\xc8\xb4\xc7\x60\x2b\x89\xc5\xc1\
                    \x40\x02te\x86\x4d\x83\x35\x05\xb1\x1f";
@@ -54,7 +56,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A connection with two requests.
+/// The bytes that a client sends on a connection with two requests, both with this `:authority`.
 fn connection(authority: &[u8]) -> Vec<u8> {
     [
         PREFACE,
@@ -66,7 +68,8 @@ fn connection(authority: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// What h2 reads when the input arrives in these pieces.
+/// Passes the input through an [`AuthorityFilter`], one piece at a time, and returns the bytes that
+/// h2 would read.
 fn filtered<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut filter = AuthorityFilter::new();
     let mut output = Vec::new();
@@ -80,7 +83,8 @@ fn filtered<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     output
 }
 
-/// Serves a connection over HTTP/2. The response to each request is its path.
+/// Starts an HTTP/2 server behind the filter, and returns the client's end of the connection. The
+/// server answers each request with the request's path.
 fn serve() -> DuplexStream {
     let (server, client) = tokio::io::duplex(64 << 10);
     tokio::spawn(async move {
@@ -126,7 +130,8 @@ async fn h2_client_is_served() {
 
 #[test]
 fn replacement_is_valid_and_has_same_length() {
-    // The name spelled out, and a value that needs three bytes for its length.
+    // In this block, the name `:authority` is a string instead of a table index, and the value is
+    // so long that its length takes three bytes.
     let long = [&b"\x82\x40\x0a:authority\x7f\xb4\x01http://"[..], &[b'a'; 300]].concat();
     for block in INVALID.map(first_block).into_iter().chain([long]) {
         let replaced = replace_authority(&frame(HEADERS, END_HEADERS, 1, &block)).unwrap();
@@ -172,14 +177,15 @@ async fn filter_is_removed_after_valid_authority() {
 
 #[test]
 fn strings_are_decoded() {
-    // RFC 7541, C.4.1.
+    // The example from RFC 7541, appendix C.4.1.
     let coded = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
     assert_eq!(decode_huffman(coded).unwrap(), b"www.example.com");
     let mut valid = VALID;
     assert_eq!(read_string(&mut valid).unwrap(), b"127.0.0.1:2379");
 }
 
-/// Mostly valid frames.
+/// Generates the input of a connection: a valid start, a mix of valid and random frames, and random
+/// bytes at the end.
 fn any_connection() -> impl Strategy<Value = Vec<u8>> {
     let payload = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..40),

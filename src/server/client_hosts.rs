@@ -1,5 +1,5 @@
-//! Counts the connections of clients by host, so that a member at its limit can name the host with
-//! the most connections.
+//! Counts client connections by host. When the member reaches its connection limit, it can then
+//! report which host has the most connections.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -26,14 +26,19 @@ const OF_HOST: MetricDesc = MetricDesc::gauge(
 /// The number of client connections of each host. Clones share the counts.
 #[derive(Clone)]
 pub(super) struct ClientHosts {
-    /// `None` stands for Unix sockets.
+    /// The number of open connections, by IP address. The key `None` stands for all connections
+    /// over Unix sockets.
     counts: Arc<Mutex<HashMap<Option<IpAddr>, usize>>>,
     max: usize,
     descs: Arc<[Desc]>,
 }
 
-/// Counts a connection until it is dropped.
-pub(super) struct Counted(ClientHosts, Option<IpAddr>);
+/// A guard that keeps one connection counted in [`ClientHosts`]. Dropping the guard decrements the
+/// count.
+pub(super) struct Counted {
+    hosts: ClientHosts,
+    host: Option<IpAddr>,
+}
 
 impl ClientHosts {
     pub(super) fn new(max: usize) -> prometheus::Result<Self> {
@@ -43,10 +48,10 @@ impl ClientHosts {
 
     pub(super) fn count(&self, host: Option<IpAddr>) -> Counted {
         *self.counts.lock().entry(host).or_default() += 1;
-        Counted(self.clone(), host)
+        Counted { hosts: self.clone(), host }
     }
 
-    /// The host with the most connections, and their number.
+    /// Returns the host with the most connections, and the number of its connections.
     pub(super) fn top(&self) -> Option<(String, usize)> {
         let (count, host) = self.counts.lock().iter().map(|(host, count)| (*count, *host)).max()?;
         Some((host.map_or("unix".to_owned(), |it| it.to_string()), count))
@@ -55,7 +60,7 @@ impl ClientHosts {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut count) = self.0.counts.lock().entry(self.1) {
+        if let Entry::Occupied(mut count) = self.hosts.counts.lock().entry(self.host) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -71,11 +76,12 @@ impl Collector for ClientHosts {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let open: usize = self.counts.lock().values().sum();
-        let (host, held) = self.top().unwrap_or_default();
-        // The label is set only near the limit. Otherwise each new top host would begin a new
-        // series.
-        let host = if open as f64 > 0.8 * self.max as f64 { host.as_str() } else { "" };
-        let of_host = Family::new(OF_HOST).with(&[("host", host)], held as f64).build();
+        let (host, host_connections) = self.top().unwrap_or_default();
+        // Name the host only when the member is near its connection limit. If the host were always
+        // named, every change of the top host would create a new time series.
+        let is_near_limit = open as f64 > 0.8 * self.max as f64;
+        let host = if is_near_limit { host.as_str() } else { "" };
+        let of_host = Family::new(OF_HOST).with(&[("host", host)], host_connections as f64).build();
         vec![OPEN.with_value(open as f64), MAX.with_value(self.max as f64), of_host]
     }
 }

@@ -1,15 +1,19 @@
 //! Combines small writes, so that fewer system calls are needed.
 //!
-//! If a socket supports vectored writes, h2 sends every DATA frame of 256 bytes or more in a system
-//! call of its own. If not, h2 copies frames below a kilobyte into one buffer, and sends all that
-//! are ready in one call. Most responses are that small, and the system call is most of their cost.
-//! So [`CoalescingSocket`] reports no support. h2 then writes larger frames in two parts, which
-//! this socket passes to the system together, without copying a large second part.
+//! If a socket supports vectored writes, h2 makes a separate system call for every DATA frame of
+//! 256 bytes or more. Otherwise, h2 copies frames below a kilobyte into one buffer, and sends all
+//! ready frames in one call. Most responses are that small, and the system call is most of their
+//! cost. So [`CoalescingSocket`] claims not to support vectored writes. h2 then writes each larger
+//! frame in two parts. This socket passes both parts to the kernel in one call, and does not copy
+//! the second part if it is large.
 //!
-//! A change is often sent to many streams, one after the other. While that goes on, flushes are
-//! delayed until all tasks that were ready have run, so that the small responses of a connection
-//! are sent together. The same holds for the frames of a large response: Go's clients accept frames
-//! of 16 KiB at most, and h2 flushes after each.
+//! This socket also delays a flush if more data is likely to follow. The delay lasts until all
+//! tasks that were ready have run. More data is likely in two cases.
+//!
+//! First, a watch event is often sent to many streams, one after the other. The delay lets a
+//! connection send these small responses together. Second, a large response consists of many
+//! frames, because Go's clients accept frames of at most 16 KiB, and h2 flushes after each frame.
+//! The delay lets a connection send several frames together.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -27,24 +31,26 @@ use crate::api::grpc;
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// The buffer grows up to this size while the socket has that much room. With one more frame, a
-/// write has 256 KiB.
+/// The write buffer may grow beyond `BUFFER_BYTES`, up to this size, if the TCP send window has
+/// room for that much data. Together with one more frame of 16 KiB, a single write then has 256
+/// KiB.
 const LARGE_BUFFER_BYTES: usize = 240 * 1024;
 
-/// Writes of at least this size are not buffered. They are sent together with the buffer. For
-/// smaller writes, a copy costs less than a system call.
+/// A write of at least this size is not copied into the buffer. It is sent at once, in the same
+/// system call as the buffered data. For smaller writes, a copy costs less than a system call.
 const DIRECT_BYTES: usize = 16 * 1024 + 1;
 
-/// A write of at least this size is the second part of a full frame, which another frame usually
-/// follows.
+/// h2 writes a frame of the maximum size in two parts. A write of at least this size is taken to be
+/// the second part of such a frame, which usually means that another frame follows.
 const FULL_FRAME_BYTES: usize = 14 * 1024;
 
-/// After reading this much without a pause, a connection yields to the tasks that its input has
-/// woken. Otherwise those tasks would hold all of the input in memory.
+/// After a connection has read this many bytes without having to wait, it yields, so that the tasks
+/// that handle its requests can run. Otherwise the unprocessed input would pile up in memory.
 const READ_BYTES: usize = 32 * 1024;
 
 thread_local! {
-    /// The write buffer of the thread. Connections without buffered data do not need a buffer.
+    /// A write buffer that all connections of this thread reuse. A connection takes it when it has
+    /// data to buffer, and returns it once the data is sent. So idle connections hold no buffer.
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -52,21 +58,26 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct CoalescingSocket<S> {
     socket: S,
-    /// Written data. Has no capacity while it is empty.
+    /// Data that was written to this socket, and waits to be sent. Holds no allocation while it is
+    /// empty.
     buffer: Vec<u8>,
-    /// Number of bytes of `buffer` that were sent.
+    /// Number of bytes at the start of `buffer` that have already been sent.
     sent: usize,
     window: SendWindow,
-    /// Cached result of [`SendWindow::room_bytes`], until the buffer is sent. Zero after a blocked
-    /// write.
+    /// The cached result of [`SendWindow::room_bytes`]. It is cleared when the buffer has been
+    /// sent, and set to zero when a write would block.
     room_bytes: Option<usize>,
+    /// Set while flushes are being delayed.
     flush_delay: Option<Arc<Pause>>,
-    /// Whether the last write since the last flush ended a full frame.
+    /// Whether the most recent write completed a frame of the maximum size, so that another frame
+    /// is likely to follow. A flush resets this flag.
     expects_frame: bool,
-    /// Number of bytes read without a pause.
-    read: usize,
-    /// Whether the first bytes match the HTTP/2 preface. Only HTTP/2 connections flush again after
-    /// a delay; a WebSocket does not. A client that sends its first bytes one by one has no delays.
+    /// Number of bytes read since the connection last yielded or had to wait for input.
+    read_since_pause: usize,
+    /// Whether the first read began like the HTTP/2 preface; `None` before the first read. Flushes
+    /// are delayed only for HTTP/2, because h2 flushes again when the delay ends, whereas a
+    /// WebSocket does not. If the first read has just one byte, the connection counts as not
+    /// HTTP/2, and merely gets no delays.
     is_http2: Option<bool>,
 }
 
@@ -80,7 +91,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             room_bytes: None,
             flush_delay: None,
             expects_frame: false,
-            read: 0,
+            read_since_pause: 0,
             is_http2: None,
         }
     }
@@ -102,10 +113,12 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         size_bytes <= room_bytes
     }
 
-    /// Returns `Pending` after a write that would block. Shrinks a large buffer, because the client
-    /// may have stalled.
+    /// Called when a write would block; always returns `Pending`. If the buffer has grown beyond
+    /// its normal size, shrinks it to the unsent data, because a client that has stopped reading
+    /// could hold that memory for a long time.
     fn shrink_and_wait<T>(&mut self) -> Poll<T> {
-        if self.buffer.capacity() > BUFFER_BYTES.max(self.buffer.len() - self.sent) {
+        let unsent_bytes = self.buffer.len() - self.sent;
+        if self.buffer.capacity() > BUFFER_BYTES.max(unsent_bytes) {
             self.buffer = self.buffer[self.sent..].to_vec();
             self.sent = 0;
         }
@@ -113,7 +126,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         Poll::Pending
     }
 
-    /// Whether to delay a flush, because more writes are expected soon.
+    /// Decides whether to skip the current flush, because more writes are expected soon. Starts or
+    /// ends the delay as needed.
     fn delays_flush(&mut self, context: &Context<'_>) -> bool {
         let expects_frame = std::mem::take(&mut self.expects_frame);
         match &self.flush_delay {
@@ -122,7 +136,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
                 false
             }
             Some(delay) => {
-                // The connection has moved to another task, which has to be woken instead.
+                // If the connection has moved to another task, restart the delay, so that its end
+                // wakes the new task.
                 if !delay.connection.will_wake(context.waker()) {
                     self.flush_delay = Some(Pause::start(context));
                 }
@@ -156,7 +171,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends the buffer and as much of `bytes` as the system accepts.
+    /// Sends the whole buffer, followed by as much of `bytes` as the kernel accepts. Returns how
+    /// many bytes of `bytes` were sent.
     fn poll_send_with(
         &mut self,
         context: &mut Context<'_>,
@@ -164,9 +180,9 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     ) -> Poll<io::Result<usize>> {
         loop {
             let rest = &self.buffer[self.sent..];
-            let length = rest.len();
+            let buffered_bytes = rest.len();
             let slices = [IoSlice::new(rest), IoSlice::new(bytes)];
-            let slices = if length == 0 { &slices[1..] } else { &slices[..] };
+            let slices = if buffered_bytes == 0 { &slices[1..] } else { &slices[..] };
             let Poll::Ready(count) =
                 Pin::new(&mut self.socket).poll_write_vectored(context, slices)?
             else {
@@ -174,16 +190,17 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             };
             match count {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count if count <= length => self.sent += count,
+                count if count <= buffered_bytes => self.sent += count,
                 count => {
                     self.release_buffer();
-                    return Poll::Ready(Ok(count - length));
+                    return Poll::Ready(Ok(count - buffered_bytes));
                 }
             }
         }
     }
 
-    /// Returns the buffer to the thread after all of it was sent.
+    /// Clears the buffer after all of it was sent, and puts its allocation back into the thread's
+    /// `SPARE_BUFFER`.
     fn release_buffer(&mut self) {
         self.buffer.clear();
         self.room_bytes = None;
@@ -201,8 +218,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescingSocket<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.read >= READ_BYTES {
-            this.read = 0;
+        if this.read_since_pause >= READ_BYTES {
+            this.read_since_pause = 0;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -211,9 +228,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescingSocket<S> {
         let read = &buffer.filled()[before..];
         let count = read.len();
         if this.is_http2.is_none() && count > 0 {
+            // Two bytes suffice to tell the preface (`PRI`) from `POST`, `PUT` and `PATCH`.
             this.is_http2 = Some(read.starts_with(&PREFACE[..2]));
         }
-        this.read = if result.is_ready() { this.read + count } else { 0 };
+        this.read_since_pause = if result.is_ready() { this.read_since_pause + count } else { 0 };
         result
     }
 }
@@ -240,8 +258,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Reports success during a delay. The end of the delay wakes the connection, which then
-        // flushes again.
+        // While flushes are delayed, report success without sending anything. The data is not
+        // stuck: the end of the delay wakes the connection's task, which then flushes again.
         if self.delays_flush(context) {
             return Poll::Ready(Ok(()));
         }

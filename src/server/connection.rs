@@ -1,4 +1,5 @@
-//! One connection: its protocol, and the services that handle its requests.
+//! Serves a single connection: negotiates TLS and the HTTP version, and routes each request to its
+//! service.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -36,45 +37,49 @@ use crate::api::http::ClientHttp;
 use crate::api::json::WebSocketTask;
 use crate::services::{Phase, Services};
 
-/// Flow control window of a connection, in bytes. h2 derives from it how many small DATA frames may
-/// be unread before it closes the connection: each frame counts as up to 256 bytes, against a limit
-/// of half the window. A client may fill the largest window of a stream with watch requests of 15
-/// bytes.
+/// The HTTP/2 flow control window of a connection, in bytes.
+///
+/// The window is this large because h2 also uses it to limit the number of unread small DATA
+/// frames. h2 counts each such frame as up to 256 bytes, and closes the connection when the sum
+/// exceeds half the window. That limit must not be reached even if a client fills the largest
+/// possible stream window with watch requests of only 15 bytes each.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
 /// The most response data that h2 buffers for a stream whose client does not read, in bytes.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
-/// The most that HTTP/1 buffers in each direction, in bytes. It also limits the headers of a
-/// request.
+/// The maximum size of an HTTP/1 connection's read buffer, and of its write buffer, in bytes. The
+/// headers of a request must fit into the read buffer.
 const HTTP1_BUFFER_BYTES: usize = 112 << 10;
 
 /// The largest header list of a request, in bytes. Go's HTTP server has the same limit.
 const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 
-/// The most streams that a client has reset before they were accepted. Beyond this limit h2 closes
-/// the connection, but a [`Transport`] pauses reading long before that.
+/// The maximum number of streams that a client has opened and reset again before the server could
+/// accept them. Beyond this limit h2 closes the connection, but a [`Transport`] pauses reading long
+/// before that.
 const PENDING_RESETS_MAX: usize = 16_384;
 
-/// Time for a TLS handshake, as in etcd.
+/// Timeout for a TLS handshake. etcd uses the same value.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout of clients for the first bytes of a connection, and for each HTTP/1 header. Includes
-/// the time between two requests.
+/// How long a client may take to send the first bytes of a connection, and to send the headers of
+/// each HTTP/1 request. The idle time before an HTTP/1 request counts towards this timeout.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The header timeout for metrics scrapers, which return within a minute, and for other members,
-/// which send one HTTP/1 request on a connection.
+/// Replaces [`HEADER_TIMEOUT`] for metrics scrapers and peers, which need less time. Scrapers send
+/// their next request within a minute, and peers send only one HTTP/1 request per connection.
 const SHORT_HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Time that a connection has for its first bytes, or for reading a response, even if other
-/// connections wait to be accepted.
+/// When other connections are waiting for a permit, a connection may be closed early. Even then, it
+/// gets this much time to send its first bytes, or to read its last response.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The shortest interval of pings to a client, as in etcd.
+/// The server pings a client at most this often, whatever the configured interval is. etcd has the
+/// same minimum.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// What all connections of a thread share.
+/// The services and settings that all connections on one thread share.
 pub(super) struct ConnectionContext {
     pub(super) services: Arc<Services>,
     pub(super) client_http: ClientHttp,
@@ -98,15 +103,16 @@ impl ConnectionContext {
         }
     }
 
-    /// etcd does not count pings where gRPC and HTTP share a port with TLS, so its clients may ping
-    /// at any rate there.
+    /// The minimum time that a client must leave between its pings; zero means no limit. etcd
+    /// enforces no limit on a TLS port that serves both gRPC and HTTP, so castd does not either.
     fn keepalive_min_time(&self, role: Role, is_encrypted: bool) -> Duration {
         let counts_pings = role == Role::GrpcOnly || (role == Role::Client && !is_encrypted);
         if counts_pings { self.keepalive_min_time } else { Duration::ZERO }
     }
 }
 
-/// The interval of pings to an idle client. As in etcd, a timeout of zero turns the pings off.
+/// How often the server pings an idle client; `None` for never. As in etcd, a keepalive timeout of
+/// zero turns the pings off.
 fn client_ping_interval(options: &ServerOptions) -> Option<Duration> {
     if options.keepalive_timeout.is_zero() {
         return None;
@@ -114,14 +120,16 @@ fn client_ping_interval(options: &ServerOptions) -> Option<Duration> {
     options.keepalive_interval.map(|interval| interval.max(KEEPALIVE_INTERVAL_MIN))
 }
 
-/// The limits that end the connection of a client that answers no ping. hyper's own keepalive is
-/// not enough: it first sends a GOAWAY, which waits forever on a full socket.
+/// How long a client may stay silent, without even answering pings, before its connection is
+/// closed. hyper's own keepalive is not enough for this: it sends a GOAWAY frame before closing,
+/// and that write waits forever if the socket's buffer is full.
 pub(crate) fn client_silence(options: &ServerOptions) -> SilenceLimits {
     let http2 = client_ping_interval(options).map(|interval| interval + options.keepalive_timeout);
     SilenceLimits { http2, http1_write: None }
 }
 
-/// The HTTP settings for client connections, which must have a [`Transport`].
+/// The HTTP settings for client connections. The socket of each such connection must be wrapped by
+/// a [`Transport`].
 pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     let mut builder = builder(Role::Client);
     builder
@@ -145,8 +153,8 @@ pub(super) fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioE
     builder
 }
 
-/// The HTTP settings for the metrics listeners, which serve HTTP/1 only, as in etcd, because idle
-/// HTTP/2 connections do not time out.
+/// The HTTP settings for the metrics listeners. As in etcd, they serve only HTTP/1, because idle
+/// HTTP/2 connections would never time out.
 pub(super) fn metrics_builder() -> auto::Builder<TokioExecutor> {
     builder(Role::Metrics).http1_only()
 }
@@ -157,7 +165,8 @@ fn builder(role: Role) -> auto::Builder<TokioExecutor> {
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout(role))
-        // Scripts search responses for names as Go writes them.
+        // Write header names as Go does, such as `Content-Type`, because some scripts search
+        // responses for that spelling.
         .title_case_headers(true)
         .max_buf_size(HTTP1_BUFFER_BYTES);
     builder
@@ -167,7 +176,8 @@ fn builder(role: Role) -> auto::Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
-        // This limit counts refused streams over the whole life of a connection.
+        // Turn this limit off. It counts refused streams over the whole life of a connection, so a
+        // long-lived connection would eventually reach it.
         .max_local_error_reset_streams(None)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX);
     builder
@@ -180,14 +190,15 @@ fn header_timeout(role: Role) -> Duration {
     }
 }
 
-/// The last phase in which new requests are accepted.
+/// The last phase of the member's life in which connections of this role may send new requests.
 fn last_phase(role: Role) -> Phase {
     // Peers stay connected while the requests of clients drain.
     if role == Role::Peer { Phase::Draining } else { Phase::Serving }
 }
 
-/// Makes the TLS handshake, if the listener or the client wants TLS. Returns the connection and the
-/// client's certificate; `None` if the connection has failed.
+/// Performs the TLS handshake, if the connection uses TLS. On a listener that allows both TLS and
+/// plain text, the client's first bytes decide. Returns the socket and the client's certificate, if
+/// any. Returns `None` if the handshake fails or times out.
 pub(super) async fn negotiate(
     socket: Socket,
     security: Security,
@@ -212,7 +223,8 @@ pub(super) async fn negotiate(
     }
 }
 
-/// Completes as [`preface_timeout`], or when the member shuts down.
+/// Resolves when the setup of a connection must be given up: when [`preface_timeout`] resolves, or
+/// when the member shuts down.
 fn setup_timeout(
     limit: Duration,
     role: Role,
@@ -240,7 +252,7 @@ pub(super) async fn serve(
     permit: ConnectionPermit,
 ) {
     let mut phase = shared.services.phase();
-    let mut end = shared.services.phase();
+    let mut shutdown_phase = shared.services.phase();
     let context = Arc::clone(&shared);
     let common_name = certificate.map(|certificate| certificate.common_name);
     let websocket = WebSocketTask::default();
@@ -253,6 +265,8 @@ pub(super) async fn serve(
         transport: transport.clone(),
     };
     let keepalive_min_time = shared.keepalive_min_time(role, connection.is_encrypted);
+    // Notified when a peer uses this connection for a lease request or for `ASK_PATH`. Peers keep
+    // many such connections open, so these connections may be evicted.
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
     let eviction = eviction(role, &permit, lease_request.clone());
     let service = service_fn(move |request: Request<Incoming>| {
@@ -267,18 +281,21 @@ pub(super) async fn serve(
     let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };
     let io = transport.wrap(socket, timeout, silence, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
+    // `None` if the connection has ended by itself. Otherwise the server has to close it, either
+    // because it is evicted (`true`) or because the member shuts down (`false`).
     let is_evicted = tokio::select! {
         biased;
-        // Errors of a connection concern its client only.
+        // A connection error affects only this client, so it is ignored.
         _ = connection.as_mut() => None,
         _ = phase.wait_for(|phase| *phase > last_phase(role)) => Some(false),
         () = eviction => Some(true),
     };
     let Some(is_evicted) = is_evicted else {
+        // If HTTP has ended with an upgrade to a WebSocket, go on serving the WebSocket.
         if let Some(websocket) = websocket.take() {
             tokio::select! {
                 () = websocket => {}
-                _ = end.wait_for(|phase| *phase == Phase::Closed) => {}
+                _ = shutdown_phase.wait_for(|phase| *phase == Phase::Closed) => {}
             }
         }
         return;
@@ -287,28 +304,35 @@ pub(super) async fn serve(
     tokio::select! {
         biased;
         _ = connection.as_mut() => {}
-        _ = end.wait_for(|phase| *phase == Phase::Closed) => {}
+        _ = shutdown_phase.wait_for(|phase| *phase == Phase::Closed) => {}
         () = tokio::time::sleep(GRACE_PERIOD), if is_evicted => {}
     }
 }
 
-/// Resolves when a connection has had enough time for its first bytes: `timeout`, or the grace
-/// period if its permit is wanted.
+/// Resolves when a new connection has run out of time to send its first bytes. That is normally
+/// after `timeout`. It is earlier if `wanted` resolves, which means that another connection waits
+/// for this connection's permit, but never before [`GRACE_PERIOD`] has passed.
 async fn preface_timeout(timeout: Duration, wanted: impl Future<Output = ()>) {
     tokio::time::sleep(GRACE_PERIOD).await;
-    // The time is over in both cases: after the timeout, and when the permit is wanted.
+    // It does not matter whether the timeout expired or `wanted` resolved.
     let _ = tokio::time::timeout(timeout.saturating_sub(GRACE_PERIOD), wanted).await;
 }
 
-/// Resolves when a connection must be closed because other connections wait for its permit. This
-/// applies to metrics listeners: scrapers can reconnect at any time, and health checks must get
-/// through. It also applies to a peer's connection after a `lease_request`: etcd keeps up to 1,024
-/// such connections open, and raft messages must get through.
+/// Resolves when a connection must be closed, because other connections wait for its permit. Client
+/// connections are never evicted.
+///
+/// A metrics connection may be evicted after the grace period. Scrapers can reconnect at any time,
+/// and health checks must get through.
+///
+/// A peer's connection may be evicted once `lease_request` was notified. etcd keeps up to 1,024
+/// connections for lease requests open, and they must not lock out the connections for raft
+/// messages.
 async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<Arc<Notify>>) {
     if role.is_for_clients() {
         return std::future::pending().await;
     }
-    // Boxed, so that the futures of client connections do not reserve its size.
+    // Boxed, so that this future does not enlarge the future of every client connection, which
+    // never runs it.
     Box::pin(async {
         match lease_request {
             Some(lease_request) => lease_request.notified().await,
@@ -319,7 +343,7 @@ async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<A
     .await;
 }
 
-/// What the requests of a connection share.
+/// The state that all requests on one connection share.
 #[derive(Clone)]
 struct Connection {
     role: Role,
@@ -329,6 +353,8 @@ struct Connection {
     transport: Transport,
 }
 
+/// Answers one request, as a client's gRPC call if it is one, and otherwise with
+/// [`respond_to_other`].
 fn respond(
     context: &Arc<ConnectionContext>,
     connection: &Connection,
@@ -355,8 +381,8 @@ fn respond_to_other(
         return Box::pin(response.map_ok(|response| response.map(Body::new)));
     }
     let context = Arc::clone(context);
-    let own = connection.clone();
-    let respond = move |request| respond_http(context, own, request);
+    let owned_connection = connection.clone();
+    let respond = move |request| respond_http(context, owned_connection, request);
     Box::pin(connection.transport.serve_http(request, respond).map(Ok))
 }
 
@@ -379,8 +405,11 @@ async fn respond_http(
     response.map(Body::new)
 }
 
-/// Answers a client's HTTP request. Withdraws a write that waits for a leader, once the client has
-/// [closed its half](super::half_close).
+/// Answers a client's HTTP request.
+///
+/// An HTTP/1 client may [close its half of the connection](super::half_close) while its write is
+/// pending. If the member then has no leader, the write is withdrawn, because the client may have
+/// disconnected and repeated the write at another member.
 async fn respond_to_client(
     http: &ClientHttp,
     mut services: Arc<Services>,
@@ -390,15 +419,17 @@ async fn respond_to_client(
     let withdrawal = Withdrawal::default();
     let may_be_withdrawn = request.version() != Version::HTTP_2 && !request.method().is_safe();
     let actors = if may_be_withdrawn {
-        let own = services.actors.clone().with_withdrawal(withdrawal.clone());
-        Some(std::mem::replace(&mut Arc::make_mut(&mut services).actors, own))
+        // Give this request its own copy of `services`, whose proposals `withdrawal` can withdraw.
+        // The original handle to the actors is kept, to watch for the loss of the leader.
+        let withdrawable = services.actors.clone().with_withdrawal(withdrawal.clone());
+        Some(std::mem::replace(&mut Arc::make_mut(&mut services).actors, withdrawable))
     } else {
         None
     };
-    let hidden_end = request.body().hidden_end();
+    let client_half_closed = request.body().hidden_end();
     let withdrawing = async {
         if let Some(actors) = &actors {
-            hidden_end.await;
+            client_half_closed.await;
             actors.wait_until_leaderless().await;
             withdrawal.withdraw();
         }
@@ -420,7 +451,8 @@ mod tests {
 
     use super::*;
 
-    /// How long a connection lasts whose client sends nothing after the first frames.
+    /// Measures how long the server keeps a connection open when the client sends nothing after its
+    /// first frames.
     async fn idle_lifetime(builder: auto::Builder<TokioExecutor>, limit: Duration) -> Duration {
         let (server, mut client) = tokio::io::duplex(1 << 16);
         let limits = SilenceLimits { http2: Some(limit), http1_write: None };
@@ -457,14 +489,16 @@ mod tests {
         let mut requests = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         requests.extend([0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, 0]);
         for stream in (1..).step_by(2).take(STREAMS.into()) {
-            // The headers `POST`, `http` and `/`, then data of 15 bytes a frame.
+            // A HEADERS frame for `POST /` with the scheme `http`, followed by DATA frames of 15
+            // bytes each.
             requests.extend([0, 0, 3, 1, 4, 0, 0, 0, stream, 0x83, 0x86, 0x84]);
             let data = [&[0, 0, 15, 0, 0, 0, 0, 0, stream][..], &[0; 15]].concat();
             requests.extend(data.repeat(FRAMES));
         }
         let (mut read, mut write) = tokio::io::split(client);
         let sending = async {
-            // Fails when the connection ends before everything is sent.
+            // The writes fail if the server closes the connection before everything is sent, which
+            // is expected.
             let _ = write.write_all(&requests).await;
             let _ = write.shutdown().await;
         };

@@ -1,9 +1,11 @@
 //! Limits on the number of connections.
 //!
-//! Clients, metrics scrapers and other members have separate limits, so that no group can use up
-//! the file descriptors that the other groups and the WAL need. A follower that runs etcd takes a
-//! connection for each keep-alive that it forwards, so peers may also borrow descriptors that
-//! clients do not use.
+//! Clients, metrics scrapers and peers have separate limits, so that no group can use up the file
+//! descriptors that the other groups and the WAL need.
+//!
+//! Peers may exceed their limit by borrowing permits that clients do not use. This is needed
+//! because a follower that runs etcd opens a separate connection for each lease keep-alive that it
+//! forwards.
 
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use super::listeners::Role;
 use super::options::ConnectionLimits;
 
-/// The limits of all listeners. Clones share them.
+/// The connection limiters for all listeners. Clones share the same permits.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionLimiters {
     clients: ConnectionLimiter,
@@ -21,7 +23,8 @@ pub(super) struct ConnectionLimiters {
 }
 
 impl ConnectionLimiters {
-    /// Adds the permits of clients to `client_permits`, which must be empty.
+    /// Creates the limiters. `client_permits` becomes the semaphore of the limiter for clients. It
+    /// must have no permits yet, because this function adds them.
     pub(super) fn new(max: ConnectionLimits, client_permits: Arc<Semaphore>) -> Self {
         let empty = || Arc::new(Semaphore::new(0));
         let clients = ConnectionLimiter::new(client_permits, max.clients);
@@ -45,29 +48,35 @@ impl ConnectionLimiters {
     }
 }
 
+/// Limits the number of open connections of one group. Each connection holds one permit.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionLimiter {
     permits: Arc<Semaphore>,
     /// Number of connections that wait for a permit.
     waiting: Arc<watch::Sender<usize>>,
+    /// Where to borrow a permit when `permits` has none left. Only the limiter for peers has a
+    /// lender.
     lender: Option<Box<Lender>>,
 }
 
-/// The limiter from which another limiter borrows when its own permits are in use.
+/// Lends unused permits of the clients' limiter to the peers' limiter.
 #[derive(Clone, Debug)]
 struct Lender {
     limiter: ConnectionLimiter,
-    /// Limits the loans. Each borrowed permit also holds a permit of this semaphore.
+    /// Limits the number of permits that are lent at the same time. A connection that borrows a
+    /// permit from `limiter` also has to hold a permit of this semaphore.
     loans: Arc<Semaphore>,
     loans_max: usize,
 }
 
 impl Lender {
-    /// Lends a permit, but keeps at least as many free permits as are lent. Returns the lent
-    /// permit, and a permit of `loans`.
+    /// Lends a permit of `limiter`, unless that would leave `limiter` with fewer free permits than
+    /// it has lent. Returns the lent permit, and a permit of `loans`.
     fn try_lend(&self) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
         let lent = self.loans_max - self.loans.available_permits();
-        if self.limiter.permits.available_permits() <= lent + 1 {
+        let free = self.limiter.permits.available_permits();
+        // After this loan, `free - 1` permits would be free, and `lent + 1` would be lent.
+        if free <= lent + 1 {
             return None;
         }
         let permit = self.limiter.try_acquire()?;
@@ -82,6 +91,7 @@ impl ConnectionLimiter {
         Self { permits, waiting: Arc::new(watch::Sender::new(0)), lender: None }
     }
 
+    /// Takes a free permit, or else tries to borrow a permit. Does not wait.
     pub(super) fn try_acquire(&self) -> Option<ConnectionPermit> {
         let (permit, borrowed) = match Arc::clone(&self.permits).try_acquire_owned() {
             Ok(permit) => (permit, None),
@@ -102,25 +112,28 @@ impl ConnectionLimiter {
     }
 }
 
-/// Counts a waiting connection until it is dropped.
-struct Waiting<'a>(&'a watch::Sender<usize>);
+/// A guard that counts one connection as waiting for a permit, until the guard is dropped.
+struct Waiting<'a> {
+    count: &'a watch::Sender<usize>,
+}
 
 impl<'a> Waiting<'a> {
     fn new(waiting: &'a watch::Sender<usize>) -> Self {
         waiting.send_modify(|waiting| *waiting += 1);
-        Self(waiting)
+        Self { count: waiting }
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.send_modify(|waiting| *waiting -= 1);
+        self.count.send_modify(|waiting| *waiting -= 1);
     }
 }
 
 /// The permit of one connection, released when dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
+    /// A permit of the connection's own limiter, or of the lender's `loans` if `borrowed` is set.
     _permit: OwnedSemaphorePermit,
     waiting: Arc<watch::Sender<usize>>,
     /// The permit of the lender, if the connection has borrowed it.
@@ -128,10 +141,12 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// Resolves when another connection waits for a permit of the limiter to which this permit
-    /// returns.
+    /// Resolves when another connection is waiting for a permit, and would get this permit if it
+    /// were released. For a borrowed permit, that is a connection that waits at the lending
+    /// limiter.
     pub(super) fn wanted(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut waiting = self.borrowed.as_deref().unwrap_or(self).waiting.subscribe();
+        let permit = self.borrowed.as_deref().unwrap_or(self);
+        let mut waiting = permit.waiting.subscribe();
         async move {
             if waiting.wait_for(|waiting| *waiting > 0).await.is_err() {
                 // The limiter is gone, so nothing can wait for it.

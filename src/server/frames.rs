@@ -1,9 +1,9 @@
 //! Finds the HTTP/2 frames in one direction of a connection, without copying their payloads.
 
-/// The length, type, flags and stream of a frame.
+/// Size of an HTTP/2 frame header, which holds the payload length, type, flags and stream id.
 pub(super) const FRAME_HEAD_BYTES: usize = 9;
 
-/// Types of frames.
+/// HTTP/2 frame type codes.
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const PING: u8 = 6;
@@ -11,27 +11,32 @@ pub(super) const PING: u8 = 6;
 /// The flag of a PING frame that answers a ping.
 pub(super) const ACK: u8 = 1;
 
-/// The position in a sequence of frames.
+/// Finds frame headers in a byte stream that arrives in pieces of any size.
 #[derive(Default)]
 pub(super) struct FrameScanner {
+    /// Collects the next frame header, which may be split across several calls of `scan`.
     head: [u8; FRAME_HEAD_BYTES],
-    /// Number of bytes in `head`.
+    /// Number of bytes collected in `head` so far.
     head_bytes: usize,
-    /// Number of bytes until the current payload ends.
+    /// Number of payload bytes to skip before the next frame header begins.
     payload_bytes: usize,
 }
 
 impl FrameScanner {
-    /// Calls `found` with the type and the flags of each frame whose head ends in `bytes`.
+    /// Scans the next `bytes` of the stream. Each time a frame header is complete, calls `found`
+    /// with the frame's type and flags.
     pub(super) fn scan(&mut self, mut bytes: &[u8], mut found: impl FnMut(u8, u8)) {
         while bytes.len() > self.payload_bytes {
+            // Skip the rest of the previous frame's payload.
             bytes = &bytes[self.payload_bytes..];
             self.payload_bytes = 0;
-            let (part, rest) = bytes.split_at(bytes.len().min(FRAME_HEAD_BYTES - self.head_bytes));
+            let missing_head_bytes = FRAME_HEAD_BYTES - self.head_bytes;
+            let (part, rest) = bytes.split_at(bytes.len().min(missing_head_bytes));
             self.head[self.head_bytes..][..part.len()].copy_from_slice(part);
             self.head_bytes += part.len();
             bytes = rest;
             if self.head_bytes == FRAME_HEAD_BYTES {
+                // The first three bytes are the payload length, as a big-endian number.
                 let [high, middle, low, kind, flags, ..] = self.head;
                 self.head_bytes = 0;
                 self.payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;

@@ -1,11 +1,13 @@
 //! Answers HTTP/1 clients that close their half of the connection after the request, as socat does.
 //!
-//! hyper has two modes. It either treats the end of the input as a disconnect, or ignores it during
-//! a request. Ignoring it would keep the watches and lock requests of disconnected clients. So this
-//! module hides the end of the input from hyper, but only during a request that ends by itself.
+//! hyper can either treat the end of the input (EOF) as a disconnect, or ignore EOF during a
+//! request. If hyper ignored EOF, the watches and lock requests of disconnected clients would stay
+//! open. So hyper treats EOF as a disconnect, and this module hides EOF from hyper during requests
+//! that finish without waiting for the client to disconnect.
 //!
-//! A client that has closed its half may really have disconnected, and may have repeated its write
-//! at another member. So a write that waits for a leader is withdrawn.
+//! A half-close cannot be told apart from a real disconnect, after which the client may have
+//! repeated its write at another member. So if a half-closed client's write is waiting for a leader
+//! to be elected, the write is withdrawn.
 
 use std::future::poll_fn;
 use std::io;
@@ -24,24 +26,26 @@ use super::read_filter::ReadFilter;
 /// The state that a connection's socket shares with its requests.
 #[derive(Debug, Default)]
 pub(super) struct HalfClose {
+    /// Whether a request is being answered, during which EOF is hidden from hyper.
     is_answering: AtomicBool,
-    /// The end of an answer is still in hyper's buffer, which hyper would discard.
+    /// Whether the last bytes of a response may still be in hyper's write buffer. EOF stays hidden
+    /// until they are flushed, because hyper would discard them on EOF.
     is_flushing: AtomicBool,
     has_input_ended: AtomicBool,
-    /// Wakes the connection when hyper may see the end of the input.
+    /// Wakes the connection's task when EOF no longer has to be hidden from hyper.
     reader: AtomicWaker,
-    /// Wakes the request when the input has ended, and that is hidden from hyper.
+    /// Wakes the future of `RequestBody::hidden_end` when the socket reaches EOF.
     request: AtomicWaker,
 }
 
 impl HalfClose {
-    /// Hides the end of the input until the result is dropped, and the answer is flushed.
+    /// Hides EOF from hyper until the returned guard is dropped and the response is flushed.
     pub(super) fn hide_end(self: &Arc<Self>) -> Answering {
         self.is_answering.store(true, SeqCst);
         Answering(Arc::clone(self))
     }
 
-    /// Must be called after each flush of the socket.
+    /// Records that hyper's write buffer is empty. Must be called after each flush of the socket.
     pub(super) fn flushed(&self) {
         if self.is_flushing.load(SeqCst) {
             self.is_flushing.store(false, SeqCst);
@@ -64,7 +68,8 @@ impl ReadFilter for Arc<HalfClose> {
     ) -> Poll<io::Result<()>> {
         let room = buffer.remaining();
         ready!(Pin::new(socket).poll_read(context, buffer))?;
-        if room > 0 && buffer.remaining() == room {
+        let is_eof = room > 0 && buffer.remaining() == room;
+        if is_eof {
             self.has_input_ended.store(true, SeqCst);
             self.request.wake();
             self.reader.register(context.waker());
@@ -80,7 +85,7 @@ impl ReadFilter for Arc<HalfClose> {
     }
 }
 
-/// Exists while a request is answered.
+/// A guard that hides EOF from hyper while a request is being answered.
 #[derive(Debug)]
 pub(super) struct Answering(Arc<HalfClose>);
 
@@ -91,7 +96,8 @@ impl Drop for Answering {
     }
 }
 
-/// The body of a request. If the input ends before the body does, hyper must see that.
+/// A request body that stops hiding EOF if EOF arrives before the body is complete. Otherwise hyper
+/// would wait forever for the rest of the body.
 #[derive(Debug)]
 pub(crate) struct RequestBody<B> {
     body: B,
@@ -103,7 +109,7 @@ impl<B> RequestBody<B> {
         Self { body, half_close }
     }
 
-    /// Resolves when the input has ended, and the request is still being answered.
+    /// Resolves when the socket has reached EOF while the request is still being answered.
     pub(super) fn hidden_end(&self) -> impl Future<Output = ()> + use<B> {
         let half_close = Arc::clone(&self.half_close);
         poll_fn(move |context| {

@@ -1,11 +1,12 @@
 //! TLS handshakes.
 //!
-//! Handshakes run on threads of their own: signing takes up to a millisecond, which would delay the
-//! requests of other clients and, on small machines, raft.
+//! Handshakes run on dedicated threads, because signing takes up to a millisecond. On a network
+//! thread, signing would delay the requests of other clients and, on small machines, raft.
 //!
-//! When thousands of clients connect at once, handshakes start one at a time, and running
-//! handshakes have priority. Otherwise all handshakes would finish late, after their clients have
-//! given up. A client joins the queue only once it has sent its first bytes.
+//! When thousands of clients connect at once, their handshakes wait in a queue and start one at a
+//! time. Handshakes that have already started have priority. Otherwise all handshakes would finish
+//! late, after their clients have given up. A client joins the queue only once it has sent its
+//! first bytes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,16 +26,16 @@ use super::socket::Socket;
 #[derive(Debug)]
 struct HandshakeThread {
     runtime: Handle,
-    /// The queue of the handshakes that have not begun.
+    /// Handshakes that have not started yet wait for this mutex, which serves as a FIFO queue.
     turn: Mutex<()>,
 }
 
 impl HandshakeThread {
-    /// The network threads poll the clients' sockets, so this thread needs an I/O driver only for
-    /// DNS lookups.
-    fn start(makes_lookups: bool) -> io::Result<Self> {
+    /// Starts the thread. Its runtime gets an I/O driver only if it makes DNS lookups. The clients'
+    /// sockets need no driver here, because they stay registered with the network threads.
+    fn start(makes_dns_lookups: bool) -> io::Result<Self> {
         let mut builder = Builder::new_current_thread();
-        if makes_lookups {
+        if makes_dns_lookups {
             builder.enable_all();
         } else {
             builder.enable_time();
@@ -47,7 +48,8 @@ impl HandshakeThread {
         Ok(Self { runtime: handle, turn: Mutex::new(()) })
     }
 
-    /// Waits for earlier callers, and then lets the running handshakes do their pending work.
+    /// Waits until a new handshake may start. First waits for the handshakes that were queued
+    /// earlier, and then yields so that the running handshakes can do their pending work.
     async fn wait_for_turn(&self) {
         let _turn = self.turn.lock().await;
         tokio::task::yield_now().await;
@@ -65,7 +67,8 @@ async fn with_timeout<T>(
     }
 }
 
-/// The TLS settings of listeners. Clones share the threads that make their handshakes.
+/// The TLS settings of listeners, and the threads that run their handshakes. Clones share the
+/// threads.
 #[derive(Clone, Debug)]
 pub struct Tls {
     acceptor: Arc<Acceptor>,
@@ -74,8 +77,11 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// With `checks_address`, a client's certificate must be valid for the client's address if it
-    /// names any host. As in etcd, this applies to members and scrapers.
+    /// Creates the settings, and starts one thread for handshakes.
+    ///
+    /// If `checks_address` is true and a client's certificate lists DNS names or IP addresses, one
+    /// of them must match the address that the client connects from. As in etcd, this check is used
+    /// on peer listeners and metrics listeners.
     ///
     /// # Errors
     /// When the thread for handshakes cannot be started.
@@ -93,9 +99,11 @@ impl Tls {
         Ok(Self { acceptor: Arc::new(acceptor), checks_address, threads })
     }
 
-    /// Performs the TLS handshake. One `timeout` limits the wait for the first bytes, and another
-    /// limits the handshake. Time in the queue does not count. Returns the connection and the
-    /// client's certificate, if it has one. Logs rejected connections with etcd's messages.
+    /// Performs the TLS handshake. Returns the connection and the client's certificate, if it has
+    /// one. If the handshake fails, logs etcd's message and returns `None`.
+    ///
+    /// `timeout` is called twice: for the wait for the client's first bytes, and for the handshake
+    /// itself. Time spent in the handshake queue counts toward neither timeout.
     pub(super) async fn accept<T: Future<Output = ()> + Send + 'static>(
         &self,
         role: Role,
@@ -104,20 +112,20 @@ impl Tls {
         timeout: impl Fn() -> T,
     ) -> Option<(Socket, Option<Certificate>)> {
         let tls = self.clone();
-        let number = rand::random_range(0..self.threads.len());
-        let for_first_bytes = timeout();
-        let for_handshake = timeout();
+        let thread_index = rand::random_range(0..self.threads.len());
+        let first_bytes_timeout = timeout();
+        let handshake_timeout = timeout();
         let accepting = async move {
-            // Input that is not TLS skips the queue: it fails at once, and is logged even if its
-            // client has left.
-            if with_timeout(for_first_bytes, socket.is_starting_tls()).await? {
-                tls.threads[number].wait_for_turn().await;
+            // A client that does not speak TLS skips the queue. Its handshake then fails at once,
+            // and the failure is logged even if the client has already disconnected.
+            if with_timeout(first_bytes_timeout, socket.is_starting_tls()).await? {
+                tls.threads[thread_index].wait_for_turn().await;
                 socket.check_open().await?;
             }
             // Boxed, so that a client in the queue needs little memory.
-            with_timeout(for_handshake, Box::pin(tls.shake_hands(socket, remote))).await
+            with_timeout(handshake_timeout, Box::pin(tls.shake_hands(socket, remote))).await
         };
-        let error = match self.threads[number].runtime.spawn(accepting).await {
+        let error = match self.threads[thread_index].runtime.spawn(accepting).await {
             Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(error)) => error,
             Err(error) => io::Error::other(error),
@@ -165,11 +173,12 @@ pub(crate) fn is_abandoned(error: &io::Error) -> bool {
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
-/// Checks that a certificate which names hosts or addresses is valid for `remote`.
+/// Checks that `remote` matches one of the DNS names or IP addresses in the certificate. A
+/// certificate that lists neither is accepted.
 async fn check_address(certificate: &Certificate, remote: IpAddr) -> io::Result<()> {
     let Certificate { dns_names, addresses, .. } = certificate;
-    if (dns_names.is_empty() && addresses.is_empty()) || addresses.contains(&remote.to_canonical())
-    {
+    let lists_no_hosts = dns_names.is_empty() && addresses.is_empty();
+    if lists_no_hosts || addresses.contains(&remote.to_canonical()) {
         return Ok(());
     }
     if resolves_to(dns_names, remote).await {
@@ -186,13 +195,14 @@ async fn check_address(certificate: &Certificate, remote: IpAddr) -> io::Result<
     }))
 }
 
-/// Whether one of the names belongs to the address: by the address's PTR record, or by a name's
-/// address records. All lookups run at the same time, because each may take seconds.
+/// Whether one of `names` resolves to `address`, or a reverse lookup (PTR record) of `address`
+/// returns one of `names`. All lookups run at the same time, because each may take seconds.
 async fn resolves_to(names: &[String], address: IpAddr) -> bool {
     if names.is_empty() {
         return false;
     }
     let address = address.to_canonical();
+    // A wildcard name cannot be resolved, so only the reverse lookup can match it.
     let hosts = names.iter().filter(|name| !name.starts_with("*."));
     let lookups: FuturesUnordered<_> =
         hosts.map(|name| has_address(name, address).boxed()).collect();
@@ -200,13 +210,17 @@ async fn resolves_to(names: &[String], address: IpAddr) -> bool {
     lookups.any(std::future::ready).await
 }
 
+/// Whether a DNS lookup of `name` returns `address`.
 async fn has_address(name: &str, address: IpAddr) -> bool {
+    // `look_up` takes `host:port`. The port does not matter here.
     let found = castd_tls::look_up(&format!("{name}:0")).await;
-    found.is_ok_and(|found| found.iter().any(|found| found.ip().to_canonical() == address))
+    found.is_ok_and(|found| found.iter().any(|resolved| resolved.ip().to_canonical() == address))
 }
 
+/// Whether a reverse DNS lookup of `address` returns a host that matches one of `names`. A name may
+/// be a wildcard, such as `*.example.com`.
 async fn has_reverse_record(names: &[String], address: IpAddr) -> bool {
-    let Ok(resolver) = TokioResolver::builder_tokio().and_then(|it| it.build()) else {
+    let Ok(resolver) = TokioResolver::builder_tokio().and_then(|builder| builder.build()) else {
         return false;
     };
     let Ok(found) = resolver.reverse_lookup(address).await else { return false };
@@ -245,7 +259,7 @@ mod tests {
             tokio::spawn(async move {
                 thread.wait_for_turn().await;
                 steps.lock().push(client);
-                // The client's answer.
+                // Simulates the wait for the client's answer.
                 tokio::spawn(async {}).await.unwrap();
                 steps.lock().push(client);
             })

@@ -1,7 +1,7 @@
 //! Listening sockets.
 //!
-//! They are bound before anything else starts, so that a port in use is reported immediately, and
-//! moved to an event loop when the member can serve.
+//! The sockets are bound before anything else starts, so that a port in use is reported
+//! immediately. They are registered with an event loop later, when the member is able to serve.
 
 use std::convert::Infallible;
 use std::io;
@@ -33,7 +33,7 @@ pub enum Role {
     HttpOnly,
     /// `/metrics` and the health checks.
     Metrics,
-    /// Other members.
+    /// Requests from other members.
     Peer,
 }
 
@@ -43,7 +43,8 @@ impl Role {
         matches!(self, Self::Client | Self::GrpcOnly)
     }
 
-    /// Whether clients connect, which a member can serve only once it has joined its cluster.
+    /// Whether the listener is for clients. A member can serve clients only once it has joined its
+    /// cluster.
     pub(super) fn is_for_clients(self) -> bool {
         matches!(self, Self::Client | Self::GrpcOnly | Self::HttpOnly)
     }
@@ -76,12 +77,14 @@ pub(super) struct BoundListener {
 pub(super) enum Security {
     Plain,
     Tls(Tls),
-    /// The address is listed with both schemes, and each client chooses.
+    /// The address is configured both with and without TLS (`https://` and `http://`), so each
+    /// client chooses whether to use TLS.
     Either(Tls),
 }
 
 impl Security {
-    /// The security of a listener that serves all of these endpoints.
+    /// Decides whether a listener uses TLS. `endpoints` are the configured endpoints that share the
+    /// listener's socket.
     fn of(role: Role, endpoints: &[&Endpoint], tls: Option<&Tls>) -> Self {
         let Some(tls) = tls else { return Self::Plain };
         if !endpoints.iter().any(|endpoint| endpoint.is_tls()) {
@@ -89,7 +92,8 @@ impl Security {
         }
         match endpoints.iter().find(|endpoint| !endpoint.is_tls()) {
             None => Self::Tls(tls.clone()),
-            // etcd serves no plain clients here, so an installation may rely on that.
+            // In this configuration etcd refuses clients without TLS. castd does the same, because
+            // an installation's security may rely on that.
             Some(address) if role == Role::GrpcOnly => {
                 tracing::warn!(%address, "with --listen-client-http-urls, a gRPC address with both schemes serves TLS only");
                 Self::Tls(tls.clone())
@@ -106,38 +110,41 @@ impl Listeners {
     /// Binds every endpoint of `options`.
     ///
     /// # Errors
-    /// The first endpoint that cannot be bound, with its address.
+    /// When an endpoint cannot be bound. The message includes the endpoint's address.
     pub fn bind(options: &ServerOptions) -> io::Result<Self> {
-        let client = if options.client_http.is_empty() { Role::Client } else { Role::GrpcOnly };
+        let client_role =
+            if options.client_http.is_empty() { Role::Client } else { Role::GrpcOnly };
         let groups = [
-            (client, &options.client, &options.client_tls),
+            (client_role, &options.client, &options.client_tls),
             (Role::HttpOnly, &options.client_http, &options.client_tls),
             (Role::Metrics, &options.metrics, &options.metrics_tls),
             (Role::Peer, &options.peer, &options.peer_tls),
         ];
         let listed: Vec<_> = groups.iter().flat_map(|(_, endpoints, _)| *endpoints).collect();
-        let mut all = Vec::new();
+        let mut listeners = Vec::new();
         for (role, endpoints, tls) in groups {
-            for endpoints in group_by_socket(role, endpoints) {
-                let endpoint = endpoints[0];
+            for socket_endpoints in group_by_socket(role, endpoints) {
+                let endpoint = socket_endpoints[0];
                 let socket = bind(endpoint, &listed, options.reuse_port).map_err(|error| {
                     let reason = etcd_text(&error);
                     io::Error::new(error.kind(), format!("listen {endpoint}: bind: {reason}"))
                 })?;
-                let security = Security::of(role, &endpoints, tls.as_ref());
-                all.push(BoundListener { role, socket, security });
+                let security = Security::of(role, &socket_endpoints, tls.as_ref());
+                listeners.push(BoundListener { role, socket, security });
             }
         }
-        Ok(Self(all))
+        Ok(Self(listeners))
     }
 
-    /// Closes all connections to the listeners with these roles while the future is polled. Their
-    /// clients would wait for a response that this member cannot give yet.
+    /// Accepts and immediately closes connections on each listener whose role satisfies
+    /// `is_rejected`, for as long as the future is polled. Otherwise the callers would wait for a
+    /// response that this member cannot give yet.
     pub async fn reject_connections(&self, is_rejected: impl Fn(Role) -> bool) -> Infallible {
         let listeners = self.0.iter().filter(|listener| is_rejected(listener.role));
         let rejecting = listeners.map(|listener| reject_connections(&listener.socket));
         for result in join_all(rejecting).await {
-            // After an error, connections wait in the kernel's queue.
+            // Rejecting ends only with an error. New connections to that listener then wait in the
+            // kernel's queue instead of being closed.
             let Err(error) = result;
             tracing::warn!(%error, "failed to reject connections");
         }
@@ -198,17 +205,19 @@ fn group_by_socket(role: Role, endpoints: &[Endpoint]) -> Vec<Vec<&Endpoint>> {
     groups
 }
 
-/// Binds one of the `listed` endpoints. `0.0.0.0` listens only on IPv4 if an IPv6 endpoint has the
-/// same port.
+/// Binds `endpoint`. `listed` contains all configured endpoints.
+///
+/// Normally `0.0.0.0` listens on both IPv4 and IPv6. If `listed` has an IPv6 endpoint with the same
+/// port, `0.0.0.0` listens on IPv4 only, so that the two sockets do not conflict.
 fn bind(endpoint: &Endpoint, listed: &[&Endpoint], reuse_port: bool) -> io::Result<ListenerSocket> {
-    let has_ipv6 = |port| {
+    let has_ipv6_on_port = |port| {
         listed.iter().any(|other| match other.address() {
             Endpoint::Tcp(SocketAddr::V6(address)) => address.port() == port,
             _ => false,
         })
     };
     match endpoint {
-        Endpoint::Tcp(address) if address.is_ipv4() && has_ipv6(address.port()) => {
+        Endpoint::Tcp(address) if address.is_ipv4() && has_ipv6_on_port(address.port()) => {
             bind_exactly(*address, reuse_port).map(ListenerSocket::Tcp)
         }
         Endpoint::Tcp(address) => bind_tcp(*address, reuse_port).map(ListenerSocket::Tcp),
@@ -217,13 +226,14 @@ fn bind(endpoint: &Endpoint, listed: &[&Endpoint], reuse_port: bool) -> io::Resu
     }
 }
 
-/// Listens on an address. As in Go, both `0.0.0.0` and `[::]` stand for all addresses of IPv4 and,
-/// if the host has it, of IPv6.
+/// Listens on a TCP address. As in Go, `0.0.0.0` and `[::]` mean the same: all IPv4 addresses, and
+/// also all IPv6 addresses if the host supports IPv6.
 pub(crate) fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     if !address.ip().is_unspecified() {
         return bind_exactly(address, reuse_port);
     }
     match bind_exactly((Ipv6Addr::UNSPECIFIED, address.port()).into(), reuse_port) {
+        // The host probably has no IPv6, so fall back to IPv4.
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             bind_exactly((Ipv4Addr::UNSPECIFIED, address.port()).into(), reuse_port)
         }
@@ -231,6 +241,7 @@ pub(crate) fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<TcpL
     }
 }
 
+/// Listens on `address` as given. Unlike [`bind_tcp`], it never replaces `0.0.0.0` with `[::]`.
 fn bind_exactly(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // Otherwise a restarted member would have to wait until old connections time out.
@@ -248,6 +259,8 @@ fn bind_exactly(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener
     Ok(socket.into())
 }
 
+/// Listens on a Unix socket. Replaces an existing file at `path`, unless a process still listens
+/// there.
 fn bind_unix(path: &Path) -> io::Result<ListenerSocket> {
     if UnixStream::connect(path).is_ok() {
         return Err(io::ErrorKind::AddrInUse.into());

@@ -4,7 +4,8 @@
 //! Sends each request to [`grpc`](crate::api::grpc) or [`http`](crate::api::http). Never does:
 //! interpret a request.
 //!
-//! The first arbiter accepts all connections, and distributes them over all arbiters in turn.
+//! The first arbiter (an actix thread with its own event loop) accepts all connections, and
+//! distributes them round-robin over all arbiters.
 
 mod authority;
 mod client_hosts;
@@ -57,7 +58,7 @@ use connection_limits::{ConnectionLimiters, ConnectionPermit};
 use listeners::{BoundListener, ListenerSocket, Security};
 use socket::Socket;
 
-/// The shortest time between two equal warnings of a listener.
+/// A listener repeats the same warning at most once in this interval.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Pause after a failure to accept a connection.
@@ -66,15 +67,17 @@ pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The running server. All connections are closed when it is dropped.
 pub struct ServerHandle {
     phase: watch::Sender<Phase>,
-    /// Closed when the last client connection has ended.
+    /// Each client connection holds a sender of this channel, so the channel closes when the last
+    /// client connection has ended.
     connections: mpsc::Receiver<()>,
     accepts_clients: watch::Sender<bool>,
     drain: Duration,
 }
 
 impl ServerHandle {
-    /// Starts to accept clients. Until then, their connections stay in the kernel's queue, so that
-    /// clients try their other endpoints. Other members and metrics scrapers are always served.
+    /// Starts to accept client connections. Before this call, client connections stay in the
+    /// kernel's queue, so that clients try their other endpoints. Other members and metrics
+    /// scrapers are served from the start.
     pub fn accept_clients(&self) {
         self.accepts_clients.send_replace(true);
     }
@@ -113,8 +116,9 @@ pub enum ServeError {
     Thread(#[from] io::Error),
 }
 
-/// Starts the server. Clients are accepted after [`ServerHandle::accept_clients`]. `arbiters` must
-/// not be empty. `/metrics` shows `registry`.
+/// Starts the server on `arbiters`, which must not be empty. Clients are accepted only after
+/// [`ServerHandle::accept_clients`] is called. The `/metrics` endpoint serves the metrics in
+/// `registry`.
 ///
 /// # Errors
 /// When a metric is already registered, or a thread cannot be started.
@@ -179,7 +183,7 @@ pub fn serve(
     Ok(ServerHandle { phase, connections, accepts_clients, drain: options.drain })
 }
 
-/// Warns about a listener for clients that other hosts can reach without TLS.
+/// Logs a warning if a client listener accepts connections without TLS from other hosts.
 fn warn_if_insecure(listener: &BoundListener) {
     let ListenerSocket::Tcp(socket) = &listener.socket else { return };
     let Ok(address) = socket.local_addr() else { return };
@@ -244,7 +248,8 @@ struct Acceptor {
     accepts_clients: watch::Receiver<bool>,
     limiters: ConnectionLimiters,
     hosts: ClientHosts,
-    /// Each client connection holds a clone.
+    /// Each client connection holds a clone of this sender. A shutdown waits until all clones are
+    /// dropped.
     connection_guard: mpsc::Sender<()>,
 }
 
@@ -255,7 +260,8 @@ impl Acceptor {
         let mut accepts_clients = self.accepts_clients.clone();
         let accept = async {
             if role.is_for_clients() {
-                // Fails when the server is dropped, which ends this task too.
+                // The error can be ignored: it means that the server was dropped, which also ends
+                // this task.
                 let _ = accepts_clients.wait_for(|accepts| *accepts).await;
             }
             self.accept(role, socket, security).await
@@ -306,24 +312,24 @@ impl Acceptor {
                     continue;
                 }
             };
-            // The permit is taken only after accepting, because an idle listener must not hold a
-            // permit.
+            // The connection permit is acquired after `accept`, not before. Otherwise an idle
+            // listener would hold a permit that another listener may need.
             let permit = self.acquire_permit(role, &mut limit_warnings).await;
             let Some(worker) = workers.next() else { return Ok(()) };
             self.spawn(worker, role, stream, security.clone(), permit);
         }
     }
 
-    /// Waits until the limit allows another connection to a listener of this role.
+    /// Waits until the connection limit for `role` allows another connection.
     async fn acquire_permit(&self, role: Role, warnings: &mut Throttle) -> ConnectionPermit {
         let limiter = self.limiters.of(role);
         if let Some(permit) = limiter.try_acquire() {
             return permit;
         }
         if warnings.pass(Instant::now()) {
-            let top = if role.is_for_clients() { self.hosts.top() } else { None };
-            let (host, held) = top.unzip();
-            tracing::warn!({ ?role, "top-host" = host, "top-host-connections" = held }, "too many connections: new ones wait until another ends");
+            let busiest_host = if role.is_for_clients() { self.hosts.top() } else { None };
+            let (host, count) = busiest_host.unzip();
+            tracing::warn!({ ?role, "top-host" = host, "top-host-connections" = count }, "too many connections: new ones wait until another ends");
         }
         limiter.acquire().await
     }
@@ -343,12 +349,15 @@ impl Acceptor {
         // A shutdown does not wait for connections of other members.
         let guard = (role != Role::Peer).then(|| self.connection_guard.clone());
         let host = remote.map(|address| address.ip());
+        // Counts the connection for its client's host until `counted` is dropped.
         let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
         worker.arbiter.spawn(async move {
             let Ok(socket) = S::attach(socket) else { return };
-            // Spawned on the runtime itself, not in the arbiter's `LocalSet`.
+            // `tokio::spawn` runs the connection as a plain tokio task, outside the arbiter's
+            // `LocalSet`.
             tokio::spawn(async move {
-                // Boxed, so that the task does not keep the memory of a handshake.
+                // The future is boxed, so that its memory is freed after the handshake. Unboxed, it
+                // would stay part of this task for as long as the connection is open.
                 let accepted = Box::pin(connection::negotiate(
                     socket, security, role, remote, &context, &permit,
                 ))
@@ -388,7 +397,9 @@ impl Listener for UnixListener {
 trait Stream: Sized + Send + 'static {
     type Detached: Send + 'static;
     fn remote_address(&self) -> Option<SocketAddr>;
+    /// Removes the connection from the current thread's event loop.
     fn detach(self) -> io::Result<Self::Detached>;
+    /// Registers the connection with the current thread's event loop.
     fn attach(detached: Self::Detached) -> io::Result<Socket>;
 }
 
@@ -396,7 +407,8 @@ impl Stream for TcpStream {
     type Detached = std::net::TcpStream;
 
     fn remote_address(&self) -> Option<SocketAddr> {
-        // A listener for both families reports IPv4 clients as `::ffff:a.b.c.d`.
+        // A listener for both IPv4 and IPv6 reports IPv4 clients as `::ffff:a.b.c.d`.
+        // `to_canonical` turns that into `a.b.c.d`.
         self.peer_addr().ok().map(|address| (address.ip().to_canonical(), address.port()).into())
     }
 

@@ -12,19 +12,21 @@ use super::Tls;
 use crate::api::http::HttpOptions;
 use crate::services::ServiceOptions;
 
-/// The most connections at a time. Further connections wait until a connection ends.
+/// The maximum numbers of open connections. At a limit, a new connection waits until another
+/// connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// On all client listeners together.
+    /// The limit for all client listeners together.
     pub clients: usize,
-    /// On the metrics listeners.
+    /// The limit for all metrics listeners together.
     pub metrics: usize,
-    /// On the peer listeners.
+    /// The limit for all peer listeners together.
     pub peers: usize,
 }
 
 impl ConnectionLimits {
-    /// Upper limits, whatever the limit of open files, because connections need memory.
+    /// The highest possible limits. They apply even if the process may open more files, because
+    /// each connection needs memory.
     pub const MAX: Self = Self { clients: 60_000, metrics: 1024, peers: 1024 };
 }
 
@@ -40,7 +42,7 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// The address, whether or not it has TLS.
+    /// The underlying TCP or Unix endpoint, without the `Tls` wrapper.
     pub(super) fn address(&self) -> &Self {
         if let Self::Tls(endpoint) = self { endpoint.address() } else { self }
     }
@@ -49,7 +51,8 @@ impl Endpoint {
         matches!(self, Self::Tls(_))
     }
 
-    /// Whether both endpoints need the same socket.
+    /// Whether both endpoints would bind the same address. Endpoints with port 0 never do, because
+    /// the system chooses a different port for each.
     pub(super) fn has_same_address(&self, other: &Self) -> bool {
         self.address() == other.address()
             && !matches!(self.address(), Self::Tcp(address) if address.port() == 0)
@@ -73,7 +76,7 @@ pub struct ServerOptions {
     pub services: ServiceOptions,
     /// Settings of HTTP.
     pub http: HttpOptions,
-    /// Listeners for clients: gRPC, and HTTP if `client_http` is empty.
+    /// Listeners for clients. They serve gRPC, and also HTTP if `client_http` is empty.
     pub client: Vec<Endpoint>,
     /// Separate listeners for HTTP.
     pub client_http: Vec<Endpoint>,
@@ -91,27 +94,31 @@ pub struct ServerOptions {
     pub reuse_port: bool,
     /// The most streams a client may have open on one connection.
     pub max_concurrent_streams: u32,
-    /// The bytes of a request that a client may send before the member has read them.
+    /// The HTTP/2 flow control window of a stream: the number of bytes that a client may send ahead
+    /// of what the member has read.
     pub stream_window_bytes: u32,
     /// How long a client's HTTP/2 connection may be idle before it is pinged; `None` for no pings.
     pub keepalive_interval: Option<Duration>,
     /// Timeout for the response to a ping.
     pub keepalive_timeout: Duration,
-    /// The shortest interval at which a client may ping; zero for no limit.
+    /// The minimum time between two pings of a client; zero for no limit.
     pub keepalive_min_time: Duration,
-    /// The most connections at a time.
+    /// The maximum numbers of open connections.
     pub max_connections: ConnectionLimits,
-    /// Empty until the server adds a permit for each client that it may accept. Connections to etcd
-    /// peers borrow from these permits.
+    /// One permit for each client connection that may be open. The semaphore must be empty at
+    /// first, and the server fills it when it starts. Connections to peers that run etcd borrow
+    /// permits from this semaphore too.
     pub client_permits: Arc<Semaphore>,
     /// Time for requests in progress to complete during a shutdown.
     pub drain: Duration,
 }
 
 impl ServerOptions {
-    /// The largest flow control window of a stream. With it, a request of the default size limit
-    /// needs one round trip. hyper's adaptive windows are unsuitable: they tie the connection's
-    /// window to the stream's window, so one unread stream stops all other streams.
+    /// The largest flow control window of a stream. It is large enough for a client to send a
+    /// request of the default maximum size in one round trip.
+    ///
+    /// hyper's adaptive windows are not used, because they tie the connection's window to the
+    /// stream's window. One unread stream would then block all other streams of the connection.
     pub const STREAM_WINDOW_BYTES_MAX: u32 = 1600 << 10;
 }
 

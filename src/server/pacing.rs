@@ -1,12 +1,15 @@
 //! Limits the rate of the HTTP/2 frames that a client sends.
 //!
 //! h2 reads all available input before it hands out a request, and queues its replies without a
-//! limit. Its defence against floods is to close a connection after some number of resets, which
-//! also ends the watches of a client whose calls time out or are refused. [`PacedSocket`] stops
-//! reading instead: until other tasks have run, and until a client that is far behind has read its
-//! replies.
+//! limit. Its defence against floods is to close a connection after a certain number of stream
+//! resets. But a normal client also causes resets when its calls time out or are refused, and
+//! closing its connection would end its watches.
 //!
-//! h2 does not report pings, so the [`PingPolicy`] is applied here, too.
+//! [`PacedSocket`] prevents floods by pausing reads instead. After each batch of frames, it waits
+//! until other tasks have run. If the client is far behind in reading its replies, it also waits
+//! until the client has caught up.
+//!
+//! This module also applies the [`PingPolicy`], because h2 does not report pings to its user.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -21,16 +24,17 @@ use super::frames::{ACK, DATA, FrameScanner, HEADERS, PING};
 use super::pause::Pause;
 use super::pings::{PingPolicy, TOO_MANY_PINGS};
 
-/// Reading pauses after the read that reaches this number of frames.
+/// Reading pauses once at least this many frames have been read since the last pause.
 const BATCH_FRAMES: usize = 512;
 
-/// The most frames that are read while the client does not keep up with the output.
+/// Reading stops if more than this many frames arrive while writes to the client are blocked.
 const BACKLOG_FRAMES_MAX: usize = 32_768;
 
 /// A socket that paces HTTP/2 clients. HTTP/1 passes unchanged.
 pub(super) struct PacedSocket<S> {
     socket: S,
-    /// The part of the preface that is still expected; `None` for HTTP/1.
+    /// The part of the HTTP/2 preface that has not arrived yet. Empty once the whole preface has
+    /// arrived, and `None` if the client speaks HTTP/1.
     preface: Option<&'static [u8]>,
     input: FrameScanner,
     output: FrameScanner,
@@ -38,7 +42,8 @@ pub(super) struct PacedSocket<S> {
     pause: Option<Arc<Pause>>,
     /// Number of frames read since the last pause.
     batch_frames: usize,
-    /// Number of frames read since the last pause in which h2 could write all its output.
+    /// Number of frames read while writes to the client were blocked. Reset to 0 when a pause ends
+    /// and writes are not blocked.
     backlog_frames: usize,
     is_output_blocked: bool,
 }
@@ -59,7 +64,8 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         }
     }
 
-    /// Ready when more input may be read. The pause or the blocked write wakes the connection.
+    /// Returns `Ready` when more input may be read. After `Pending`, the connection's task is woken
+    /// when the pause ends, or when the blocked write can continue.
     fn poll_pace(&mut self, context: &Context<'_>) -> Poll<()> {
         if self.batch_frames < BATCH_FRAMES {
             return Poll::Ready(());
@@ -76,9 +82,13 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         Poll::Ready(())
     }
 
+    /// Counts the frames and pings in `bytes`, which were just read from the client.
     fn record_input(&mut self, mut bytes: &[u8]) {
-        if let Some(expected @ [_, ..]) = self.preface {
+        if let Some(expected) = self.preface
+            && !expected.is_empty()
+        {
             let (start, rest) = bytes.split_at(bytes.len().min(expected.len()));
+            // Becomes `None` if the input differs from the preface, which means HTTP/1.
             self.preface = expected.strip_prefix(start);
             bytes = rest;
         }
@@ -92,6 +102,7 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         }
     }
 
+    /// Tells the ping policy about each response frame in `bytes`, which were just written.
     fn record_output(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
             self.output.scan(bytes, |kind, _| {
@@ -102,7 +113,7 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         }
     }
 
-    /// Writes or flushes, and notes whether the socket has blocked.
+    /// Runs `operation`, which is a write or a flush, and records whether the socket is blocked.
     fn poll_output<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -110,14 +121,16 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
     ) -> Poll<T> {
         let result = operation(Pin::new(&mut self.socket), context);
         if self.is_output_blocked && result.is_ready() && self.pause.is_some() {
-            // Pause again, to see whether h2 can also write the rest of its queue.
+            // The socket has become writable while reading is paused. Restart the pause, so that h2
+            // can try to write the rest of its queue before reading resumes.
             self.pause = Some(Pause::start(context));
         }
         self.is_output_blocked = result.is_pending();
         result
     }
 
-    /// Tells the client why the connection ends, unless that would mean waiting for the client.
+    /// Tries once to send the GOAWAY frame `too_many_pings`. Sends nothing if another frame is
+    /// partly written or the socket is full, because the member does not wait for this client.
     fn send_too_many_pings(&mut self, context: &mut Context<'_>) {
         if self.output.is_between_frames() {
             let _ = Pin::new(&mut self.socket).poll_write(context, TOO_MANY_PINGS);

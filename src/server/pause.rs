@@ -1,4 +1,5 @@
-//! Lets other tasks run before a connection goes on, however often h2 polls its socket meanwhile.
+//! Pauses a connection so that other tasks can run. Unlike a single yield, the pause holds even if
+//! h2 polls the socket again in the meantime.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,11 +9,12 @@ use std::task::{Context, Wake, Waker};
 
 use crate::api::grpc;
 
-/// A pause that lasts until the thread has run all tasks that were ready, or a batch of them.
+/// A pause that lasts until the thread has run the other tasks that were ready. If many tasks are
+/// ready, the pause may end after tokio has run one batch of them.
 #[derive(Debug)]
 pub(super) struct Pause {
     is_over: AtomicBool,
-    /// Wakes the connection at the end.
+    /// Wakes the connection's task when the pause is over.
     pub(super) connection: Waker,
 }
 
@@ -20,7 +22,8 @@ impl Pause {
     pub(super) fn start(context: &Context<'_>) -> Arc<Self> {
         let connection = context.waker().clone();
         let pause = Arc::new(Self { is_over: AtomicBool::new(false), connection });
-        // tokio wakes tasks that have yielded before it polls for I/O.
+        // Poll `yield_now` once, with the pause itself as the waker. tokio calls that waker after
+        // it has run the other ready tasks, at the point where it checks for I/O.
         let waker = Waker::from(Arc::clone(&pause));
         let yielded = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
         if yielded.is_ready() {
@@ -37,6 +40,7 @@ impl Pause {
 impl Wake for Pause {
     fn wake(self: Arc<Self>) {
         self.is_over.store(true, Release);
+        // The tasks that were ready have sent their responses, so flushes need no more delay.
         grpc::end_fan_out();
         self.connection.wake_by_ref();
     }

@@ -2,18 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-/// Number of early pings that are tolerated between two responses.
+/// Number of early pings that are tolerated between two responses. A ping is early if it follows
+/// the previous ping by less than `--grpc-keepalive-min-time`.
 const STRIKES_MAX: u32 = 2;
 
-/// A GOAWAY frame with the code ENHANCE_YOUR_CALM, after which gRPC clients double their interval.
-/// It names the highest possible stream, so that clients repeat no request that may have run.
+/// An encoded GOAWAY frame with the error code ENHANCE_YOUR_CALM. When gRPC clients receive it,
+/// they double their ping interval. The frame's last stream id is the highest possible id, so that
+/// clients do not retry any request that the member may have executed.
 pub(super) const TOO_MANY_PINGS: &[u8] =
     b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
 
-/// Counts the early pings of one connection.
+/// Counts how often the client of one connection has pinged too soon after its previous ping.
 pub(super) struct PingPolicy {
     min_time: Duration,
-    /// The last ping since the last response.
+    /// When the last ping arrived. `None` if no ping has arrived since the last response.
     last_ping: Option<Instant>,
     strikes: u32,
 }
@@ -32,7 +34,8 @@ impl PingPolicy {
         self.last_ping = Some(now);
     }
 
-    /// Forgets all pings, because clients ping after a response to measure the bandwidth.
+    /// Resets the count when a response is sent. gRPC clients ping after a response to measure the
+    /// bandwidth, and those pings must not count as too early.
     pub(super) fn record_response(&mut self) {
         *self = Self::new(self.min_time);
     }

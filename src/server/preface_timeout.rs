@@ -1,7 +1,7 @@
 //! A time limit for clients to start speaking HTTP.
 //!
 //! HTTP/1 connections have a timeout for headers, and HTTP/2 connections have keepalive pings. But
-//! hyper starts neither before it knows the protocol.
+//! hyper starts these checks only after the client's first bytes have revealed the protocol.
 
 use std::io;
 use std::pin::Pin;
@@ -13,8 +13,9 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::authority::PREFACE;
 use super::read_filter::ReadFilter;
 
-/// Fails with [`TimedOut`](io::ErrorKind::TimedOut) unless the input differs from the HTTP/2
-/// preface, or contains all of it, before the timeout.
+/// Fails a read with [`TimedOut`](io::ErrorKind::TimedOut) if the protocol is still unknown when
+/// the timeout expires. The protocol is known once the whole HTTP/2 preface has arrived, or a byte
+/// that differs from the preface (HTTP/1).
 pub(super) struct PrefaceTimeout {
     timeout: BoxFuture<'static, ()>,
     /// Number of preface bytes received.
@@ -31,8 +32,8 @@ impl PrefaceTimeout {
         let expected = &PREFACE[self.received..];
         let length = bytes.len().min(expected.len());
         self.received += length;
-        self.is_protocol_known =
-            bytes[..length] != expected[..length] || self.received == PREFACE.len();
+        let is_http1 = bytes[..length] != expected[..length];
+        self.is_protocol_known = is_http1 || self.received == PREFACE.len();
     }
 }
 
@@ -70,8 +71,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(50);
 
-    /// The error of a connection whose client sends these pieces and then nothing more. `None` if
-    /// it stays open.
+    /// Lets a client send `pieces` and then stay silent. Returns the server's read error, or `None`
+    /// if the connection stays open.
     async fn error_after(pieces: &[&[u8]]) -> Option<io::ErrorKind> {
         let (server, mut client) = tokio::io::duplex(1 << 10);
         let mut server = FilteredSocket::new(server, PrefaceTimeout::new(sleep(TIMEOUT)));

@@ -6,9 +6,9 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Reads from a socket on behalf of its reader.
+/// Intercepts the reads from a socket, in order to inspect, change or delay the input.
 pub(super) trait ReadFilter {
-    /// As [`AsyncRead::poll_read`], from `socket`.
+    /// Reads from `socket` into `buffer`, with the same contract as [`AsyncRead::poll_read`].
     fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         socket: &mut S,

@@ -1,25 +1,27 @@
-//! Tells how much a TCP connection can send at once.
+//! Asks the kernel how many bytes a TCP connection can send without waiting for the client.
 
 use std::os::fd::{AsRawFd, RawFd};
 
 use super::socket::Socket;
 
-/// The send window of a socket, which must stay open while this value is used. The default never
-/// has room.
+/// A handle for querying the send window of a socket. The socket must stay open while the handle is
+/// used. The default value has no socket, and always reports 0 bytes of room.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SendWindow(Option<RawFd>);
 
 impl SendWindow {
-    /// Only plain TCP sockets report room. With TLS, rustls splits a large write anyway.
+    /// Creates the handle for `socket`. Only a plain TCP socket ever reports room. With TLS, a
+    /// large write would gain nothing, because rustls splits it anyway.
     pub(super) fn of(socket: &Socket) -> Self {
         Self(if let Socket::Tcp(socket) = socket { Some(socket.as_raw_fd()) } else { None })
     }
 
-    /// The smaller of the congestion window and the client's receive window, minus the send queue.
-    /// Zero before Linux 5.4, which added the receive window to `TCP_INFO`.
+    /// The number of bytes that can be sent right now: the smaller of the congestion window and the
+    /// client's receive window, minus the bytes that are already queued. Always 0 before Linux 5.4,
+    /// because older kernels do not report the receive window in `TCP_INFO`.
     pub(super) fn room_bytes(self) -> usize {
         let Some(socket) = self.0 else { return 0 };
-        // SAFETY: the structure has only numbers.
+        // SAFETY: `tcp_info` contains only integers, so all zeros is a valid value.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
         let mut queued_bytes: libc::c_int = 0;

@@ -12,14 +12,15 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-/// The type of the first record of TLS. No HTTP request starts with this byte.
+/// The first byte that a TLS client sends: the record type of a handshake. No HTTP request starts
+/// with this byte.
 const TLS_HANDSHAKE: u8 = 22;
 
 /// An accepted connection.
 pub(super) enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
-    /// Boxed, as its state is a kilobyte.
+    /// Boxed, because the TLS state takes about a kilobyte.
     Tls(Box<ServerStream<Self>>),
 }
 
@@ -28,7 +29,8 @@ impl Socket {
         matches!(self, Self::Tls(_))
     }
 
-    /// Waits for input. Fails if the client has closed its side, even before that input is read.
+    /// Waits until the socket is readable. Fails if the client has closed its side of the
+    /// connection, even if the socket still has unread input.
     pub(super) async fn check_open(&self) -> io::Result<()> {
         let ready = match self {
             Self::Tcp(socket) => socket.ready(Interest::READABLE).await?,
@@ -38,7 +40,8 @@ impl Socket {
         if ready.is_read_closed() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
 
-    /// Waits for the client's first byte, and leaves it unread.
+    /// Waits for the client's first byte, and returns whether it starts a TLS handshake. The byte
+    /// is not consumed.
     pub(super) async fn is_starting_tls(&self) -> io::Result<bool> {
         let mut first = [MaybeUninit::new(0)];
         let mut peek = |socket: SockRef<'_>| socket.peek(&mut first);

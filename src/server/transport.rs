@@ -34,14 +34,15 @@ use crate::api::json::ChunkWriter;
 pub(crate) fn set_tcp_options(socket: &TcpStream) -> io::Result<()> {
     // Responses are written whole, so waiting for more data only delays them.
     socket.set_nodelay(true)?;
-    // Otherwise the kernel takes megabytes for a client that does not read, and that buffer counts
-    // as the process's memory. Data in flight is not limited. The connection also works without the
-    // option.
+    // Limit the unsent data in the kernel to 64 KiB. Without a limit, the kernel buffers megabytes
+    // for a client that does not read, and that buffer counts as memory of this process. Data that
+    // is sent but not yet acknowledged is not limited. An error is ignored, because the connection
+    // also works without this option.
     let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(64 << 10);
     Ok(())
 }
 
-/// What the socket of a connection shares with its requests.
+/// The state that a connection's socket shares with its requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transport {
     half_close: Arc<HalfClose>,
@@ -50,13 +51,16 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// A transport that makes larger writes while `window` has room.
+    /// Creates a transport that combines output into larger writes while the TCP send `window` has
+    /// room for them.
     pub(super) fn new(window: SendWindow) -> Self {
         Self { window, ..Self::default() }
     }
 
-    /// The socket as hyper uses it. The client must have begun to speak HTTP when `preface_timeout`
-    /// completes, and may ping once in `keepalive_min_time`.
+    /// Wraps an accepted socket in all layers, and returns the socket to pass to hyper.
+    ///
+    /// The connection fails if the client has not begun to speak HTTP when `preface_timeout`
+    /// completes. `keepalive_min_time` is the minimum time between two pings of the client.
     pub(crate) fn wrap<S, T>(
         &self,
         socket: S,
@@ -76,8 +80,8 @@ impl Transport {
         TokioIo::new(FlushingSocket { socket, transport: self.clone() })
     }
 
-    /// Answers a request that is not gRPC with `respond`. Must be called as soon as hyper has the
-    /// request.
+    /// Serves a non-gRPC request by calling `respond`. Must be called as soon as hyper has parsed
+    /// the request, so that a half-close of the client is hidden before hyper reads again.
     pub(crate) fn serve_http<R, F>(
         &self,
         mut request: Request<Incoming>,
@@ -90,23 +94,27 @@ impl Transport {
         if request.version() == Version::HTTP_11 {
             request.extensions_mut().insert(self.chunks.clone());
         }
-        let ends_by_itself = request.version() != Version::HTTP_2 && !is_open_ended(request.uri());
-        let answering = if ends_by_itself { Some(self.half_close.hide_end()) } else { None };
+        // An open-ended request, such as a watch, must end when its client closes the connection.
+        let hides_half_close =
+            request.version() != Version::HTTP_2 && !is_open_ended(request.uri());
+        let answering = if hides_half_close { Some(self.half_close.hide_end()) } else { None };
         let wrap = |body| RequestBody::new(body, Arc::clone(&self.half_close));
         let response = respond(DrainedBody::wrap(request).map(wrap));
         async move {
-            // The closure keeps `answering` until hyper has taken the whole body.
-            let keep = move |error| {
+            // This closure leaves errors unchanged. Its only purpose is to make the response body
+            // own the `answering` guard, so that the guard lives until hyper drops the body.
+            let hold_guard = move |error| {
                 let _ = &answering;
                 error
             };
-            response.await.map(|body| Body::new(body.map_err(keep)))
+            response.await.map(|body| Body::new(body.map_err(hold_guard)))
         }
     }
 }
 
-/// A socket that acts on each flush, when hyper has written all its output. It sends the pieces of
-/// the [`ChunkWriter`], and tells [`HalfClose`] that an answer is complete.
+/// A socket that does extra work on each flush, which is when hyper has written all its output. It
+/// sends the data that waits in the [`ChunkWriter`], and then tells [`HalfClose`] that the output
+/// is flushed.
 struct FlushingSocket<S> {
     socket: S,
     transport: Transport,

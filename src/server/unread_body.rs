@@ -13,14 +13,15 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 
-/// The stream is still reset if the rest is larger, or takes longer.
+/// Limits for reading the unread rest of a body. If the rest is larger than `REST_BYTES_MAX`, or
+/// takes longer than `REST_TIMEOUT` to arrive, the stream is reset after all.
 const REST_BYTES_MAX: usize = 1 << 20;
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request body that is read to its end in the background when it is dropped early.
 #[derive(Debug)]
 pub(crate) struct DrainedBody {
-    /// `None` only while the body is dropped.
+    /// Always `Some`, until `drop` takes the body out.
     body: Option<Incoming>,
     is_http2: bool,
 }

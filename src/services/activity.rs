@@ -14,6 +14,8 @@ use super::{Call, ServiceError, ServiceResult};
 use crate::diagnostics::{holdings, stored_by_prefix};
 use crate::metrics::gather_text;
 
+/// Reports the member's current activity, and on request its metrics and the stored data by key
+/// prefix.
 pub(crate) async fn activity(
     call: Call,
     request: ActivityRequest,
@@ -30,8 +32,8 @@ pub(crate) async fn activity(
         }
         Ok::<_, ServiceError>(response)
     };
-    // Not on a read thread: there the report would queue behind the slow requests that it should
-    // list.
+    // The report runs on tokio's blocking pool. On a read thread, it would queue behind the slow
+    // requests that it is meant to list.
     let mut response = tokio::task::spawn_blocking(report).await.map_err(internal)??;
     if request.stored {
         let actors = call.services.actors.clone();

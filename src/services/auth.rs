@@ -23,7 +23,7 @@ use super::{Call, ServiceError, ServiceResult, validate};
 use crate::auth::{Passwords, Tokens};
 use crate::metrics::RequestKind;
 
-/// Letters of a simple token before the index of its log entry.
+/// Number of random letters in a simple token, which has the form `<letters>.<log index>`.
 const TOKEN_LETTERS: usize = 16;
 
 /// Replicates a change of users or roles; returns the header of the response.
@@ -32,6 +32,7 @@ async fn change(call: &Call, kind: RequestKind, op: Op) -> Result<Option<Respons
     Ok(call.header(applied.revision, applied.term))
 }
 
+/// Defines handlers that only propose their request, and respond with just a header.
 macro_rules! changes {
     ($($name:ident: $request:ident -> $response:ident, $op:ident;)*) => {
         $(pub(crate) async fn $name(call: Call, request: $request) -> ServiceResult<$response> {
@@ -61,8 +62,11 @@ pub(crate) async fn role_add(
     Ok(AuthRoleAddResponse { header }.into())
 }
 
-/// Grants a permission through log entries that have the same effect in etcd and castd; see
-/// [`Rules`](castd_actors::log_entry::Rules).
+/// Grants a permission to a role.
+///
+/// If the role already has a permission for the same range, castd updates it, but etcd may add a
+/// duplicate. Every log entry must have the same effect in etcd and castd, so in that case the old
+/// permission is revoked first. See [`Rules`](castd_actors::log_entry::Rules).
 pub(crate) async fn role_grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
@@ -70,10 +74,13 @@ pub(crate) async fn role_grant_permission(
     let (header, mut held) =
         read(&call, |auth| Ok(auth.role(&request.name).unwrap_or_default())).await?;
     let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
+    // If a role has many permissions, etcd may reorder those that have the same key.
     let is_order_known = !has_etcd || held.len() <= ORDERED_PERMISSIONS_MAX;
     let granted = request.perm.clone().unwrap_or_default();
     held.retain(|permission| permission.key == granted.key);
-    // etcd changes only the first permission with the key in place.
+    // Of the permissions with this key, etcd updates only the first in place. A permission for the
+    // same range at any other position would be duplicated. If etcd's order is unknown, none of
+    // several permissions is certain to be the first.
     let changed_in_place = usize::from(is_order_known || held.len() == 1);
     let would_duplicate = held
         .iter()
@@ -82,7 +89,8 @@ pub(crate) async fn role_grant_permission(
     if would_duplicate {
         held.retain(|permission| permission.range_end == granted.range_end);
         if held.iter().all(|permission| *permission == granted) {
-            // A revocation would deny the role's requests until the grant is applied.
+            // The role already has exactly this permission. Do not revoke and grant it again,
+            // because the role's requests would be denied between the two entries.
             return Ok(AuthRoleGrantPermissionResponse { header }.into());
         }
         let op = Op::AuthRoleRevokePermission(AuthRoleRevokePermissionRequest {
@@ -126,7 +134,8 @@ pub(crate) async fn user_change_password(
     Ok(AuthUserChangePasswordResponse { header }.into())
 }
 
-/// Reads the newest users and roles.
+/// Runs `read` on the users and roles, as a linearizable read. Returns the response header and the
+/// result of `read`.
 async fn read<T>(
     call: &Call,
     read: impl FnOnce(&AuthState) -> Result<T, Error>,
@@ -147,7 +156,7 @@ pub(crate) async fn status(
     Ok(AuthStatusResponse { header, enabled, auth_revision }.into())
 }
 
-/// Allowed for administrators, and for the requested user.
+/// Returns a user's roles. Administrators may query any user, and other users only themselves.
 pub(crate) async fn user_get(
     call: Call,
     request: AuthUserGetRequest,
@@ -177,7 +186,8 @@ pub(crate) async fn user_list(
     Ok(AuthUserListResponse { header, users }.into())
 }
 
-/// Allowed for administrators, and for users that have the role.
+/// Returns a role's permissions. Administrators may query any role, and other users only their own
+/// roles.
 pub(crate) async fn role_get(
     call: Call,
     request: AuthRoleGetRequest,
@@ -213,8 +223,9 @@ pub(crate) async fn authenticate(
 ) -> ServiceResult<AuthenticateResponse> {
     let name = request.name;
     let password = Passwords::significant_part(request.password);
-    // Go's client logs in for each stream. Any of etcd's own errors would end its watch
-    // permanently.
+    // Temporary failures are reported with castd's own error texts. Go's client logs in again for
+    // each stream that it opens, and cancels its watch permanently if that login fails with one of
+    // etcd's error texts.
     log_in(&call, &name, &password).await.map_err(|error| match error {
         ServiceError::Etcd(Error::TooManyRequests) => {
             ServiceError::new(Code::Unavailable, "castd: too many requests wait for a login")
@@ -236,7 +247,8 @@ async fn log_in(call: &Call, name: &str, password: &Secret) -> ServiceResult<Aut
     loop {
         let auth_revision = verify_password(call, name, password).await?;
         let (header, token) = create_token(call, name, auth_revision).await?;
-        // The user may have been deleted, or have a new password, since the password was verified.
+        // Return the token only if users and roles are unchanged. Otherwise the user may have been
+        // deleted, or have a new password, since the password was verified.
         if call.services.actors.view().cluster().auth.revision() == auth_revision {
             return Ok(AuthenticateResponse { header, token }.into());
         }
@@ -256,7 +268,7 @@ async fn verify_password(call: &Call, name: &str, password: &Secret) -> Result<u
         Some(user) => {
             let hash = user.password_hash.clone();
             let revision = auth.revision();
-            // A waiting login must not keep old values in memory.
+            // Verifying can take long, and the view would keep old values in memory meanwhile.
             drop(view);
             let is_valid = call.services.options.passwords.verify(password.clone(), &hash).await?;
             if is_valid {
@@ -288,8 +300,9 @@ async fn create_token(
         InternalAuthenticateRequest { name: name.to_owned(), simple_token, ..Default::default() };
     let applied = call.propose(RequestKind::Authenticate, Op::Authenticate(login)).await?;
     let Outcome::Authenticate(token) = applied.outcome else { return Err(unexpected_outcome()) };
-    // etcd accepts only tokens that end in the index before the login's log entry. castd 0.1
-    // accepts only the entry's own index, but never shares a cluster with etcd.
+    // A simple token ends with a log index, and the implementations expect different indexes. etcd
+    // accepts only the index of the login's entry minus one, so that form is used if any peer runs
+    // etcd. castd 0.1 accepts only the entry's own index, but never shares a cluster with etcd.
     let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
     let token = match split_token(token.reveal()) {
         Some((random, index)) if has_etcd => format!("{random}.{}", index - 1),

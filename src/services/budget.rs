@@ -1,9 +1,11 @@
-//! The memory that the services may use, and its accounting for large responses.
+//! Memory limits of the services, and the accounting of the memory that large responses use.
 //!
-//! Half of the response budget is for pieces that are being read, and requests wait for that half.
-//! The other half is for bytes that connections have not sent yet. A client that does not read
-//! keeps its unsent bytes, so nothing waits for the second half: when it is full, responses are
-//! sent in small frames instead.
+//! The response budget has two halves:
+//! - One half is for the pieces of responses that are being read from the store. When this half is
+//!   full, further reads wait.
+//! - The other half is for bytes that connections have not sent yet. When this half is full,
+//!   responses are sent in small frames. Waiting for room is not an option here, because a client
+//!   that does not read may never release its unsent bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -15,16 +17,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const KIB: usize = 1 << 10;
 
-/// The memory that the services may use, in bytes.
+/// Limits on the memory that the services may use.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceBudgets {
-    /// All large responses together.
+    /// The memory for all large responses together.
     pub response_bytes: u64,
-    /// All large requests together.
+    /// The memory for all large requests together.
     pub request_bytes: u64,
-    /// The number of backups that run at a time. Each keeps one state of the store in memory.
+    /// The maximum number of concurrent backups. Each backup keeps a point-in-time view of the
+    /// store in memory.
     pub backups: usize,
-    /// The number of compacted states of the store that unfinished responses may keep.
+    /// The number of outdated views of the store that unfinished responses may keep in memory. A
+    /// view is outdated once a compaction has removed the revision that the response reads.
     pub compacted_views: usize,
     /// The memory for keys. Puts are refused when it is used up.
     pub keys: KeyBudget,
@@ -42,24 +46,27 @@ impl ResponseBudget {
         Self { reading: MemoryPool::new(bytes / 2), unsent_bytes: Arc::default() }
     }
 
-    /// Waits for memory to read a piece of at most this size.
+    /// Waits until `bytes` of memory are free for reading one piece of a response, and reserves
+    /// them.
     pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
         self.reading.reserve(bytes).await
     }
 
-    /// Whether connections may be given more large buffers. Each thread that asks can exceed the
-    /// budget by one buffer.
+    /// Whether the unsent bytes are below their half of the budget, so that another large buffer
+    /// may be passed to a connection. The check reserves nothing, so each calling thread can exceed
+    /// the budget by one buffer.
     pub(super) fn has_room_to_send(&self) -> bool {
+        // Both halves of the budget have the same size.
         self.unsent_bytes.load(Relaxed) < self.reading.total_bytes
     }
 
-    /// Counts a buffer until its last byte is sent or dropped.
+    /// Converts `buffer` to `Bytes` that count as unsent until their last byte is sent or dropped.
     pub(super) fn hold(&self, buffer: Vec<u8>) -> Bytes {
         self.count_unsent(buffer.capacity(), buffer)
     }
 
-    /// As [`Self::hold`], for a value of the store. A value also keeps the rest of its block in
-    /// memory.
+    /// Like [`Self::hold`], for a value that points into a block of the store. The value keeps that
+    /// whole block in memory, so the size of a block is counted too.
     pub(super) fn hold_value(&self, value: Bytes) -> Bytes {
         self.count_unsent(value.len() + BLOCK_BYTES, value)
     }
@@ -70,7 +77,8 @@ impl ResponseBudget {
     }
 }
 
-/// Memory for which requests wait in turn. Clones share it.
+/// A memory budget from which requests reserve bytes, first come, first served. Clones share the
+/// budget.
 #[derive(Clone, Debug)]
 pub(super) struct MemoryPool {
     total_bytes: usize,
@@ -83,13 +91,14 @@ impl MemoryPool {
         Self { total_bytes, free_kib: Arc::new(Semaphore::new(total_bytes.div_ceil(KIB))) }
     }
 
-    /// Takes this many bytes if they are free.
+    /// Reserves `bytes` without waiting. Returns `None` if not enough memory is free.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         let kib = u32::try_from(bytes.div_ceil(KIB)).ok()?;
         Arc::clone(&self.free_kib).try_acquire_many_owned(kib).ok().map(Reservation)
     }
 
-    /// Waits for this many bytes, or for the whole pool if that is smaller.
+    /// Waits until `bytes` are free, and reserves them. If `bytes` exceeds the size of the pool,
+    /// reserves the whole pool instead.
     pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
         let kib = bytes.min(self.total_bytes).div_ceil(KIB) as u32;
         let permit = Arc::clone(&self.free_kib).acquire_many_owned(kib).await;
@@ -102,16 +111,17 @@ impl MemoryPool {
 pub(crate) struct Reservation(OwnedSemaphorePermit);
 
 impl Reservation {
-    /// Releases all but this many bytes.
+    /// Reduces the reservation to `bytes`, and returns the excess to the pool.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
         let excess_kib = self.0.num_permits().saturating_sub(bytes.div_ceil(KIB));
         drop(self.0.split(excess_kib));
     }
 }
 
+/// A buffer that counts toward the total of unsent bytes until it is dropped.
 struct Unsent<B> {
     buffer: B,
-    /// The memory that `buffer` keeps.
+    /// The amount that was added to `total_bytes` for this buffer.
     bytes: usize,
     total_bytes: Arc<AtomicUsize>,
 }

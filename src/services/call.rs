@@ -1,4 +1,5 @@
-//! A request in progress: what is known of its caller, and what every handler needs.
+//! The context of a request in progress: information about its caller, and helpers that the
+//! handlers share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,29 +17,31 @@ use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::Rule;
 use crate::metrics::{RequestKind, ServiceMetrics};
 
-/// Bytes that a proposal adds to the request in it: header, tag and length.
+/// Bytes by which an encoded proposal is larger than the request that it wraps: the proposal's
+/// header, and the protobuf tag and length of the request.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
 
-/// The services, and what is known of the caller.
+/// The context of one request: the shared services, and information about the caller.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) services: Arc<Services>,
-    /// The stages of the call, and what it is about.
+    /// Diagnostics of this call: a summary of the request, and the time spent in each stage.
     pub(crate) record: Arc<CallRecord>,
     /// Whether this member is a learner that refuses most requests.
     pub(crate) is_learner: bool,
     /// The client's timeout, if it has set one.
     pub(crate) timeout: Option<Duration>,
-    /// Whether the wait for a lock or an election ends when this member has no leader.
+    /// Whether a waiting `Lock` or `Campaign` request fails if this member loses its leader.
     pub(crate) waits_only_with_leader: bool,
     /// The token that the client has sent.
     pub(crate) token: Option<Secret>,
-    /// The revision that the client expects in the `created` response of a watch.
+    /// Selects the revision in the header of a watch's `created` response. Clients differ in which
+    /// revision they expect there.
     pub(crate) created_revision: CreatedRevision,
 }
 
 impl Call {
-    /// A request that this member makes itself.
+    /// Creates the context for a request that comes from this member itself, not from a client.
     pub(crate) fn internal(services: &Arc<Services>) -> Self {
         let record = CallRecord::unreported(&services.observer);
         Self {
@@ -52,6 +55,8 @@ impl Call {
         }
     }
 
+    /// Refuses the request if this member is a learner.
+    ///
     /// # Errors
     /// `NotSupportedForLearner` when this member is a learner.
     pub(super) fn reject_learner(&self) -> Result<(), Error> {
@@ -62,29 +67,31 @@ impl Call {
     /// neither a token nor a certificate.
     ///
     /// # Errors
-    /// `InvalidAuthToken`, or the error of a read index.
+    /// `InvalidAuthToken` if the token is not valid. If this member has to catch up in order to
+    /// check the token, also the errors of [`Self::read_index`].
     pub(super) async fn caller(&self) -> Result<Caller, Error> {
         let view = self.services.actors.view();
         if !view.cluster().auth.is_enabled() {
             return Ok(Caller::default());
         }
         let Some(token) = &self.token else {
-            let certified = self.services.common_name.clone();
-            return Ok(certified.map_or_else(Caller::default, Caller::current));
+            let certificate_user = self.services.common_name.clone();
+            return Ok(certificate_user.map_or_else(Caller::default, Caller::current));
         };
         let caller = match &*self.services.options.tokens {
             Tokens::Jwt(key) => key.verify(token.reveal()),
             Tokens::Disabled => None,
             Tokens::Simple => {
-                let username = || self.services.actors.use_token(token.reveal());
-                // A token ends with the index of the log entry that created it, or with the index
-                // before.
+                let look_up_user = || self.services.actors.use_token(token.reveal());
+                // A simple token ends with the index of the login's log entry, or with that index
+                // minus one (etcd's format).
                 let index = split_token(token.reveal()).map(|(_, index)| index);
                 let applied = Some(view.applied_index());
-                let mut found = username().await;
+                let mut found = look_up_user().await;
+                // If this member may not have applied the login yet, catch up and look again.
                 if index > applied || (index == applied && found.is_none()) {
                     Box::pin(self.read_index()).await?;
-                    found = username().await;
+                    found = look_up_user().await;
                 }
                 found.map(Caller::current)
             }
@@ -98,7 +105,8 @@ impl Call {
         Ok(caller)
     }
 
-    /// Whether the client's token names a log entry that this member has not applied.
+    /// Whether the log index at the end of the client's token is higher than this member's applied
+    /// index, which means that this member has not applied the login yet.
     pub(super) fn is_token_ahead(&self) -> bool {
         let parts = self.token.as_ref().and_then(|token| split_token(token.reveal()));
         parts.is_some_and(|(_, index)| index > self.services.actors.view().applied_index())
@@ -113,7 +121,8 @@ impl Call {
         Ok(self.services.actors.view().cluster().auth.access(&caller))
     }
 
-    /// Returns the call if the client may make a request with this rule.
+    /// Checks that the client has the privileges that `rule` requires, and returns the call
+    /// unchanged.
     ///
     /// # Errors
     /// `UserEmpty`, `UserNotFound`, `PermissionDenied`, or as [`Self::caller`].
@@ -126,19 +135,21 @@ impl Call {
         Ok(self)
     }
 
+    /// Fails with `UserEmpty` if auth is enabled and the client is anonymous.
     pub(super) async fn require_user(&self) -> Result<(), Error> {
-        let is_unknown = self.caller().await?.revision == 0;
+        // Only an anonymous caller has auth revision 0.
+        let is_anonymous = self.caller().await?.revision == 0;
         let is_enabled = self.services.actors.view().cluster().auth.is_enabled();
-        if is_unknown && is_enabled { Err(Error::UserEmpty) } else { Ok(()) }
+        if is_anonymous && is_enabled { Err(Error::UserEmpty) } else { Ok(()) }
     }
 
     pub(super) async fn require_admin(&self) -> Result<(), Error> {
         self.access().await?.check_admin()
     }
 
-    /// Checks whether the store has room for a request that costs `cost_bytes`. If not, raises the
-    /// NOSPACE alarm, unless the client is unauthenticated: the alarm blocks the writes of all
-    /// clients.
+    /// Checks that the space quota has room for a request that adds `cost_bytes`. If not, raises
+    /// the NOSPACE alarm. An unauthenticated client cannot raise the alarm while auth is enabled,
+    /// because the alarm blocks the writes of all clients.
     ///
     /// # Errors
     /// `NoSpace`, or as [`Self::authorize`].
@@ -152,9 +163,9 @@ impl Call {
         Err(Error::NoSpace)
     }
 
-    /// As [`Self::check_quota`], for a request that may put keys. Also checks that the memory for
-    /// keys is not used up. A lack of memory raises no alarm, because other members may have more
-    /// memory.
+    /// Checks that there is room for a request that may put keys: first in this member's memory for
+    /// keys, and then with [`Self::check_quota`]. A lack of memory raises no alarm, because other
+    /// members may have more memory.
     ///
     /// # Errors
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
@@ -168,8 +179,8 @@ impl Call {
         self.check_quota(cost_bytes).await
     }
 
-    /// Replicates and applies a write, with the permissions that the client has when the entry is
-    /// applied.
+    /// Proposes a write, and waits until it is applied. The client's permissions are checked when
+    /// the entry is applied, not when it is proposed.
     ///
     /// # Errors
     /// `RequestTooLarge`, `Timeout`, or the error of the proposal.
@@ -179,38 +190,43 @@ impl Call {
             return Err(Error::RequestTooLarge);
         }
         let view = services.actors.view();
-        let is_enabled = view.cluster().auth.is_enabled();
-        let revision = view.cluster().auth.revision();
+        let is_auth_enabled = view.cluster().auth.is_enabled();
+        let auth_revision = view.cluster().auth.revision();
         drop(view);
         let caller = match &op {
-            // A login does not depend on an older token, which may have expired.
+            // A login ignores any token that the client sends with it, because that token may have
+            // expired.
             Op::Authenticate(_) => Caller::default(),
-            _ if !is_enabled => Caller::default(),
+            _ if !is_auth_enabled => Caller::default(),
             _ => self.caller().await?,
         };
-        // If users or roles change before the entry is applied, the client has to retry.
-        let caller = caller.at(revision);
+        // Record the current auth revision in the entry. If users or roles change before the entry
+        // is applied, the entry is refused and the client has to retry.
+        let caller = caller.at(auth_revision);
         let (started, committed) = self.record.enter_raft();
         let mut pending = PendingProposal::new(&services.metrics.services);
-        // Raft gives up a proposal that is not committed in time. A physical compaction is
-        // answered when its work is done, however long that takes.
+        // A physical compaction gets no timeout here, because it is answered only when its work is
+        // done, however long that takes. Raft still fails the proposal if it is not committed in
+        // time.
         let is_physical = matches!(&op, Op::Compaction(request) if request.physical);
         let proposing = services.actors.propose_with_notice(&caller, op, Some(committed));
         let result = if is_physical { proposing.await } else { self.with_timeout(proposing).await };
         let failed = matches!(&result, Err(error) if is_proposal_failure(*error));
+        // A proposal that was refused because of overload does not count in `proposals_failed`.
         pending.has_failed = failed && !matches!(result, Err(Error::TooManyRequests));
         self.record_latency(kind, !failed, started);
         result
     }
 
-    /// Records the latency of a request. The record of a failed request stays in the stage where it
-    /// failed.
+    /// Records the latency of a request in the metrics. Only a successful request advances to
+    /// `Stage::Handler`, so that diagnostics show the stage in which a request failed.
     pub(super) fn record_latency(&self, kind: RequestKind, succeeded: bool, started: Instant) {
         let now = if succeeded { self.record.enter(Stage::Handler) } else { Instant::now() };
         self.services.metrics.services.record_request(kind, succeeded, now - started);
     }
 
-    /// Waits until the newest view contains everything that is committed now.
+    /// Waits until this member has applied every entry that is committed at the time of the call,
+    /// so that a following read is linearizable.
     ///
     /// # Errors
     /// `Timeout`, or the error of the read index.
@@ -221,8 +237,8 @@ impl Call {
         Ok(())
     }
 
-    /// Prepares a read: a linearizable read waits as in [`Self::read_index`]. Returns when the
-    /// preparation began and when it ended.
+    /// Waits as in [`Self::read_index`], unless the read is serializable. Returns the times at
+    /// which the wait began and ended, which are equal for a serializable read.
     ///
     /// # Errors
     /// As [`Self::read_index`]. An error is recorded as a failed request of this `kind`.
@@ -244,12 +260,13 @@ impl Call {
         Ok((started, self.record.enter(Stage::Read)))
     }
 
-    /// The header of a response from the view with this applied term.
+    /// Builds a response header with the given store revision and raft term.
     pub(super) fn header(&self, revision: i64, term: Term) -> Option<ResponseHeader> {
         Some(self.services.actors.header_at(revision, term))
     }
 
-    /// The header of the newest view. Must be taken before the response's data is read.
+    /// Builds a response header from the newest view. Call this before reading the response's data,
+    /// so that the header's revision is not newer than the data.
     pub(super) fn current_header(&self) -> Option<ResponseHeader> {
         Some(self.services.actors.header(&self.services.actors.view()))
     }
@@ -266,8 +283,9 @@ impl Call {
             .map(|result| result.unwrap_or(Err(Error::Timeout)))
     }
 
-    /// The time limit of this request. The actor system ends late requests itself, with a more
-    /// precise error, so this limit is one election timeout longer than the actor system's limit.
+    /// The time limit of this request: the client's timeout or the member's limit, whichever is
+    /// shorter. The member's limit is one election timeout longer than the actor system's timeout,
+    /// so that the actor system times out first and reports its more precise error.
     fn request_timeout(&self) -> Duration {
         let options = &self.services.options;
         let limit = options.request_timeout() + options.election_timeout;
@@ -275,7 +293,8 @@ impl Call {
     }
 }
 
-/// Whether the proposal itself failed, and not the operation that it applied.
+/// Whether `error` means that the proposal failed in raft. Other errors, such as a missing lease,
+/// come from applying a committed proposal.
 fn is_proposal_failure(error: Error) -> bool {
     matches!(
         error,
@@ -292,10 +311,11 @@ fn is_proposal_failure(error: Error) -> bool {
     )
 }
 
-/// Counts a proposal as pending until it is dropped.
+/// A guard that counts a proposal in the `proposals_pending` metric until the guard is dropped.
 struct PendingProposal<'a> {
     metrics: &'a ServiceMetrics,
-    /// Stays true if the client stops waiting, which is a failure in etcd, too.
+    /// Whether to count the proposal as failed on drop. It starts as true, so that a proposal whose
+    /// client stops waiting counts as failed, as in etcd.
     has_failed: bool,
 }
 

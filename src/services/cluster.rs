@@ -28,7 +28,7 @@ pub(crate) async fn member_add(
     request: MemberAddRequest,
 ) -> ServiceResult<MemberAddResponse> {
     let mut peer_urls = parse_peer_urls(&request.peer_urls)?;
-    // As in etcd, which sorts the URLs here but not in an update.
+    // etcd sorts the URLs when it adds a member (but not when it updates one).
     peer_urls.sort();
     let is_learner = request.is_learner;
     let id = new_member_id(&peer_urls);
@@ -53,7 +53,8 @@ pub(crate) async fn member_update(
     call: Call,
     request: MemberUpdateRequest,
 ) -> ServiceResult<MemberUpdateResponse> {
-    // etcd leaves this check to its clients, and so can replicate an invalid URL.
+    // Unlike etcd, castd validates the URLs here. etcd relies on its clients to do so, and can
+    // therefore replicate an invalid URL.
     let peer_urls = parse_peer_urls(&request.peer_urls)?;
     let id = MemberId::new(request.id);
     call.with_timeout(call.services.actors.raft().update_member(id, peer_urls)).await?;
@@ -75,7 +76,7 @@ pub(crate) async fn member_promote(
     Ok(MemberPromoteResponse { header: header(&call), members: members(&call) }.into())
 }
 
-/// The id of a member that is added now.
+/// Derives the id of a new member from its peer URLs and the current time.
 pub(crate) fn new_member_id(peer_urls: &[String]) -> MemberId {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     member_id(peer_urls.iter().map(String::as_str), &now.to_string())
@@ -93,12 +94,12 @@ fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, Error> {
     urls.collect::<Result<_, _>>().map_err(|_| Error::MemberBadUrls)
 }
 
-/// The header of this service has no revision.
+/// Builds the response header. Responses of the Cluster service always have revision 0.
 fn header(call: &Call) -> Option<ResponseHeader> {
     call.header(0, call.services.actors.view().applied_term())
 }
 
-/// The members of the cluster, without this member if it was removed.
+/// Lists the members of the cluster. If this member has been removed, it is left out.
 fn members(call: &Call) -> Vec<Member> {
     let actors = &call.services.actors;
     let view = actors.view();

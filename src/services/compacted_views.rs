@@ -1,5 +1,6 @@
-//! Limits the views that unread responses keep after a compaction. Each such view keeps values in
-//! memory, and keeps deleted files on the disk.
+//! Limits how long an unfinished response may keep an old view of the store after a compaction has
+//! removed the revision that the response reads. Such a view keeps compacted values in memory, and
+//! prevents deleted files from being freed on disk.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -11,21 +12,26 @@ use tokio::time::Instant;
 /// How long a response may keep a view after a compaction has removed its revision from the store.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The shorter limit, once other responses keep views from too many later compactions.
+/// Replaces [`TIMEOUT`] when too many old views are kept. It applies to the oldest views; see
+/// [`CompactedViews::has_expired`].
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kept views by their compact revision. Views of one compaction share almost all their memory.
+/// Tracks the old views that responses keep, grouped by compact revision. Views with the same
+/// compact revision count as one view, because they share almost all their memory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CompactedViews(Arc<Mutex<BTreeMap<i64, Weak<i64>>>>);
 
-/// Counts a view until it is dropped.
+/// A guard that registers a view in [`CompactedViews`] until the guard is dropped.
 #[derive(Debug)]
 pub(super) struct KeptView {
+    /// Shared by all guards with this compact revision. The reference count shows whether any of
+    /// them still exists.
     compact_revision: Arc<i64>,
     since: Instant,
 }
 
 impl CompactedViews {
+    /// Registers that a response keeps a view with this compact revision from `now` on.
     pub(super) fn keep(&self, compact_revision: i64, now: Instant) -> KeptView {
         let mut all = self.0.lock();
         all.retain(|_, view| view.strong_count() > 0);
@@ -35,10 +41,13 @@ impl CompactedViews {
         KeptView { compact_revision: shared, since: now }
     }
 
+    /// Whether the response must give up `view`. The time limit is [`TIMEOUT`], or
+    /// [`CROWDED_TIMEOUT`] if responses keep views of at least `views_max` later compactions.
     pub(super) fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
         let all = self.0.lock();
-        let later = all.range(*view.compact_revision + 1..).filter(|(_, it)| it.strong_count() > 0);
-        let timeout = if later.count() < views_max { TIMEOUT } else { CROWDED_TIMEOUT };
+        let later_views = all.range(*view.compact_revision + 1..);
+        let later_views_kept = later_views.filter(|(_, guards)| guards.strong_count() > 0).count();
+        let timeout = if later_views_kept < views_max { TIMEOUT } else { CROWDED_TIMEOUT };
         now - view.since > timeout
     }
 }

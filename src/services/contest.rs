@@ -28,23 +28,27 @@ use tokio::sync::mpsc;
 
 use super::{Call, ServiceError, Services, kv, lease, watch};
 
-/// TTL of the lease of an entrant that names no lease, in seconds, as in etcd.
+/// TTL in seconds of the lease that is granted if a lock or campaign request names no lease. The
+/// value is etcd's.
 const DEFAULT_TTL_S: i64 = 60;
 
-/// Attempts to delete the key of a client that has gone, and the pause between them.
+/// Number of attempts to delete the key of a client that has disconnected.
 const WITHDRAWAL_ATTEMPTS: u32 = 60;
+/// Pause between two attempts to delete the key of a client that has disconnected.
 const WITHDRAWAL_PAUSE: Duration = Duration::from_secs(1);
 
-/// A range of keys: its start and its end. The range of one key has an empty end.
+/// A range of keys, as `(key, range_end)`. For a single key, `range_end` is empty.
 pub(super) type KeyRange = (Bytes, Bytes);
 
-/// The keys of a contest.
+/// The range of all keys with the prefix `name/`, which are the keys of the lock or election
+/// `name`.
 pub(super) fn keys_of(name: &[u8]) -> KeyRange {
-    // '0' follows '/'.
+    // '0' is the byte after '/', so `name0` is the first key after the prefix `name/`.
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
-/// The key of an entrant with this lease: `name/`, and the id in hexadecimal as Go prints it.
+/// Builds an entrant's key: the prefix `name/`, followed by the lease id in hexadecimal. As in Go,
+/// a negative id is printed with a minus sign.
 fn key_of(contest: &KeyRange, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let id = format!("{sign}{:x}", lease.unsigned_abs());
@@ -64,17 +68,19 @@ pub(super) async fn lease_or_new(call: &Call, id: i64) -> Result<i64, ServiceErr
     Ok(lease::grant(call.clone(), request).await?.into_message().await?.id)
 }
 
-/// An entrant. Its creation revision distinguishes its key from a later key with the same name.
+/// A client that holds or waits for a lock, or for the leadership of an election.
 #[derive(Clone, Debug)]
 pub(super) struct Entrant {
     pub(super) key: Bytes,
+    /// The create revision of `key`. It distinguishes this key from a later key with the same name.
     pub(super) created: i64,
     pub(super) lease: i64,
 }
 
 impl Entrant {
-    /// Enters the contest and waits until this entrant leads it. `kind` is for error texts. If
-    /// `value` is `None`, an existing key keeps its value.
+    /// Puts a key under `name/`, and waits until that key is the oldest, which means that the
+    /// client holds the lock or leads the election. `kind` ("mutex" or "election") is the prefix of
+    /// error messages. If `value` is `None`, an existing key keeps its value.
     ///
     /// If the client disconnects while it waits, the key is deleted, unless another call has put
     /// the key since.
@@ -92,8 +98,9 @@ impl Entrant {
     ) -> Result<(Self, Option<ResponseHeader>), ServiceError> {
         let lease = lease_or_new(call, lease).await?;
         let range = keys_of(name);
-        // A separate task, because the transaction continues even if the client disconnects. The
-        // task's result is then dropped, which deletes the key.
+        // The put runs in a separate task, because its transaction is applied even if the client
+        // disconnects. In that case the task still finishes, and dropping its result deletes the
+        // key again.
         let task_call = Call { timeout: None, ..call.clone() };
         let entering = tokio::spawn(Entry::make(task_call, range.clone(), lease, value));
         let mut entry = entering.await.map_err(|_| Error::Stopped)??;
@@ -108,16 +115,17 @@ impl Entrant {
                 return Err(ServiceError::new(Code::Unknown, text));
             }
         }
-        entry.withdrawal.0 = None;
+        // The client now leads, so its key must not be deleted.
+        entry.withdrawal.target = None;
         Ok((entry.entrant, entry.header))
     }
 
-    /// Waits until no older key is left. The same read checks that the entrant's own key still
-    /// exists, because its lease may expire during the wait. Returns `None` if the key is gone.
+    /// Waits until this entrant's key is the oldest key in `range`. Returns `None` if the entrant's
+    /// own key disappears first, for example because its lease expires.
     ///
-    /// `written` is the revision at which this call put the key. If another call has put the key
-    /// since, for example after a lost connection, the key is put once more. Otherwise the end of
-    /// the other call would delete it.
+    /// `written` is the revision at which this call put the key. Another call may have put the same
+    /// key since then, for example a retry after a lost connection. In that case this call puts the
+    /// key once more before it returns. Otherwise, cancelling the other call would delete the key.
     async fn wait(
         &self,
         call: &Call,
@@ -146,47 +154,51 @@ impl Entrant {
         loop {
             let read = kv::txn(call.clone(), reads.clone()).await?.into_message().await?;
             let Some(own) = found(&read, 0) else { return Ok(None) };
+            // If there is no older key, this entrant leads.
             let Some(older) = found(&read, 1) else {
                 if own.mod_revision == written {
                     return Ok(read.header);
                 }
                 let request =
                     PutRequest { ignore_value: true, ..put(&self.key, Bytes::new(), self.lease) };
-                let put_again = transact(call, self.is_in(), Request::RequestPut(request)).await?;
+                let put_again =
+                    transact(call, self.key_still_exists(), Request::RequestPut(request)).await?;
                 return Ok(if put_again.succeeded { put_again.header } else { None });
             };
+            // Wait until the next older key or the entrant's own key is deleted, then read again.
             let watched = [older.key.clone(), self.key.clone()].map(|key| (key, Bytes::new()));
             let mut events = Events::after(call, read.header, watched).await?;
             while events.next().await?.is_some_and(|(_, event)| !is_deletion(&event)) {}
         }
     }
 
-    /// Changes the value.
+    /// Sets the value of the entrant's key, which is how an elected leader announces a new value.
     ///
     /// # Errors
-    /// When the key is not this entrant's any more; the errors of the transaction.
+    /// When the entrant's key has been deleted or recreated, or the transaction fails.
     pub(super) async fn proclaim(
         &self,
         call: &Call,
         value: Bytes,
     ) -> Result<Option<ResponseHeader>, ServiceError> {
         let put = put(&self.key, value, self.lease);
-        let response = transact(call, self.is_in(), Request::RequestPut(put)).await?;
+        let response = transact(call, self.key_still_exists(), Request::RequestPut(put)).await?;
         if !response.succeeded {
             return Err(ServiceError::new(Code::Unknown, "election: not leader"));
         }
         Ok(response.header)
     }
 
-    /// Leaves the contest, if the key is still this entrant's.
+    /// Deletes the entrant's key. Does nothing if the key has already been deleted or recreated.
     ///
     /// # Errors
     /// The errors of the transaction.
     pub(super) async fn resign(&self, call: &Call) -> Result<Option<ResponseHeader>, ServiceError> {
-        Ok(transact(call, self.is_in(), delete(&self.key)).await?.header)
+        Ok(transact(call, self.key_still_exists(), delete(&self.key)).await?.header)
     }
 
-    fn is_in(&self) -> Compare {
+    /// A transaction condition that holds if the entrant's key has not been deleted or recreated.
+    fn key_still_exists(&self) -> Compare {
         compare(&self.key, TargetUnion::CreateRevision(self.created))
     }
 }
@@ -200,8 +212,11 @@ struct Entry {
 }
 
 impl Entry {
-    /// Puts the entrant's key. An existing key, for example after a lost connection, is put again.
-    /// It then belongs to this call, and the end of the earlier call does not delete it.
+    /// Puts the entrant's key, and reads whether it is the oldest key in `range`.
+    ///
+    /// The key may exist already, for example if the client retries after a lost connection. The
+    /// key is then put again, which changes its mod revision. As a result, cancelling the earlier
+    /// call no longer deletes the key.
     async fn make(
         call: Call,
         range: KeyRange,
@@ -213,8 +228,10 @@ impl Entry {
         let put = put(&key, value.unwrap_or_default(), lease);
         let put_again = PutRequest { ignore_value, ..put.clone() };
         let own = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
+        // Both branches have three operations: the put (0), a read of the entrant's own key (1),
+        // and a read of the oldest key (2).
         let with_reads = |put| {
-            let reads = [own.clone(), first_of(&range, true)].map(Request::RequestRange);
+            let reads = [own.clone(), oldest_key_request(&range, true)].map(Request::RequestRange);
             iter::once(Request::RequestPut(put)).chain(reads).map(operation).collect()
         };
         let request = TxnRequest {
@@ -226,31 +243,38 @@ impl Entry {
 
         let created = found(&response, 1).map_or(0, |own| own.create_revision);
         let leads = found(&response, 2).is_some_and(|leader| leader.key == key);
-        // The leader may call again, and goes on leading when that call is cancelled.
+        // The client already led before this call, and has only repeated its request. Cancelling
+        // the repeated request must not delete the key.
         let led_before = leads && !response.succeeded;
         let written = revision_of(response.header);
         let actors = call.services.actors.clone();
         let withdrawal = if led_before {
-            Withdrawal(None)
+            Withdrawal { target: None }
         } else {
-            Withdrawal(Some((actors, key.clone(), written)))
+            Withdrawal { target: Some((actors, key.clone(), written)) }
         };
         let entrant = Entrant { key, created, lease };
         Ok(Self { entrant, leads, header: response.header, withdrawal })
     }
 }
 
-/// Deletes a key when dropped, if nothing has written it since this revision.
-struct Withdrawal(Option<(ActorSystem, Bytes, i64)>);
+/// A guard that deletes an entrant's key when dropped, unless the key has been written again in the
+/// meantime.
+struct Withdrawal {
+    /// The actor system to propose to, the key, and the revision at which the key was put. `None`
+    /// if the key is to be kept.
+    target: Option<(ActorSystem, Bytes, i64)>,
+}
 
 impl Drop for Withdrawal {
     fn drop(&mut self) {
-        let Some((actors, key, written)) = self.0.take() else { return };
+        let Some((actors, key, written)) = self.target.take() else { return };
         let unchanged = compare(&key, TargetUnion::ModRevision(written));
         let withdraw = Op::Txn(conditional(unchanged, delete(&key)));
         tokio::spawn(async move {
             for _ in 0..WITHDRAWAL_ATTEMPTS {
-                // As the member itself, because the client's token may have expired.
+                // Propose with the member's own privileges, because the client's token may have
+                // expired.
                 match actors.propose(&Caller::internal(), withdraw.clone()).await {
                     Ok(_) | Err(Error::Stopped) => return,
                     Err(_) => tokio::time::sleep(WITHDRAWAL_PAUSE).await,
@@ -262,7 +286,8 @@ impl Drop for Withdrawal {
     }
 }
 
-/// The revision in a header, which every response has.
+/// Returns the revision in `header`. Every response has a header, so the fallback of 0 is never
+/// used.
 fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
@@ -280,8 +305,9 @@ fn delete(key: &Bytes) -> Request {
     Request::RequestDeleteRange(request)
 }
 
-/// Compares the key's create revision or mod revision with `revision`. Both are 0 for an absent
-/// key.
+/// Builds the condition that the key's create revision or mod revision equals `revision`. The
+/// variant of `revision` selects which of the two is compared. Both are 0 for a key that does not
+/// exist.
 fn compare(key: &Bytes, revision: TargetUnion) -> Compare {
     let target = match revision {
         TargetUnion::ModRevision(_) => CompareTarget::Mod,
@@ -300,6 +326,7 @@ fn conditional(condition: Compare, then: Request) -> TxnRequest {
     TxnRequest { compare: vec![condition], success: vec![operation(then)], failure: Vec::new() }
 }
 
+/// Runs a transaction that executes `then` only if `condition` holds.
 async fn transact(
     call: &Call,
     condition: Compare,
@@ -308,7 +335,8 @@ async fn transact(
     kv::txn(call.clone(), conditional(condition, then)).await?.into_message().await
 }
 
-/// The first key that an operation of a transaction has found.
+/// Returns the first key-value pair that the range operation at index `operation` of the
+/// transaction has found.
 fn found(response: &TxnResponse, operation: usize) -> Option<&KeyValue> {
     match response.responses.get(operation)?.response.as_ref()? {
         Response::ResponseRange(range) => range.kvs.first(),
@@ -316,8 +344,8 @@ fn found(response: &TxnResponse, operation: usize) -> Option<&KeyValue> {
     }
 }
 
-/// The request for the oldest key of a contest.
-fn first_of(range: &KeyRange, keys_only: bool) -> RangeRequest {
+/// Builds a request for the key with the lowest create revision in `range`.
+fn oldest_key_request(range: &KeyRange, keys_only: bool) -> RangeRequest {
     RangeRequest {
         key: range.0.clone(),
         range_end: range.1.clone(),
@@ -329,19 +357,19 @@ fn first_of(range: &KeyRange, keys_only: bool) -> RangeRequest {
     }
 }
 
-/// Reads the oldest key of a contest.
+/// Reads the oldest key in `range`, which belongs to the lock's holder or the election's leader.
 ///
 /// # Errors
 /// The errors of the read.
 pub(super) async fn leader(call: &Call, range: &KeyRange) -> Result<RangeResponse, ServiceError> {
-    kv::range(call.clone(), first_of(range, false)).await?.into_message().await
+    kv::range(call.clone(), oldest_key_request(range, false)).await?.into_message().await
 }
 
 pub(super) fn is_deletion(event: &Event) -> bool {
     event.r#type() == castd_proto::mvccpb::event::EventType::Delete
 }
 
-/// The events of some keys.
+/// An internal watch on some key ranges, which yields their events one at a time.
 pub(super) struct Events {
     /// Keeps the watch open.
     _stream: WatchStreamHandle,
@@ -351,7 +379,7 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// Watches each of the ranges after the revision of a response.
+    /// Starts to watch `ranges` for events after the revision in `header`.
     ///
     /// # Errors
     /// `Stopped` when the member stops, and the errors of the client's token.
@@ -379,8 +407,9 @@ impl Events {
         })
     }
 
-    /// The next event, with the header of its response. `None` when the watch was cancelled, as
-    /// after a compaction: then the keys have to be read again.
+    /// Waits for the next event, and returns it with the header of its watch response. Returns
+    /// `None` if the watch was cancelled, for example by a compaction. The caller may then have
+    /// missed events, and has to read the keys again.
     ///
     /// # Errors
     /// `Stopped` when the member stops.

@@ -13,15 +13,17 @@ use castd_actors::log_entry::puts_deleted_key;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, RequestOp};
 
-/// Checks one branch of a transaction.
+/// Checks that one branch of a transaction writes no key twice.
 ///
 /// # Errors
-/// `DuplicateKey`.
+/// `DuplicateKey` if a key is put twice, or is both put and deleted.
 pub(super) fn check(ops: &[RequestOp]) -> Result<(), Error> {
     match ops {
         [] => Ok(()),
+        // A single operation cannot conflict with itself, unless it is a nested transaction.
         [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => Ok(()),
-        // A deleted key has no value or lease that the put could keep.
+        // A put with `ignore_value` or `ignore_lease` needs the key to exist, so it must not follow
+        // a deletion of the key. `writes` misses this case if the deletion's range end is `\0`.
         _ if puts_deleted_key(ops, |put| put.ignore_value || put.ignore_lease) => {
             Err(Error::DuplicateKey)
         }
@@ -36,6 +38,8 @@ struct Writes<'a> {
     deleted: Intervals<'a>,
 }
 
+/// Collects the keys that `ops` can put or delete, or fails with `DuplicateKey` on a conflict. The
+/// order is etcd's: first deletions, then nested transactions, then puts.
 fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, Error> {
     let mut all = Writes::default();
     for op in ops {
@@ -64,6 +68,7 @@ impl<'a> Writes<'a> {
         for &key in &success.puts {
             self.add_put(key, |_| false)?;
         }
+        // Only one branch runs, so the failure branch may put the same keys as the success branch.
         for &key in &failure.puts {
             self.add_put(key, |key| success.puts.contains(key))?;
         }
@@ -72,9 +77,11 @@ impl<'a> Writes<'a> {
         Ok(())
     }
 
-    /// Adds a put. `may_repeat` tells whether the key may have been put before.
+    /// Adds a put of `key`. Fails if the key is also deleted, or if the key was already put and
+    /// `may_repeat(key)` is false.
     fn add_put(&mut self, key: &'a [u8], may_repeat: impl Fn(&[u8]) -> bool) -> Result<(), Error> {
-        if !self.puts.insert(key) && !may_repeat(key) {
+        let was_put_before = !self.puts.insert(key);
+        if was_put_before && !may_repeat(key) {
             return Err(Error::DuplicateKey);
         }
         if self.deleted.contains(key) { Err(Error::DuplicateKey) } else { Ok(()) }
@@ -91,6 +98,7 @@ enum End<'a> {
 }
 
 impl End<'_> {
+    /// Whether an interval with this end extends far enough to include `key`.
     fn is_after(self, key: &[u8]) -> bool {
         match self {
             Self::Excluded(end) => key < end,
@@ -99,13 +107,14 @@ impl End<'_> {
     }
 }
 
-/// A set of keys, as disjoint intervals by their first key.
+/// A set of keys, stored as disjoint intervals. Maps the first key of each interval to its end.
 #[derive(Default)]
 struct Intervals<'a>(BTreeMap<&'a [u8], End<'a>>);
 
 impl<'a> Intervals<'a> {
-    /// As in etcd, a range end of `\0` makes an empty interval here, although it means the end of
-    /// all keys.
+    /// Adds the keys that `delete` deletes. A range end of `\0` normally means 'all keys from `key`
+    /// on'. But etcd's check for duplicates treats such a range as empty, and so does this
+    /// function.
     fn insert_delete(&mut self, delete: &'a DeleteRangeRequest) {
         let first = &delete.key[..];
         if delete.range_end.is_empty() {
@@ -115,9 +124,10 @@ impl<'a> Intervals<'a> {
         }
     }
 
+    /// Adds the interval from `first` to `end`, and merges it with the intervals that it overlaps.
     fn insert(&mut self, first: &'a [u8], end: End<'a>) {
-        if let Some((_, reached)) = self.last_at(first)
-            && reached.is_after(first)
+        if let Some((_, previous_end)) = self.last_starting_at_or_before(first)
+            && previous_end.is_after(first)
         {
             self.extend_to(first, end);
             return;
@@ -126,10 +136,10 @@ impl<'a> Intervals<'a> {
         self.merge(first);
     }
 
-    /// Extends the interval that contains `key` to `end`.
+    /// Extends the interval that contains `key`, so that it reaches at least `end`.
     fn extend_to(&mut self, key: &[u8], end: End<'a>) {
-        let Some((first, reached)) = self.last_at(key) else { return };
-        if is_later(end, reached) {
+        let Some((first, old_end)) = self.last_starting_at_or_before(key) else { return };
+        if is_later(end, old_end) {
             self.0.insert(first, end);
             self.merge(first);
         }
@@ -138,14 +148,14 @@ impl<'a> Intervals<'a> {
     /// Merges the interval at `first` with the intervals that start inside it.
     fn merge(&mut self, first: &'a [u8]) {
         let Some(mut end) = self.0.get(first).copied() else { return };
-        while let Some((&next, &reached)) =
+        while let Some((&next, &next_end)) =
             self.0.range::<[u8], _>((Bound::Excluded(first), Bound::Unbounded)).next()
         {
             if !end.is_after(next) {
                 break;
             }
             self.0.remove(next);
-            end = if is_later(reached, end) { reached } else { end };
+            end = if is_later(next_end, end) { next_end } else { end };
         }
         self.0.insert(first, end);
     }
@@ -157,17 +167,17 @@ impl<'a> Intervals<'a> {
     }
 
     fn contains(&self, key: &[u8]) -> bool {
-        self.last_at(key).is_some_and(|(_, end)| end.is_after(key))
+        self.last_starting_at_or_before(key).is_some_and(|(_, end)| end.is_after(key))
     }
 
     /// The last interval that starts at or before `key`.
-    fn last_at(&self, key: &[u8]) -> Option<(&'a [u8], End<'a>)> {
+    fn last_starting_at_or_before(&self, key: &[u8]) -> Option<(&'a [u8], End<'a>)> {
         let upto = (Bound::Unbounded, Bound::Included(key));
         self.0.range::<[u8], _>(upto).next_back().map(|(first, end)| (*first, *end))
     }
 }
 
-/// Whether `a` is after `b`.
+/// Whether an interval that ends at `a` extends further than an interval that ends at `b`.
 fn is_later(a: End<'_>, b: End<'_>) -> bool {
     match (a, b) {
         (End::Excluded(a), End::Excluded(b)) | (End::Included(a), End::Included(b)) => a > b,

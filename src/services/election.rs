@@ -39,6 +39,8 @@ pub(crate) async fn resign(call: Call, request: ResignRequest) -> ServiceResult<
     Ok(ResignResponse { header: entrant.resign(&call).await? }.into())
 }
 
+/// Converts the `leader` field of a request to an [`Entrant`]. Grants a new lease if the field
+/// names no lease.
 async fn entrant(call: &Call, leader: Option<LeaderKey>) -> Result<Entrant, ServiceError> {
     let missing = || ServiceError::new(Code::Unknown, "\"leader\" field must be provided");
     let LeaderKey { key, rev, lease, .. } = leader.ok_or_else(missing)?;
@@ -52,12 +54,13 @@ pub(crate) async fn leader(call: Call, request: LeaderRequest) -> ServiceResult<
     Ok(LeaderResponse { header: response.header, kv: Some(kv) }.into())
 }
 
-/// Responds with the leader's key, and again whenever its value or the leader changes.
+/// Streams the leader's key and value: first the current state, and then an update whenever the
+/// value or the leader changes.
 pub(crate) async fn observe(
     call: Call,
     request: LeaderRequest,
 ) -> Result<Responses<LeaderResponse>, ServiceError> {
-    let observer = Observer { call, range: keys_of(&request.name), term: None };
+    let observer = Observer { call, range: keys_of(&request.name), leader_events: None };
     let responses = stream::unfold(Some(observer), |observer| async {
         let mut observer = observer?;
         let response = observer.next().await;
@@ -67,26 +70,28 @@ pub(crate) async fn observe(
     Ok(responses.boxed())
 }
 
+/// The state of one `Observe` stream.
 struct Observer {
     call: Call,
     range: KeyRange,
-    /// The events of the leader's key. `None` while no leader is known.
-    term: Option<Events>,
+    /// A watch on the current leader's key. `None` while no leader is known.
+    leader_events: Option<Events>,
 }
 
 impl Observer {
+    /// Waits until the current leader changes its value, or until there is a new leader.
     async fn next(&mut self) -> Result<LeaderResponse, ServiceError> {
-        if let Some(term) = &mut self.term
-            && let Some((header, event)) = term.next().await?
+        if let Some(events) = &mut self.leader_events
+            && let Some((header, event)) = events.next().await?
             && !is_deletion(&event)
         {
             return Ok(LeaderResponse { header, kv: event.kv });
         }
-        self.term = None;
+        self.leader_events = None;
         let response = self.next_leader().await?;
         let key = response.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
-        let key = (key, Bytes::new());
-        self.term = Some(Events::after(&self.call, response.header, [key]).await?);
+        let single_key = (key, Bytes::new());
+        self.leader_events = Some(Events::after(&self.call, response.header, [single_key]).await?);
         Ok(response)
     }
 
@@ -102,7 +107,8 @@ impl Observer {
                 if is_deletion(&event) {
                     continue;
                 }
-                // The response may contain later events.
+                // Use the event's own revision. The watch response's header may have a later
+                // revision, and the next watch would then skip the events in between.
                 let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
                 let header = header.map(|header| ResponseHeader { revision, ..header });
                 return Ok(LeaderResponse { header, kv: event.kv });

@@ -5,15 +5,16 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::budget::ResponseBudget;
 
-/// Values of at least this size are sent from the store's memory. Each such value ends an HTTP/2
-/// frame.
+/// Values of at least this size are sent directly from the store's memory, without a copy. Smaller
+/// values are copied, because each uncopied value forces an HTTP/2 frame to end.
 const SHARED_BYTES_MIN: usize = 128 << 10;
 
-/// A buffer for prost, which passes each field of type `Bytes` to [`BufMut::put`].
+/// An output buffer for prost that keeps references to large values instead of copying them. This
+/// works because prost passes each field of type `Bytes` to [`BufMut::put`].
 pub(super) struct Encoder {
     /// The message without its large values.
     copied: Vec<u8>,
-    /// The large values, each with its position in `copied`.
+    /// The large values, each with the offset in `copied` at which it belongs.
     shared: Vec<(usize, Bytes)>,
 }
 
@@ -23,12 +24,14 @@ impl Encoder {
         Self { copied: start, shared: Vec::new() }
     }
 
-    /// The encoded bytes. They count in `budget` until they are sent.
+    /// Returns the encoded message as consecutive buffers. The buffers count against `budget` until
+    /// they are sent.
     pub(super) fn into_parts(self, budget: &ResponseBudget) -> Vec<Bytes> {
         if self.shared.is_empty() {
             return vec![budget.hold(self.copied)];
         }
-        // A copy, without the capacity that was meant for the values.
+        // `self.copied` was allocated for the whole message, including the large values. Copy it
+        // into a buffer of the exact size, in order to free the unused capacity.
         let copied = budget.hold(self.copied.as_slice().to_vec());
         let mut start = 0;
         let mut parts = Vec::new();
@@ -65,7 +68,7 @@ unsafe impl BufMut for Encoder {
     fn put<T: Buf>(&mut self, mut field: T) {
         match field.remaining() {
             ..SHARED_BYTES_MIN => self.copied.put(field),
-            // `Bytes` hands out its own memory here.
+            // Despite its name, `copy_to_bytes` does not copy if `field` is a `Bytes`.
             length => self.shared.push((self.copied.len(), field.copy_to_bytes(length))),
         }
     }

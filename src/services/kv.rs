@@ -53,7 +53,8 @@ struct RangeRead {
     request: RangeRequest,
     caller: Caller,
     record: Arc<CallRecord>,
-    /// When the read could have begun.
+    /// When the wait for the read index ended. The range's latency metric is measured from this
+    /// time, so it includes any wait for a read thread.
     started: Instant,
 }
 
@@ -74,7 +75,7 @@ impl ViewRead<RangeResponse> for RangeRead {
     }
 }
 
-/// Reads a range and records metrics. `started` is when the read could have begun.
+/// Reads a range from `view`, and records metrics. The latency is measured from `started`.
 fn read_view<W: WaitPolicy>(
     services: &Services,
     view: &View,
@@ -87,7 +88,7 @@ fn read_view<W: WaitPolicy>(
     let metrics = &services.metrics.services;
     let result = view.range_within(request, access, wait, allowance);
     if matches!(result, Err(ReadError::NotInMemory(_))) {
-        // The read is repeated.
+        // The caller repeats the read on a read thread, and that attempt records the metrics.
         return result;
     }
     services.actors.store_counters().ranges.inc();
@@ -171,7 +172,8 @@ impl ViewRead<TxnResponse> for TxnRead {
     }
 }
 
-/// The cost of a read-only transaction: of everything it compares, and of both branches.
+/// Estimates the cost of a read-only transaction. Counts the keys of all comparisons and of both
+/// branches.
 fn txn_cost(view: &View, request: &TxnRequest) -> Cost {
     let compared = request.compare.iter().map(|compare| RangeRequest {
         key: compare.key.clone(),
@@ -205,7 +207,8 @@ pub(crate) async fn compact(
     Ok(response.into())
 }
 
-/// The outcome of a proposal does not match its request: a bug.
+/// The error for a proposal whose outcome has a different type than its request. This can only be
+/// caused by a bug.
 pub(super) fn unexpected_outcome() -> ServiceError {
     ServiceError::new(Code::Internal, "castd: unexpected outcome of a proposal")
 }

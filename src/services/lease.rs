@@ -56,7 +56,8 @@ pub(crate) async fn revoke(
     Ok(response.into())
 }
 
-/// Passes each request on at once, and answers in the order of the requests. The first error ends
+/// Serves a stream of keep-alives. Each request is sent to the LeaseManager without waiting for the
+/// responses to earlier requests. Responses are in the order of the requests. The first error ends
 /// the stream.
 pub(crate) async fn keep_alive(
     call: Call,
@@ -88,8 +89,8 @@ async fn send_keep_alive(
     impl Future<Output = Result<LeaseKeepAliveResponse, ServiceError>> + Unpin + use<>,
     ServiceError,
 > {
-    // Taken before the renewal, so that the header never names a revision at which the lease was
-    // already revoked.
+    // The header is built before the lease is renewed. A header built afterwards could name a
+    // revision at which the lease has already been revoked.
     let header = call.current_header();
     call.require_user().await?;
     let access = call.access().await?;
@@ -97,8 +98,9 @@ async fn send_keep_alive(
     Ok(answer.map_ok(move |ttl| LeaseKeepAliveResponse { header, id: request.id, ttl }).err_into())
 }
 
-/// Yields the outputs of `futures` in order, and takes up to `limit()` of them ahead. Unlike
-/// [`StreamExt::buffered`], it polls only the first future, and its limit may change.
+/// Yields the outputs of `futures` in order. While the oldest future is pending, keeps taking
+/// further futures from the stream, until it holds `limit()` futures. Unlike
+/// [`StreamExt::buffered`], it polls only the oldest future, and its limit may change.
 fn read_ahead<F: Future + Unpin>(
     futures: impl Stream<Item = F> + Unpin,
     limit: impl Fn() -> usize,
@@ -112,7 +114,8 @@ fn read_ahead<F: Future + Unpin>(
             taken.push_back(future);
         }
         let Some(first) = taken.front_mut() else {
-            // An idle stream does not keep the memory of its largest burst.
+            // Free the queue's spare capacity, so that an idle stream does not keep the memory of
+            // its largest burst.
             taken.shrink_to(1);
             return if futures.is_done() { Poll::Ready(None) } else { Poll::Pending };
         };
@@ -143,6 +146,7 @@ pub(crate) async fn time_to_live(
             granted_ttl: lease.granted_ttl_s,
             keys: lease.keys,
         },
+        // As in etcd, a TTL of -1 means that the lease does not exist.
         None => {
             LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() }
         }

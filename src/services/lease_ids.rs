@@ -5,20 +5,25 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use castd_actors::MemberId;
 
-/// Generates positive ids that are unique in the cluster: 16 bits of the member's id, 40 bits of
-/// its start time in milliseconds, and a counter. Ids of a later start are larger, as long as
-/// the process generates fewer than 256 ids a millisecond on average.
+/// Generates positive lease ids that are unique in the cluster. From the highest bit down, the
+/// first id consists of 16 bits of the member's id, 40 bits of the process's start time in
+/// milliseconds, and 8 zero bits. Each further id is larger by one.
+///
+/// The ids after a restart are larger than all earlier ids, provided that the process has generated
+/// fewer than 256 ids per millisecond on average.
 pub(super) struct LeaseIds(AtomicU64);
 
 impl LeaseIds {
     pub(super) fn new(member_id: MemberId, now: SystemTime) -> Self {
+        const LOW_40_BITS: u128 = 0xff_ffff_ffff;
         let ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-        let ms = u64::try_from(ms & 0xff_ffff_ffff).unwrap_or_default();
+        let ms = u64::try_from(ms & LOW_40_BITS).unwrap_or_default();
         Self(AtomicU64::new(member_id.get() << 48 | ms << 8))
     }
 
     pub(super) fn next(&self) -> i64 {
         loop {
+            // The mask clears the sign bit, so that the id is positive.
             let id = self.0.fetch_add(1, Ordering::Relaxed) & (i64::MAX as u64);
             // Zero means no lease.
             if id != 0 {

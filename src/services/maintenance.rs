@@ -60,7 +60,8 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
         version: options.version.clone(),
         db_size: signed(db_sizes.total_bytes),
         leader: raft.leader.get(),
-        // The published raft status can be older than the view.
+        // The raft status can be older than the view. `max` ensures that the reported commit index
+        // is never below the applied index.
         raft_index: raft.committed.max(view.applied_index()).get(),
         raft_term: view.applied_term().get(),
         raft_applied_index: view.applied_index().get(),
@@ -87,7 +88,7 @@ pub(crate) async fn defragment(
     tracing::info!("starting defragment");
     call.services.actors.defragment().await?;
     tracing::info!("finished defragment");
-    // Without a header, as in etcd.
+    // As in etcd, the response has no header.
     Ok(DefragmentResponse::default().into())
 }
 
@@ -135,7 +136,7 @@ pub(crate) async fn move_leader(
     match view.cluster().members.get(&MemberId::new(request.target_id)) {
         None => Err(Error::BadLeaderTransferee.into()),
         Some(member) if member.is_learner => Err(Error::BadLeaderTransferee.into()),
-        // Already the leader. Without a header, as in etcd.
+        // The target is this member, which already leads. As in etcd, the response has no header.
         Some(member) if member.id == member_id => Ok(MoveLeaderResponse::default().into()),
         Some(member) => match call.with_timeout(actors.raft().transfer_leader(member.id)).await {
             Ok(()) => Ok(MoveLeaderResponse::default().into()),

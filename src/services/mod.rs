@@ -1,7 +1,7 @@
 //! etcd's services, independent of the protocol that carries them.
 //!
-//! A handler takes a `Call` (the services and what is known of the caller) and a request, and
-//! returns a response or a `ServiceError`. Messages are etcd's protobuf types, and streams are
+//! A handler takes a `Call` (the shared services, and information about the caller) and a request,
+//! and returns a response or a `ServiceError`. Messages are etcd's protobuf types, and streams are
 //! plain [`futures::Stream`]s.
 //!
 //! Owns: validation, size limits, the space quota, timeouts, response headers, and the metrics

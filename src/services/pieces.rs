@@ -1,9 +1,10 @@
 //! Sends a large response piece by piece, within the member's [budget](super::budget).
 //!
-//! Each response has a task, because a connection does not poll a response that its client does not
-//! read. While the client does not read, the task drops its piece, which it can read again later.
-//! It also switches to newer views, because an old view keeps values in memory and deleted files on
-//! the disk.
+//! Each response is produced by its own task, because a connection stops polling a response while
+//! its client does not read. During such a wait, the task frees memory in two ways:
+//! - It drops the piece that it has read, and reads that piece again later.
+//! - It switches to the newest view of the store, because an old view keeps old values in memory
+//!   and deleted files on the disk.
 //!
 //! The JSON gateway has to know the length of a response's text before it sends the first byte. So
 //! the gateway first gets a *preview*: an extra copy of all pieces, between two [`PREVIEW_MARK`]s.
@@ -27,17 +28,20 @@ use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, prefix};
 use super::{Responses, ServiceError, Services};
 use crate::threads::acquire;
 
-/// Begins and ends a preview. It is the prefix of an empty message, with a flag that gRPC does not
-/// use.
+/// Marks the start and the end of a preview, which is an extra copy of a response from which the
+/// JSON gateway computes the length. The mark is the gRPC prefix of an empty message, with a flag
+/// bit that gRPC does not use.
 pub(crate) const PREVIEW_MARK: [u8; PREFIX_BYTES] = [0x80, 0, 0, 0, 0];
 
-/// How long a piece waits for its client while other requests may wait for its memory.
+/// When the budget for unsent bytes is full, a piece waits at most this long for its client to
+/// read. The piece is then dropped, because other requests may be waiting for its memory.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How often a waiting response moves on to the newest view.
+/// The interval at which a waiting response switches to the newest view of the store.
 const VIEW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Sends one message, which was planned in `view`. Only the first chunk counts as a response.
+/// Streams one message in pieces. `message` is a plan that was made from `view`. Only the first
+/// chunk has a nonzero `responses` count, so that the message is counted once.
 ///
 /// # Errors
 /// When the message is too long for gRPC.
@@ -79,8 +83,8 @@ pub(super) fn send_all(
     Ok(ReceiverStream::new(receiver).boxed())
 }
 
-/// The error of a response whose key-value pairs were compacted. Clients repeat reads and resume
-/// watches after this error.
+/// The error for a response whose key-value pairs were compacted before they were sent. After this
+/// error, clients retry their reads and resume their watches.
 pub(super) fn compacted() -> ServiceError {
     let text =
         "castd: the revision of a large response was compacted before the client had read it";
@@ -89,14 +93,16 @@ pub(super) fn compacted() -> ServiceError {
 
 type Sender = mpsc::Sender<Result<Chunk, ServiceError>>;
 
+/// Reads the pieces of one response from the store, and passes them to the connection.
 struct Task {
     services: Arc<Services>,
     plan: Arc<MessagePlan>,
     /// The newest known view in which the plan is readable.
     view: Arc<View>,
-    /// Set once the plan is not readable in the newest view.
+    /// Set once a compaction has made the plan unreadable in the newest view. The task then has to
+    /// keep its old `view`, which is allowed only for a limited time.
     kept: Option<KeptView>,
-    /// Number of messages that no chunk has counted yet.
+    /// The number of messages in the plan. The first chunk reports this count and resets it to 0.
     responses: u32,
 }
 
@@ -118,9 +124,11 @@ impl Task {
         Ok(())
     }
 
+    /// Reads and sends all pieces of the plan, in order.
     async fn send_pieces(&mut self, sender: &Sender) -> Result<(), ServiceError> {
         let services = Arc::clone(&self.services);
-        // The first `sent_bytes` of the piece at `next` were already passed to the connection.
+        // `next` is the position of the piece to send. A piece that was sent only in part is read
+        // again, and `sent_bytes` is the number of its bytes that were already sent.
         let mut next = Some(Position::default());
         let mut sent_bytes = 0;
         while let Some(position) = next.clone() {
@@ -129,9 +137,11 @@ impl Task {
             if services.budget.has_room_to_send() {
                 room.send(Ok(self.chunk(services.budget.hold(piece.bytes).slice(sent_bytes..))));
             } else {
+                // The budget has no room for a whole piece, so send it in small frames.
                 drop(room);
                 sent_bytes += self.send_frames(sender, &piece.bytes[sent_bytes..]).await;
                 if sent_bytes < piece.bytes.len() {
+                    // The client is slow. Drop the piece, and read it again when there is room.
                     continue;
                 }
             }
@@ -141,9 +151,12 @@ impl Task {
         Ok(())
     }
 
+    /// Reads the piece at `position` on a read thread. Returns the piece and the reservation for
+    /// its memory.
     async fn read(&mut self, position: Position) -> Result<(Piece, Reservation), ServiceError> {
         let services = Arc::clone(&self.services);
-        // The last event of a piece may have two values.
+        // A piece can exceed `PIECE_BYTES` by its last item. At worst, that item is a watch event
+        // with a value and a previous value, each as large as a request.
         let most_bytes =
             services.options.max_request_bytes.saturating_mul(2).saturating_add(PIECE_BYTES);
         let mut reservation = self.wait(services.budget.reserve(most_bytes)).await?;
@@ -158,7 +171,8 @@ impl Task {
         services.read_threads.run_with(thread, read).await
     }
 
-    /// Sends small copies of `bytes` until the piece times out. Returns the number of bytes sent.
+    /// Sends `bytes` as small, copied chunks, until all are sent or [`PIECE_TIMEOUT`] has passed.
+    /// Returns the number of bytes sent.
     async fn send_frames(&mut self, sender: &Sender, bytes: &[u8]) -> usize {
         let deadline = Instant::now() + PIECE_TIMEOUT;
         let mut sent_bytes = 0;
@@ -170,6 +184,7 @@ impl Task {
         sent_bytes
     }
 
+    /// Wraps `part` in a chunk. Only the first chunk carries the count of responses.
     fn chunk(&mut self, part: Bytes) -> Chunk {
         Chunk::new(vec![part], std::mem::take(&mut self.responses))
     }
@@ -185,6 +200,8 @@ impl Task {
         }
     }
 
+    /// Switches to the newest view if the plan is still readable in it. Otherwise keeps the old
+    /// view, and fails once that view has been kept for too long.
     fn renew_view(&mut self) -> Result<(), ServiceError> {
         let newest = self.services.actors.view();
         if self.plan.is_readable_in(&newest) {

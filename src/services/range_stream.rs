@@ -17,13 +17,15 @@ use super::{Call, Responses, ServiceError, pieces, validate};
 /// previous response.
 const FIRST_KEYS: i64 = 10;
 
-/// Limits a page of large values that follows pages of small values.
+/// The maximum size of a page with more than one key. A page's key limit is derived from the
+/// previous page, so a page could otherwise become huge when large values follow small values.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// The only field of `RangeStreamResponse`.
+/// The protobuf field number of `range_response`, the only field of `RangeStreamResponse`.
 const RANGE_RESPONSE: u32 = 1;
 
-/// The chunks are pieces of `RangeStreamResponse`s.
+/// Streams the key-value pairs of a range. The returned chunks contain encoded
+/// `RangeStreamResponse` messages, and a message may span several chunks.
 pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
@@ -43,14 +45,15 @@ pub(crate) async fn range_stream(
     Ok(responses.try_flatten().boxed())
 }
 
-/// Reads the range page by page. Each page is read from the newest view, so that a slow client
-/// keeps no old view in memory. The client gets an error when its revision is compacted.
+/// Reads a range page by page, with one response for each page. Each page is read from the newest
+/// view, at the stream's fixed revision, so that a slow client keeps no old view in memory. If that
+/// revision is compacted in the meantime, the client gets an error.
 struct RangeReader {
     call: Call,
     caller: Caller,
     /// The request for the next page.
     request: RangeRequest,
-    /// Number of keys until the client's limit.
+    /// Number of keys that may still be sent before the client's `limit` is reached.
     remaining_keys: i64,
     sent_keys: i64,
     /// The header of the view at the start of the stream.
@@ -70,7 +73,8 @@ impl RangeReader {
         Self { call, caller, request, remaining_keys, sent_keys: 0, header }
     }
 
-    /// The next response, and the reader unless that response was the last.
+    /// Returns the chunks of the next response. Also returns the reader, unless that response is
+    /// the last.
     async fn next(mut self) -> Result<(Responses<Chunk>, Option<Self>), ServiceError> {
         let services = Arc::clone(&self.call.services);
         let cost = if is_paged(&self.request) { Cost::Page } else { Cost::Scan };
@@ -83,10 +87,12 @@ impl RangeReader {
         Ok((pieces::send(&services, view, plan.into_field(RANGE_RESPONSE))?, reader))
     }
 
-    /// Plans the next page. Returns its `RangeResponse`, and whether the page is the last.
+    /// Selects the pairs of the next page. Returns the plan for encoding the page's
+    /// `RangeResponse`, and whether the page is the last.
     fn plan(&mut self, view: &View, wait: MayWait) -> Result<(MessagePlan, bool), Error> {
         self.call.services.actors.store_counters().ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
+        // Halve the key limit until the page is small enough.
         let (pairs, found) = loop {
             let (pairs, found) = view.plan_page(&self.request, &access, wait)?;
             let can_shrink = is_paged(&self.request) && self.request.limit > 1;
@@ -109,7 +115,8 @@ impl RangeReader {
         Ok((plan, true))
     }
 
-    /// Counts the keys from the start of the current page.
+    /// Builds a request that counts the keys from the start of the current page to the end of the
+    /// range.
     fn count_request(&self) -> RangeRequest {
         RangeRequest { count_only: true, ..self.request.clone() }
     }
@@ -126,14 +133,16 @@ impl RangeReader {
     }
 }
 
-/// A page starts after the last key of the previous page, which requires the order of keys. Pairs
-/// in another order are sent as one response.
+/// Whether the range can be split into pages. A page starts after the last key of the previous
+/// page, which works only if the pairs are sorted by key. Pairs in any other order are sent as one
+/// response.
 fn is_paged(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
 }
 
-/// The limit of the next page, after a page with `limit` keys had `bytes`. The limit is doubled or
-/// halved if `bytes` was far from `target`.
+/// Returns the key limit for the next page. `limit` and `bytes` are the key limit and the size of
+/// the previous page. The limit is doubled if `bytes` is below half of the `target` size, and
+/// halved if `bytes` is above twice that size.
 fn next_limit(limit: i64, bytes: usize, target: usize) -> i64 {
     if bytes < target / 2 {
         limit.saturating_mul(2)

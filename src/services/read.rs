@@ -13,14 +13,16 @@ use super::reply::SMALL_RESPONSE_BYTES;
 use super::{Call, Reply, ServiceError, ServiceResult, Services, pieces};
 use crate::diagnostics::Stage;
 
-/// Most bytes of pairs that are read at once. Larger responses are sent in pieces.
+/// A response whose key-value pairs total at most this size is read in one step. Larger responses
+/// are read and sent in pieces.
 const WHOLE_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Responses with more keys than this are encoded on a read thread.
 const SMALL_RESPONSE_KEYS: usize = 4096;
 
 /// A request that reads from a view. It may run twice: first with [`NoWait`] on the network thread,
-/// and then with [`MayWait`] on a read thread. A closure could not be generic over both.
+/// and, if a value is not in memory, again with [`MayWait`] on a read thread. This is a trait
+/// because a closure cannot be generic over the two wait policies.
 pub(super) trait ViewRead<M>: Send + 'static {
     /// Reads the response from `view`.
     ///
@@ -37,15 +39,20 @@ pub(super) trait ViewRead<M>: Send + 'static {
 
 /// What a read thread returns.
 enum Read<M> {
+    /// The complete response.
     Whole(Reply<M>),
+    /// The plan of a large response, and the view from which its pieces are to be read.
     Planned(Arc<View>, MessagePlan),
 }
 
 impl Call {
-    /// Reads the response from the newest view. Anything but a short read of values in memory runs
-    /// on a read thread. `view` is for short reads: a queued read takes the newest view when it
-    /// starts, so that it keeps no old view in memory. `kind` is the variant for the response's
-    /// type.
+    /// Runs `request`, and returns its response.
+    ///
+    /// If `cost` is `Short` and all values are in memory, the request reads from `view` on the
+    /// current thread. Otherwise it is queued for a read thread, and takes the newest view when it
+    /// starts, so that a queued request keeps no old view in memory.
+    ///
+    /// `kind` is the variant of [`Response`] that wraps an `M`, such as `Response::ResponseRange`.
     ///
     /// # Errors
     /// The errors of [`ViewRead::read`].
@@ -86,7 +93,9 @@ impl Call {
         .await
     }
 
-    /// Replies with a response, after adding the key-value pairs whose reading was `deferred`.
+    /// Turns `response` into a reply. `deferred` describes the key-value pairs that were too large
+    /// to be read along with the response. If there are such pairs, they are read now, and the
+    /// reply is sent in pieces.
     ///
     /// # Errors
     /// When the response is too long to be sent.
@@ -106,7 +115,8 @@ impl Call {
         .await
     }
 
-    /// Replies with a message that contains this number of keys.
+    /// Turns `message` into a reply. `keys` is the number of keys or other items in the message. A
+    /// message with many items is encoded on a read thread.
     ///
     /// # Errors
     /// When the response is too long to be sent.
@@ -123,7 +133,8 @@ impl Call {
             .await
     }
 
-    /// Boxed, so that the futures of short requests do not reserve its size.
+    /// Runs `read` on a read thread, and turns its result into a reply. The future is boxed, so
+    /// that it does not enlarge the futures of short requests, which never use it.
     fn on_read_thread<M: Send + 'static>(
         &self,
         cost: Cost,
@@ -141,6 +152,8 @@ impl Call {
     }
 }
 
+/// The number of bytes of key-value pairs that a response may read in one step. The allowance is
+/// small while the budget for unsent bytes is full.
 fn allowance(services: &Services) -> Allowance {
     let has_room = services.budget.has_room_to_send();
     Allowance::new(if has_room { WHOLE_RESPONSE_BYTES } else { SMALL_RESPONSE_BYTES })

@@ -1,8 +1,8 @@
 //! Threads for long reads.
 //!
-//! On machines with few cores, the network and raft share a thread. So reads that a client can make
-//! arbitrarily expensive, reads that wait for the disk, and the encoding of their responses run on
-//! threads of their own.
+//! On machines with few cores, the network and raft share a thread, which must not be blocked. So
+//! the following work runs on dedicated threads: reads that a client can make arbitrarily
+//! expensive, reads that wait for the disk, and the encoding of their responses.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -17,16 +17,18 @@ use super::ServiceError;
 use super::validate::has_revision_filter;
 use crate::threads::{Threads, acquire};
 
-/// The most keys of a short read.
+/// A read that examines more keys than this has the cost [`Cost::Scan`].
 const SHORT_READ_KEYS: i64 = 4096;
 
-/// Reads of cost [`Cost::Page`] that run at a time.
+/// The maximum number of concurrent reads of cost [`Cost::Page`].
 const PAGES_MAX: usize = 8;
 
-/// Reads of cost [`Cost::Scan`] that run at a time. Each may sort all keys.
+/// The maximum number of concurrent reads of cost [`Cost::Scan`]. It is low, because each scan may
+/// sort all keys.
 const SCANS_MAX: usize = 2;
 
-/// The cost of a read.
+/// How expensive a read is. The cost decides on which thread the read runs, and which concurrency
+/// limit applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cost {
     /// A few milliseconds at most. Runs on the network thread.
@@ -35,29 +37,29 @@ pub(super) enum Cost {
     Page,
     /// Many keys.
     Scan,
-    /// The whole store, as fast as the client receives it.
+    /// A backup. It reads the whole store, at the pace at which the client receives it.
     Snapshot,
-    /// All keys, for the operator. One report runs at a time, and does not wait for the scans of
-    /// clients.
+    /// A diagnostic report that reads all keys. One report runs at a time, and it does not queue
+    /// behind the scans of clients.
     Report,
 }
 
 impl Cost {
-    /// The total cost of ranges.
+    /// Estimates the cost of running all `requests` on `view`.
     pub(super) fn of<R: Borrow<RangeRequest>>(
         view: &View,
         requests: impl IntoIterator<Item = R>,
     ) -> Self {
         let mut keys = 0_i64;
-        let mut is_past = false;
+        let mut reads_past_revision = false;
         for request in requests {
             let request = request.borrow();
-            is_past |= request.revision > 0 && request.revision < view.revision();
+            reads_past_revision |= request.revision > 0 && request.revision < view.revision();
             keys = keys.saturating_add(keys_to_read(view, request));
         }
         if keys > SHORT_READ_KEYS {
             Self::Scan
-        } else if is_past {
+        } else if reads_past_revision {
             Self::Page
         } else {
             Self::Short
@@ -65,10 +67,11 @@ impl Cost {
     }
 }
 
-/// Number of keys that a range examines. For a past revision this is an estimate: the number at the
-/// newest revision, which is cheap to count.
+/// The number of keys that `request` examines. For a past revision this is an estimate: it counts
+/// the keys at the newest revision, because that is cheap.
 fn keys_to_read(view: &View, request: &RangeRequest) -> i64 {
     let is_newest = request.revision <= 0 || request.revision >= view.revision();
+    // Counting the keys at the newest revision is about as cheap as reading a single key.
     if request.range_end.is_empty() || (request.count_only && is_newest) {
         return 1;
     }
@@ -78,12 +81,13 @@ fn keys_to_read(view: &View, request: &RangeRequest) -> i64 {
     view.count(&request.key, &request.range_end)
 }
 
-/// Whether all keys are examined, whatever the limit.
+/// Whether `request` has to examine all keys of its range despite its limit, because it sorts or
+/// filters them.
 fn examines_all_keys(request: &RangeRequest) -> bool {
     request.sort_order != 0 || request.sort_target != 0 || has_revision_filter(request)
 }
 
-/// Counts a read as running until it is dropped.
+/// A guard that decrements the gauge of running reads when it is dropped.
 struct Running(IntGauge);
 
 impl Drop for Running {
@@ -106,6 +110,7 @@ impl ReadThreads {
     pub(super) fn new(running: IntGauge, snapshots_max: usize) -> Self {
         Self {
             running,
+            // One thread for each permit. The `+ 1` is for the single report.
             threads: Threads::new("read", PAGES_MAX + SCANS_MAX + snapshots_max + 1),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),

@@ -1,4 +1,4 @@
-//! Responses, and the encoding of large ones.
+//! The result type of handlers, and the encoding of large responses.
 
 use bytes::Bytes;
 use castd_actors::{Chunk, Code};
@@ -13,23 +13,28 @@ use super::{Responses, ServiceError};
 /// The longest message that is sent, in bytes: gRPC clients cannot receive longer messages.
 pub(crate) const SEND_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Responses up to this size need no budget: they take about as much memory as their stream.
+/// Responses up to this size are not counted in the response budget, because they take no more than
+/// roughly the memory that their HTTP/2 stream needs anyway.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
 /// Bytes that gRPC puts before each message: a compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// A response.
+/// The value of gRPC's compression flag for a message that is not compressed.
+const UNCOMPRESSED: u8 = 0;
+
+/// A handler's response: either a message, or its already encoded bytes.
 pub(crate) enum Reply<M> {
-    /// A message that the protocol encodes.
+    /// A message that the protocol layer still has to encode.
     Message(M),
-    /// One large message in pieces, encoded and framed as gRPC sends it. Another protocol has to
-    /// decode it.
+    /// One large message as a stream of chunks, already encoded and framed for gRPC. A caller that
+    /// does not speak gRPC has to decode the message again.
     Encoded(Responses<Chunk>),
 }
 
 impl<M: Message + Default> Reply<M> {
-    /// Encodes a message unless it is small, and counts it in the budget until it is sent.
+    /// Turns `message` into a reply. A small message stays as it is. A large message is encoded
+    /// now, and its bytes count against `budget` until they are sent.
     ///
     /// # Errors
     /// As [`prefix`].
@@ -68,7 +73,8 @@ impl<M: Message> From<M> for Reply<M> {
     }
 }
 
-/// The bytes that gRPC puts before an uncompressed message of this length.
+/// Builds the gRPC message header for an uncompressed message of `length` bytes: the compression
+/// flag, followed by the length as a big-endian `u32`.
 ///
 /// # Errors
 /// `ResourceExhausted` when the message is longer than [`SEND_BYTES_MAX`].
@@ -78,5 +84,8 @@ pub(crate) fn prefix(length: u64) -> Result<Vec<u8>, ServiceError> {
             format!("grpc: trying to send message larger than max ({length} vs. {SEND_BYTES_MAX})");
         return Err(ServiceError::new(Code::ResourceExhausted, text));
     }
-    Ok([&[0][..], &(length as u32).to_be_bytes()].concat())
+    let mut header = Vec::with_capacity(PREFIX_BYTES);
+    header.push(UNCOMPRESSED);
+    header.extend_from_slice(&(length as u32).to_be_bytes());
+    Ok(header)
 }

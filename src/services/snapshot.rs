@@ -1,4 +1,5 @@
-//! `Maintenance/Snapshot`: the store as a database file of etcd, sent while the member serves.
+//! `Maintenance/Snapshot`: streams a backup of the store in etcd's database format, while the
+//! member keeps serving other requests.
 
 use std::future::ready;
 use std::pin::pin;
@@ -22,17 +23,19 @@ use super::{Call, Responses, ServiceError, Services};
 /// Bytes of the file in one response, as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// The most responses that wait for the client. The limit is low, so that sending them does not
-/// delay other requests on the same network thread.
+/// The maximum number of responses that are queued for the client. The limit is low, so that
+/// sending them does not delay other requests on the same network thread.
 const CHUNKS_AHEAD: usize = 4;
 
-/// After this many responses the thread pauses for a third of the time that they took, to leave the
-/// cores to other requests.
+/// The backup thread pauses after each batch of this many responses, to leave CPU time for other
+/// requests. The pause lasts a third of the time that the batch took.
 const CHUNKS_WITHOUT_PAUSE: u32 = 8;
 
-/// The longest pause: a slow client already causes longer pauses.
+/// The upper limit for the pause after a batch of responses. If a batch took long, the client is
+/// slow, and the thread has already been idle while it waited for the client.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
+/// The interval at which a waiting backup looks for a stalled backup to end.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a backup is incomplete.
@@ -53,7 +56,8 @@ pub(crate) async fn snapshot(
     _request: SnapshotRequest,
 ) -> Result<Responses<SnapshotResponse>, ServiceError> {
     let services = Arc::clone(&call.services);
-    // Waits before the export begins, because an export keeps its state of the store in memory.
+    // Wait for a thread before starting the export, because an export keeps a view of the store in
+    // memory for as long as it exists.
     let permit = wait_for_thread(&services).await;
     let export = services.actors.export().await?;
     if services.actors.quarantine().withholds_data() {
@@ -85,13 +89,15 @@ pub(crate) async fn snapshot(
         }
         None
     };
-    // A task of its own, because the stream is not polled while its client does not read. The
-    // task's result adds an item to the stream only if the backup fails.
-    let failure = stream::once(tokio::spawn(sending)).filter_map(|it| ready(it.ok().flatten()));
+    // `sending` runs as a separate task, because the response stream is not polled while its client
+    // does not read. If the backup fails, the task's error becomes the last item of the stream.
+    let failure =
+        stream::once(tokio::spawn(sending)).filter_map(|joined| ready(joined.ok().flatten()));
     Ok(ReceiverStream::new(received).chain(failure).boxed())
 }
 
-/// Waits until the backup may run, and meanwhile ends backups whose clients have stalled.
+/// Waits until there is a free thread and enough memory for another backup. While it waits, it ends
+/// running backups whose clients have stopped reading.
 async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
     let mut permit = pin!(async {
         let permit = services.read_threads.permit(Cost::Snapshot).await;
@@ -112,22 +118,25 @@ async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
     }
 }
 
-/// Whether another backup fits into memory. The member's memory plan reserves room for a second
-/// copy of the keys, which all backups share.
+/// Whether another backup fits into memory. A running backup keeps keys in memory that a compaction
+/// would otherwise free. The member's memory plan reserves room for one extra copy of the keys, and
+/// all backups share that room.
 fn has_memory(services: &Services) -> bool {
     let view = services.actors.view();
     let kept_bytes = services.backups.compacted_bytes(view.compact_revision());
     kept_bytes == 0 || kept_bytes + key_bytes(&view) <= services.options.budgets.keys.used_bytes
 }
 
-/// The most memory that the keys of a view take. During a compaction, the blocks still hold long
-/// keys that the index no longer counts.
+/// An upper bound for the memory that the keys of `view` take. While a compaction is in progress,
+/// the store's blocks still hold long keys that `key_memory` no longer counts, so the size of the
+/// database is added.
 fn key_bytes(view: &View) -> u64 {
     let used_bytes = view.key_memory().used_bytes;
     if view.is_scrubbed() { used_bytes } else { used_bytes + view.db_size() }
 }
 
-/// Sends all responses, and returns the size of the file.
+/// Converts `export` to an etcd database file, and sends the file in chunks, followed by its
+/// SHA-256. Returns the size of the file.
 fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Interruption> {
     let send_response = |response: SnapshotResponse| {
         let sent = futures::executor::block_on(transfer.wait_for(chunks.send(Ok(response))));
@@ -139,31 +148,31 @@ fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Int
     };
     let version = export.meta().cluster.version.clone().unwrap_or_default();
     let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
-    let bytes = database.bytes();
-    tracing::info!({ "total-bytes" = bytes }, "sending database snapshot to client");
-    let mut remaining_bytes = bytes;
+    let total_bytes = database.bytes();
+    tracing::info!({ "total-bytes" = total_bytes }, "sending database snapshot to client");
+    let mut remaining_bytes = total_bytes;
     let mut digest = Context::new(&SHA256);
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-    let mut sent = 0_u32;
-    let mut resumed = Instant::now();
+    let mut sent_chunks = 0_u32;
+    let mut batch_started = Instant::now();
     let mut send_chunk = |chunk: &mut Vec<u8>| {
         remaining_bytes -= chunk.len() as u64;
         digest.update(chunk);
         let blob = std::mem::replace(chunk, Vec::with_capacity(CHUNK_BYTES)).into();
         let version = version.clone();
         send_response(SnapshotResponse { header: None, remaining_bytes, blob, version })?;
-        sent += 1;
-        if sent.is_multiple_of(CHUNKS_WITHOUT_PAUSE) {
-            std::thread::sleep((resumed.elapsed() / 3).min(PAUSE_MAX));
-            resumed = Instant::now();
+        sent_chunks += 1;
+        if sent_chunks.is_multiple_of(CHUNKS_WITHOUT_PAUSE) {
+            std::thread::sleep((batch_started.elapsed() / 3).min(PAUSE_MAX));
+            batch_started = Instant::now();
         }
         Ok(())
     };
     database.write(|mut bytes| {
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(CHUNK_BYTES - chunk.len()));
-            chunk.extend_from_slice(now);
-            bytes = later;
+            let (fitting, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - chunk.len()));
+            chunk.extend_from_slice(fitting);
+            bytes = rest;
             if chunk.len() == CHUNK_BYTES {
                 send_chunk(&mut chunk)?;
             }
@@ -175,5 +184,5 @@ fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Int
     }
     let blob = digest.finish().as_ref().to_vec().into();
     send_response(SnapshotResponse { blob, version, ..SnapshotResponse::default() })?;
-    Ok(bytes)
+    Ok(total_bytes)
 }

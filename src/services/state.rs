@@ -23,14 +23,15 @@ use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
 use crate::metrics::{Metrics, V2Reads};
 
-/// Bytes that a message may have beyond the largest request, as in etcd.
+/// A received gRPC message may exceed `--max-request-bytes` by this many bytes, as in etcd.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// Election timeouts without a leader after which streams that require a leader are ended.
+/// After this many election timeouts without a leader, the member ends the streams that require a
+/// leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// The most responses that one connection sends in pieces at a time. Each has about 100 KiB of
-/// buffers.
+/// The maximum number of large responses that one connection sends piece by piece at the same time.
+/// Each such response needs about 100 KiB of buffers.
 const LARGE_RESPONSES_MAX: usize = 128;
 
 /// Configuration of the services.
@@ -38,7 +39,7 @@ const LARGE_RESPONSES_MAX: usize = 128;
 pub struct ServiceOptions {
     /// The etcd version this member is compatible with: `3.7.1`.
     pub version: String,
-    /// The largest proposal, in bytes. A message may be 512 KiB larger.
+    /// The maximum size of a proposal. A received gRPC message may be 512 KiB larger.
     pub max_request_bytes: usize,
     /// The memory for requests, responses and keys.
     pub budgets: ServiceBudgets,
@@ -46,16 +47,16 @@ pub struct ServiceOptions {
     pub max_txn_ops: usize,
     /// How long a member waits for a heartbeat before it calls an election.
     pub election_timeout: Duration,
-    /// A request that takes longer is logged.
+    /// A request that takes longer than this is logged as slow.
     pub slow_request: Duration,
-    /// A read that takes longer is logged as a slow apply.
+    /// A read that takes longer than this is logged with etcd's warning about a slow apply.
     pub slow_apply: Duration,
-    /// Receives the spans of calls.
+    /// Receives the tracing spans of calls. `None` if distributed tracing is off.
     pub traces: Option<Traces>,
     /// Whether to keep histograms of handling times for each method.
     pub extensive_metrics: bool,
-    /// Whether a client without a token is the user in its certificate's common name
-    /// (`--client-cert-auth`).
+    /// Whether a client that sends no token is authenticated by its TLS certificate
+    /// (`--client-cert-auth`). The certificate's common name is then the user name.
     pub accepts_certificates: bool,
     /// Makes and verifies tokens.
     pub tokens: Arc<Tokens>,
@@ -64,7 +65,7 @@ pub struct ServiceOptions {
 }
 
 impl ServiceOptions {
-    /// The longest message that is received, in bytes.
+    /// The maximum size of a received gRPC message.
     pub fn max_message_bytes(&self) -> usize {
         self.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
     }
@@ -129,11 +130,13 @@ pub struct Services {
     pub(super) compacted_views: CompactedViews,
     /// Limits the responses that one connection sends in pieces.
     pub(super) large_responses: Arc<Semaphore>,
-    /// The user in the certificate of this connection's client.
+    /// The common name in the client's TLS certificate, which serves as a user name. `None` without
+    /// a certificate, or without `--client-cert-auth`.
     pub(crate) common_name: Option<Arc<str>>,
-    /// Whether a response that is read in [pieces](super::pieces) is preceded by a preview.
+    /// Whether a large response is preceded by a preview: an extra copy from which the JSON gateway
+    /// computes the length. See [pieces](super::pieces).
     pub(crate) sends_previews: bool,
-    /// Reads through the v2 API.
+    /// Counts the reads through the v2 API.
     pub(crate) v2_reads: Arc<V2Reads>,
     pub(crate) started: SystemTime,
     /// The leader that the [`LeaderMonitor`] saw last.
@@ -189,13 +192,14 @@ impl Services {
         }
     }
 
-    /// The same services for one network thread, with its handle of the actor system.
+    /// Returns a copy for one network thread. `actors` is that thread's own handle to the actor
+    /// system.
     pub(crate) fn for_thread(&self, actors: ActorSystem) -> Self {
         Self { actors, observer: self.observer.diagnostics.add_thread(), ..self.clone() }
     }
 
-    /// The same services for one connection, with its own limits of large responses and of writes,
-    /// and the common name of the client's certificate if it has one.
+    /// Returns a copy for one connection. The copy has its own limits for large responses and for
+    /// writes. `common_name` is from the client's TLS certificate, if there is one.
     pub(crate) fn for_connection(
         &self,
         remote: Option<SocketAddr>,
@@ -209,7 +213,8 @@ impl Services {
         Self { actors, observer, large_responses, common_name, ..self.clone() }
     }
 
-    /// Whether a request without a token would be made as the user of the client's certificate.
+    /// Whether a request without a token would be authenticated as the user named in the client's
+    /// certificate.
     pub(crate) fn certificate_is_user(&self) -> bool {
         let has_name = self.common_name.as_deref().is_some_and(|name| !name.is_empty());
         has_name && self.actors.view().cluster().auth.is_enabled()
@@ -219,9 +224,10 @@ impl Services {
         self.phase.clone()
     }
 
-    /// Resolves when a stream that starts now must end: with `Stopped` when the member shuts
-    /// down, with `NoLeader` when the stream requires a leader and there has been none for
-    /// too long, and with `Quarantined` when it uses keys.
+    /// Returns a future that resolves when a stream that starts now must end. Its output is:
+    /// - `Stopped` when the member shuts down.
+    /// - `NoLeader` when the member has had no leader for too long, if `requires_leader` is set.
+    /// - `Quarantined` when the member is quarantined, if `uses_keys` is set.
     pub(crate) fn stream_interruption(
         self: &Arc<Self>,
         requires_leader: bool,
@@ -231,11 +237,13 @@ impl Services {
         let mut leader_losses = future_changes(&self.leader_losses);
         Box::pin(async move {
             let mut phase = services.phase();
-            // Created in the block, because a captured future would be stored twice.
+            // This future is created inside the async block. If the block captured it from outside,
+            // the block would need memory for it twice.
             let quarantine = services.actors.wait_for_quarantine();
             let shutdown = phase.wait_for(|phase| *phase > Phase::Serving);
             let leader_loss = async {
-                // An error means that the monitor has stopped, which a shutdown does.
+                // `changed` fails once the `LeaderMonitor` has stopped during a shutdown. That is
+                // not a loss of the leader, so keep waiting.
                 if !requires_leader || leader_losses.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -249,15 +257,15 @@ impl Services {
     }
 }
 
-/// A receiver that ignores past changes. A plain clone reports the changes that `receiver` has not
-/// seen, which would end a new stream because of an old loss of the leader.
+/// Clones `receiver` so that the clone reports only future changes. A plain clone would also report
+/// the changes that `receiver` has not seen, so an old loss of the leader would end a new stream.
 fn future_changes<T>(receiver: &watch::Receiver<T>) -> watch::Receiver<T> {
     let mut receiver = receiver.clone();
     receiver.mark_unchanged();
     receiver
 }
 
-/// A leader, and since when this member knows it.
+/// The current leader, and the time since which this member has known that leader.
 #[derive(Clone, Copy)]
 pub(crate) struct KnownLeader {
     /// The leader's id; [`MemberId::NONE`] if there is no leader.
@@ -266,15 +274,15 @@ pub(crate) struct KnownLeader {
     pub(crate) since: SystemTime,
 }
 
-/// Tells streams that require a leader when there is none. Streams are expensive to reopen, so
-/// they are told only after several election timeouts.
+/// Notifies the streams that require a leader when this member has no leader. Streams are expensive
+/// to reopen, so they are notified only after several election timeouts without a leader.
 pub(crate) struct LeaderMonitor {
     losses: watch::Sender<u64>,
     leader: watch::Sender<KnownLeader>,
 }
 
 impl LeaderMonitor {
-    /// Does nothing before [`run`](Self::run).
+    /// Creates the monitor. It checks nothing until [`run`](Self::run) is called.
     pub(crate) fn new() -> Self {
         let leader =
             watch::Sender::new(KnownLeader { id: MemberId::NONE, since: SystemTime::now() });
@@ -283,15 +291,15 @@ impl LeaderMonitor {
 
     /// Checks for a leader once every election timeout, until dropped.
     pub(crate) async fn run(self, actors: ActorSystem, election_timeout: Duration) {
-        let mut leaderless = 0;
+        let mut leaderless_ticks = 0;
         let mut ticks = std::pin::pin!(ticks(election_timeout));
         while ticks.next().await.is_some() {
             let leader = actors.raft_status().leader;
             if leader != self.leader.borrow().id {
                 self.leader.send_replace(KnownLeader { id: leader, since: SystemTime::now() });
             }
-            leaderless = if leader == MemberId::NONE { leaderless + 1 } else { 0 };
-            if leaderless >= LEADERLESS_TIMEOUTS {
+            leaderless_ticks = if leader == MemberId::NONE { leaderless_ticks + 1 } else { 0 };
+            if leaderless_ticks >= LEADERLESS_TIMEOUTS {
                 self.losses.send_modify(|losses| *losses += 1);
             }
         }

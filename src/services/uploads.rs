@@ -1,4 +1,4 @@
-//! Limits the large request bodies that are received at a time.
+//! Limits the memory of the large request bodies that are being received at the same time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,13 +16,15 @@ const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The assumed size of a body whose length is not known in advance.
 const UNKNOWN_BODY_BYTES: u64 = 256 << 10;
 
-/// A body is in memory about this many times while it is parsed and proposed.
+/// About this many copies of a body are in memory while it is parsed and proposed.
 const COPIES: usize = 3;
 
-/// A client that is slow, or that waits for a lock, keeps its reservation for this long at most.
+/// The longest time for which a request keeps its memory reservation. Without this limit, a slow
+/// client or a request that waits for a lock would block other requests.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A body of which no byte arrives for this long loses its reservation.
+/// A request loses its memory reservation if its body is incomplete and no byte arrives for this
+/// long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The memory for large bodies. Clones share it.
@@ -35,9 +37,11 @@ pub(crate) struct Uploads {
     refusals: Arc<AtomicU64>,
 }
 
-/// The bytes of one request that have arrived. Their memory is released on drop.
+/// Tracks the memory of the bytes that one gRPC request has received so far. The memory is released
+/// on drop.
 #[derive(Debug, Default)]
 pub(crate) struct Received {
+    /// Received bytes for which no memory has been reserved yet.
     uncounted_bytes: usize,
     reservations: Vec<Reservation>,
 }
@@ -61,7 +65,8 @@ impl Uploads {
         self.refusals.load(Relaxed)
     }
 
-    /// Counts more bytes of a request.
+    /// Records that `bytes` more bytes of a gRPC request have arrived. Reserves memory whenever
+    /// more than [`SMALL_BODY_BYTES`] have accumulated.
     ///
     /// # Errors
     /// `TooManyRequests` when the request is large, and other requests hold all the memory.
@@ -78,7 +83,9 @@ impl Uploads {
         Ok(())
     }
 
-    /// Waits for the memory of a body of this length, of which `max_bytes` are read at most.
+    /// Waits until there is memory for a JSON body, and reserves it. `length` is the body's length
+    /// if known, and `max_bytes` is the most that will be read. Returns `None` for a small body,
+    /// which needs no reservation.
     pub(crate) async fn reserve(
         &self,
         length: Option<u64>,
@@ -92,8 +99,9 @@ impl Uploads {
     }
 }
 
-/// Runs `call`, and releases the reservation when the call ends, has taken too long, or its body
-/// has stalled.
+/// Runs `call` to completion. Releases `reservation` when the call ends, or earlier if the call
+/// takes longer than [`RESERVATION_TIMEOUT`] or the request body stops arriving. `missing_bytes`
+/// returns the number of body bytes that have not arrived yet.
 pub(crate) async fn release_after<T>(
     reservation: Option<Reservation>,
     missing_bytes: impl Fn() -> u64,
@@ -103,11 +111,14 @@ pub(crate) async fn release_after<T>(
     let mut waited = Duration::ZERO;
     while reservation.is_some() && waited < RESERVATION_TIMEOUT {
         let missing_before = missing_bytes();
-        match tokio::time::timeout(SILENCE_TIMEOUT, &mut call).await {
-            Ok(outcome) => return outcome,
-            Err(_) if missing_before > 0 && missing_bytes() == missing_before => break,
-            Err(_) => waited += SILENCE_TIMEOUT,
+        if let Ok(outcome) = tokio::time::timeout(SILENCE_TIMEOUT, &mut call).await {
+            return outcome;
         }
+        let is_body_stalled = missing_before > 0 && missing_bytes() == missing_before;
+        if is_body_stalled {
+            break;
+        }
+        waited += SILENCE_TIMEOUT;
     }
     drop(reservation);
     call.await

@@ -1,6 +1,7 @@
 //! Checks of requests that need no state.
 //!
-//! The rules and their order are etcd's, because clients see the first error.
+//! The checks and their order match etcd's. The order matters, because a client sees only the first
+//! error.
 
 use castd_actors::mvcc::LEASE_TTL_MAX_S;
 use castd_actors::{Code, Error};
@@ -12,8 +13,11 @@ use castd_proto::etcdserverpb::{
 
 use super::{ServiceError, duplicate_keys};
 
+/// Checks a range request.
+///
 /// # Errors
-/// `EmptyKey`, then `InvalidSortOption`.
+/// `EmptyKey` if the key is empty. Otherwise `InvalidSortOption` if the sort order or sort target
+/// is unknown.
 pub(super) fn range(request: &RangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -26,17 +30,19 @@ pub(super) fn range(request: &RangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
+/// Checks a `RangeStream` request.
+///
 /// # Errors
-/// The errors of [`range`], then `Unimplemented` for sort orders and filters that need the whole
-/// range.
+/// The errors of [`range`]. Otherwise `Unimplemented` for a custom sort order or a revision filter,
+/// because both need the whole range at once.
 pub(super) fn range_stream(request: &RangeRequest) -> Result<(), ServiceError> {
     range(request)?;
-    let sorted = match request.sort_order() {
+    let has_custom_order = match request.sort_order() {
         SortOrder::None => false,
         SortOrder::Ascend => request.sort_target() != SortTarget::Key,
         SortOrder::Descend => true,
     };
-    if sorted {
+    if has_custom_order {
         let text = "RangeStream does not support custom sort orders";
         return Err(ServiceError::new(Code::Unimplemented, text));
     }
@@ -58,8 +64,11 @@ pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
     bounds.iter().any(|bound| *bound != 0)
 }
 
+/// Checks a put request.
+///
 /// # Errors
-/// `EmptyKey`, then `ValueProvided`, then `LeaseProvided`.
+/// The first that applies: `EmptyKey` if the key is empty, `ValueProvided` if `ignore_value` comes
+/// with a value, and `LeaseProvided` if `ignore_lease` comes with a lease.
 pub(super) fn put(request: &PutRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -73,27 +82,33 @@ pub(super) fn put(request: &PutRequest) -> Result<(), Error> {
     Ok(())
 }
 
+/// Checks a delete request.
+///
 /// # Errors
-/// `EmptyKey`.
+/// `EmptyKey` if the key is empty.
 pub(super) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
-/// Checks a transaction. Its longest list may have `ops_max` operations, and a nested transaction
-/// may have what the enclosing transactions leave of that limit.
+/// Checks a transaction. Each of its lists (`compare`, `success` and `failure`) may have at most
+/// `ops_max` items. For a nested transaction, the limit is reduced by the length of the longest
+/// list of each enclosing transaction.
 ///
 /// # Errors
 /// `TooManyOps`, the errors of its operations, `KeyNotFound` for an empty operation, and
 /// `DuplicateKey`.
 pub(super) fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {
     txn_ops(request, ops_max)?;
-    // Checked after the number of operations, which limits the cost of this check.
+    // Duplicate keys are checked last, because the limit on the number of operations bounds the
+    // cost of this check.
     duplicate_keys::check(&request.success)?;
     duplicate_keys::check(&request.failure)
 }
 
+/// Checks the TTL of a new lease.
+///
 /// # Errors
-/// `LeaseTtlTooLarge`.
+/// `LeaseTtlTooLarge` if the TTL exceeds [`LEASE_TTL_MAX_S`].
 pub(super) fn lease_ttl(ttl_s: i64) -> Result<(), Error> {
     if ttl_s > LEASE_TTL_MAX_S { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
 }
@@ -111,21 +126,23 @@ pub(super) fn name(name: &str) -> Result<(), ServiceError> {
     Ok(())
 }
 
+/// Checks the number of operations in a transaction, and then each comparison and operation.
 fn txn_ops(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {
-    let branches = request.success.len().max(request.failure.len());
-    let ops = request.compare.len().max(branches);
-    let Some(left) = ops_max.checked_sub(ops) else {
+    let longest_branch = request.success.len().max(request.failure.len());
+    let longest_list = request.compare.len().max(longest_branch);
+    let Some(nested_ops_max) = ops_max.checked_sub(longest_list) else {
         return Err(Error::TooManyOps);
     };
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
     for op in request.success.iter().chain(&request.failure) {
-        operation(op, left)?;
+        operation(op, nested_ops_max)?;
     }
     Ok(())
 }
 
+/// Checks one operation of a transaction. `ops_max` is the limit for a nested transaction.
 fn operation(op: &RequestOp, ops_max: usize) -> Result<(), Error> {
     match &op.request {
         Some(Request::RequestRange(request)) => range(request),

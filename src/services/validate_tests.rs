@@ -126,7 +126,7 @@ fn txn_is_limited_in_operations() {
         txn(&TxnRequest { compare, ..TxnRequest::default() }, OPS_MAX),
         Err(Error::TooManyOps)
     );
-    // A nested transaction may have as many operations as its parent leaves.
+    // The limit of a nested transaction is the overall limit minus the operations of its parent.
     assert_eq!(txn(&success(vec![nested(many(127), vec![])]), OPS_MAX), Ok(()));
     assert_eq!(txn(&success(vec![nested(many(128), vec![])]), OPS_MAX), Err(Error::TooManyOps));
     let mut deep = many(1);
@@ -269,8 +269,8 @@ fn any_op() -> impl Strategy<Value = RequestOp> {
     })
 }
 
-/// Whether another operation writes the key of a put. A simple implementation for operations
-/// without nested transactions.
+/// Whether a key that one operation puts is also put or deleted by another operation. This is a
+/// simple reference implementation, which does not handle nested transactions.
 fn has_duplicate(ops: &[RequestOp]) -> bool {
     let writes = |op: &RequestOp, key: &Bytes| match &op.request {
         Some(Request::RequestPut(put)) => put.key == key,

@@ -1,4 +1,5 @@
-//! `Maintenance/Downgrade`: lowers the cluster version as in etcd, and raises it.
+//! `Maintenance/Downgrade`: lowers the cluster version, as in etcd. castd adds an upgrade action,
+//! which raises the cluster version.
 
 use castd_actors::auth::Caller;
 use castd_actors::{Code, Error, EtcdVersion};
@@ -26,10 +27,12 @@ pub(crate) async fn downgrade(
         }
         Ok(DowngradeAction::Cancel) => {
             call.read_index().await?;
+            // There is something to cancel only if a downgrade is in progress.
             if check_no_downgrade(&call).is_err() {
                 propose(&call, Op::DowngradeInfoSet(DowngradeInfoSetRequest::default())).await?;
             }
         }
+        // castd's upgrade action is not part of etcd's `DowngradeAction` enum.
         Err(_) if request.action == UPGRADE_ACTION => upgrade(&call, &request.version).await?,
         Err(_) => return Err(Error::UnknownMethod.into()),
     }
@@ -50,6 +53,8 @@ async fn validate(call: &Call, target: &str) -> Result<EtcdVersion, Error> {
     Ok(target)
 }
 
+/// Raises the cluster version to the version in `text`. Fails unless every peer answers and
+/// supports that version.
 async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
     let refusal = |code, reason: String| ServiceError::new(code, format!("castd: {reason}"));
     let unknown =
@@ -75,11 +80,13 @@ async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
     Ok(())
 }
 
-/// Parses `3.6`, `3.6.2` or `3.6.0-rc.1`. `None` for a version that castd does not know.
+/// Parses a version such as `3.6`, `3.6.2` or `3.6.0-rc.1`. Returns `None` if the format is valid
+/// but castd does not know the version.
 fn parse(text: &str) -> Result<Option<EtcdVersion>, Error> {
     let release = text.split(['-', '+']).next().unwrap_or_default();
     let numbers: Result<Vec<u32>, _> = release.split('.').map(str::parse).collect();
     let (major, minor) = match numbers.as_deref() {
+        // A suffix such as `-rc.1` is allowed only after a patch number.
         Ok(&[major, minor]) if release == text => (major, minor),
         Ok(&[major, minor, _]) => (major, minor),
         _ => return Err(Error::WrongDowngradeVersionFormat),

@@ -1,8 +1,9 @@
 //! The Watch service: one stream, many watchers.
 //!
-//! A task of each stream passes its requests to the watch hub, so that a client can send requests
-//! while it receives responses. The task ends with the last request. The stream stays open until
-//! the client drops it or the hub closes it. The hub encodes the responses, except large responses.
+//! Each stream has a task that forwards the client's requests to the watch hub, so that the client
+//! can send requests while it receives responses. The task ends after the client's last request,
+//! but the stream stays open until the client drops it or the hub closes it. The hub encodes the
+//! responses. Only large responses are read from the store and encoded here.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,19 +22,24 @@ use tokio::task::AbortHandle;
 use super::read_threads::Cost;
 use super::{Call, Requests, Responses, ServiceError, Services, pieces};
 
-/// Opens a watch stream. A large response may continue in the next chunk.
+/// Opens a watch stream, which yields chunks of encoded responses. A large response may span
+/// several chunks.
 pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<WatchStream, ServiceError> {
-    // Names the user in reports. Each request of the stream checks the caller again.
+    // Authenticate the client now, so that diagnostic reports show its user name. Each request of
+    // the stream is authenticated again. A token is 'ahead' if this member has not yet applied the
+    // login that created the token.
     let was_token_ahead = call.is_token_ahead();
     match call.caller().await {
         Ok(_) => {}
-        // The token is simply invalid. As in etcd, each watch request is then refused.
+        // Catching up has not changed whether the token is ahead, so the token is really invalid.
+        // As in etcd, the stream opens, and each watch request on it is refused.
         Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {}
-        // This member lags behind the login, or has skipped it with a snapshot. Clients repeat a
-        // failed stream, but not a cancelled watch.
+        // The token may be valid: this member cannot catch up with the login, or has skipped the
+        // login's entry by installing a snapshot. Fail the whole stream, because clients retry a
+        // failed stream, but do not retry a cancelled watch.
         Err(cause) => return Err(ServiceError::retry_login(cause)),
     }
     let client = call.record.client_name().into();
@@ -59,8 +65,8 @@ fn spawn_forwarder(
     mut requests: Requests<WatchRequest>,
     error_sender: oneshot::Sender<ServiceError>,
 ) -> AbortHandle {
-    // An async block, because an async fn would store its arguments twice while the stream is
-    // open.
+    // This is an async block, not an async fn. The future of an async fn would store its arguments
+    // twice, for as long as the stream is open.
     let forwarding = async move {
         if let Err(error) = forward(&handle, &call, &mut requests).await {
             let failures = &call.services.metrics.services.stream_failures;
@@ -75,7 +81,7 @@ fn spawn_forwarder(
 /// Passes requests to the hub until there are no more.
 ///
 /// # Errors
-/// The error of the client's last request.
+/// When receiving a request from the client fails.
 async fn forward(
     handle: &WatchStreamHandle,
     call: &Call,
@@ -83,7 +89,8 @@ async fn forward(
 ) -> Result<(), ServiceError> {
     loop {
         let (batch, state) = next_batch(requests).await;
-        // Boxed, because streams wait for requests far longer than for the hub.
+        // The future of `ask` is boxed, so that a stream needs its memory only while it waits for
+        // the hub. Most of the time, a stream waits for requests instead.
         if !batch.is_empty() && !Box::pin(ask(handle, call, batch)).await {
             // The hub has closed the stream, which ends the responses too.
             return Ok(());
@@ -110,7 +117,7 @@ async fn ask(handle: &WatchStreamHandle, call: &Call, batch: Vec<RequestUnion>) 
     handle.ask(batch.into_iter().map(request).collect()).await
 }
 
-/// The state of the requests after a batch.
+/// The state of the client's request stream after a batch has been read from it.
 enum RequestState {
     Open,
     /// The client sends no more requests, but still receives responses.
@@ -146,7 +153,8 @@ where
     }
 }
 
-/// Reads the response, or its fragments, for events that the hub has deferred.
+/// Reads events that were too large for the hub to encode from the store, and streams them as one
+/// watch response. If the watcher has set `fragment`, the response may be split into fragments.
 pub(super) fn read_deferred(
     services: Arc<Services>,
     events: Box<DeferredEvents>,
@@ -161,8 +169,10 @@ pub(super) fn read_deferred(
         let fragments = filter.plan(&view, fragment_bytes.map_or(u64::MAX, |bytes| bytes as u64));
         let count = fragments.len();
         let response = |(events, number): (MessagePlan, usize)| {
+            // `number` starts at 1. The `fragment` flag is set on all fragments except the last.
             let fragment = number < count;
-            // A header names only revisions whose events are all sent.
+            // A header may name a revision only once all events of that revision are sent. So every
+            // fragment except the last names the previous revision.
             let revision = if fragment { filter.revision - 1 } else { header.revision };
             let header = Some(ResponseHeader { revision, ..header });
             let fields = WatchResponse { header, watch_id, fragment, ..Default::default() };
@@ -180,10 +190,12 @@ pub(super) fn read_deferred(
 /// The responses of a watch stream.
 pub(crate) struct WatchStream {
     services: Arc<Services>,
-    /// The rest of a large response. It comes before further `responses`.
+    /// The remaining pieces of a large response. They are sent before anything else from
+    /// `responses`.
     pieces: Option<Responses<Chunk>>,
     responses: mpsc::Receiver<Box<Chunk>>,
-    /// The error of the client's last request; `None` once the requests have ended.
+    /// Receives the error if reading the client's requests fails. `None` once the requests have
+    /// ended.
     request_error: Option<oneshot::Receiver<ServiceError>>,
     forwarder: AbortHandle,
     /// Keeps the stream open in the hub.

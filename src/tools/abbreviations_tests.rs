@@ -1,9 +1,11 @@
-//! Every abbreviation of a command that a release has accepted still means that command.
+//! Checks that each abbreviated command that an earlier release accepted still selects the same
+//! command.
 
 use castd_common::cli::find_subcommand;
 use clap::Command;
 
-/// The subcommands of a release: the path of their parent, and their names.
+/// The subcommands of a release, as pairs of a parent command (empty for the top level) and the
+/// space-separated names of its subcommands.
 type Release = &'static [(&'static str, &'static str)];
 
 const CASTCTL_0E5D8CA: Release = &[
@@ -24,7 +26,7 @@ const CASTCTL_0E5D8CA: Release = &[
     ("check", "perf datascale"),
 ];
 
-/// Has only the lists that differ from the previous release.
+/// Lists only the parent commands whose subcommands have changed since the previous release.
 const CASTCTL_EA0ACC4: Release = &[
     (
         "",
@@ -61,6 +63,7 @@ pub(super) fn check_castutl(root: &Command) {
     check(root, CASTUTL_EA0ACC4);
 }
 
+/// Asserts that each prefix that was unambiguous in `release` still selects the same subcommand.
 fn check(root: &Command, release: Release) {
     for (parent, names) in release {
         let parent = root.find_subcommand(parent).unwrap_or(root);

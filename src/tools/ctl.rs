@@ -1,5 +1,5 @@
-//! `castctl`: the client of [`castd_ctl`], with the code of `castutl` for the commands that work on
-//! files.
+//! The entry point of `castctl`. Most commands are implemented in [`castd_ctl`]. The commands that
+//! work on local files reuse the code of `castutl`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -26,11 +26,13 @@ fn run_offline(command: OfflineCommand) -> Result<(), Failure> {
     })
 }
 
-/// `snapshot status`. Unlike etcdutl 3.7, etcdctl counts all entries of the database as keys,
-/// prints no version, and draws its table in ASCII.
+/// Runs `castctl snapshot status`. The output follows etcdctl, which differs from etcdutl 3.7 in
+/// three ways: it counts all entries of the database as keys, prints no version, and draws its
+/// table in ASCII.
 fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
     let status = utl::SnapshotStatus::read(filenames)?;
     let text = format.render(&status.columns(status.entries))?;
+    // Replace the table's box-drawing characters: lines with `-` and `|`, and corners with `+`.
     let text = text.replace('─', "-").replace('│', "|").replace(|c: char| !c.is_ascii(), "+");
     cli::write(text.as_bytes())
 }

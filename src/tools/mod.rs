@@ -1,5 +1,5 @@
-//! The tools for the command line: [`ctl`] is the client `castctl`, and [`utl`] is `castutl`, which
-//! works on the files of members that do not run.
+//! The command-line tools: [`ctl`] is the client `castctl`, and [`utl`] is `castutl`, which works
+//! on the files of stopped members.
 
 #[cfg(test)]
 mod abbreviations_tests;

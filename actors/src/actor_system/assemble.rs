@@ -1,8 +1,8 @@
 //! Creates all actors and connects them.
 //!
-//! [`assemble`] does not run the actors. A member runs them on threads and arbiters (see
-//! [`super::start`]). The simulator runs them in a single loop, in an order that its seed
-//! determines.
+//! [`assemble`] does not run the actors. A real member runs them on threads and actix arbiters (see
+//! [`super::start`]). The simulator runs them in a single loop, in an order that the simulation's
+//! random seed determines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,10 +62,10 @@ const READ_RETRY: Duration = Duration::from_millis(500);
 /// Why the actors cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The operating system refuses another thread.
+    /// The operating system could not create a thread.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
-    /// raft refuses its settings.
+    /// The raft library rejected the raft settings.
     #[error("raft cannot start: {0}")]
     Raft(#[from] raft::Error),
     /// A metric's name is already registered.
@@ -73,11 +73,11 @@ pub enum StartError {
     Metrics(#[from] prometheus::Error),
 }
 
-/// One run of a member's process: the values that differ after each restart.
+/// The values that are specific to one run of a member's process, and differ after each restart.
 #[derive(Clone, Debug)]
 pub struct Incarnation {
-    /// The start time in milliseconds. Ids of proposals and reads are derived from it, so it must
-    /// differ between the runs of a member.
+    /// The time at which the process started, in milliseconds. The ids of proposals and reads are
+    /// derived from this time, so the time must differ between the runs of a member.
     pub started_ms: u64,
     /// Seed of the random election timeouts; different for each member.
     pub seed: u64,
@@ -86,7 +86,7 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// A process that starts now.
+    /// The incarnation of a process that starts now, with a random seed and the real clock.
     pub fn now() -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let started_ms = u64::try_from(since.as_millis()).unwrap_or(0);
@@ -153,10 +153,12 @@ pub struct HubParts {
     pub shards: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
 }
 
-/// RaftNode's inboxes: requests, messages of other members, completions.
+/// RaftNode's three inboxes: for requests, for raft messages from other members, and for reports of
+/// completed work.
 type RaftInboxes = (Inbox<RaftMessage>, Inbox<RaftInbound>, Inbox<RaftCompletion>);
 
-/// The readers of all published state. The constructor of each owner gets its [`Publisher`].
+/// Read handles for all state that actors publish. The matching [`Publisher`] goes to the actor
+/// that owns the state.
 struct PublishedState {
     view: Published<View>,
     hashes: StoreHashes,
@@ -167,28 +169,28 @@ struct PublishedState {
     v2: Published<V2Store>,
 }
 
-/// Creates all actors over the opened data.
+/// Creates and connects all actors, which take over the store and the log in `opened`.
 ///
 /// # Errors
-/// [`StartError`].
+/// When raft rejects its settings, or a metric's name is already registered.
 pub fn assemble(
     opened: Opened,
     config: &ActorSystemConfig,
-    life: &Incarnation,
+    incarnation: &Incarnation,
 ) -> Result<Assembled, StartError> {
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
     let credits = Credits::new(config.budgets.pending_bytes as usize);
     let member_id = identity.member_id;
-    let first_id = first_proposal_id(identity.member_id, life.started_ms);
+    let first_id = first_proposal_id(identity.member_id, incarnation.started_ms);
     let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);
     let view = Publisher::new(store.view(applied, applied_term, cluster.clone().into()));
     let compaction_hashes = Publisher::new(Vec::new());
     let raft_status = Publisher::new(RaftStatus::default());
     let peer_status = Publisher::new(PeerStatus::default());
     let monitor_status = Publisher::new(MonitorStatus::default());
-    let tokens = Publisher::new(SimpleTokens::new(config.token_ttl, life.clock.clone()));
+    let tokens = Publisher::new(SimpleTokens::new(config.token_ttl, incarnation.clock.clone()));
     let v2 = Publisher::new(V2Store::clone(&cluster.v2.0));
     let published = PublishedState {
         view: view.reader(),
@@ -200,7 +202,8 @@ pub fn assemble(
         v2: v2.reader(),
     };
     let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), Arc::new(Semaphore::new(MVCC_QUERIES_MAX)));
-    let assembler = Assembler { identity, config, life, mailboxes, published, proposer, mvcc };
+    let assembler =
+        Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc };
 
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
     let block_files = opened.checkpoints.block_files();
@@ -244,7 +247,7 @@ pub fn assemble(
 struct Assembler<'a> {
     identity: Identity,
     config: &'a ActorSystemConfig,
-    life: &'a Incarnation,
+    incarnation: &'a Incarnation,
     mailboxes: Mailboxes,
     published: PublishedState,
     proposer: Proposer,
@@ -299,7 +302,8 @@ impl Assembler<'_> {
             checkpointer,
         };
         let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
-        // A checkpoint starts at half of the limit, so that writes can go on while it is written.
+        // Start a checkpoint at half of `unsaved_bytes_max` at the latest. The other half is room
+        // for the writes that arrive while the checkpoint is being written.
         let policy = self.config.checkpoint_policy;
         let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);
         let settings = MvccSettings {
@@ -321,7 +325,8 @@ impl Assembler<'_> {
         (requests, inbound, completions): RaftInboxes,
         status: Publisher<RaftStatus>,
     ) -> Result<RaftNode, StartError> {
-        let settings = raft_settings(self.config, self.life, self.identity.member_id, applied);
+        let settings =
+            raft_settings(self.config, self.incarnation, self.identity.member_id, applied);
         let edges = RaftEdges {
             wal,
             apply: self.mailboxes.apply_loop.clone(),
@@ -372,7 +377,7 @@ impl Assembler<'_> {
             peer_status: self.published.peer_status.clone(),
             own: self.mailboxes.lease_manager.clone(),
         };
-        let clock = &self.life.clock;
+        let clock = &self.incarnation.clock;
         let (lease_settings, keep_alive_settings) = lease_settings(self.config);
         Ok(LeaseManager::new(
             LeaseCore::new(lease_settings, leases, clock.now_ms()),
@@ -395,7 +400,7 @@ impl Assembler<'_> {
             raft: self.published.raft_status.clone(),
             hashes,
         };
-        let clock = &self.life.clock;
+        let clock = &self.incarnation.clock;
         let settings = CompactorSettings {
             pace: self.config.scrub,
             serves_as_learner: self.config.serves_as_learner,
@@ -423,7 +428,7 @@ impl Assembler<'_> {
             status,
         };
         let settings = self.config.monitor.clone();
-        let clock = self.life.clock.clone();
+        let clock = self.incarnation.clock.clone();
         let metrics = MonitorMetrics::new(self.metrics_registry())?;
         Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
     }
@@ -445,6 +450,7 @@ impl Assembler<'_> {
         })
     }
 
+    /// Prepares PeerTransport's arguments, and queues the list of members as its first message.
     fn peers(
         &self,
         cluster: &ClusterState,
@@ -464,8 +470,9 @@ impl Assembler<'_> {
         settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
         settings.learner_queues_bytes = self.config.budgets.learner_queues_bytes as usize;
-        settings.has_founding_log = self.published.view.get().applied_index() == LogIndex::new(1)
-            && cluster.members.len() > 1;
+        // The initial state of a cluster that castd has bootstrapped counts as entry 1.
+        let starts_at_bootstrap = self.published.view.get().applied_index() == LogIndex::new(1);
+        settings.has_founding_log = starts_at_bootstrap && cluster.members.len() > 1;
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         let sent = self.mailboxes.peer_transport.try_send(members);
         assert!(sent.is_ok(), "a new mailbox has room");
@@ -486,6 +493,7 @@ impl Assembler<'_> {
         })
     }
 
+    /// Creates the handle through which the network services use the actors.
     fn actors(
         self,
         mailbox_registry: MailboxRegistry,
@@ -529,6 +537,8 @@ impl Assembler<'_> {
             watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),
             peer_service: None,
         };
+        // PeerService answers the questions of other members through a clone of the handle. So the
+        // handle is built first, and receives the service afterwards.
         let edges = ServiceEdges {
             raft: self.mailboxes.raft_inbound,
             transport: actors.shared.peer_transport.clone(),
@@ -561,7 +571,7 @@ fn lease_settings(config: &ActorSystemConfig) -> (LeaseSettings, KeepAliveSettin
 
 fn raft_settings(
     config: &ActorSystemConfig,
-    life: &Incarnation,
+    incarnation: &Incarnation,
     member_id: MemberId,
     applied: LogIndex,
 ) -> RaftSettings {
@@ -575,19 +585,19 @@ fn raft_settings(
         request_timeout_ticks: ticks(request_timeout(config.election)),
         budgets: config.budgets.raft,
         read_retry_ticks: ticks(READ_RETRY).max(Ticks::new(1)),
-        seed: life.seed,
+        seed: incarnation.seed,
         pre_vote: config.pre_vote,
         serves_as_learner: config.serves_as_learner,
         campaign_at_once: config.campaign_at_once,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.catchup_entries,
         applied,
-        run: first_proposal_id(member_id, life.started_ms),
+        run: first_proposal_id(member_id, incarnation.started_ms),
     }
 }
 
-/// The shortest TTL, as in etcd: one and a half election timeouts, in whole seconds, so that
-/// a lease outlives the election of a new leader.
+/// The shortest TTL of a lease, as in etcd: 1.5 election timeouts, rounded up to whole seconds. A
+/// lease thus outlives the election of a new leader.
 fn lease_ttl_min_s(election: Duration) -> i64 {
     i64::try_from((election.as_millis() * 3).div_ceil(2000)).unwrap_or(i64::MAX)
 }

@@ -28,7 +28,7 @@ impl WatchThreads {
         self.own().max(1)
     }
 
-    /// The number of threads that only run a shard.
+    /// The number of threads dedicated to shards; 0 if the only shard runs on RaftNode's thread.
     pub fn own(self) -> usize {
         match self {
             Self::Consensus => 0,
@@ -37,31 +37,33 @@ impl WatchThreads {
     }
 }
 
-/// The memory of the actors' queues, in bytes.
+/// Memory limits of the actors' queues, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Budgets {
-    /// RaftNode's entries.
+    /// Limits of the log entries that RaftNode holds in memory.
     pub raft: RaftBudgets,
-    /// The unanswered writes of this member's clients; at most [`Self::PENDING_BYTES_MAX`].
+    /// Limit of the writes from this member's clients that are not answered yet. Must not exceed
+    /// [`Self::PENDING_BYTES_MAX`].
     pub pending_bytes: u64,
-    /// The values that no checkpoint has saved.
+    /// Limit of the values that stay in memory because no checkpoint has saved them yet.
     pub unsaved_bytes: u64,
-    /// The event logs of all shards of WatchHub.
+    /// Limit of the recent events that WatchHub keeps in memory, for all shards together.
     pub watch_log_bytes: u64,
-    /// The queued entries for all learners together.
+    /// Limit of the log entries that wait to be sent to learners, for all learners together.
     pub learner_queues_bytes: u64,
-    /// Caps the capacity of the mailboxes that may become full, in messages; at least 2. Only the
-    /// simulator lowers the cap.
+    /// An upper limit on mailbox capacities, in messages; at least 2. It applies only to mailboxes
+    /// whose senders can handle a full mailbox. Only the simulator lowers this limit.
     pub mailbox_capacity_max: usize,
 }
 
 impl Budgets {
-    /// RaftNode's mailbox has room for this many bytes of pending writes.
+    /// The highest allowed `pending_bytes`. RaftNode's mailbox is sized to hold this many bytes of
+    /// writes.
     pub const PENDING_BYTES_MAX: u64 = 256 << 20;
 }
 
 impl Default for Budgets {
-    /// For tests and the simulator.
+    /// The budgets that tests and the simulator use.
     fn default() -> Self {
         Self {
             raft: RaftBudgets::with_backlog(128 << 20),
@@ -74,46 +76,49 @@ impl Default for Budgets {
     }
 }
 
-/// Configured settings of the links to other members.
+/// Settings of the connections to other members.
 #[derive(Clone, Debug, Default)]
 pub struct PeerConfig {
     /// Connects to the members.
     pub dialer: Dialer,
     /// This member's advertised peer URLs.
     pub advertised_urls: Vec<String>,
-    /// Limits of links to etcd.
+    /// Limits of the connections to members that run etcd.
     pub etcd: EtcdLimits,
-    /// This member's memory for keys, which it tells its peers.
+    /// This member's memory limit for keys and their history. The member reports it to its peers.
     pub key_budget: Option<KeyBudget>,
-    /// Whether PeerTransport and its links run on a thread of their own instead of RaftNode's.
+    /// Whether PeerTransport and its connections run on a dedicated thread instead of RaftNode's
+    /// thread.
     pub has_own_thread: bool,
 }
 
 /// Settings of the actors.
 #[derive(Clone)]
 pub struct ActorSystemConfig {
-    /// The heartbeat interval; one raft tick.
+    /// The heartbeat interval, which is also the length of one raft tick.
     pub heartbeat: Duration,
     /// The election timeout.
     pub election: Duration,
     /// Whether candidates run raft's pre-vote phase.
     pub pre_vote: bool,
-    /// Whether this member is a read replica while it is a learner.
+    /// Whether this member serves all client requests while it is a learner. Such a learner is
+    /// called a read replica.
     pub serves_as_learner: bool,
-    /// Whether a single voter campaigns at once instead of waiting for an election timeout.
+    /// Whether the only voter of a cluster campaigns at once, instead of waiting for an election
+    /// timeout.
     pub campaign_at_once: bool,
-    /// Which membership changes are refused.
+    /// The rules by which membership changes are refused.
     pub rules: MembershipRules,
     /// The space quota.
     pub quota: Quota,
-    /// Batches that take longer to apply are logged.
+    /// A batch of entries is logged as slow if applying it takes longer than this.
     pub slow_apply: Duration,
-    /// Number of applied entries at which the raft log in memory is compacted, in addition to
-    /// `catchup_entries`.
+    /// The in-memory raft log is compacted when it holds more than
+    /// `snapshot_count + catchup_entries` applied entries.
     pub snapshot_count: u64,
     /// Number of applied entries that the raft log keeps after a compaction, for slow followers.
     pub catchup_entries: u64,
-    /// The memory of the queues.
+    /// Memory limits of the actors' queues.
     pub budgets: Budgets,
     /// When to write a checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
@@ -121,8 +126,8 @@ pub struct ActorSystemConfig {
     pub compaction: AutoCompaction,
     /// How fast compacted revisions are freed.
     pub scrub: ScrubPace,
-    /// Whether to hash the history before each compaction. Off in the simulator, which has no
-    /// threads.
+    /// Whether to hash, for each compaction, the history as it was before that compaction. Hashing
+    /// needs a thread, so the single-threaded simulator turns it off.
     pub hash_compactions: bool,
     /// Which versions and hashes are compared with the peers, and how often.
     pub monitor: MonitorSettings,
@@ -130,21 +135,25 @@ pub struct ActorSystemConfig {
     pub watch_threads: WatchThreads,
     /// The interval of progress notifications to idle watchers.
     pub watch_progress: Duration,
-    /// Larger watch responses are split for watchers that asked for fragments.
+    /// A watch response above this size is split into fragments, if the watcher has asked for
+    /// fragments.
     pub watch_fragment_bytes: usize,
-    /// Larger events of one revision are [deferred](crate::watch_hub::DeferredEvents).
+    /// If a watcher's events of one revision exceed this size in total, WatchHub does not encode
+    /// them. The stream reads them from the store while sending; see
+    /// [`DeferredEvents`](crate::watch_hub::DeferredEvents).
     pub watch_response_bytes_max: usize,
     /// How to reach other members.
     pub peers: PeerConfig,
-    /// Whether the remaining time of long leases survives a change of the leader.
+    /// Whether the remaining TTL of long leases is written to the log (etcd's lease checkpoints),
+    /// so that a new leader does not restart the full TTL.
     pub lease_checkpoints: bool,
     /// How long a simple token stays valid after its last use.
     pub token_ttl: Duration,
-    /// The version that other members see, such as `3.7.1`.
+    /// The etcd version that this castd implements and reports to other members, such as `3.7.1`.
     pub version: String,
     /// The registry for metrics.
     pub registry: Registry,
-    /// Called when a stateful actor fails; must end the process.
+    /// Called when an actor fails and its state is lost. The callback must end the process.
     pub fatal: FatalReport,
 }
 

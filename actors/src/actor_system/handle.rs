@@ -46,19 +46,20 @@ pub struct ActorSystem {
     pub(super) shared: Arc<Shared>,
     pub(super) proposer: Proposer,
     pub(super) watch_hub: WatchHubHandle,
-    /// The service for other members; `None` while it is being built.
+    /// Serves the requests of other members. `None` only in the handle that the service itself
+    /// holds, because that handle is created before the service.
     pub(super) peer_service: Option<PeerService>,
 }
 
-/// The part that is equal in all handles. Each connection has a handle, and does not copy this
-/// part.
+/// The fields that all [`ActorSystem`] handles have in common. They are behind an `Arc`, because
+/// the handle is cloned for each client connection.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) identity: Identity,
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) mvcc: MvccHandle,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
-    /// Limits the keep-alives that wait in LeaseManager.
+    /// Limits the number of keep-alive requests that wait in LeaseManager.
     pub(super) keep_alive_permits: Arc<Semaphore>,
     pub(super) compactor: Mailbox<CompactorMessage>,
     pub(super) peer_transport: Mailbox<PeerMessage>,
@@ -72,7 +73,7 @@ pub(super) struct Shared {
     pub(super) rules: MembershipRules,
     pub(super) serves_as_learner: bool,
     pub(super) quota: Quota,
-    /// See [`Opened`](super::Opened).
+    /// Client URLs by member id, read at startup from log entries that may not be committed.
     pub(super) wal_client_urls: BTreeMap<MemberId, Vec<String>>,
     pub(super) promotion_metrics: PromotionMetrics,
     pub(super) store_counters: StoreCounters,
@@ -96,7 +97,7 @@ impl ActorSystem {
         self.shared.view.get()
     }
 
-    /// The keys of the v2 API, as a receiver that can wait for changes.
+    /// The store of etcd's v2 API. The returned receiver can wait for changes of that store.
     pub fn v2_store(&self) -> watch::Receiver<Arc<V2Store>> {
         self.shared.v2.subscribe()
     }
@@ -148,17 +149,17 @@ impl ActorSystem {
         }
     }
 
-    /// The connections to other members.
+    /// The current status of the connections to other members.
     pub fn peers(&self) -> Arc<PeerStatus> {
         self.shared.peer_status.get()
     }
 
-    /// The applied members. Missing client URLs are filled in from log entries that may not be
-    /// committed.
+    /// The members in the applied state. If a member has no client URLs there, they are taken from
+    /// the WAL entries that were read at startup, which may not be committed.
     ///
-    /// Client URLs show that a member has started before. A member that has lost its disk must
-    /// learn this from any peer, even from a peer that has just restarted and not applied its log
-    /// yet.
+    /// A member that has lost its disk must find out that it has run before. The evidence is that a
+    /// peer knows its client URLs. A peer must therefore report these URLs even if that peer has
+    /// just restarted and not applied its log yet.
     pub fn members_with_wal_urls(&self) -> Vec<MemberInfo> {
         let mut members: Vec<MemberInfo> =
             self.view().cluster().members.values().cloned().collect();
@@ -196,7 +197,7 @@ impl ActorSystem {
         own.is_some_and(|member| member.is_learner)
     }
 
-    /// Whether this member is a learner that serves all requests.
+    /// Whether this member is a read replica: a learner that serves all client requests.
     pub fn is_replica(&self) -> bool {
         self.shared.serves_as_learner && self.is_learner()
     }
@@ -206,9 +207,11 @@ impl ActorSystem {
         !self.shared.serves_as_learner && self.is_learner()
     }
 
-    /// The memory budget above which this member refuses puts, given its `own` budget. Only the
-    /// member that receives a put checks the budget. So a replica also keeps to the budgets of the
-    /// voters.
+    /// The memory budget for keys above which this member refuses puts. `own` is the budget of this
+    /// member alone.
+    ///
+    /// Only the member that receives a put checks a budget, but all members store the key. A read
+    /// replica therefore uses the smallest of its own budget and the voters' budgets.
     pub fn key_budget(&self, own: KeyBudget) -> KeyBudget {
         if !self.is_replica() {
             return own;
@@ -217,14 +220,14 @@ impl ActorSystem {
         let peers = self.peers();
         let mut budget = own;
         for voter in view.cluster().members.values().filter(|member| !member.is_learner) {
-            let Some(theirs) = peers.key_budgets.get(&voter.id) else { continue };
-            budget.used_bytes = budget.used_bytes.min(theirs.used_bytes);
-            budget.deleting_bytes = budget.deleting_bytes.min(theirs.deleting_bytes);
+            let Some(voter_budget) = peers.key_budgets.get(&voter.id) else { continue };
+            budget.used_bytes = budget.used_bytes.min(voter_budget.used_bytes);
+            budget.deleting_bytes = budget.deleting_bytes.min(voter_budget.deleting_bytes);
         }
         budget
     }
 
-    /// Bytes in the cache of values that are saved on disk.
+    /// The size of the value cache, which holds copies of values that are saved on disk.
     pub fn cached_bytes(&self) -> u64 {
         self.shared.block_files.as_ref().map_or(0, |files| files.cached_bytes())
     }
@@ -234,18 +237,19 @@ impl ActorSystem {
         self.shared.mailbox_registry.all()
     }
 
-    /// The counters that readers of a view must increment.
+    /// The store's metric counters. Code that reads keys from a view must increment them itself.
     pub fn store_counters(&self) -> &StoreCounters {
         &self.shared.store_counters
     }
 
-    /// The header of a response from this view. The header has the term of the last applied entry,
-    /// so that clients can recognise a stale member.
+    /// The header for a response that was read from `view`. Its `raft_term` is the term of the last
+    /// applied entry, so that clients can recognise a stale member.
     pub fn header(&self, view: &View) -> ResponseHeader {
         self.header_at(view.revision(), view.applied_term())
     }
 
-    /// The header of a response from a view with this revision and applied term.
+    /// As [`Self::header`], for a caller that has only the revision and the applied term of the
+    /// view.
     pub fn header_at(&self, revision: i64, raft_term: Term) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.shared.identity.cluster_id.get(),
@@ -263,7 +267,8 @@ impl ActorSystem {
     /// The user to whom a simple token belongs, if the token is valid. Restarts the token's TTL.
     pub async fn use_token(&self, token: &str) -> Option<Arc<str>> {
         let (username, report) = self.shared.tokens.get().check(token)?;
-        // The request waits for room, because a lost report would let the token expire early.
+        // If ApplyLoop's mailbox is full, wait for room. Dropping the report of this use would let
+        // the token expire early.
         if let Some(report) = report
             && let Err(SendError::Full(report)) = self.shared.token_uses.try_send(report)
         {
@@ -273,7 +278,8 @@ impl ActorSystem {
         Some(username)
     }
 
-    /// Revokes the simple tokens of all logins up to this log index, on this member.
+    /// Revokes, on this member only, the simple tokens whose login entry is at or before `index` in
+    /// the log.
     pub async fn revoke_tokens_up_to(&self, index: LogIndex) {
         // Fails only when the member stops.
         let _ = self.shared.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
@@ -282,14 +288,15 @@ impl ActorSystem {
     /// Replicates and applies a write, if the caller is permitted to make it.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] at once when too many committed entries are not applied yet
-    /// or too many requests are pending; [`Error::NotCapable`] when not all members know the
-    /// operation; otherwise the error of the write.
+    /// [`Error::TooManyRequests`], without waiting, if too many committed entries are not applied
+    /// yet or too many requests are pending. [`Error::NotCapable`] if a member does not support the
+    /// operation. Otherwise the error of the write itself.
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Applied, Error> {
         self.propose_with_notice(caller, op, None).await
     }
 
-    /// As [`Self::propose`], and reports the commit to `committed`.
+    /// As [`Self::propose`]. In addition, `committed` receives the time at which the entry was
+    /// committed.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -302,12 +309,12 @@ impl ActorSystem {
         if self.shared.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
         }
-        // Puts skip the check: every version applies them alike, and they are the most frequent
-        // write.
+        // Check that peers that run etcd would apply the operation as castd does. Puts skip this
+        // check, because all versions apply them alike and they are the most frequent write.
         if !matches!(op, Op::Put(_)) {
             self.proposal_check().run(caller, &op).await?;
         }
-        let mut has_guard = false;
+        let mut has_range_guard = false;
         let op = match op {
             Op::LeaseGrant(mut grant) => {
                 grant.ttl = grant.ttl.max(self.shared.lease_ttl_min_s);
@@ -317,13 +324,15 @@ impl ActorSystem {
             Op::Txn(mut txn) => {
                 let view = self.view();
                 prepare_txn(&mut txn, view.compact_revision());
-                has_guard = add_range_guards(&mut txn, view.cluster());
+                has_range_guard = add_range_guards(&mut txn, view.cluster());
                 Op::Txn(txn)
             }
             op => op,
         };
         let mut applied = self.proposer.propose_with_notice(caller, op, committed).await?;
-        if has_guard && let Outcome::Txn(response) = &mut applied.outcome {
+        if has_range_guard && let Outcome::Txn(response) = &mut applied.outcome {
+            // `add_range_guards` has appended one operation to each branch. The client did not send
+            // that operation, so it must not see the response.
             response.responses.pop();
         }
         Ok(applied)
@@ -333,8 +342,8 @@ impl ActorSystem {
     /// the call.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] at once when too many reads wait; [`Error::Stopped`] when
-    /// the member stops.
+    /// [`Error::TooManyRequests`] without waiting, if too many reads are pending;
+    /// [`Error::Stopped`] when the member stops.
     pub async fn read_index(&self) -> Result<(), Error> {
         self.proposer.read_index().await
     }
@@ -344,7 +353,7 @@ impl ActorSystem {
         self.shared.quota
     }
 
-    /// Whether the store has room for a request that costs `cost_bytes`.
+    /// Whether the space quota has room for a request that adds `cost_bytes` to the store.
     pub fn has_room(&self, cost_bytes: u64) -> bool {
         self.shared.quota.admits(self.view().db_sizes(), cost_bytes)
     }
@@ -357,7 +366,8 @@ impl ActorSystem {
         if self.view().cluster().alarms.contains(&alarm) {
             return;
         }
-        // A full mailbox ends the wait at once. Compactor answers by dropping `raised`.
+        // Compactor signals that it is done by dropping `raised`, so the result is always an error.
+        // If Compactor's mailbox is full, this returns without waiting.
         let _ = self
             .shared
             .compactor
@@ -365,8 +375,8 @@ impl ActorSystem {
             .await;
     }
 
-    /// A handle for the requests of the network thread with this number, and its
-    /// [`RequestBatcher`], which must run on that thread.
+    /// Creates a handle and a [`RequestBatcher`] for the network thread with the number `thread`.
+    /// The handle depends on the batcher, which the caller must run on that thread.
     pub fn with_request_batcher(&self, thread: usize) -> (Self, RequestBatcher) {
         let (batcher, replies, reads) = RequestBatcher::new(
             thread,
@@ -377,30 +387,34 @@ impl ActorSystem {
         (Self { proposer, ..self.clone() }, batcher)
     }
 
-    /// A handle for the requests of one connection, which has its own share of the pending writes.
+    /// Creates a handle for one client connection. Each such handle has its own share of the budget
+    /// for pending writes.
     pub fn for_connection(&self) -> Self {
         let proposer = self.proposer.for_connection();
         let watch_hub = self.watch_hub.for_connection();
         Self { proposer, watch_hub, ..self.clone() }
     }
 
-    /// A handle for one request, whose writes can be withdrawn through `withdrawal`.
+    /// Turns this into a handle for one request. Through `withdrawal`, the caller can cancel the
+    /// proposals of that request until a leader has received them.
     #[must_use]
     pub fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
         Self { proposer: self.proposer.with_withdrawal(withdrawal), ..self }
     }
 
-    /// Waits until this member has no leader, or no connection to the leader. Writes make no
-    /// progress then.
+    /// Waits until this member has no leader, or no connection to the leader. In both cases, writes
+    /// cannot make progress.
     pub async fn wait_until_leaderless(&self) {
         let mut raft = self.shared.raft_status.subscribe();
         let mut peers = self.shared.peer_status.subscribe();
         loop {
             let status = self.raft_status();
-            if !status.is_leader && !self.peers().active_since.contains_key(&status.leader) {
+            let can_reach_leader =
+                status.is_leader || self.peers().active_since.contains_key(&status.leader);
+            if !can_reach_leader {
                 return;
             }
-            // Neither can fail: `self` keeps the channels open.
+            // `changed` cannot fail here, because `self` keeps both channels open.
             tokio::select! {
                 _ = raft.changed() => {}
                 _ = peers.changed() => {}
@@ -413,7 +427,7 @@ impl ActorSystem {
         self.peer_service.as_ref().map(PeerService::grpc_routes).unwrap_or_default()
     }
 
-    /// As [`PeerService::settings`].
+    /// The settings of the service for other members; see [`PeerService::settings`].
     pub fn peer_settings(&self) -> Option<&PeerSettings> {
         self.peer_service.as_ref().map(PeerService::settings)
     }
@@ -450,7 +464,8 @@ impl ActorSystem {
         self.watch_hub.lagging().await
     }
 
-    /// For each watch stream that has watchers: its client and its number of watchers.
+    /// Returns the client's name and the number of watchers for each watch stream that has
+    /// watchers.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -467,7 +482,8 @@ impl ActorSystem {
         self.shared.mvcc.export().await
     }
 
-    /// Rewrites all blocks that hold dead records. Reads and writes go on meanwhile.
+    /// Frees disk space by rewriting all blocks of the store that hold records of compacted
+    /// revisions. Reads and writes continue meanwhile.
     ///
     /// # Errors
     /// [`Error::NoRoomToDefragment`], [`Error::TooManyRequests`], [`Error::Stopped`].

@@ -1,8 +1,11 @@
 //! The mailboxes of all actors, and their capacities.
 //!
-//! RaftNode and ApplyLoop cannot wait for room in a mailbox. So they limit their unconfirmed
-//! messages to a *window*, and the mailboxes in their cycle hold more than those windows. The
-//! assertions below check that. Other senders wait for room, or cope with a refused message.
+//! RaftNode and ApplyLoop must never wait for room in a mailbox. Instead, only a fixed number of
+//! their messages may be unanswered at a time: `APPEND_WINDOW` batches to be written to the WAL,
+//! and `COMMIT_WINDOW` batches to be applied. The mailboxes that carry these messages and their
+//! answers are larger than these *windows*, so they never fill up. The assertions below check that.
+//!
+//! All other senders wait for room, or handle a refused message.
 
 use super::config::{ActorSystemConfig, Budgets};
 use crate::apply_loop::{ApplyMessage, TokenUse};
@@ -17,18 +20,19 @@ use crate::peer_transport::PeerMessage;
 use crate::raft_node::{APPEND_WINDOW, COMMIT_WINDOW, RaftCompletion, RaftInbound, RaftMessage};
 use crate::watch_hub::HubMessage;
 
-/// The most queries that may wait for Mvcc. Each holds a permit of a semaphore of this size.
+/// Maximum number of queries that wait for Mvcc. A semaphore with this many permits enforces the
+/// limit.
 pub(super) const MVCC_QUERIES_MAX: usize = 32;
 /// RaftNode installs one snapshot at a time.
 const INSTALLS_MAX: usize = 1;
-/// Mvcc orders one checkpoint at a time.
+/// Mvcc requests only one checkpoint at a time.
 const CHECKPOINTS_MAX: usize = 1;
 
-/// Capacity for completions to RaftNode.
+/// Capacity of RaftNode's mailbox for completions: reports of other actors that work is done.
 const RAFT_COMPLETIONS: usize = 256;
 const _: () = {
     let persisted = APPEND_WINDOW;
-    // Each unapplied batch can cause one `ConfChanges` and one `Applied`.
+    // Each unapplied batch can cause one `ConfChanges` message and one `Applied` message.
     let conf_changes = COMMIT_WINDOW;
     let applied = COMMIT_WINDOW;
     assert!(
@@ -52,7 +56,8 @@ const _: () = {
 const MVCC_MESSAGES: usize = 256;
 const _: () = {
     let from_apply_loop = COMMIT_WINDOW + INSTALLS_MAX;
-    // Compactor sends its `Scrub` and its `Defragment` without the permit of a query.
+    // Compactor may have one `Scrub` and one `Defragment` message queued. They do not count toward
+    // `MVCC_QUERIES_MAX`.
     let from_compactor = 2;
     let stop = 1;
     assert!(
@@ -63,10 +68,11 @@ const _: () = {
 };
 
 /// Capacity for requests to RaftNode: all proposals that fit into [`Budgets::PENDING_BYTES_MAX`],
-/// and [`RAFT_REQUESTS_RESERVE`].
+/// plus [`RAFT_REQUESTS_RESERVE`].
 const RAFT_REQUESTS: usize =
     Budgets::PENDING_BYTES_MAX as usize / REQUEST_OVERHEAD_BYTES + RAFT_REQUESTS_RESERVE;
-/// Room in RaftNode's mailbox for reads, and for the proposals of the member itself.
+/// Extra room in RaftNode's mailbox for read index requests, and for proposals that come from this
+/// member's actors instead of its clients.
 const RAFT_REQUESTS_RESERVE: usize = 16_384;
 /// Capacity for batches of raft messages from other members. Their senders wait for room.
 const RAFT_INBOUND: usize = 256;
@@ -76,11 +82,12 @@ const TOKEN_USES: usize = 1024;
 const LEASE_MESSAGES: usize = 4096;
 /// Capacity of each of the two mailboxes of a WatchHub shard. Their senders wait for room.
 const HUB_MESSAGES: usize = 128;
-/// Capacity for messages to Compactor. Further messages are dropped.
+/// Capacity for messages to Compactor. When the mailbox is full, new messages are dropped.
 const COMPACTOR_MESSAGES: usize = 4;
 /// Capacity for messages to ClusterMonitor. Their senders wait for room.
 const MONITOR_MESSAGES: usize = 4;
-/// Capacity for messages to PeerTransport. Further raft messages are dropped, and raft retransmits.
+/// Capacity for messages to PeerTransport. When the mailbox is full, new raft messages are dropped,
+/// and raft sends them again later.
 const PEER_MESSAGES: usize = 1024;
 
 /// The sending ends of all mailboxes.
@@ -92,9 +99,9 @@ pub(super) struct Mailboxes {
     pub(super) token_uses: Mailbox<TokenUse>,
     pub(super) mvcc: ThreadMailbox<MvccMessage>,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
-    /// Events, for each shard.
+    /// Each WatchHub shard's mailbox for events from Mvcc.
     pub(super) hub_events: Vec<Mailbox<HubMessage>>,
-    /// Requests of clients, for each shard.
+    /// Each WatchHub shard's mailbox for client requests.
     pub(super) hub_requests: Vec<Mailbox<HubMessage>>,
     pub(super) compactor: Mailbox<CompactorMessage>,
     pub(super) cluster_monitor: Mailbox<MonitorMessage>,
@@ -110,7 +117,7 @@ pub(super) struct Inboxes {
     pub(super) token_uses: Inbox<TokenUse>,
     pub(super) mvcc: ThreadInbox<MvccMessage>,
     pub(super) lease_manager: Inbox<LeaseMessage>,
-    /// Events and requests, for each shard.
+    /// For each WatchHub shard: its inbox for events, and its inbox for client requests.
     pub(super) hub: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
     pub(super) compactor: Inbox<CompactorMessage>,
     pub(super) cluster_monitor: Inbox<MonitorMessage>,

@@ -1,4 +1,4 @@
-//! Membership changes on a single member whose actors the test runs by hand.
+//! Tests of membership changes in a cluster of one member. The tests step each actor manually.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::{ClusterId, MemberId};
 const MEMBER: MemberId = MemberId::new(7);
 const LEARNER: MemberId = MemberId::new(8);
 
-/// The only member of its cluster.
+/// Assembles the actors of a member that is alone in its cluster.
 fn member() -> Assembled {
     let identity = Identity { cluster_id: ClusterId::new(1), member_id: MEMBER };
     let info = MemberInfo { id: MEMBER, name: "m".to_owned(), ..MemberInfo::default() };

@@ -1,4 +1,5 @@
-//! Creates, connects and starts all actors, and is the API for the network services.
+//! Creates, connects and starts all actors. The network services reach the actors through
+//! [`ActorSystem`].
 //!
 //! ```text
 //!  services ── Proposer, read_index ──▶ RaftNode ──▶ WalWriter (own thread)
@@ -11,8 +12,8 @@
 //! ```
 //!
 //! RaftNode, ApplyLoop, LeaseManager, Compactor, ClusterMonitor and PeerTransport share an arbiter
-//! (a thread of actix), so that messages between them wake no thread. WatchHub has arbiters of its
-//! own, so that many events do not delay consensus.
+//! (a thread of actix), so that messages between them wake no thread. WatchHub runs on separate
+//! arbiters, so that a burst of watch events does not delay consensus.
 
 mod assemble;
 mod config;

@@ -1,4 +1,4 @@
-//! The handle's methods for versions, hashes and the quarantine, which ClusterMonitor owns.
+//! The methods of [`ActorSystem`] that concern ClusterMonitor: versions, hashes and the quarantine.
 
 use castd_proto::castdpb::answer;
 
@@ -11,8 +11,9 @@ use crate::mvcc::HashKv;
 use crate::{EtcdVersion, MemberId};
 
 impl ActorSystem {
-    /// Runs the checks that must precede the first client, and begins the periodic checks. Call it
-    /// once, when this member has applied everything that was committed before its start.
+    /// Runs the checks that must pass before this member serves clients, and starts the periodic
+    /// checks. Call this method only once, after this member has applied everything that was
+    /// committed before its start.
     ///
     /// # Errors
     /// [`InitialCheckError::Inconsistent`] if `checks_hashes` is set and the data of this member
@@ -27,8 +28,9 @@ impl ActorSystem {
         }
     }
 
-    /// Resolves when the initial corruption check fails. That can be after [`Self::begin_checks`],
-    /// if the check had to wait for a majority.
+    /// Resolves when the initial corruption check fails. The check can still fail after
+    /// [`Self::begin_checks`] has returned `Ok`, because it continues until a majority of the
+    /// voters agree on the data.
     pub async fn wait_for_failed_check(&self) -> InitialCheckError {
         self.wait_for_monitor(|status| status.admission == Admission::Refused).await;
         InitialCheckError::Inconsistent { member_id: self.shared.identity.member_id }
@@ -42,7 +44,8 @@ impl ActorSystem {
         self.shared.cluster_monitor.ask(MonitorMessage::PeerVersions).await
     }
 
-    /// See [`MonitorStatus::held_version`].
+    /// The lower etcd version that this member reports to its peers in place of its own version, if
+    /// any; see [`MonitorStatus::held_version`].
     pub fn held_version(&self) -> Option<EtcdVersion> {
         self.shared.monitor_status.get().held_version(self.view().cluster())
     }
@@ -53,7 +56,8 @@ impl ActorSystem {
         self.shared.hashes.of_compaction(revision)
     }
 
-    /// Whether this member is quarantined.
+    /// This member's quarantine state. A quarantined member serves no keys, because its data
+    /// differs from the majority's data.
     pub fn quarantine(&self) -> Quarantine {
         self.shared.monitor_status.get().quarantine
     }
@@ -63,6 +67,7 @@ impl ActorSystem {
         self.wait_for_monitor(|status| status.quarantine.withholds_data())
     }
 
+    /// Resolves when ClusterMonitor's status satisfies `is_reached`.
     fn wait_for_monitor(
         &self,
         is_reached: fn(&MonitorStatus) -> bool,

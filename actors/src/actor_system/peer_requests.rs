@@ -1,4 +1,4 @@
-//! Answers the questions of other members.
+//! Answers the requests that other members send outside of raft, which are called questions.
 
 use castd_proto::castdpb::{Answer, Question, answer, question};
 use futures::FutureExt;
@@ -29,7 +29,8 @@ impl QuestionHandler for ActorSystem {
                 Some(question::Question::HashKv(request)) => {
                     answer::Answer::HashKv(self.answer_hash_kv(&request).await?)
                 }
-                // PeerService answers `Info` itself. Other questions come from newer members.
+                // `Info` never arrives here, because PeerService answers it. `None` is a question
+                // of a newer castd version that this version cannot decode.
                 Some(question::Question::Info(_)) | None => return Err(Error::NotCapable),
             };
             Ok(Answer { answer: Some(answer) })
@@ -44,22 +45,26 @@ impl QuestionHandler for ActorSystem {
 
 impl ActorSystem {
     async fn answer_hash_kv(&self, request: &question::HashKv) -> Result<answer::HashKv, Error> {
-        // A quarantined member withholds its hash: an etcd that starts with the initial corruption
-        // check would exit on seeing it.
+        // A quarantined member withholds its hash, because an etcd peer would exit if it saw a
+        // different hash in its initial corruption check. There is one exception: a member that
+        // still waits for a majority answers peers that decide by majority (`counts_votes`),
+        // because they need its hash as a vote.
         let quarantine = self.quarantine();
-        let has_vote = request.counts_votes && quarantine == Quarantine::Undecided;
-        if quarantine.withholds_data() && !has_vote {
+        let is_hash_needed_as_vote = request.counts_votes && quarantine == Quarantine::Undecided;
+        if quarantine.withholds_data() && !is_hash_needed_as_vote {
             return Err(Error::Quarantined);
         }
-        // Catch up first. A member that still lacks the revision after a read index has diverged.
+        // If this member lacks the revision, catch up first. The asking peer can then treat
+        // `FutureRevision` as proof that this member has diverged, and is not just lagging.
         if request.revision > self.view().revision() {
             self.read_index().await?;
         }
-        // Revision 0 usually means the newest revision. But after a compaction at 0, a leader that
-        // runs etcd means the hash of that compaction.
-        let hashes = self.shared.hashes.compactions.get();
-        let found = match hashes.iter().find(|hash| hash.hash_revision == 0) {
-            Some(found) if request.revision == 0 => HashKv { revision: 0, ..*found },
+        // A request for revision 0 usually asks for the hash at the newest revision. But if there
+        // was a compaction at revision 0, a leader that runs etcd expects the stored hash of that
+        // compaction.
+        let compaction_hashes = self.shared.hashes.compactions.get();
+        let found = match compaction_hashes.iter().find(|hash| hash.hash_revision == 0) {
+            Some(at_zero) if request.revision == 0 => HashKv { revision: 0, ..*at_zero },
             _ => self.shared.hashes.up_to(request.revision).await?,
         };
         Ok(answer::HashKv {

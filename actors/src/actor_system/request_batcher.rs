@@ -1,11 +1,12 @@
 //! Batches the requests and replies of one network thread.
 //!
-//! Waking a task on another thread costs a system call. So the batcher, a task of the network
-//! thread, receives the replies to hundreds of calls as one message and hands them on locally.
+//! Waking a task on another thread costs a system call. So the replies to hundreds of calls cross
+//! threads as one message. The batcher, which runs on the network thread, receives that message and
+//! passes each reply to its waiting task.
 //!
 //! The batcher also makes linearizable reads cheap: all reads that arrive while a read index is
 //! pending share the next read index. If the pending read index takes long, the batcher requests
-//! the next without waiting for it.
+//! the next read index without waiting for the pending one.
 
 use std::pin::pin;
 
@@ -18,18 +19,20 @@ use crate::mvcc::{Delivery, ReplySender};
 use crate::proposer::ReadWaiter;
 use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
 
-/// The most batches of replies that may wait for the thread.
+/// Maximum number of reply batches that wait for the network thread.
 const REPLY_BATCHES_MAX: usize = 256;
-/// The most reads in the mailbox, and the most reads that wait for the next read index.
+/// Limits two queues separately: the reads in the batcher's mailbox, and the reads that the batcher
+/// has taken from the mailbox and holds for the next read index.
 const READS_MAX: usize = 16_384;
 
-/// The task; see the module's documentation.
+/// A task on a network thread that delivers replies to the thread's requests, and lets the thread's
+/// linearizable reads share read index requests.
 #[derive(Debug)]
 pub struct RequestBatcher {
     replies: Inbox<Vec<Delivery>>,
     reads: Inbox<ReadWaiter>,
     raft: Mailbox<RaftMessage>,
-    /// Reads for the next read index.
+    /// The reads for which no read index has been requested yet.
     waiting: Vec<ReadWaiter>,
 }
 
@@ -46,19 +49,19 @@ impl RequestBatcher {
         (batcher, ReplySender::new(reply_mailbox), read_mailbox)
     }
 
-    /// Runs as long as its thread.
+    /// Delivers replies and requests read indexes, for as long as the network thread runs.
     pub async fn run(mut self) {
-        let mut pending = FuturesUnordered::new();
+        let mut pending_read_indexes = FuturesUnordered::new();
         let mut requested_at = Instant::now();
-        // The timer is reset only after it has expired, so that fast answers cause no timer
-        // updates.
+        // Wakes the loop when the next read index request is due. The timer is reset only after it
+        // has expired. Most read indexes are answered before that, and so cause no timer update.
         let mut timer = pin!(sleep_until(requested_at));
         loop {
             if !self.waiting.is_empty() {
                 let now = Instant::now();
-                let due = requested_at + read_spacing(pending.len());
-                if pending.is_empty() || now >= due {
-                    pending.push(self.request_read_index());
+                let due = requested_at + read_spacing(pending_read_indexes.len());
+                if pending_read_indexes.is_empty() || now >= due {
+                    pending_read_indexes.push(self.request_read_index());
                     requested_at = now;
                 } else if timer.is_elapsed() {
                     timer.as_mut().reset(due);
@@ -73,7 +76,7 @@ impl RequestBatcher {
                 Some(reads) = self.reads.next(), if self.waiting.len() < READS_MAX => {
                     self.waiting.extend(reads);
                 }
-                Some(()) = pending.next(), if !pending.is_empty() => {}
+                Some(()) = pending_read_indexes.next(), if !pending_read_indexes.is_empty() => {}
                 () = &mut timer, if !self.waiting.is_empty() => {}
                 else => return,
             }
@@ -87,7 +90,7 @@ impl RequestBatcher {
         answer.map(move |answer| {
             let answer = answer.unwrap_or_else(Err);
             for read in reads {
-                // The client may be gone.
+                // Fails only if the client no longer waits for the read.
                 let _ = read.send(answer);
             }
         })

@@ -20,7 +20,7 @@ use crate::watch_hub::WatchHub;
 #[derive(Debug)]
 pub struct Running {
     consensus: Arbiter,
-    /// The threads of WatchHub and PeerTransport, unless they share RaftNode's thread.
+    /// The dedicated threads of WatchHub and PeerTransport. Empty if both run on RaftNode's thread.
     other_arbiters: Vec<Arbiter>,
     wal: WalHandle,
     wal_thread: JoinHandle<()>,
@@ -38,10 +38,11 @@ impl Running {
     /// Stops the actors after writing everything in the WAL's mailbox to disk.
     ///
     /// The returned checkpointer may still be writing a checkpoint. The process may end without
-    /// waiting for it, but must [`Checkpointer::stop`] it before it opens the same directory
+    /// waiting for it, but must call [`Checkpointer::stop`] before opening the same data directory
     /// again.
     pub fn stop(self) -> Checkpointer {
-        // The arbiters stop first: their actors send to the threads.
+        // Stop the arbiters first, because their actors send messages to the threads of Mvcc and
+        // WalWriter.
         self.consensus.stop();
         for arbiter in &self.other_arbiters {
             arbiter.stop();
@@ -58,21 +59,22 @@ impl Running {
     }
 }
 
-/// Starts all actors over the opened data.
+/// Creates and starts all actors, which take over the store and the log in `opened`.
 ///
 /// # Errors
-/// [`StartError`].
+/// When a thread cannot be started, raft rejects its settings, or a metric's name is already
+/// registered.
 pub fn start(
     opened: Opened,
     config: &ActorSystemConfig,
 ) -> Result<(ActorSystem, Running), StartError> {
-    let life = Incarnation::now();
-    let assembled = assemble(opened, config, &life)?;
+    let incarnation = Incarnation::now();
+    let assembled = assemble(opened, config, &incarnation)?;
     let Assembled { actors, raft_node, apply_loop, lease_manager, compactor, .. } = assembled;
     let Assembled { mvcc, wal, wal_handle, checkpoint_writer, checkpointer, .. } = assembled;
     let Assembled { cluster_monitor, peers, hub, .. } = assembled;
 
-    let runtime = Runtime { clock: life.clock, fatal: FatalReport::clone(&config.fatal) };
+    let runtime = Runtime { clock: incarnation.clock, fatal: FatalReport::clone(&config.fatal) };
     let wal_thread = runtime.spawn_on_thread("wal-writer", wal)?;
     let checkpointer = Checkpointer::run(checkpointer, checkpoint_writer, &runtime)?;
     let mvcc_thread = runtime.spawn_on_thread("mvcc", mvcc)?;
@@ -118,20 +120,20 @@ fn start_hub(
 ) -> Vec<Arbiter> {
     let HubParts { settings, edges, metrics, shards } = parts;
     let progress = config.watch_progress;
-    let mut own = Vec::new();
+    let mut own_arbiters = Vec::new();
     for (shard, inboxes) in shards.into_iter().enumerate() {
         let edges = edges.clone();
         let metrics = metrics.clone();
         let arbiter = match config.watch_threads {
             WatchThreads::Consensus => consensus.clone(),
             WatchThreads::Own(_) => {
-                own.push(named_arbiter(c"watch-hub"));
-                own[shard].handle()
+                own_arbiters.push(named_arbiter(c"watch-hub"));
+                own_arbiters[shard].handle()
             }
         };
         runtime.spawn_on_arbiter(&arbiter, move || {
             WatchHub::new(shard, settings, edges, progress, inboxes, metrics)
         });
     }
-    own
+    own_arbiters
 }

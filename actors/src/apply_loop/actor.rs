@@ -1,4 +1,5 @@
-//! The actor around [`ApplyCore`].
+//! The ApplyLoop actor, which passes committed entries to [`ApplyCore`] and sends the results to
+//! other actors.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,27 +19,28 @@ use crate::v2::V2Store;
 /// ApplyLoop's connections to other actors.
 #[derive(Debug)]
 pub struct ApplyEdges {
-    /// Applies batches of operations.
+    /// Mvcc's mailbox, for batches of operations and for snapshots.
     pub mvcc: ThreadMailbox<MvccMessage>,
-    /// Woken after a compaction.
+    /// Compactor's mailbox. ApplyLoop wakes Compactor after each compaction.
     pub compactor: Mailbox<CompactorMessage>,
-    /// Applies membership changes to raft.
+    /// RaftNode's mailbox, for committed membership changes.
     pub raft: Mailbox<RaftCompletion>,
-    /// Connects to the members.
+    /// PeerTransport's mailbox, for the list of members.
     pub peers: Mailbox<PeerMessage>,
     /// The tokens of users who have logged in.
     pub tokens: Publisher<SimpleTokens>,
-    /// The keys of the v2 API. They are published separately, so that other writes do not wake v2
-    /// watches.
+    /// The store of etcd's v2 API. It is published separately from the v3 view, so that v3 writes
+    /// do not wake v2 watches.
     pub v2: Publisher<V2Store>,
 }
 
-/// The actor; see the module's documentation.
+/// The actor that turns committed entries into operations for Mvcc, in log order.
 pub struct ApplyLoop {
     core: ApplyCore,
     edges: ApplyEdges,
     messages: Inbox<ApplyMessage>,
-    /// Separate from `messages`, which must always have room for RaftNode.
+    /// Reports that a token was used. They have their own inbox so that they cannot fill
+    /// `messages`, which must always have room for RaftNode's messages.
     token_uses: Inbox<TokenUse>,
     fatal: FatalReport,
 }
@@ -79,6 +81,7 @@ impl ApplyLoop {
         self.edges.tokens.set(Arc::new(tokens));
     }
 
+    /// Publishes the v2 store if it has changed.
     fn publish_v2(&self) {
         let v2 = &self.core.cluster().v2.0;
         if !Arc::ptr_eq(v2, &self.edges.v2.get()) {
@@ -93,13 +96,14 @@ impl ApplyLoop {
         if !plan.conf_changes.is_empty() {
             let sent =
                 self.edges.raft.try_send(RaftCompletion::ConfChanges(plan.conf_changes.clone()));
-            let full = matches!(sent, Err(SendError::Full(_)));
-            assert!(!full, "RaftNode's mailbox has room for a completion of each pending batch");
+            let is_full = matches!(sent, Err(SendError::Full(_)));
+            assert!(!is_full, "RaftNode's mailbox has room for a completion of each pending batch");
         }
     }
 
-    /// Sends the list of members to PeerTransport. If the mailbox is full, this waits for room and
-    /// reads the list only then, so that an old list never follows a newer list.
+    /// Sends the list of members to PeerTransport. If the mailbox is full, the send is postponed
+    /// until there is room. The postponed send uses the list that is current at that time, so that
+    /// PeerTransport never receives an old list after a newer list.
     fn send_members(&self, context: &mut Context<Self>) {
         if self.edges.peers.try_send(PeerMessage::Members(self.core.cluster())).is_err() {
             context.run_when_ready(self.edges.peers.clone().reserve(), |actor, _, send| {
@@ -108,6 +112,7 @@ impl ApplyLoop {
         }
     }
 
+    /// Tells the proposers that their entries are committed, and sends the batch to Mvcc.
     fn send_batch(&self, mut batch: ApplyBatch) {
         let now = Instant::now();
         for operation in &mut batch.operations {
@@ -115,16 +120,16 @@ impl ApplyLoop {
                 reply.notify_committed(now);
             }
         }
-        let compacts =
+        let has_compaction =
             batch.operations.iter().any(|op| matches!(op.kind, OperationKind::Compaction(_)));
         self.send_to_mvcc(MvccMessage::Apply(batch));
-        if compacts {
+        if has_compaction {
             self.wake_compactor();
         }
     }
 
-    /// Replaces the state with a snapshot's, and wakes Compactor: the snapshot may contain
-    /// compacted revisions that are not freed yet.
+    /// Replaces the state with the state from a snapshot. Also wakes Compactor, because the
+    /// snapshot may contain compacted revisions that are not freed yet.
     fn install(&mut self, install: Install, context: &mut Context<Self>) {
         let revocations = skipped_revocations(&self.core.cluster(), &install.state.meta().cluster);
         self.change_tokens(revocations);
@@ -144,7 +149,8 @@ impl ApplyLoop {
     }
 
     fn wake_compactor(&self) {
-        // If the mailbox is full, the queued messages wake Compactor.
+        // A full mailbox is harmless, because any message that is already queued wakes Compactor
+        // too.
         let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
     }
 }
@@ -159,12 +165,14 @@ impl Actor for ApplyLoop {
                 match message {
                     ApplyMessage::Committed(entries) => committed.push(entries),
                     ApplyMessage::Install(install) => {
+                        // Keep the log order: first apply the entries that came before the
+                        // snapshot.
                         self.apply(std::mem::take(&mut committed), context);
                         self.install(install, context);
                     }
                     ApplyMessage::RevokeTokens(index, done) => {
                         self.change_tokens(vec![TokenChange::RevokeUpTo(index)]);
-                        // The member may be stopping.
+                        // Fails only if the caller no longer waits, because the member is stopping.
                         let _ = done.send(());
                     }
                 }

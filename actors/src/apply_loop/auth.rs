@@ -16,7 +16,7 @@ use crate::framework::Error;
 use crate::log_entry::Rules;
 use crate::mvcc::Outcome;
 
-/// Whether [`apply`] applies the operation.
+/// Whether the operation is a login or changes the auth state. [`apply`] handles these operations.
 pub(super) fn is_auth_operation(op: &Op) -> bool {
     matches!(op, Op::Authenticate(_)) || needs_admin(op)
 }
@@ -39,8 +39,11 @@ fn needs_admin(op: &Op) -> bool {
     )
 }
 
-/// The token revocations that this member misses because it installs a snapshot instead of applying
-/// the log. All other tokens stay valid, because an open watch stream cannot renew its token.
+/// The token revocations that the log entries between `old` and `new` would have caused. A member
+/// that installs a snapshot never applies those entries, so the revocations are derived from the
+/// two states.
+///
+/// Revoking all tokens instead would break open watch streams, which cannot switch to a new token.
 pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec<TokenChange> {
     if !new.auth.is_enabled() {
         return vec![TokenChange::Clear];
@@ -48,15 +51,18 @@ pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec
     let mut changes = Vec::new();
     for name in old.auth.user_names() {
         let old_hash = old.auth.user(name).map(|user| &user.password_hash);
-        if old_hash != new.auth.user(name).map(|user| &user.password_hash) {
+        let new_hash = new.auth.user(name).map(|user| &user.password_hash);
+        // The hashes differ if the password was changed, or the user was deleted.
+        if old_hash != new_hash {
             changes.push(TokenChange::Revoke { username: name.clone() });
         }
     }
     changes
 }
 
-/// Applies an operation that `username` has requested, from the log entry at `index`. Deleting a
-/// user or changing a password revokes the tokens of that user.
+/// Applies the auth operation in the log entry at `index`, which `username` has requested. Appends
+/// the resulting changes of simple tokens to `token_changes`. Deleting a user or changing a
+/// password revokes the tokens of that user.
 pub(super) fn apply(
     cluster: &mut Arc<ClusterState>,
     op: Op,
@@ -64,17 +70,17 @@ pub(super) fn apply(
     rules: Rules,
     username: &str,
     access: &Access,
-    tokens: &mut Vec<TokenChange>,
+    token_changes: &mut Vec<TokenChange>,
 ) -> Result<Outcome, Error> {
     if needs_admin(&op) {
         access.check_admin()?;
     }
     if let Op::Authenticate(login) = op {
         cluster.auth.authenticate(&login.name)?;
-        // The token ends with the entry's index, so that a member that has not applied the entry
-        // yet can wait for it.
+        // The token ends with the index of this entry. A member that receives the token before it
+        // has applied the login thus knows which entry to wait for.
         let token = Secret::from(format!("{}.{index}", login.simple_token));
-        tokens.push(TokenChange::Assign { token: token.clone(), username: login.name });
+        token_changes.push(TokenChange::Assign { token: token.clone(), username: login.name });
         return Ok(Outcome::Authenticate(token));
     }
     let state = &mut Arc::make_mut(cluster).auth;
@@ -83,16 +89,16 @@ pub(super) fn apply(
         Op::AuthEnable(_) => state.enable()?,
         Op::AuthDisable(_) => {
             state.disable();
-            tokens.push(TokenChange::Clear);
+            token_changes.push(TokenChange::Clear);
         }
         Op::AuthUserAdd(request) => state.add_user(request)?,
         Op::AuthUserDelete(request) => {
             state.delete_user(&request.name)?;
-            tokens.push(TokenChange::Revoke { username: request.name.clone() });
+            token_changes.push(TokenChange::Revoke { username: request.name.clone() });
         }
         Op::AuthUserChangePassword(request) => {
             state.change_password(request)?;
-            tokens.push(TokenChange::Revoke { username: request.name.clone() });
+            token_changes.push(TokenChange::Revoke { username: request.name.clone() });
         }
         Op::AuthUserGrantRole(request) => state.grant_role(&request.user, &request.role)?,
         Op::AuthUserRevokeRole(request) => state.revoke_role(&request.name, &request.role)?,
@@ -102,13 +108,15 @@ pub(super) fn apply(
         Op::AuthRoleRevokePermission(request) => state.revoke_permission(request)?,
         _ => {}
     }
-    if before != (state.is_enabled(), state.revision()) {
+    let has_changed = before != (state.is_enabled(), state.revision());
+    if has_changed {
         log_change(&op, username);
     }
     Ok(Outcome::Done)
 }
 
-/// Logs a change with etcd's messages and fields, and adds the user who has requested it.
+/// Logs a change of the auth state with etcd's messages and fields. The additional field
+/// `changed-by` names the user who requested the change.
 fn log_change(op: &Op, by: &str) {
     match op {
         Op::AuthEnable(_) => info!({ "changed-by" = by }, "enabled authentication"),

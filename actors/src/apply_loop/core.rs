@@ -16,15 +16,16 @@ use crate::mixed::{PeerRules, remove_outer_ranges};
 use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
 use crate::{LogIndex, MemberId, Term};
 
-/// The effects of committed entries.
+/// Everything that ApplyLoop must send or publish as the result of a batch of committed entries.
 #[derive(Debug)]
 pub struct Plan {
     /// Operations for Mvcc.
     pub batch: ApplyBatch,
-    /// The batch's membership changes for RaftNode, in order, to be sent before the batch. A
-    /// refused change has `node_id` 0.
+    /// The membership changes for RaftNode, in log order. They must be sent before `batch` is sent
+    /// to Mvcc. A refused change has `node_id` 0.
     pub conf_changes: Vec<ConfChange>,
-    /// Whether PeerTransport needs the new list of members: members or peer URLs changed.
+    /// Whether the members or their peer URLs have changed. If so, PeerTransport needs the new list
+    /// of members.
     pub members_changed: bool,
     /// Changes of the simple tokens. They must be applied before the batch is sent.
     pub token_changes: Vec<TokenChange>,
@@ -42,7 +43,7 @@ impl ApplyCore {
         Self { cluster: Arc::new(cluster) }
     }
 
-    /// Members, alarms and version after the last entry.
+    /// The cluster's state (members, alarms, version, users) after the last applied entry.
     pub fn cluster(&self) -> Arc<ClusterState> {
         Arc::clone(&self.cluster)
     }
@@ -78,6 +79,7 @@ impl ApplyCore {
                 plan.batch.operations.push(Operation { name, kind, access, reply });
             }
         }
+        // A deliberate bug, which tests inject to prove that they detect it.
         if has_several_batches
             && is_injected(InjectedFault::AppliedOutOfOrder)
             && plan.batch.operations.len() > 1
@@ -109,12 +111,15 @@ impl ApplyCore {
         let index = LogIndex::new(entry.index);
         let (header, mut op) = decode_request(entry.data).map_err(|error| error.to_string())?;
         let rules = Rules::of(&header);
+        // Adapt the transaction so that castd gets the same result as members that run etcd.
         if let Op::Txn(txn) = &mut op {
             rules.translate_txn(txn);
             if rules == Rules::Etcd {
                 remove_outer_ranges(txn, &self.cluster);
             }
         }
+        // castd replicates its `PeerRules` in a range request for a reserved key, which etcd
+        // ignores. Such a request counts only if castd has proposed it.
         if rules == Rules::Castd
             && let Some(peer_rules) = PeerRules::from_op(&op)
         {
@@ -126,7 +131,7 @@ impl ApplyCore {
             Arc::make_mut(&mut self.cluster).set_peer_rules(peer_rules);
         }
         let name = operation_name(&op);
-        // Most entries have no username, and `Arc::default` does not allocate.
+        // Avoid an allocation for the common empty username: `Arc::default` does not allocate.
         let username =
             if header.username.is_empty() { Arc::default() } else { header.username.into() };
         let caller = Caller { username, revision: header.auth_revision };
@@ -148,6 +153,8 @@ impl ApplyCore {
         Ok(Some((name, kind, access)))
     }
 
+    /// Applies an operation that changes the cluster's state, and returns its outcome as `Decided`.
+    /// An operation on keys or leases is only converted, for Mvcc to apply.
     fn apply_operation(&mut self, op: Op) -> OperationKind {
         if let Some(error) = self.check_alarms(&op) {
             return OperationKind::Decided(Err(error));
@@ -172,6 +179,7 @@ impl ApplyCore {
                     member.name = attributes.name;
                     member.client_urls = attributes.client_urls;
                 }
+                // The index of the v2 API counts this as one change.
                 cluster.record_in_v2(1);
                 OperationKind::Decided(Ok(Outcome::Done))
             }
@@ -188,6 +196,7 @@ impl ApplyCore {
                 {
                     tracing::info!({ "target-version" = %target }, "The server is ready to downgrade");
                 }
+                // The index of the v2 API counts this as one change.
                 cluster.record_in_v2(1);
                 OperationKind::Decided(Ok(Outcome::Done))
             }
@@ -218,7 +227,7 @@ impl ApplyCore {
         }
     }
 
-    /// The error of an active alarm that forbids the operation.
+    /// Returns an error if an active alarm forbids the operation.
     fn check_alarms(&self, op: &Op) -> Option<Error> {
         if self.cluster.enforces_alarm(AlarmType::Corrupt) && touches_keys(op) {
             return Some(Error::Corrupt);
@@ -238,6 +247,7 @@ impl ApplyCore {
     /// disarmed.
     fn alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let alarm = Alarm { kind: request.alarm, member_id: MemberId::new(request.member_id) };
+        // `AlarmType::None` means all types for `Get`, and makes `Activate` do nothing.
         let has_type = request.alarm != AlarmType::None as i32;
         let mut alarms = Vec::new();
         match request.action() {
@@ -340,7 +350,8 @@ mod tests {
         entry_of("", index, op)
     }
 
-    /// An entry that the user has proposed at the highest auth revision.
+    /// An entry that `username` has proposed. Its auth revision is `u64::MAX`, so that it is never
+    /// outdated.
     fn entry_of(username: &str, index: u64, op: Op) -> CommittedEntry {
         let username = username.to_owned();
         let auth_revision = u64::MAX;
@@ -492,7 +503,7 @@ mod tests {
         assert_eq!(core.cluster().members[&MemberId::new(1)].name, "n");
     }
 
-    /// A cluster with auth and the users root and alice.
+    /// A cluster in which authentication is enabled, with the users root and alice.
     fn core_with_auth() -> ApplyCore {
         let mut core = core();
         let add = |name: &str| AuthUserAddRequest { name: name.to_owned(), ..Default::default() };

@@ -8,12 +8,13 @@ use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::{conf_change, decode_member_change};
 use crate::mvcc::OperationName;
 
-/// An applied or refused change.
+/// The result of a committed membership change, which was either applied or refused.
 #[derive(Debug)]
 pub(super) struct AppliedChange {
     /// The operation's name, for metrics.
     pub name: OperationName,
-    /// The change for raft. Its `node_id` is 0 if the change was refused, or only updates URLs.
+    /// The change to pass to raft. If the change was refused or only updates peer URLs, its
+    /// `node_id` is 0, which makes raft leave its configuration as it is.
     pub conf_change: ConfChange,
     /// The answer to the proposer.
     pub outcome: Result<(), Error>,
@@ -22,7 +23,7 @@ pub(super) struct AppliedChange {
 /// Applies the membership change in `entry`.
 ///
 /// # Errors
-/// When the entry is invalid.
+/// When the entry cannot be decoded, or is a joint membership change.
 pub(super) fn apply_change(
     cluster: &mut ClusterState,
     entry: &Entry,
@@ -45,10 +46,14 @@ pub(super) fn apply_change(
         MemberChange::Remove { .. } => OperationName::ClusterMemberRemove,
         MemberChange::Update { .. } => OperationName::ClusterMemberUpdate,
     };
+    // The proposal id is 0, because no proposer waits for this copy of the change.
     let mut conf_change = conf_change(0, &change);
-    if outcome.is_err() || matches!(change, MemberChange::Update { .. }) {
+    let keeps_raft_configuration =
+        outcome.is_err() || matches!(change, MemberChange::Update { .. });
+    if keeps_raft_configuration {
         conf_change.node_id = raft::INVALID_ID;
     }
+    // A deliberate bug, which tests inject to prove that they detect it.
     if conf_change.change_type() == ConfChangeType::AddLearnerNode
         && is_injected(InjectedFault::LearnerInQuorum)
     {

@@ -1,12 +1,14 @@
 //! ApplyLoop: turns committed entries into operations, in log order.
 //!
-//! Owns the cluster's state (members, alarms, version, users), which decides what an entry does,
-//! and the simple tokens. Receives committed entries from RaftNode, and uses of tokens from the
-//! services. Sends membership changes to RaftNode and PeerTransport, then the batch of operations
-//! to Mvcc, and then notifies Compactor of compactions.
+//! Owns the cluster's state (members, alarms, version, users) and the simple tokens. The cluster's
+//! state decides the effect of an entry: for example, an alarm makes a put fail. Receives committed
+//! entries from RaftNode. Receives reports from the network services that a token was used. Sends,
+//! in this order: membership changes to RaftNode and PeerTransport, the batch of operations to
+//! Mvcc, and notice of compactions to Compactor.
 //!
-//! Never answers a client. Even the outcomes that ApplyLoop decides go through Mvcc, so that
-//! clients are answered in log order, and after the view has the change.
+//! Never answers a client. Even when ApplyLoop has decided an operation's outcome itself, Mvcc
+//! sends the answer. Clients are thus answered in log order, and only after readers can see the
+//! change.
 
 mod actor;
 mod auth;
@@ -29,9 +31,10 @@ use crate::{LogIndex, Term};
 pub enum ApplyMessage {
     /// Apply these entries.
     Committed(Committed),
-    /// Replace the whole state with a snapshot's.
+    /// Replace the whole state with the state from a snapshot.
     Install(Install),
-    /// Revoke the tokens of all logins up to this log index on this member, and then reply.
+    /// On this member only, revoke the tokens whose login entry is at or before this log index.
+    /// Then reply.
     RevokeTokens(LogIndex, tokio::sync::oneshot::Sender<()>),
 }
 
@@ -53,7 +56,7 @@ pub struct Committed {
     pub entries: Vec<CommittedEntry>,
 }
 
-/// A committed entry and the reply to its proposer.
+/// A committed entry, with the channel on which its proposer waits for the outcome.
 #[derive(Debug)]
 pub struct CommittedEntry {
     /// The entry.

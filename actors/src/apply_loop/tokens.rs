@@ -1,13 +1,15 @@
 //! Simple tokens, which identify the users that have logged in. The users themselves are in
 //! [`castd_storage::auth`].
 //!
-//! Each member assigns and revokes tokens when it applies the log entries of logins and of changed
-//! users, so a token is valid on all members. Expiry is not replicated: using a token renews it
-//! only on the member that serves the request. Requests only read the table, and report a
-//! [`TokenUse`] to ApplyLoop when the recorded use has become too old.
+//! A token is valid on all members, because each member assigns the token when it applies the
+//! login's log entry. Likewise, each member revokes tokens when it applies a change of their user.
 //!
-//! After a restart, a member drops the replayed tokens that may have expired meanwhile. Clients
-//! then log in again.
+//! Expiry is not replicated: using a token renews it only on the member that serves the request.
+//! Only ApplyLoop changes the table of tokens. A request renews its token by sending a [`TokenUse`]
+//! to ApplyLoop, and does so only if the token's recorded last use is too old.
+//!
+//! After a restart, replaying the log assigns old tokens again. The member then revokes the tokens
+//! that may have expired in the meantime, and their clients log in again.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,12 +22,15 @@ use castd_storage::auth::Secret;
 use crate::LogIndex;
 use crate::framework::Clock;
 
-/// Number of shards in the table of tokens. A login copies only one shard, and the list of shards.
+/// Number of shards in the table of tokens. The table is copied on write, and with shards a login
+/// copies only the list of shards and one shard, instead of all tokens.
 const SHARDS: usize = 512;
 
-/// A use of a token is reported once the recorded use is this old, or a tenth of the TTL if that is
-/// less. A token stays valid this much longer than its TTL, so it never expires early. etcd has the
-/// same precision.
+/// The precision of a token's recorded last use. A request reports its use of a token only if the
+/// recorded use is at least this old. For short TTLs, the precision is a tenth of the TTL instead.
+///
+/// Because the last use may be unreported, a token stays valid for its TTL plus the precision, and
+/// so never expires early. etcd has the same precision.
 const USE_PRECISION_MS: u64 = 1000;
 
 /// Reports that a request has used a token.
@@ -41,7 +46,8 @@ impl fmt::Debug for TokenUse {
     }
 }
 
-/// A change of the tokens. All except `Use` and `RevokeUpTo` come from the log, in its order.
+/// A change to the table of tokens. `Use` and `RevokeUpTo` are local to this member. The other
+/// changes result from log entries, and are applied in log order.
 #[derive(Debug)]
 pub enum TokenChange {
     /// Restarts the TTL of a token, unless the token was removed meanwhile.
@@ -58,7 +64,7 @@ pub enum TokenChange {
         /// The user.
         username: String,
     },
-    /// Revokes the tokens of all logins up to this log index.
+    /// Revokes the tokens whose login entry is at or before this log index.
     RevokeUpTo(LogIndex),
     /// Revokes all tokens.
     Clear,
@@ -67,7 +73,8 @@ pub enum TokenChange {
 /// Splits a token into its random part and the log index at its end.
 pub fn split_token(token: &str) -> Option<(&str, LogIndex)> {
     let (random, index) = token.rsplit_once('.')?;
-    // With JWTs, etcd writes a login without a random part to the log.
+    // An etcd that issues JWTs instead of simple tokens logs its logins with an empty random part.
+    // Such a login yields no simple token.
     if random.is_empty() {
         return None;
     }
@@ -81,7 +88,8 @@ pub struct SimpleTokens {
     shards: Vec<Arc<Shard>>,
     /// How long a token is valid after its recorded use.
     lifetime_ms: u64,
-    /// See [`USE_PRECISION_MS`].
+    /// A use of a token is reported only if the recorded use is at least this old; see
+    /// [`USE_PRECISION_MS`].
     precision_ms: u64,
     clock: Clock,
 }
@@ -120,16 +128,17 @@ impl SimpleTokens {
         self.check(token).map(|(username, _)| username)
     }
 
-    /// The user to whom the token belongs, if the token is valid. Also returns a report for
-    /// ApplyLoop if the recorded use is too old.
+    /// The user to whom the token belongs, if the token is valid. If the token's recorded last use
+    /// is too old, also returns a [`TokenUse`], which the caller sends to ApplyLoop to renew the
+    /// token.
     pub(crate) fn check(&self, token: &str) -> Option<(Arc<str>, Option<TokenUse>)> {
         let now_ms = self.clock.now_ms();
         let (random, index) = split_token(token)?;
-        let (random, token) = self.shards[shard_of(random)].get_key_value(random)?;
-        let unused_ms = now_ms.saturating_sub(token.used_ms);
-        // A token from castd ends with the index of the login's entry. A token from etcd ends with
-        // the index before it.
-        let has_login_index = index <= token.index && token.index.entries_since(index) <= 1;
+        let (random, stored) = self.shards[shard_of(random)].get_key_value(random)?;
+        let unused_ms = now_ms.saturating_sub(stored.used_ms);
+        // A token that castd has issued ends with the index of the login's entry. A token that etcd
+        // has issued ends with that index minus one. Both are accepted.
+        let has_login_index = index <= stored.index && stored.index.entries_since(index) <= 1;
         if !has_login_index || unused_ms >= self.lifetime_ms {
             return None;
         }
@@ -138,7 +147,7 @@ impl SimpleTokens {
         } else {
             None
         };
-        Some((Arc::clone(&token.username), report))
+        Some((Arc::clone(&stored.username), report))
     }
 
     /// Applies a change to the table.
@@ -154,6 +163,7 @@ impl SimpleTokens {
                 let now_ms = self.clock.now_ms();
                 let lifetime_ms = self.lifetime_ms;
                 let shard = self.shard_mut(random);
+                // Use the occasion to remove the expired tokens of this shard.
                 shard.retain(|_, token| now_ms.saturating_sub(token.used_ms) < lifetime_ms);
                 let token = Token { username: username.into(), index, used_ms: now_ms };
                 shard.insert(random.into(), token);

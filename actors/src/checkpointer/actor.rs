@@ -10,14 +10,15 @@ use crate::framework::{
     Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
 
-/// How often the checkpointer closes removed files while it writes no checkpoint.
+/// How often an idle checkpointer closes deleted files that are no longer read. Closing them frees
+/// their disk space.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The running thread. The process may end without waiting for it: an unfinished checkpoint only
-/// leaves files behind, which a restart removes.
+/// The checkpointer's running thread. The process may end without waiting for the thread, because
+/// an unfinished checkpoint only leaves files behind, which a restart removes.
 #[derive(Debug)]
 pub struct Checkpointer {
-    link: CheckpointerHandle,
+    handle: CheckpointerHandle,
     thread: JoinHandle<()>,
 }
 
@@ -33,19 +34,20 @@ impl Checkpointer {
     /// # Errors
     /// When the thread cannot be started.
     pub fn run(
-        link: CheckpointerHandle,
+        handle: CheckpointerHandle,
         writer: CheckpointWriter,
         runtime: &Runtime,
     ) -> io::Result<Self> {
-        Ok(Self { link, thread: runtime.spawn_on_thread("checkpointer", writer)? })
+        Ok(Self { handle, thread: runtime.spawn_on_thread("checkpointer", writer)? })
     }
 
-    /// Sends `Stop` and waits until all checkpoints requested before are written.
+    /// Stops the thread, and waits until it has written all checkpoints that were already
+    /// requested.
     ///
     /// # Errors
     /// When the thread panicked.
     pub fn stop(self) -> std::thread::Result<()> {
-        self.link.messages.send_blocking(CheckpointMessage::Stop);
+        self.handle.messages.send_blocking(CheckpointMessage::Stop);
         self.thread.join()
     }
 }
@@ -54,7 +56,8 @@ impl CheckpointerHandle {
     /// Requests a checkpoint without blocking.
     ///
     /// # Errors
-    /// [`SendError`] with the job when the mailbox is full or the checkpointer has stopped.
+    /// When the mailbox is full or the checkpointer has stopped. The [`SendError`] returns the job
+    /// to the caller.
     pub fn try_write(&self, job: CheckpointJob) -> Result<(), SendError<CheckpointJob>> {
         let job_of = |message| match message {
             CheckpointMessage::Write(job) => job,
@@ -67,8 +70,8 @@ impl CheckpointerHandle {
     }
 }
 
-/// Creates the actor and its mailbox in `mailboxes`. One request may wait while a checkpoint is
-/// written.
+/// Creates the actor, and registers its mailbox in `mailboxes`. The mailbox has room for one
+/// request, which waits while the previous checkpoint is being written.
 #[must_use]
 pub fn checkpoint_writer(
     store: Box<dyn CheckpointStore>,
@@ -81,7 +84,8 @@ pub fn checkpoint_writer(
     (CheckpointerHandle { messages }, checkpoint_writer)
 }
 
-/// The actor. It stops after `Stop`, or after the first checkpoint that fails.
+/// The actor that writes checkpoints. It stops after the message `Stop`, or after the first
+/// checkpoint that fails.
 pub struct CheckpointWriter {
     store: Box<dyn CheckpointStore>,
     events: Box<dyn CheckpointEvents>,
@@ -118,7 +122,8 @@ impl Actor for CheckpointWriter {
                 self.metrics.add_failure();
                 let applied_index = job.applied_index.get();
                 tracing::error!(%error, applied_index, "failed to write checkpoint");
-                // A failed fsync must not be retried.
+                // Stop instead of retrying. After a failed fsync the kernel may have dropped the
+                // data, and a second fsync could still report success.
                 context.stop();
                 self.events.failed(error);
             }
@@ -156,8 +161,8 @@ mod tests {
         }
     }
 
-    /// Reports each checkpoint to the test, and finishes it when the test says so. The checkpoint
-    /// at index 13 fails.
+    /// A fake store that tells the test when a checkpoint starts, and blocks until the test lets
+    /// the checkpoint finish. The checkpoint at index 13 fails.
     struct GatedStore {
         started: Sender<u64>,
         finish: Receiver<()>,
@@ -193,7 +198,7 @@ mod tests {
         }
     }
 
-    /// Applied index or error of each checkpoint.
+    /// Forwards the result of each checkpoint to the test: the applied index, or the error text.
     struct Events(Sender<Result<u64, String>>);
 
     impl CheckpointEvents for Events {
@@ -220,13 +225,14 @@ mod tests {
         let (report, events) = bounded(8);
         let registry = Registry::new();
         let mailboxes = MailboxRegistry::default();
-        let (link, checkpoint_writer) = checkpoint_writer(
+        let (handle, checkpoint_writer) = checkpoint_writer(
             Box::new(GatedStore { started: start, finish: finished }),
             Box::new(Events(report)),
             CheckpointMetrics::register(&registry).unwrap(),
             &mailboxes,
         );
-        let checkpointer = Checkpointer::run(link, checkpoint_writer, &Runtime::default()).unwrap();
+        let checkpointer =
+            Checkpointer::run(handle, checkpoint_writer, &Runtime::default()).unwrap();
         World { checkpointer, started, finish, events, registry, mailboxes }
     }
 
@@ -239,11 +245,11 @@ mod tests {
     #[test]
     fn checkpointer_queues_one_request_and_rejects_the_next() {
         let world = world();
-        let link = world.checkpointer.link.clone();
-        link.try_write(job(1)).unwrap();
+        let handle = world.checkpointer.handle.clone();
+        handle.try_write(job(1)).unwrap();
         assert_eq!(world.started.recv(), Ok(1));
-        link.try_write(job(2)).unwrap();
-        let rejected = link.try_write(job(3)).unwrap_err();
+        handle.try_write(job(2)).unwrap();
+        let rejected = handle.try_write(job(3)).unwrap_err();
         assert!(matches!(rejected, SendError::Full(job) if job.applied_index.get() == 3));
         let mailbox = &world.mailboxes.all()[0];
         assert_eq!((mailbox.name.as_str(), mailbox.capacity), ("checkpointer", 1));
@@ -252,7 +258,7 @@ mod tests {
         world.finish.send(()).unwrap();
         assert_eq!((world.events.recv().unwrap(), world.events.recv().unwrap()), (Ok(1), Ok(2)));
         world.checkpointer.stop().unwrap();
-        assert!(matches!(link.try_write(job(4)), Err(SendError::Closed(_))));
+        assert!(matches!(handle.try_write(job(4)), Err(SendError::Closed(_))));
         assert!((counter(&world.registry, "castd_checkpoints_written_total") - 2.0).abs() < 0.1);
         let written = counter(&world.registry, "castd_checkpoint_bytes_written_total");
         assert!((written - 200.0).abs() < 0.1);
@@ -261,12 +267,12 @@ mod tests {
     #[test]
     fn checkpointer_reports_failure_and_stops() {
         let world = world();
-        let link = world.checkpointer.link.clone();
-        link.try_write(job(13)).unwrap();
+        let handle = world.checkpointer.handle.clone();
+        handle.try_write(job(13)).unwrap();
         world.finish.send(()).unwrap();
         assert_eq!(world.events.recv().unwrap(), Err("checkpoint: test".to_owned()));
         world.checkpointer.stop().unwrap();
-        assert!(matches!(link.try_write(job(14)), Err(SendError::Closed(_))));
+        assert!(matches!(handle.try_write(job(14)), Err(SendError::Closed(_))));
         assert!((counter(&world.registry, "castd_checkpoint_failures_total") - 1.0).abs() < 0.1);
     }
 }

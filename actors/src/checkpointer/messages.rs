@@ -7,11 +7,12 @@ use super::{CheckpointJob, CheckpointWritten, StoreError};
 pub enum CheckpointMessage {
     /// Write a checkpoint.
     Write(CheckpointJob),
-    /// End the thread after all earlier messages.
+    /// End the thread, after all earlier messages have been handled.
     Stop,
 }
 
-/// Receives the checkpointer's reports, on the checkpointer's thread. Must not block.
+/// Receives the checkpointer's reports. The methods run on the checkpointer's thread, and must not
+/// block.
 pub trait CheckpointEvents: Send {
     /// A checkpoint is durable, or was abandoned because the disk had no room.
     fn written(&mut self, checkpoint: CheckpointWritten);

@@ -4,7 +4,7 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry, expon
 
 use super::CheckpointWritten;
 
-/// The checkpointer's metrics; clones share them.
+/// The checkpointer's metrics; all clones update the same metrics.
 #[derive(Clone, Debug)]
 pub struct CheckpointMetrics {
     write_seconds: Histogram,

@@ -1,11 +1,11 @@
 //! Checkpointer: writes checkpoints of the state to disk, so that the raft log before them can be
 //! released.
 //!
-//! **Owns** the directory `member/snap`, with a [`CheckpointStore`]. **Receives**
-//! [`CheckpointJob`]s: an immutable view of the state at one applied index. **Sends**
-//! [`CheckpointWritten`] when the checkpoint is durable and was read back, or the [`StoreError`]
-//! that made the checkpoint fail. **Never** serves reads. [`castd_storage::checkpoint`] describes
-//! the files.
+//! **Owns** the directory `member/snap`, which it writes through a [`CheckpointStore`].
+//! **Receives** [`CheckpointJob`]s, each with an immutable view of the state at one applied index.
+//! **Sends** [`CheckpointWritten`] once the checkpoint is durable and has been verified by reading
+//! it back. If the checkpoint fails, it sends the [`StoreError`] instead. **Never** serves reads.
+//! [`castd_storage::checkpoint`] describes the files.
 
 mod actor;
 mod messages;

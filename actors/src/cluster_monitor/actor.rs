@@ -1,4 +1,5 @@
-//! The actor around [`Schedule`] and [`Divergence`].
+//! The ClusterMonitor actor, which runs the checks when [`Schedule`] says that they are due, and
+//! passes the compared hashes to [`Divergence`].
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,7 +27,8 @@ use crate::raft_node::{RaftMessage, RaftStatus};
 /// The interval of ticks, and so the precision of ClusterMonitor's pauses and timeouts.
 pub const TICK: Duration = Duration::from_millis(100);
 
-/// Pause before a comparison that has shown a new difference is repeated.
+/// A comparison that finds a new difference is repeated after this delay, to confirm the
+/// difference.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
 /// ClusterMonitor's connections to other actors.
@@ -36,11 +38,12 @@ pub struct MonitorEdges {
     pub member_id: MemberId,
     /// The etcd version that this castd implements.
     pub own_version: Option<Version>,
-    /// Proposes versions, alarms and rules.
+    /// Proposes the cluster version, alarms, and the rules for peers that run etcd.
     pub proposer: Proposer,
-    /// RaftNode's mailbox. RaftNode must know whether this member may lead and send snapshots.
+    /// RaftNode's mailbox, for changes of the quarantine. A quarantined member avoids leading and
+    /// sends no snapshots.
     pub raft_requests: Mailbox<RaftMessage>,
-    /// Sends questions to the peers.
+    /// PeerTransport's mailbox, for requests for the peers' versions and hashes.
     pub transport: Mailbox<PeerMessage>,
     /// The newest view, and the hashes of compactions.
     pub hashes: StoreHashes,
@@ -68,7 +71,7 @@ struct Participants {
     connected: BTreeSet<MemberId>,
 }
 
-/// The actor; see the module's documentation.
+/// The actor that compares this member's version and store with its peers.
 pub struct ClusterMonitor {
     schedule: Schedule,
     divergence: Divergence,
@@ -80,7 +83,7 @@ pub struct ClusterMonitor {
     admission: Admission,
     /// The members and the connected peers when the last divergence check began.
     compared_among: Participants,
-    /// The last value that was sent to RaftNode with `SetQuarantined`.
+    /// The last value that was sent to RaftNode in a `SetQuarantined` message.
     sent_quarantined: bool,
     quarantine_dir: Option<PathBuf>,
     edges: MonitorEdges,
@@ -167,7 +170,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// Runs the steps of a check, and then passes their result to `then`.
+    /// Runs `steps` in the background, on a clone of [`Checks`]. When the steps have finished,
+    /// calls `then` on the actor with their result.
     fn spawn<T: 'static>(
         &self,
         context: &mut Context<Self>,
@@ -178,33 +182,36 @@ impl ClusterMonitor {
         context.run_when_ready(async move { steps(checks).await }, then);
     }
 
-    /// Runs the checks that precede the first client, and then starts the periodic checks.
+    /// Runs the checks that must pass before clients are served, and then starts the periodic
+    /// checks.
     fn begin(&mut self, checks_hashes: bool, context: &mut Context<Self>) {
         assert!(!self.has_caught_up, "the checks begin once");
         self.has_caught_up = true;
         self.publish();
-        let checks_hashes = checks_hashes && self.divergence.begin_initial_check();
-        if checks_hashes {
+        let runs_initial_check = checks_hashes && self.divergence.begin_initial_check();
+        if runs_initial_check {
             let id = self.edges.member_id.to_string();
             tracing::info!({ "local-member-id" = id }, "starting initial corruption check");
         }
         let is_alone = self.edges.raft.get().is_leader && self.checks.peers.ids().is_empty();
         let first_checks = async move |checks: Checks| {
             if is_alone {
-                // No other member has to be asked, so the first client can already see the version.
+                // Without peers to ask, this takes no time. Set the cluster version now, so that
+                // even the first client sees it.
                 checks.update_cluster_version().await;
             }
             checks.update_peer_rules().await;
         };
         self.spawn(context, first_checks, move |monitor, context, ()| {
             monitor.check_divergence(context, move |monitor, context| {
-                if checks_hashes && monitor.divergence.quarantine() == Quarantine::None {
+                if runs_initial_check && monitor.divergence.quarantine() == Quarantine::None {
                     tracing::info!("initial corruption checking passed; no corruption");
                 }
                 monitor.log_enabled_checks();
                 monitor.schedule.begin(monitor.now_ms(), monitor.view().db_size());
                 monitor.admission = Admission::Granted;
-                // Starts the first checks now: a new cluster has no version until they have run.
+                // Start the periodic checks without waiting for the next tick, because a new
+                // cluster has no cluster version until they have run.
                 monitor.tick(context);
             });
         });
@@ -218,8 +225,10 @@ impl ClusterMonitor {
 
     fn start_check(&mut self, check: Check, context: &mut Context<Self>) {
         let is_leader = self.edges.raft.get().is_leader;
+        // A quarantined leader raises no CORRUPT alarm for a peer, since its own data is suspect.
         let may_accuse_peers = is_leader && !self.divergence.quarantine().withholds_data();
-        // The timeout for the peers' hashes is the check's interval.
+        // The peers have one interval of the check to answer with their hashes. (The store size, 0
+        // here, does not affect the checks that use this timeout.)
         let timeout = self.schedule.pause(check, 0).unwrap_or_default();
         let finish = move |monitor: &mut Self, _: &mut Context<Self>, ()| monitor.finish(check);
         match check {
@@ -242,6 +251,7 @@ impl ClusterMonitor {
                 self.check_divergence(context, move |monitor, _| monitor.finish(check))
             }
             Check::PeerRules => self.check_peer_rules(context),
+            // This member may not run these checks now, so only schedule their next run.
             Check::ClusterVersion
             | Check::Downgrade
             | Check::NewestHashes
@@ -249,6 +259,7 @@ impl ClusterMonitor {
         }
     }
 
+    /// Schedules the next run of a check that has ended or was skipped.
     fn finish(&mut self, check: Check) {
         self.schedule.finish(check, self.now_ms(), self.view().db_size());
     }
@@ -269,6 +280,8 @@ impl ClusterMonitor {
         });
     }
 
+    /// Logs new warnings about peers that run etcd, and proposes new rules for these peers if the
+    /// current rules no longer fit.
     fn check_peer_rules(&mut self, context: &mut Context<Self>) {
         let view = self.view();
         let peers = self.edges.peers.get();
@@ -281,12 +294,12 @@ impl ClusterMonitor {
         self.spawn(context, update, |monitor, _, ()| monitor.finish(Check::PeerRules));
     }
 
-    /// Ticks whenever a peer connects or leaves, so that the rules for a peer that runs etcd are
-    /// proposed without delay.
-    fn follow_peers(&mut self, context: &mut Context<Self>) {
+    /// Runs an extra tick whenever the status of the peers changes. When a peer that runs etcd
+    /// connects or leaves, the matching `PeerRules` are thus proposed without delay.
+    fn tick_on_peer_changes(&mut self, context: &mut Context<Self>) {
         let mut peers = self.edges.peers.subscribe();
         context.run_when_ready(async move { peers.changed().await }, |monitor, context, _| {
-            monitor.follow_peers(context);
+            monitor.tick_on_peer_changes(context);
             monitor.tick(context);
         });
     }
@@ -296,19 +309,21 @@ impl ClusterMonitor {
         Participants { members: self.view().cluster().conf_state(), connected }
     }
 
-    /// Whether the members have changed since the last divergence check, or a peer has connected
-    /// that may complete a majority.
+    /// Whether the last divergence check should be repeated at once. That is the case if the
+    /// membership has changed since. It is also the case if that check found no majority and
+    /// another peer has connected since.
     fn is_comparison_outdated(&self) -> bool {
         let now = self.participants();
         let before = &self.compared_among;
         if now.members != before.members {
             return true;
         }
-        self.schedule.is_retrying() && !now.connected.is_subset(&before.connected)
+        let has_new_peer = || !now.connected.is_subset(&before.connected);
+        self.schedule.is_retrying() && has_new_peer()
     }
 
-    /// Compares this member's store with the stores of its peers, if they may differ. Then calls
-    /// `then`, unless the member must exit.
+    /// Compares this member's store with the stores of its peers, if there is a reason to suspect a
+    /// difference. Afterwards calls `then`, unless the initial corruption check has failed.
     fn check_divergence(
         &mut self,
         context: &mut Context<Self>,
@@ -323,6 +338,8 @@ impl ClusterMonitor {
         self.compare_after(Duration::ZERO, context, then);
     }
 
+    /// Waits for `delay`, collects the digests of all members, and passes them and `then` to
+    /// [`Self::record_digests`].
     fn compare_after(
         &mut self,
         delay: Duration,
@@ -336,13 +353,16 @@ impl ClusterMonitor {
             checks.collect_digests().await
         };
         self.spawn(context, compare, |monitor, context, digests| {
-            // The steps fail only when the member stops.
+            // `collect_digests` fails only when the member stops.
             if let Ok(digests) = digests {
                 monitor.record_digests(&digests, context, then);
             }
         });
     }
 
+    /// Updates and stores the quarantine according to the digests, and then calls `then`. A new
+    /// difference is first confirmed by another comparison. If the initial corruption check fails,
+    /// `then` is never called.
     fn record_digests(
         &mut self,
         digests: &Digests,
@@ -367,22 +387,26 @@ impl ClusterMonitor {
                 self.schedule.set_decided(outcome == Outcome::Decided);
             }
         }
-        if self.admission == Admission::Pending && outcome == Outcome::Open && digests.len() == 1 {
+        // A single digest is this member's own, so no peer has answered.
+        let starts_without_comparison =
+            self.admission == Admission::Pending && outcome == Outcome::Open && digests.len() == 1;
+        if starts_without_comparison {
             tracing::warn!("failed to get hash from remote peer; serving without a comparison");
         }
         self.publish();
-        let state = self.divergence.quarantine();
+        let quarantine = self.divergence.quarantine();
         let dir = self.quarantine_dir.clone();
-        let store = async move |_| {
+        let store_quarantine = async move |_| {
             let Some(dir) = dir else { return };
             // Fails only when the member stops.
-            let _ = run_blocking(move |_| state.store(&dir)).await;
+            let _ = run_blocking(move |_| quarantine.store(&dir)).await;
         };
-        // The metrics change last, so that a counted comparison has had all of its effects.
-        let count = digests.len().saturating_sub(1) as u64;
-        self.spawn(context, store, move |monitor, context, ()| {
+        // Update the metrics last. Once a comparison shows in the metrics, its quarantine has
+        // already been published and stored.
+        let compared_peer_count = digests.len().saturating_sub(1) as u64;
+        self.spawn(context, store_quarantine, move |monitor, context, ()| {
             monitor.metrics.differing_peers.set(monitor.divergence.differing_peers() as i64);
-            monitor.metrics.comparisons.inc_by(count);
+            monitor.metrics.comparisons.inc_by(compared_peer_count);
             then(monitor, context);
         });
     }
@@ -402,6 +426,7 @@ impl ClusterMonitor {
         let version = if self.has_caught_up { self.view().cluster().minor_version() } else { None };
         let highest_version = before.highest_version.max(version);
         let status = MonitorStatus { highest_version, quarantine, admission: self.admission };
+        // `None` and `Lifted` look the same to clients, so a change between them is not logged.
         if quarantine.error() != before.quarantine.error() {
             quarantine.log(self.edges.member_id);
         }
@@ -425,7 +450,7 @@ impl Actor for ClusterMonitor {
 
     fn start(&mut self, context: &mut Context<Self>) {
         context.run_interval(TICK, Self::tick);
-        self.follow_peers(context);
+        self.tick_on_peer_changes(context);
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
@@ -435,7 +460,7 @@ impl Actor for ClusterMonitor {
                 MonitorMessage::PeerVersions(reply) => {
                     let ask = async |checks: Checks| checks.peers.ask_versions().await;
                     self.spawn(context, ask, |_, _, versions| {
-                        // The caller may be gone.
+                        // Fails only if the caller no longer waits for the answer.
                         let _ = reply.send(versions);
                     });
                 }

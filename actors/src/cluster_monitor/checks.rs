@@ -1,4 +1,5 @@
-//! The steps of each check: ask the peers, let the core judge the answers, and propose the result.
+//! Runs ClusterMonitor's checks. Each check asks the peers, has their answers judged by a function
+//! without I/O, and proposes the result.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use crate::framework::{Error, Published};
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 
-/// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes
-/// on.
+/// The handles that a check needs. This struct has no state of its own, so each check can run in
+/// the background on a clone, while the actor keeps handling messages.
 #[derive(Clone, Debug)]
 pub(super) struct Checks {
     pub(super) peers: Peers,
@@ -34,10 +35,12 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Proposes a new cluster version if one is due. Only for the leader.
+    /// Proposes a new cluster version if the versions that the members report call for a change.
+    /// Call this only on the leader.
     pub(super) async fn update_cluster_version(&self) {
         let reported = self.reported_versions().await;
-        // A new leader may not have applied the last change yet.
+        // Catch up first, because a new leader may not have applied the last change of the cluster
+        // version yet.
         let Ok(()) = self.proposer.read_index().await else { return };
         let Some(version) = next_version(self.peers.view.get().cluster(), &reported) else {
             return;
@@ -48,7 +51,7 @@ impl Checks {
         }
     }
 
-    /// Ends a downgrade when all members report its target. Only for the leader.
+    /// Ends a downgrade when all members report the target version. Call this only on the leader.
     pub(super) async fn finish_downgrade(&self) {
         let Some(target) = self.peers.view.get().cluster().downgrade.0 else { return };
         if !is_downgraded(target, &self.reported_versions().await) {
@@ -73,7 +76,8 @@ impl Checks {
         versions
     }
 
-    /// Proposes the rules for the connected peers, unless these rules are already in effect.
+    /// Proposes the `PeerRules` that match the etcd versions of the connected peers, unless these
+    /// rules are already in effect.
     pub(super) async fn update_peer_rules(&self) {
         let own_id = self.peers.own_id;
         let peers = self.peer_status.get();
@@ -85,9 +89,10 @@ impl Checks {
         }
     }
 
-    /// Compares the newest state of all members, and raises the CORRUPT alarm for a member that
-    /// differs. Only for the leader.
+    /// Compares the hashes of all members at this member's newest revision, and raises the CORRUPT
+    /// alarm for the first peer that differs. Call this only on the leader.
     pub(super) async fn compare_newest_hashes(&self, timeout: Duration) -> Result<(), Error> {
+        // Revision 0 stands for the newest revision.
         let own = self.hashes.up_to(0).await?;
         let answers = self.peers.ask_hashes(&self.peers.ids(), own.hash_revision, timeout).await;
         let newest = self.newest_revisions().await?;
@@ -104,9 +109,13 @@ impl Checks {
         Ok(())
     }
 
-    /// Compares the hash of the newest compaction after `checked` that all members know, and raises
-    /// the CORRUPT alarm for members that differ. Returns the newest compaction on which all
-    /// members agree. Only for the leader.
+    /// Compares the members' hashes of the compactions after revision `checked`, newest first.
+    /// Skips a compaction if a member has no hash for it and the other members agree. Stops at the
+    /// first compaction on which all members agree, or on which they differ. In the second case,
+    /// raises the CORRUPT alarm for the differing members.
+    ///
+    /// Returns the revision of the newest compaction on which all members have agreed, which is
+    /// `checked` if there is no newer one. Call this only on the leader.
     pub(super) async fn compare_compactions(
         &self,
         checked: i64,
@@ -141,8 +150,8 @@ impl Checks {
         Ok(checked)
     }
 
-    /// This member's revisions after a read index. No healthy peer had higher revisions before the
-    /// call.
+    /// Waits for a read index, and returns this member's revision and compact revision. A peer that
+    /// reported a higher value before this call must have diverged.
     pub(super) async fn newest_revisions(&self) -> Result<Revisions, Error> {
         self.proposer.read_index().await?;
         let view = self.peers.view.get();

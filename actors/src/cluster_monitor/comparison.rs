@@ -1,4 +1,5 @@
-//! The steps of one comparison: hash this member's store, and collect the digests of its peers.
+//! Collects the input of one divergence check: the digests (hashes with their revisions) of this
+//! member's store and of its peers' stores.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,26 +20,30 @@ use crate::framework::Error;
 use crate::mvcc::HashKv;
 
 /// The shortest timeout for a peer's hash, as in etcd.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
-/// A peer may take this many times as long as this member took for its own hash.
-const ANSWER_FACTOR: u32 = 10;
+const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(7);
+/// The timeout for a peer's hash is this factor times the time that this member needed for its own
+/// hash, but at least [`ANSWER_TIMEOUT_MIN`].
+const ANSWER_TIMEOUT_FACTOR: u32 = 10;
 
-/// The interpretation of a peer's answer.
+/// What a peer's answer to a hash request says about the peer's data.
 #[derive(Debug, PartialEq, Eq)]
 enum Reading {
     /// The peer's digest, which can be compared with this member's digest.
     Digest(Digest),
-    /// The peer's revision differs even after a read index, so the peer has diverged. Its newest
-    /// hash must be requested, to find the members that agree with it.
+    /// The peer's revision differs even after a read index, so the peer has diverged. The caller
+    /// then asks for the peer's newest hash, to find out which members have the same data as that
+    /// peer.
     OtherRevision,
     /// The answer proves neither agreement nor a difference.
     NotComparable,
 }
 
-/// The revision to ask the peers for. If the store is compacted up to the hashed revision, this is
-/// 0, for the newest revision: asked for its compact revision, a peer would answer with the hash
-/// from before the compaction.
-fn asked_revision(own: &HashKv) -> i64 {
+/// The revision at which the peers should hash their stores, to match the hash `own`.
+///
+/// That is normally the hashed revision. If the hashed revision is also the compact revision, a
+/// peer would answer with its stored hash from before the compaction. In that case this returns 0,
+/// which asks for the peer's newest revision.
+fn revision_to_request(own: &HashKv) -> i64 {
     if own.hash_revision == own.compact_revision { 0 } else { own.hash_revision }
 }
 
@@ -46,24 +51,31 @@ fn own_digest(own: &HashKv) -> Digest {
     Digest { revision: own.hash_revision, compact_revision: own.compact_revision, hash: own.hash }
 }
 
-/// Interprets a peer's answer. `newest` has this member's revisions from a read index after the
-/// answer.
-fn read(own: &HashKv, newest: Revisions, answer: &Result<answer::HashKv, Error>) -> Reading {
+/// Interprets a peer's answer by comparing it with this member's hash `own`. `newest` has this
+/// member's revisions, read with a read index after the answer arrived.
+fn interpret_answer(
+    own: &HashKv,
+    newest: Revisions,
+    answer: &Result<answer::HashKv, Error>,
+) -> Reading {
     let answer = match answer {
         Ok(answer) => answer,
         Err(Error::FutureRevision) => return Reading::OtherRevision,
-        // If the peer had the same history, this member would have applied the same compaction.
+        // The peer has compacted the requested revision. This member has caught up and has not
+        // applied such a compaction, so the two histories differ.
         Err(Error::Compacted) if newest.compact_revision < own.hash_revision => {
             return Reading::OtherRevision;
         }
         Err(_) => return Reading::NotComparable,
     };
-    let digest = Digest::new(answer, asked_revision(own));
+    let digest = Digest::new(answer, revision_to_request(own));
     let differs = own.contradicts(digest.hash, digest.compact_revision)
         || digest.compact_revision > newest.compact_revision;
-    if differs && digest.revision == own.hash_revision {
+    let differs_at_same_revision = differs && digest.revision == own.hash_revision;
+    if differs_at_same_revision {
         Reading::Digest(digest)
     } else if answer.revision > newest.revision {
+        // This member has caught up after the answer, so a healthy peer cannot have been ahead.
         Reading::OtherRevision
     } else if digest == own_digest(own) {
         Reading::Digest(digest)
@@ -72,11 +84,20 @@ fn read(own: &HashKv, newest: Revisions, answer: &Result<answer::HashKv, Error>)
     }
 }
 
-/// Whether the comparison at an `older` revision may replace the `newest` comparison. It may if a
-/// majority confirms this member at the older revision, and the difference already shows there. A
-/// member that is outvoted at the older revision goes on waiting, because the other members need
-/// its hash to reach their majority.
-fn can_replace(older: &Digests, newest: &Digests, own_id: MemberId, voters: &[MemberId]) -> bool {
+/// Whether this member may be judged by the digests at an `older` revision, instead of by the
+/// `newest` digests, which gave no majority. Two conditions must hold at the older revision. A
+/// majority must have the same data as this member. And the difference between the members must
+/// already be visible.
+///
+/// If a majority disagrees with this member at the older revision, the answer is `false`. This
+/// member then keeps waiting instead of exiting, because the other members need its hash to reach
+/// their own majority.
+fn can_use_older_digests(
+    older: &Digests,
+    newest: &Digests,
+    own_id: MemberId,
+    voters: &[MemberId],
+) -> bool {
     let (Some(own_older), Some(own)) = (older.get(&own_id), newest.get(&own_id)) else {
         return false;
     };
@@ -88,7 +109,7 @@ fn can_replace(older: &Digests, newest: &Digests, own_id: MemberId, voters: &[Me
         if digest == own {
             continue;
         }
-        let differed_already = older.get(id).is_some_and(|older| older != own_older);
+        let differed_already = older.get(id).is_some_and(|peer_older| peer_older != own_older);
         let is_lagging = digest.revision < own.revision;
         if differed_already {
             shows_difference = true;
@@ -117,8 +138,11 @@ impl Checks {
         Ok(self.compare_with_lagging_voters(&newest).await.unwrap_or(newest))
     }
 
-    /// Compares at the revision of a voter that lags. Members that wait for a majority send no
-    /// snapshot, so that voter may never catch up.
+    /// Looks for a majority at the older revision of a lagging voter, if the `newest` digests give
+    /// no majority. Returns the digests at that older revision if they confirm this member's data.
+    ///
+    /// Waiting for the lagging voter is not an option. It may need a snapshot to catch up, and
+    /// members send no snapshots while they wait for a majority.
     async fn compare_with_lagging_voters(&self, newest: &Digests) -> Option<Digests> {
         let own_id = self.peers.own_id;
         let voters = self.voters();
@@ -126,9 +150,12 @@ impl Checks {
         if Verdict::of(own, newest, &voters) != Verdict::Undecided {
             return None;
         }
-        let comparable = own.compact_revision.max(0) + 1..own.revision;
+        // The older revisions that this member can still hash.
+        let first_uncompacted = own.compact_revision.max(0) + 1;
+        let comparable = first_uncompacted..own.revision;
         let mut lagging_revisions = BTreeSet::new();
-        for (_, answer) in self.ask_all(0, ANSWER_TIMEOUT).await {
+        // A request for revision 0 makes each peer answer with its newest revision.
+        for (_, answer) in self.ask_all(0, ANSWER_TIMEOUT_MIN).await {
             if let Ok(answer) = answer
                 && comparable.contains(&answer.revision)
             {
@@ -137,44 +164,50 @@ impl Checks {
         }
         for revision in lagging_revisions {
             let older = self.digests_at(revision).await.ok()?;
-            if can_replace(&older, newest, own_id, &voters) {
+            if can_use_older_digests(&older, newest, own_id, &voters) {
                 return Some(older);
             }
         }
         None
     }
 
-    /// The digests at `revision`, where 0 stands for this member's newest.
+    /// Collects the digests of this member and its peers at `revision`. Revision 0 stands for this
+    /// member's newest revision.
     async fn digests_at(&self, revision: i64) -> Result<Digests, Error> {
         let timer = &self.peers.timer;
         let started_ms = timer.clock.now_ms();
         let own = self.hashes.up_to(revision).await?;
         let took = Duration::from_millis(timer.clock.now_ms() - started_ms);
-        let timeout = ANSWER_TIMEOUT.max(ANSWER_FACTOR * took);
-        let mut answers = self.ask_all(asked_revision(&own), timeout).await;
+        let timeout = ANSWER_TIMEOUT_MIN.max(ANSWER_TIMEOUT_FACTOR * took);
+        let mut answers = self.ask_all(revision_to_request(&own), timeout).await;
         for (peer, answer) in &mut answers {
-            // A peer gives its newest hash without a read index, so a lower revision may only be
-            // lag. Ask again for this member's revision: a diverged peer returns `FutureRevision`.
+            // A peer that is asked for its newest hash answers without catching up first. A lower
+            // revision in its answer may therefore be lag or divergence. To tell which, ask for
+            // this member's revision: the peer then catches up, and returns `FutureRevision` only
+            // if it has diverged.
             let is_behind =
                 answer.as_ref().is_ok_and(|hash| (1..own.hash_revision).contains(&hash.revision));
             if is_behind {
                 let deadline_ms = timer.deadline_ms(timeout);
                 *answer = match self.peers.ask_hash(*peer, own.hash_revision, deadline_ms).await {
-                    // The hash would not be comparable, so it counts as no answer.
+                    // The peer was only lagging. This second hash is the stored one from before the
+                    // compaction, and is not comparable. Treat it as a missing answer.
                     Ok(_) => Err(Error::Timeout),
                     Err(error) => Err(error),
                 };
             }
         }
-        // Without a read index, a peer that is ahead proves nothing.
+        // If the read index fails, this member may itself be lagging, so a higher revision of a
+        // peer proves nothing. With `Revisions::MAX`, no peer counts as ahead.
         let newest = self.newest_revisions().await.unwrap_or(Revisions::MAX);
-        let digest = async |(peer, answer): &(MemberId, Result<answer::HashKv, Error>)| {
-            let digest = match read(&own, newest, answer) {
+        let peer_digest = async |(peer, answer): &(MemberId, Result<answer::HashKv, Error>)| {
+            let digest = match interpret_answer(&own, newest, answer) {
                 Reading::Digest(digest) => digest,
                 Reading::OtherRevision => {
                     let deadline_ms = timer.deadline_ms(timeout);
                     let peer_newest = self.peers.ask_hash(*peer, 0, deadline_ms).await.ok()?;
-                    // After a compaction at 0, the answer is the hash of that compaction.
+                    // A peer that has compacted at revision 0 answers with the hash of that
+                    // compaction instead of its newest hash. That answer is of no use here.
                     if peer_newest.revision <= 0 {
                         return None;
                     }
@@ -184,8 +217,8 @@ impl Checks {
             };
             Some((*peer, digest))
         };
-        let of_peers = join_all(answers.iter().map(digest)).await;
-        let mut digests: Digests = of_peers.into_iter().flatten().collect();
+        let peer_digests = join_all(answers.iter().map(peer_digest)).await;
+        let mut digests: Digests = peer_digests.into_iter().flatten().collect();
         digests.insert(self.peers.own_id, own_digest(&own));
         Ok(digests)
     }
@@ -195,7 +228,7 @@ impl Checks {
     }
 
     /// Asks all peers for their hash at `revision`. Once a majority of the voters has answered,
-    /// only connected peers are waited for.
+    /// this stops waiting for peers that are not connected.
     async fn ask_all(&self, revision: i64, timeout: Duration) -> Answers {
         let peers = &self.peers;
         let deadline_ms = self.peers.timer.deadline_ms(timeout);
@@ -255,15 +288,24 @@ mod tests {
         for (own, (hash, compact_revision, revision), reading) in cases {
             let answer = answer::HashKv { hash, compact_revision, revision };
             let newest = compacted_at(own.compact_revision.max(12));
-            assert_eq!(read(&own, newest, &Ok(answer)), reading, "{answer:?}");
+            assert_eq!(interpret_answer(&own, newest, &Ok(answer)), reading, "{answer:?}");
         }
         assert_eq!(
-            read(&OWN, compacted_at(12), &Err(Error::FutureRevision)),
+            interpret_answer(&OWN, compacted_at(12), &Err(Error::FutureRevision)),
             Reading::OtherRevision
         );
-        assert_eq!(read(&OWN, compacted_at(12), &Err(Error::Quarantined)), Reading::NotComparable);
-        assert_eq!(read(&OWN, compacted_at(12), &Err(Error::Compacted)), Reading::OtherRevision);
-        assert_eq!(read(&OWN, compacted_at(20), &Err(Error::Compacted)), Reading::NotComparable);
+        assert_eq!(
+            interpret_answer(&OWN, compacted_at(12), &Err(Error::Quarantined)),
+            Reading::NotComparable
+        );
+        assert_eq!(
+            interpret_answer(&OWN, compacted_at(12), &Err(Error::Compacted)),
+            Reading::OtherRevision
+        );
+        assert_eq!(
+            interpret_answer(&OWN, compacted_at(20), &Err(Error::Compacted)),
+            Reading::NotComparable
+        );
     }
 
     #[test]
@@ -273,8 +315,9 @@ mod tests {
             (1..).map(MemberId::new).zip(members.iter().map(digest)).collect()
         };
         let voters = [1, 2, 3].map(MemberId::new);
-        let replaces =
-            |older, newest| can_replace(&digests(older), &digests(newest), voters[0], &voters);
+        let replaces = |older, newest| {
+            can_use_older_digests(&digests(older), &digests(newest), voters[0], &voters)
+        };
         assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (9, 4)]));
         assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (8, 4), (5, 1)]));
         assert!(!replaces(&[(5, 1), (5, 2), (5, 2)], &[(9, 3), (9, 4)]), "it is outvoted");

@@ -14,7 +14,8 @@ use crate::mvcc::HashKv;
 /// Why a member must not begin to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitialCheckError {
-    /// A majority agrees on other data. The text is etcd's.
+    /// A majority of the voters agree on data that differs from this member's data. The message
+    /// matches etcd's.
     #[error("{member_id} found data inconsistency with peers")]
     Inconsistent {
         /// This member's id.
@@ -25,8 +26,9 @@ pub enum InitialCheckError {
     Failed(#[from] Error),
 }
 
-/// The reason why a peer's answer shows that the peer is corrupt, if it does. `own` is the leader's
-/// hash at the same revision. `newest` has the leader's revisions after the answer.
+/// Checks a peer's answer on the leader, and returns a log message if the answer proves that the
+/// peer is corrupt. `own` is the leader's hash at the revision that the peer was asked for.
+/// `newest` has the leader's revisions, read after the answer arrived.
 pub(super) fn difference(
     own: &HashKv,
     newest: Revisions,
@@ -49,33 +51,35 @@ pub(super) enum Comparison {
     Equal,
     /// Some members gave no comparable hash. All other members have the same hash.
     Incomplete,
-    /// These members differ from a quorum. If no quorum agrees, the list has only the id 0, which
-    /// stands for the whole cluster.
+    /// The hashes of these members differ from the hash of a quorum. If no quorum agrees on a hash,
+    /// the list holds only the member id 0, which stands for the whole cluster.
     Corrupt(Vec<MemberId>),
 }
 
 /// Compares this member's hash of a compaction with the answers of all peers.
 pub(super) fn compare_compaction(own_id: MemberId, own: &HashKv, answers: &Answers) -> Comparison {
-    let mut members = BTreeMap::from([(own.hash, vec![own_id])]);
+    let mut members_by_hash = BTreeMap::from([(own.hash, vec![own_id])]);
     let mut is_complete = true;
     for (id, answer) in answers {
         match answer {
             Ok(answer) if answer.compact_revision == own.compact_revision => {
-                members.entry(answer.hash).or_default().push(*id);
+                members_by_hash.entry(answer.hash).or_default().push(*id);
             }
             _ => is_complete = false,
         }
     }
-    if members.len() == 1 {
+    if members_by_hash.len() == 1 {
         return if is_complete { Comparison::Equal } else { Comparison::Incomplete };
     }
-    let majority = quorum(answers.len() + 1);
-    let correct = members.iter().find(|(_, ids)| ids.len() >= majority).map(|(hash, _)| *hash);
-    match correct {
+    let member_count = answers.len() + 1;
+    let majority = quorum(member_count);
+    let majority_hash =
+        members_by_hash.iter().find(|(_, ids)| ids.len() >= majority).map(|(hash, _)| *hash);
+    match majority_hash {
         None => Comparison::Corrupt(vec![MemberId::NONE]),
-        Some(correct) => {
-            members.remove(&correct);
-            Comparison::Corrupt(members.into_values().flatten().collect())
+        Some(hash) => {
+            members_by_hash.remove(&hash);
+            Comparison::Corrupt(members_by_hash.into_values().flatten().collect())
         }
     }
 }
@@ -104,7 +108,7 @@ mod tests {
         let cases = [
             (answer(7, 10, 25), false),
             (answer(8, 10, 25), true),
-            // Hashes are comparable only after the same compaction.
+            // Two hashes are comparable only if both members have the same compact revision.
             (answer(8, 9, 25), false),
             (answer(7, 10, 31), true),
             (answer(7, 13, 25), true),

@@ -7,11 +7,12 @@
 //! | [`Verdict`] | at a start with the initial check | otherwise |
 //! |---|---|---|
 //! | `Confirmed` | serves | serves |
-//! | `Unopposed` | serves | goes on as before |
-//! | `Undecided` | waits for a majority, like a quarantined member | goes on as before |
+//! | `Unopposed` | serves | keeps its quarantine state |
+//! | `Undecided` | waits for a majority, like a quarantined member | keeps its quarantine state |
 //! | `Outvoted` | exits | is quarantined |
 //!
-//! An active or lifted quarantine keeps its state until the verdict is `Confirmed`.
+//! A member in the state `Quarantine::Active` or `Quarantine::Lifted` stays in that state until the
+//! verdict is `Confirmed`.
 
 use std::collections::BTreeSet;
 
@@ -23,14 +24,14 @@ use crate::peer_transport::PeerStatus;
 /// The outcome of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The comparison must be repeated: a difference counts only if the next comparison shows it
-    /// too.
+    /// The comparison has found a new difference, and must be repeated. A difference counts only if
+    /// two comparisons in a row show it.
     Repeat,
-    /// A majority has decided.
+    /// A majority of the voters agree on the data, either with this member or against it.
     Decided,
-    /// No majority has decided, so the next comparison should come soon.
+    /// No majority of the voters agree on the data, so the next comparison should come soon.
     Open,
-    /// The initial corruption check has failed.
+    /// The initial corruption check has failed, so the member must exit.
     Exit,
 }
 
@@ -42,8 +43,8 @@ pub(super) struct Divergence {
     quarantine: Quarantine,
     /// Whether the initial corruption check is running.
     is_in_initial_check: bool,
-    /// Whether the data still needs the confirmation of a majority. Set by an import from etcd, and
-    /// by the initial corruption check.
+    /// Whether a majority has yet to confirm this member's data. Becomes true when the data is
+    /// imported from etcd, and when the initial corruption check begins.
     needs_majority: bool,
     /// The verdict and the differing peers of the last comparison.
     last: Option<(Verdict, BTreeSet<MemberId>)>,
@@ -67,16 +68,19 @@ impl Divergence {
         }
     }
 
-    /// Ends a stored wait for a majority, at a start without the initial corruption check.
+    /// Ends a wait for a majority (`Quarantine::Undecided`) that was stored before the restart.
+    /// Called when the member starts with the initial corruption check turned off.
     pub(super) fn end_wait(&mut self) {
         if self.quarantine == Quarantine::Undecided {
             self.quarantine = Quarantine::None;
         }
     }
 
-    /// Makes the next comparisons the initial corruption check. Returns false, and skips that
-    /// check, if the quarantine is active or lifted. The difference is known then, and an exit
-    /// would only cost the cluster a voter.
+    /// Begins the initial corruption check, in which the member exits if a majority disagrees with
+    /// its data. Returns whether the check has begun.
+    ///
+    /// The check is skipped if the quarantine is `Active` or `Lifted`. The data is then already
+    /// known to differ, and an exit would only cost the cluster a voter.
     pub(super) fn begin_initial_check(&mut self) -> bool {
         self.is_in_initial_check =
             matches!(self.quarantine, Quarantine::None | Quarantine::Undecided);
@@ -96,7 +100,8 @@ impl Divergence {
         self.differing.len()
     }
 
-    /// Whether a peer runs etcd, or earlier comparisons have left a difference or a doubt.
+    /// Whether the stores must be compared. They must while a peer runs etcd, a peer is known to
+    /// differ, this member's data awaits confirmation by a majority, or a quarantine state is set.
     pub(super) fn needs_comparison(&self, peers: &PeerStatus) -> bool {
         peers.oldest_etcd().is_some()
             || !self.differing.is_empty()
@@ -104,7 +109,7 @@ impl Divergence {
             || self.quarantine != Quarantine::None
     }
 
-    /// Forgets the differences from members that were removed.
+    /// Removes the peers that have left the cluster from the set of differing peers.
     pub(super) fn retain_peers(&mut self, is_member: impl Fn(&MemberId) -> bool) {
         self.differing.retain(is_member);
     }
@@ -114,24 +119,29 @@ impl Divergence {
     pub(super) fn record(&mut self, digests: &Digests, voters: &[MemberId]) -> Outcome {
         let own = digests.get(&self.own_id);
         let verdict = own.map_or(Verdict::Confirmed, |own| Verdict::of(*own, digests, voters));
-        let differing = digests.iter().filter(|(_, digest)| Some(*digest) != own);
-        let differing: BTreeSet<MemberId> = differing.map(|(id, _)| *id).collect();
+        let other_digests = digests.iter().filter(|(_, digest)| Some(*digest) != own);
+        let differing: BTreeSet<MemberId> = other_digests.map(|(id, _)| *id).collect();
         let previous = self.last.replace((verdict, differing.clone()));
-        if !differing.is_empty() && previous != self.last {
+        let is_new_difference = !differing.is_empty() && previous != self.last;
+        if is_new_difference {
             return Outcome::Repeat;
         }
         self.log(digests, &differing, previous.is_none());
+        // The `+ 1` excludes the digest of this member.
         self.agreeing = digests.len().saturating_sub(differing.len() + 1);
+        // A peer that gave no digest this time keeps its previous result.
         self.differing.retain(|peer| !digests.contains_key(peer));
         self.differing.extend(differing);
-        self.follow(verdict, voters == [self.own_id])
+        let is_only_voter = voters == [self.own_id];
+        self.apply_verdict(verdict, is_only_voter)
     }
 
     /// Updates the quarantine as in the table in the documentation of this module.
-    fn follow(&mut self, verdict: Verdict, is_only_voter: bool) -> Outcome {
+    fn apply_verdict(&mut self, verdict: Verdict, is_only_voter: bool) -> Outcome {
         use Quarantine::{Active, Lifted, None, Undecided};
         self.quarantine = match (self.quarantine, verdict) {
-            // A member's own vote cannot show that data that was known to be wrong is right now.
+            // The only voter always agrees with itself. That is no evidence that its data, which
+            // was found to be wrong, has become right.
             (known @ (Active | Lifted), _) if is_only_voter => known,
             (_, Verdict::Confirmed) => None,
             (_, Verdict::Outvoted) if self.is_in_initial_check => return Outcome::Exit,
@@ -148,6 +158,8 @@ impl Divergence {
         if verdict.is_decided() { Outcome::Decided } else { Outcome::Open }
     }
 
+    /// Logs each peer whose data differs. A peer with equal data is logged only in the first
+    /// comparison, or if its data differed before.
     fn log(&self, digests: &Digests, differing: &BTreeSet<MemberId>, is_first: bool) {
         let Some(own) = digests.get(&self.own_id) else { return };
         for (peer, digest) in digests.iter().filter(|(peer, _)| **peer != self.own_id) {

@@ -1,5 +1,6 @@
-//! Tests of single members, and of whole clusters in every combination of data, castd or etcd, and
-//! order of start.
+//! Tests of the divergence check, for single members and for whole clusters. The cluster test
+//! covers every combination of the members' data, their program (castd or etcd), and their start
+//! order.
 
 use super::super::majority::Digest;
 use super::*;
@@ -10,8 +11,8 @@ const fn id(number: u64) -> MemberId {
 
 const THREE: [MemberId; 3] = [id(1), id(2), id(3)];
 
-/// The digests of the members 1, 2, 3 and so on. The hash 0 stands for a member that does not
-/// answer.
+/// Builds one digest from each hash, for the members with the ids 1, 2, 3 and so on. The hash 0
+/// stands for a member that does not answer.
 fn digests(hashes: impl IntoIterator<Item = u32>) -> Digests {
     let answered = (1..).map(id).zip(hashes).filter(|(_, hash)| *hash != 0);
     answered.map(|(id, hash)| (id, Digest { revision: 9, compact_revision: -1, hash })).collect()
@@ -25,6 +26,8 @@ fn settle(divergence: &mut Divergence, digests: &Digests, voters: &[MemberId]) -
     }
 }
 
+/// Records a comparison in which the three members have these hashes, and returns the resulting
+/// quarantine.
 fn after(divergence: &mut Divergence, hashes: [u32; 3]) -> Quarantine {
     settle(divergence, &digests(hashes), &THREE);
     divergence.quarantine()
@@ -100,13 +103,15 @@ fn learners_are_judged_but_do_not_vote() {
     assert_eq!(learner.quarantine(), Quarantine::Active);
 }
 
+/// The hash of the correct data.
 const RIGHT: u32 = 1;
 
+/// The properties of one member of a test cluster.
 #[derive(Clone, Copy, Debug)]
 struct Kind {
     /// The hash of the member's data; 0 for a member that stays down.
     hash: u32,
-    /// Whether the member catches up, and gives a hash, only after all other members have started.
+    /// Whether the member lags. A lagging member gives no hash until all members have started.
     is_lagging: bool,
     is_etcd: bool,
 }
@@ -116,7 +121,8 @@ struct Cluster<'a> {
     voters: Vec<MemberId>,
     has_initial_check: bool,
     is_running: Vec<bool>,
-    /// The state of each castd that has caught up.
+    /// The divergence state of each member; `None` for a member that runs etcd or has not compared
+    /// its data yet.
     cores: Vec<Option<Divergence>>,
     is_lag_over: bool,
 }
@@ -147,7 +153,8 @@ impl Cluster<'_> {
         self.is_running[at] = hash != 0 && !(checks && (0..self.kinds.len()).any(differs));
     }
 
-    /// Lets each castd compare, if there is a quorum.
+    /// Runs a comparison on each castd member that has caught up, provided that a quorum is
+    /// running.
     fn compare(&mut self) {
         for at in 0..self.kinds.len() {
             let Kind { hash, is_etcd, .. } = self.kinds[at];
@@ -171,7 +178,8 @@ impl Cluster<'_> {
     }
 }
 
-/// The members start in the order of `kinds`.
+/// Starts the members in the order of `kinds`. If a majority with the correct data is running in
+/// the end, checks that exactly the castd members with the correct data serve keys.
 fn run_cluster(kinds: &[Kind], has_initial_check: bool) {
     let mut cluster = Cluster {
         kinds,
@@ -196,7 +204,8 @@ fn run_cluster(kinds: &[Kind], has_initial_check: bool) {
     }
 }
 
-/// Covers every sequence of kinds, and so every order of start.
+/// Tries every sequence of member kinds. Members start in the order of the sequence, so this also
+/// covers every start order.
 #[test]
 fn member_is_quarantined_only_by_a_majority_and_correct_majority_serves() {
     let mut all = vec![Kind { hash: 0, is_lagging: false, is_etcd: false }];

@@ -11,7 +11,7 @@ pub(super) struct Revisions {
 }
 
 impl Revisions {
-    /// Revisions that no peer can be ahead of.
+    /// The highest possible revisions. Compared with these, no peer counts as ahead.
     pub(super) const MAX: Self = Self { revision: i64::MAX, compact_revision: i64::MAX };
 }
 
@@ -28,7 +28,8 @@ impl StoreHashes {
     /// The hash of the history before the compaction at `revision`. Only the hashes of the last few
     /// compactions are kept.
     pub fn of_compaction(&self, revision: i64) -> Option<HashKv> {
-        // 0 stands for the newest revision, even after a compaction at 0.
+        // Callers pass 0 to mean the newest revision, so 0 must not match a compaction at revision
+        // 0.
         if revision == 0 {
             return None;
         }

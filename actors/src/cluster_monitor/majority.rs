@@ -21,8 +21,8 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// The digest in the answer to a request for `revision`, where 0 stands for the member's
-    /// newest.
+    /// Builds the digest from a member's `answer` to a request for its hash at `revision`. If
+    /// `revision` is 0, the member has hashed its newest revision, which the answer names.
     pub fn new(answer: &answer::HashKv, revision: i64) -> Self {
         let revision = if revision == 0 { answer.revision } else { revision };
         Self { revision, compact_revision: answer.compact_revision, hash: answer.hash }
@@ -35,23 +35,26 @@ pub type Digests = BTreeMap<MemberId, Digest>;
 /// What the voters' digests say about one member's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A majority has the same data.
+    /// A majority of the voters have the same data as the member.
     Confirmed,
-    /// No voter has shown other data, but too few have answered.
+    /// All voters that have answered have the same data as the member, but they are not a majority.
     Unopposed,
-    /// The data differs from a voter's, and no majority agrees on any data.
+    /// At least one voter has different data than the member, and no majority of the voters agree
+    /// with each other.
     Undecided,
-    /// A majority agrees on other data.
+    /// A majority of the voters agree with each other, and their data differs from the member's
+    /// data.
     Outvoted,
 }
 
 impl Verdict {
-    /// Whether a majority agrees on any data.
+    /// Whether a majority of the voters agree with each other, either with the member or against
+    /// it.
     pub fn is_decided(self) -> bool {
         matches!(self, Self::Confirmed | Self::Outvoted)
     }
 
-    /// Judges the data with the digest `own`. `digests` includes the member that has this data.
+    /// Judges the member whose digest is `own`. `digests` must also contain that member's digest.
     pub fn of(own: Digest, digests: &Digests, voters: &[MemberId]) -> Self {
         let votes = || voters.iter().filter_map(|id| digests.get(id));
         for digest in votes() {

@@ -1,18 +1,24 @@
 //! ClusterMonitor: compares this member with its peers, by version and by the hash of the store.
 //!
-//! **Owns** the version that this member reports, the results of past comparisons, and the
-//! quarantine. **Receives** ticks, and the request to begin once the member has caught up.
-//! **Sends** questions to PeerTransport, and tells RaftNode whether this member is quarantined.
-//! Proposes the cluster version, the end of a downgrade, the CORRUPT alarm and the rules for peers
-//! that run etcd. Publishes [`MonitorStatus`]. **Never** changes the store, and never delays a
-//! request.
+//! **Owns** the version that this member reports to its peers, the results of past comparisons, and
+//! the [`Quarantine`], which stops a member with diverged data from serving keys.
+//!
+//! **Receives** timer ticks, and a request to begin the checks once the member has caught up with
+//! the log.
+//!
+//! **Sends** requests for the peers' versions and hashes to PeerTransport, and tells RaftNode
+//! whether this member is quarantined. Proposes the cluster version, the end of a downgrade, the
+//! CORRUPT alarm, and the `PeerRules`, which make castd apply entries as its etcd peers do.
+//! Publishes [`MonitorStatus`].
+//!
+//! **Never** changes the store, and never delays a request.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `schedule`, `majority`, `divergence`, `corruption`, `versions`, `peer_rules` | the core, which decides |
+//! | `schedule`, `majority`, `divergence`, `corruption`, `versions`, `peer_rules` | decide, without I/O |
 //! | `peers`, `checks`, `comparison` | ask the peers and wait for their answers; they keep no state |
-//! | `proposal_check` | applies the rules for peers to a client's write |
-//! | `actor` | starts the checks that are due, and passes their results to the core |
+//! | `proposal_check` | refuses a client's write that an etcd peer would apply differently |
+//! | `actor` | starts the checks that are due, and acts on their results |
 
 mod actor;
 mod checks;
@@ -51,7 +57,8 @@ use crate::{EtcdVersion, MemberId};
 #[derive(Debug)]
 pub enum MonitorMessage {
     /// This member has applied everything that was committed before its start. Run the checks that
-    /// must precede the first client, publish their [`Admission`], and begin the periodic checks.
+    /// must pass before clients are served, publish their result as an [`Admission`], and begin the
+    /// periodic checks.
     Begin {
         /// Whether to run the initial corruption check.
         checks_hashes: bool,
@@ -60,22 +67,22 @@ pub enum MonitorMessage {
     PeerVersions(oneshot::Sender<Vec<(MemberId, Option<answer::Info>)>>),
 }
 
-/// ClusterMonitor's settings. A check without an interval is disabled.
+/// ClusterMonitor's settings. A check whose interval is `None` is disabled.
 #[derive(Clone, Debug, Default)]
 pub struct MonitorSettings {
-    /// How often the leader compares the newest state of all members.
+    /// How often the leader compares the hashes of all members at its newest revision.
     pub newest_hashes_interval: Option<Duration>,
     /// How often the leader compares the hashes of compactions.
     pub compaction_hashes_interval: Option<Duration>,
     /// How often the leader checks whether a downgrade is complete.
     pub downgrade_interval: Option<Duration>,
-    /// Whether the data was imported from etcd at this start. Imported data is compared with the
-    /// peers even if none of them runs etcd.
+    /// Whether the data was imported from etcd at this start. If so, the data is compared with the
+    /// peers' data even if no peer runs etcd.
     pub is_taken_over: bool,
-    /// Whether the initial corruption check is on. If it is off, a restart ends
-    /// [`Quarantine::Undecided`].
+    /// Whether the initial corruption check is on. If the check is off, a stored
+    /// [`Quarantine::Undecided`] is discarded, and the member serves keys again.
     pub has_initial_check: bool,
-    /// The directory that keeps a [`Quarantine`] across restarts.
+    /// The directory in which the [`Quarantine`] state is stored, so that it survives restarts.
     pub quarantine_dir: Option<PathBuf>,
     /// The quarantine that was stored in `quarantine_dir` at the start.
     pub quarantine: Quarantine,
@@ -84,8 +91,8 @@ pub struct MonitorSettings {
 /// The state that ClusterMonitor publishes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MonitorStatus {
-    /// The highest cluster version since this process has caught up. Versions in the log before
-    /// that point do not count, even if they were higher.
+    /// The highest cluster version that this process has seen since it caught up with the log.
+    /// Versions that it only replayed while catching up are ignored, even if they were higher.
     pub highest_version: Option<EtcdVersion>,
     /// Whether this member may serve keys.
     pub quarantine: Quarantine,
@@ -93,10 +100,10 @@ pub struct MonitorStatus {
     pub admission: Admission,
 }
 
-/// The result of the checks that precede the first client.
+/// The result of the startup checks, which must pass before the member serves clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Admission {
-    /// The checks have not ended.
+    /// The startup checks have not finished yet.
     #[default]
     Pending,
     /// Clients are accepted. The member may be quarantined.
@@ -106,18 +113,24 @@ pub enum Admission {
 }
 
 impl MonitorStatus {
-    /// The version to report to peers, if it is lower than this member's own version.
+    /// The version that this member reports to its peers in place of its real etcd version. `None`
+    /// if the member reports its real version.
     ///
-    /// A leader raises the cluster version to the lowest version that the members report, and then
-    /// no older etcd can rejoin. So castd reports the highest cluster version since its start, as
-    /// if it were an etcd of that version. A downgrade thus runs as in etcd: it can be cancelled
-    /// until a member has restarted, and ends when all members have restarted.
+    /// The leader raises the cluster version to the lowest version that the members report. After
+    /// that, an older etcd can no longer rejoin. To prevent this, castd holds its reported version
+    /// back: it reports the highest cluster version that it has seen since its start, as if it were
+    /// an etcd of that version.
+    ///
+    /// A downgrade thus works as in etcd. A member reports the lower version only after a restart.
+    /// The downgrade can be cancelled until the first member has restarted, and ends when all
+    /// members have restarted.
     pub fn held_version(&self, cluster: &ClusterState) -> Option<EtcdVersion> {
         let current = cluster.minor_version()?;
-        // Report at least 3.5. Otherwise a member that is still applying entries of 3.4 would make
-        // a leader that runs etcd 3.5 adopt that version.
+        // While this member replays an old log, `current` may still be 3.4. Report at least 3.5,
+        // because a leader that runs etcd 3.5 would otherwise adopt 3.4 as the cluster version.
         let highest = self.highest_version.unwrap_or(EtcdVersion::V3_5);
         let held = current.max(highest);
+        // 3.7 is castd's real version, so there is nothing to hold back from 3.7 on.
         (held < EtcdVersion::V3_7).then_some(held)
     }
 }

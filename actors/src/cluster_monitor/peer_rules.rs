@@ -13,7 +13,8 @@ use crate::log_entry::introduced_in;
 use crate::mixed::{Difference, PeerRules, Program, check_proposal};
 use crate::peer_transport::PeerStatus;
 
-/// Checks that all members know an operation, and apply it with the same result as this member.
+/// Checks that all members support an operation, and would apply it with the same result as this
+/// member.
 pub(super) fn check_members_can_apply(
     own_id: MemberId,
     cluster: &ClusterState,
@@ -33,7 +34,8 @@ pub(super) fn check_members_can_apply(
     Ok(())
 }
 
-/// The rules for the connected peers; `None` if these rules are already in effect.
+/// The [`PeerRules`] that match the etcd versions of the connected peers; `None` if these rules are
+/// already in effect.
 pub(super) fn new_peer_rules(
     own_id: MemberId,
     cluster: &ClusterState,
@@ -44,7 +46,8 @@ pub(super) fn new_peer_rules(
         if member.id == own_id || !member.is_started() {
             continue;
         }
-        // A peer that is not connected may have switched between castd and etcd.
+        // A disconnected peer may have switched between castd and etcd since its last connection,
+        // so its program counts as unknown (`None`).
         let is_connected = peers.active_since.contains_key(&member.id);
         programs.push(if is_connected { peers.programs.get(&member.id).copied() } else { None });
     }
@@ -56,16 +59,17 @@ pub(super) fn new_peer_rules(
 /// The roles and peers that were warned about, so that each warning is logged once.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
-    /// The auth revision at which `roles` were found.
+    /// The auth revision at which `roles` was last computed.
     auth_revision: u64,
-    /// The roles whose permissions etcd may change differently from castd.
+    /// The roles for which a permission grant may have a different result in etcd than in castd.
     roles: BTreeSet<String>,
-    /// The peers that check fewer permissions than castd.
+    /// The peers whose etcd release checks fewer permissions in transactions than castd does.
     peers: BTreeSet<MemberId>,
 }
 
 impl Warnings {
-    /// Warns about each role and peer that has newly become a risk.
+    /// Logs a warning for each role or peer that could make castd and etcd diverge, unless that
+    /// warning was already logged.
     pub(super) fn update(&mut self, cluster: &ClusterState, peers: &PeerStatus) {
         if peers.oldest_etcd().is_none() {
             *self = Self::default();
@@ -93,17 +97,17 @@ impl Warnings {
     }
 
     fn warn_about_peers(&mut self, auth: &AuthState, peers: &PeerStatus) {
-        let before = std::mem::take(&mut self.peers);
+        let already_warned = std::mem::take(&mut self.peers);
         if !auth.is_enabled() {
             return;
         }
         for (id, program) in &peers.programs {
             let Program::Etcd(release) = program else { continue };
-            let Some(update) = release.fix_for(Difference::TxnPermissions) else { continue };
+            let Some(fixed_release) = release.fix_for(Difference::TxnPermissions) else { continue };
             self.peers.insert(*id);
-            if !before.contains(id) {
+            if !already_warned.contains(id) {
                 tracing::warn!(
-                    { "remote-peer-id" = %id, %program, "update-to" = %update },
+                    { "remote-peer-id" = %id, %program, "update-to" = %fixed_release },
                     "authentication is enabled beside a peer that checks fewer permissions in \
                      transactions; its data may diverge"
                 );

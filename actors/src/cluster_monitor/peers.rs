@@ -12,7 +12,7 @@ use crate::framework::{Clock, Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, ask_peer};
 
-/// Timeout for the versions of one member.
+/// Timeout for a member's answer to a request for its versions.
 const INFO_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause before a member that is not connected yet is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -20,20 +20,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The hashes that other members have answered with, by member id.
 pub(super) type Answers = Vec<(MemberId, Result<answer::HashKv, Error>)>;
 
-/// Timeouts that end with a tick of the actor. Unlike tokio's timers, they also work in the
-/// simulator.
+/// A timer that is driven by ClusterMonitor's ticks: a sleep ends at the first tick after its
+/// deadline. Unlike tokio's timers, this timer also works in the simulator.
 #[derive(Clone, Debug)]
 pub(super) struct Timer {
     pub(super) clock: Clock,
     /// The clock's time at the last tick.
     pub(super) tick_ms: Published<u64>,
     /// Wakes the sleeping checks in the order in which they began to wait. A watch channel would
-    /// wake them in a random order, which the simulator cannot repeat.
+    /// wake them in a random order, and simulated runs would not be reproducible.
     pub(super) ticked: Arc<Notify>,
 }
 
 impl Timer {
-    /// The clock's time after `duration`.
+    /// The time that the clock will show when `duration` has passed.
     pub(super) fn deadline_ms(&self, duration: Duration) -> u64 {
         self.clock.now_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
@@ -43,7 +43,8 @@ impl Timer {
     }
 
     async fn sleep_until(&self, deadline_ms: u64) {
-        // The actor ticks on this thread, so no tick falls between reading the time and waiting.
+        // No wake-up can be lost between reading `tick_ms` and waiting, because the ticks run on
+        // this same thread.
         while *self.tick_ms.get() < deadline_ms {
             self.ticked.notified().await;
         }
@@ -90,7 +91,8 @@ impl Peers {
         join_all(ids.iter().copied().map(ask)).await
     }
 
-    /// Asks one member until it answers, or the deadline has passed.
+    /// Asks one member for its hash at `revision`. Retries after temporary errors, until
+    /// `deadline_ms`.
     pub(super) async fn ask_hash(
         &self,
         member: MemberId,
@@ -103,6 +105,7 @@ impl Peers {
             match self.ask(member, question, deadline_ms).await {
                 Ok(answer::Answer::HashKv(hash)) => return Ok(hash),
                 Ok(_) => return Err(Error::NotCapable),
+                // These errors are the member's final answer, so a retry would not help.
                 Err(
                     error @ (Error::Compacted
                     | Error::FutureRevision
@@ -111,6 +114,7 @@ impl Peers {
                 ) => {
                     return Err(error);
                 }
+                // There is no time left for a retry.
                 Err(error) if self.timer.deadline_ms(RETRY_INTERVAL) >= deadline_ms => {
                     return Err(error);
                 }
@@ -126,8 +130,8 @@ impl Peers {
         deadline_ms: u64,
     ) -> Result<answer::Answer, Error> {
         let asking = ask_peer(&self.transport, to, question, None);
-        // Without `biased`, tokio would choose at random, and a simulated run could not be
-        // repeated.
+        // Without `biased`, tokio would poll the branches in random order, and simulated runs would
+        // not be reproducible.
         tokio::select! {
             biased;
             answer = asking => answer?.answer.ok_or(Error::NotCapable),

@@ -13,7 +13,8 @@ use crate::mvcc::{MvccHandle, View};
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 
-/// The state that the check reads. The check runs in the caller's task.
+/// Checks that peers that run etcd would apply a write as castd does. The check borrows the handles
+/// that it needs, and runs in the task of the client's request.
 #[derive(Debug)]
 pub(crate) struct ProposalCheck<'a> {
     pub(crate) member_id: MemberId,
@@ -27,19 +28,21 @@ impl ProposalCheck<'_> {
     /// Checks that all peers apply an operation with the same result as this member.
     pub(crate) async fn run(&self, caller: &Caller, op: &Op) -> Result<(), Error> {
         let peers = self.peer_status.get();
-        let any_has = |difference| peers.programs.values().any(|peer| peer.has(difference));
+        let any_peer_has = |difference| peers.programs.values().any(|peer| peer.has(difference));
         if let Op::Txn(txn) = op {
-            if any_has(Difference::NestedPutWithoutSpace) && has_nested_txn(txn) {
-                // The checks need the newest alarms and permissions.
+            if any_peer_has(Difference::NestedPutWithoutSpace) && has_nested_txn(txn) {
+                // Catch up first, so that the checks below see the newest alarms and permissions.
                 Box::pin(self.proposer.read_index()).await?;
             }
-            if any_has(Difference::TxnPermissions) {
+            if any_peer_has(Difference::TxnPermissions) {
                 Box::pin(self.check_txn_permissions(caller, txn)).await?;
             }
         }
         check_members_can_apply(self.member_id, self.view.get().cluster(), &peers, caller, op)
     }
 
+    /// Checks the permissions that older etcd releases skip when they apply a transaction. In
+    /// particular, a put with a lease needs write permission for all keys attached to that lease.
     async fn check_txn_permissions(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Error> {
         let access = self.view.get().cluster().auth.access(caller);
         let leases = check_permissions(txn, &access)?;
@@ -50,6 +53,7 @@ impl ProposalCheck<'_> {
         for id in leases {
             let keys = self.mvcc.lease_keys(id).await?.unwrap_or_default().keys;
             for key in &keys {
+                // The empty range end selects this single key.
                 access.check_write(key, b"")?;
             }
         }

@@ -2,7 +2,7 @@
 //! the quarantine.
 //!
 //! A quarantined member serves no keys, sends no snapshot and avoids leading, but still counts in
-//! the quorum. `divergence` begins and ends the quarantine.
+//! the quorum. The module `divergence` decides when the quarantine begins and ends.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,8 +11,8 @@ use std::path::Path;
 use crate::MemberId;
 use crate::framework::Error;
 
-/// Whether a member is quarantined. An empty file beside the checkpoints keeps the state across
-/// restarts.
+/// Whether a member is quarantined. The state survives restarts as an empty file in the checkpoint
+/// directory, whose name tells the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quarantine {
     /// The member is not quarantined.
@@ -20,12 +20,12 @@ pub enum Quarantine {
     None,
     /// The member is quarantined.
     Active,
-    /// The initial corruption check has found a difference, and waits until a majority agrees on
-    /// some data. The member acts as if it were quarantined, but gives its hash to peers that look
-    /// for a majority.
+    /// The initial corruption check has found a difference, but no majority of the voters agree yet
+    /// on which data is right. Until they do, the member acts as if it were quarantined. However,
+    /// it still gives its hash to castd peers, which need the hash to find a majority.
     Undecided,
-    /// The operator has ended the quarantine. No new quarantine begins until the hashes have agreed
-    /// once.
+    /// The operator has ended the quarantine. The member cannot be quarantined again until its data
+    /// has matched the majority's data at least once.
     Lifted,
 }
 
@@ -70,6 +70,7 @@ impl Quarantine {
     /// When a file cannot be created or removed.
     pub fn write(self, snap_dir: &Path) -> io::Result<()> {
         crate::pinned::check(snap_dir)?;
+        // Create the new file before removing the old file, so that a crash leaves at least one.
         for (state, name) in Self::FILES {
             if state == self {
                 File::create(snap_dir.join(name))?;
@@ -104,8 +105,8 @@ impl Quarantine {
         }
     }
 
-    /// Writes the state unless the directory has it already. A failure is only logged, because the
-    /// next check tries again.
+    /// Writes the state to `snap_dir`, unless that state is already stored there. A failure is only
+    /// logged, because the next check tries again.
     pub(super) fn store(self, snap_dir: &Path) {
         if Self::read(snap_dir).ok() != Some(self)
             && let Err(error) = self.write(snap_dir)

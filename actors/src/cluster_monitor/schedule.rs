@@ -7,14 +7,16 @@ use super::MonitorSettings;
 
 /// How often the leader asks all members for their versions.
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
-/// The pause between two divergence checks is one second for this many bytes of the store. etcd
-/// delays writes while it hashes, so a large store is compared less often.
+/// The pause between two divergence checks is the store's size divided by this number, in seconds.
+/// A large store is compared less often because etcd peers delay writes while they hash.
 const BYTES_PER_PAUSE_SECOND: u64 = 500_000;
-/// The shortest regular pause between two divergence checks.
+/// The shortest pause between two divergence checks, except for retries after a check that found no
+/// majority.
 const DIVERGENCE_PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The longest pause between two divergence checks.
 const DIVERGENCE_PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// The first pause after a divergence check in which no majority has decided. It doubles each time.
+/// The pause before the first retry of a divergence check that found no majority. The pause doubles
+/// with each further retry.
 const DIVERGENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A periodic check.
@@ -24,25 +26,27 @@ pub(super) enum Check {
     ClusterVersion,
     /// The leader ends a downgrade that is complete.
     Downgrade,
-    /// The leader compares the newest state of all members.
+    /// The leader compares the hashes of all members at its newest revision.
     NewestHashes,
     /// The leader compares the hashes of compactions.
     CompactionHashes,
     /// A member compares its store with the stores of its peers, mainly while a peer runs etcd.
     Divergence,
-    /// A member proposes the rules for peers that run etcd.
+    /// A member proposes new `PeerRules` if the current rules no longer match the etcd versions of
+    /// its peers.
     PeerRules,
 }
 
-/// The time at which each check is due. Pauses count from the end of a check, so a check never runs
-/// twice at the same time.
+/// The time at which each check is due. The next run of a check is scheduled only when its current
+/// run has ended, so two runs of one check never overlap.
 #[derive(Debug)]
 pub(super) struct Schedule {
     settings: MonitorSettings,
     /// When each check is due. A check that is running or disabled has no entry.
     due_ms: BTreeMap<Check, u64>,
     was_leader: bool,
-    /// Shortens the pause between divergence checks while no majority decides.
+    /// The shortened pause before the next divergence check. `Some` only if the last divergence
+    /// check found no majority.
     retry_pause: Option<Duration>,
 }
 
@@ -56,15 +60,18 @@ impl Schedule {
     pub(super) fn begin(&mut self, now_ms: u64, store_bytes: u64) {
         use Check::{CompactionHashes, Divergence, Downgrade, NewestHashes};
         self.due_ms.extend([(Check::ClusterVersion, now_ms), (Check::PeerRules, now_ms)]);
+        // These checks first run after one pause, as if they had just finished.
         for check in [Downgrade, NewestHashes, CompactionHashes, Divergence] {
             self.finish(check, now_ms, store_bytes);
         }
     }
 
-    /// The checks to start now. The caller must [`Self::finish`] each of them.
+    /// Removes and returns the checks that are due. The caller must call [`Self::finish`] for each
+    /// of them, which schedules its next run.
     pub(super) fn take_due(&mut self, now_ms: u64, is_leader: bool) -> Vec<Check> {
         let is_new_leader = is_leader && !self.was_leader;
         self.was_leader = is_leader;
+        // A new leader checks the cluster version at once.
         let is_due = |check: &Check, due_ms: &mut u64| {
             *due_ms <= now_ms || (is_new_leader && *check == Check::ClusterVersion)
         };
@@ -79,8 +86,9 @@ impl Schedule {
         debug_assert!(previous.is_none(), "{check:?} has ended, but was not running");
     }
 
-    /// Sets whether a majority has decided the last divergence check. Call it before
-    /// [`Self::finish`].
+    /// Records whether a majority of the voters agreed in the last divergence check. If not, the
+    /// check is retried after a shorter pause. Call this before [`Self::finish`], which uses that
+    /// pause.
     pub(super) fn set_decided(&mut self, is_decided: bool) {
         if is_decided {
             self.retry_pause = None;
@@ -92,7 +100,8 @@ impl Schedule {
         };
     }
 
-    /// Makes the divergence check due, unless it is running.
+    /// Makes the divergence check due at once, unless it is running. Also resets the pause between
+    /// retries to its initial value.
     pub(super) fn hurry_divergence(&mut self) {
         if self.is_retrying() {
             self.retry_pause = Some(DIVERGENCE_RETRY_PAUSE);
@@ -102,7 +111,7 @@ impl Schedule {
         }
     }
 
-    /// Whether no majority has decided the last divergence check.
+    /// Whether the divergence check is being retried, because its last run found no majority.
     pub(super) fn is_retrying(&self) -> bool {
         self.retry_pause.is_some()
     }
@@ -119,6 +128,7 @@ impl Schedule {
                 let pause = pause.clamp(DIVERGENCE_PAUSE_MIN, DIVERGENCE_PAUSE_MAX);
                 Some(self.retry_pause.map_or(pause, |retry| retry.min(pause)))
             }
+            // This check runs at every tick.
             Check::PeerRules => Some(Duration::ZERO),
         }
     }

@@ -14,7 +14,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// The cluster version until all members have reported their versions.
+    /// The cluster version of a new cluster, until all members have reported their versions.
     pub const OLDEST: Self = Self { major: 3, minor: 0, patch: 0 };
 
     /// Parses a version; `None` if it is invalid.
@@ -42,8 +42,9 @@ impl fmt::Display for Version {
     }
 }
 
-/// The storage version, given the cluster version. The two are equal, but there is no storage
-/// version until all members have reported their versions.
+/// The storage version that this member reports, which equals the `cluster` version. `None` while
+/// the cluster version is unset or still [`Version::OLDEST`], that is, until all members have
+/// reported their versions.
 pub fn storage_version(cluster: Option<&str>) -> Option<&str> {
     cluster.filter(|text| Version::parse(text) != Some(Version::OLDEST))
 }
@@ -63,16 +64,19 @@ pub(super) fn next_version(
     (is_above_target && have_all_answered).then_some(target)
 }
 
-/// Whether all members report the target of a downgrade.
+/// Whether all members report the `target` version of a downgrade.
 pub(super) fn is_downgraded(target: EtcdVersion, reported: &[Option<Version>]) -> bool {
     reported.iter().all(|version| version.map(Version::without_patch) == Some(target.into()))
 }
 
-/// The new cluster version: the version of the oldest member, once all members have reported their
-/// versions. The cluster version is never lowered.
+/// The new cluster version when no downgrade is in progress; `None` if the version stays. Once all
+/// members have reported, the cluster version rises to the lowest reported version. It is never
+/// lowered.
 fn choose_version(current: Option<Version>, reported: &[Option<Version>]) -> Option<Version> {
-    let all: Option<Vec<Version>> = reported.iter().copied().collect();
-    let oldest = all.and_then(|all| all.into_iter().min()).map(Version::without_patch);
+    // `None` if any member has not answered.
+    let all_versions: Option<Vec<Version>> = reported.iter().copied().collect();
+    let oldest =
+        all_versions.and_then(|versions| versions.into_iter().min()).map(Version::without_patch);
     match (current, oldest) {
         (None, oldest) => Some(oldest.unwrap_or(Version::OLDEST)),
         (Some(current), Some(oldest)) if current < oldest => Some(oldest),

@@ -2,17 +2,17 @@
 
 use std::collections::VecDeque;
 
-/// The mode of automatic compaction: `--auto-compaction-mode` and `-retention`.
+/// The mode of automatic compaction: `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// No automatic compaction.
     Off,
-    /// Keeps revisions for this time.
+    /// Keeps the revisions of the last `retention_ms` milliseconds.
     Periodic {
         /// The retention in milliseconds.
         retention_ms: u64,
     },
-    /// Keeps this number of revisions.
+    /// Keeps the newest `retention` revisions.
     Revision {
         /// The retention in revisions.
         retention: i64,
@@ -23,9 +23,9 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// Interval of compactions in revision mode, as in etcd.
 const REVISION_INTERVAL_MS: u64 = 5 * MINUTE_MS;
-/// Number of revision samples per period. A period is one hour, or the retention if that is
-/// shorter.
-const SAMPLES: u64 = 10;
+/// How many times per period the periodic mode records the store's revision. A period is one hour,
+/// or the retention if that is shorter.
+const SAMPLES_PER_PERIOD: u64 = 10;
 
 /// The store's revision at a point in time.
 #[derive(Clone, Copy, Debug)]
@@ -37,8 +37,9 @@ struct Sample {
 /// The schedule of automatic compaction.
 ///
 /// The periodic mode works as in etcd, with a period of one hour or the retention, whichever is
-/// shorter. The revision is sampled ten times in a period. After the first retention, each
-/// period compacts to the revision of one retention ago.
+/// shorter. The store's revision is sampled ten times per period. Once the retention time has
+/// passed since the start, there is one compaction per period. Its target is the newest sample that
+/// is at least as old as the retention.
 #[derive(Debug)]
 pub struct Schedule {
     mode: AutoCompaction,
@@ -46,6 +47,7 @@ pub struct Schedule {
     samples: VecDeque<Sample>,
     next_sample_ms: u64,
     next_compaction_ms: u64,
+    /// The revision of the last compaction that became due.
     last_target: i64,
     /// The revision to which this member compacts as soon as it is the leader.
     due: Option<i64>,
@@ -75,14 +77,16 @@ impl Schedule {
     }
 
     /// The revision to compact to, if a compaction is due. `revision` is the store's newest
-    /// revision. Only the leader compacts; followers keep the schedule too, so that elections do
-    /// not delay compactions.
+    /// revision. Only the leader gets a revision. Followers call this method too, to keep their
+    /// schedule current, so that a change of the leader does not delay compactions.
     pub fn due_revision(&mut self, now_ms: u64, revision: i64, is_leader: bool) -> Option<i64> {
         let target = match self.mode {
             AutoCompaction::Off => return None,
-            AutoCompaction::Revision { retention } => self.by_revision(now_ms, revision, retention),
+            AutoCompaction::Revision { retention } => {
+                self.target_in_revision_mode(now_ms, revision, retention)
+            }
             AutoCompaction::Periodic { retention_ms } => {
-                self.by_time(now_ms, revision, retention_ms)
+                self.target_in_periodic_mode(now_ms, revision, retention_ms)
             }
         };
         if let Some(target) = target
@@ -94,7 +98,12 @@ impl Schedule {
         if is_leader { self.due.take() } else { None }
     }
 
-    fn by_revision(&mut self, now_ms: u64, revision: i64, retention: i64) -> Option<i64> {
+    fn target_in_revision_mode(
+        &mut self,
+        now_ms: u64,
+        revision: i64,
+        retention: i64,
+    ) -> Option<i64> {
         if now_ms < self.next_compaction_ms {
             return None;
         }
@@ -102,10 +111,18 @@ impl Schedule {
         Some(revision - retention)
     }
 
-    fn by_time(&mut self, now_ms: u64, revision: i64, retention_ms: u64) -> Option<i64> {
+    /// Samples `revision` if a sample is due. If a compaction is due, returns the revision of the
+    /// newest sample that is at least `retention_ms` old.
+    fn target_in_periodic_mode(
+        &mut self,
+        now_ms: u64,
+        revision: i64,
+        retention_ms: u64,
+    ) -> Option<i64> {
+        let period_ms = retention_ms.min(HOUR_MS);
         if now_ms >= self.next_sample_ms {
             self.samples.push_back(Sample { at_ms: now_ms, revision });
-            self.next_sample_ms = now_ms + (retention_ms.min(HOUR_MS) / SAMPLES).max(1);
+            self.next_sample_ms = now_ms + (period_ms / SAMPLES_PER_PERIOD).max(1);
         }
         if now_ms < self.next_compaction_ms {
             return None;
@@ -116,7 +133,7 @@ impl Schedule {
         {
             target = Some(sample.revision);
             self.samples.pop_front();
-            self.next_compaction_ms = now_ms + retention_ms.min(HOUR_MS);
+            self.next_compaction_ms = now_ms + period_ms;
         }
         target
     }
@@ -138,7 +155,8 @@ mod tests {
 
     #[test]
     fn short_retention_compacts_once_per_retention() {
-        // There is no compaction to revision 0, the first sample.
+        // The first sample has revision 0, which needs no compaction. So the first compaction comes
+        // after two retentions.
         let done = compactions(AutoCompaction::Periodic { retention_ms: 300_000 }, 1);
         assert_eq!((done.len(), done[0].0), (11, 600));
         for (at, target) in done {

@@ -1,11 +1,15 @@
 //! Compactor: compacts automatically, frees compacted revisions, and raises the NOSPACE alarm.
 //!
-//! **Owns** the schedule of automatic compaction, and the pace of scrubbing, which frees the
-//! records of compacted revisions. **Receives** notice of compactions from ApplyLoop, compactions
-//! to hash from Mvcc, and notice of writes above the quota from Mvcc and the network services.
-//! **Sends** compactions (only on the leader) and alarms as proposals. It sends scrub steps to Mvcc
-//! one at a time, with pauses, so that clients do not notice them. It publishes a hash of the
-//! history before each compaction, which ClusterMonitor compares with the other members.
+//! **Owns** the schedule of automatic compaction, and the pace of *scrubbing*. Scrubbing frees the
+//! records of compacted revisions.
+//!
+//! **Receives** notice of each compaction from ApplyLoop, and requests to hash a compaction from
+//! Mvcc. Mvcc and the network services also report writes that exceed the quota.
+//!
+//! **Sends** proposals for alarms and, on the leader, for compactions. Asks Mvcc to scrub in small
+//! steps with pauses between them, so that clients notice no delay. Publishes a hash of the history
+//! as it was before each compaction. ClusterMonitor compares these hashes with the hashes of the
+//! other members.
 
 mod actor;
 mod core;
@@ -23,18 +27,19 @@ use crate::mvcc::View;
 /// Messages to Compactor. Senders never wait: a message is dropped when the mailbox is full.
 #[derive(Debug)]
 pub enum CompactorMessage {
-    /// There are records to free. Dropping this message is harmless, because each message in the
-    /// full mailbox also starts a scrub.
+    /// A compaction has left records to free, so start scrubbing. Dropping this message at a full
+    /// mailbox is harmless, because Compactor starts scrubbing after a message of any kind.
     Compacted,
-    /// Hash a compaction. No later message replaces a dropped `Hash`: this member then never
-    /// compares that compaction with the other members.
+    /// Hash the history as it was before a compaction. If this message is dropped, it is not sent
+    /// again, and this member never compares that compaction's hash with the other members.
     Hash(HashRequest),
     /// A write exceeds this member's space quota: raise the NOSPACE alarm. If this message is
     /// dropped, the next write above the quota sends it again.
     QuotaExceeded {
-        /// The cost of the write.
+        /// The number of bytes that the write counts against the quota.
         cost_bytes: u64,
-        /// Dropped when the alarm is active, or is already being raised.
+        /// Compactor drops this sender to tell the waiting caller that it has handled the message.
+        /// Nothing is ever sent on it.
         raised: oneshot::Sender<()>,
     },
 }
@@ -46,6 +51,7 @@ pub struct HashRequest {
     pub view: Arc<View>,
     /// The compact revision before the compaction.
     pub previous: i64,
-    /// `castd_compaction_hashes_dropped_total`, which Compactor increases if it gives up this hash.
+    /// The metric `castd_compaction_hashes_dropped_total`. Compactor increments it if the hash of
+    /// this request is never computed.
     pub dropped_hashes: IntCounter,
 }

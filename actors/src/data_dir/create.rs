@@ -16,11 +16,11 @@ use crate::mvcc::{Store, StoreMeta};
 use crate::wal_writer::{Append, Identity, SnapshotMarker, Wal, WalOptions};
 use crate::{EntryId, LogIndex};
 
-/// Entries are written in groups of about this size.
+/// Imported entries are buffered, and written to the WAL whenever the buffer exceeds this size.
 const GROUP_BYTES: usize = 16 << 20;
 
-/// Creates the data of a member whose state comes from files of etcd. Both directories must be
-/// missing or empty. Everything is synced.
+/// Creates the checkpoint and the log of a member whose state was imported from etcd's files. The
+/// WAL directory and `snap_dir` must be missing or empty. All files are durable on return.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -36,20 +36,21 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
     let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
     let (mut wal, _) = create_log(&dir, &marker, identity)?;
-    let hard_state_at = |commit| {
+    let hard_state_with_commit = |commit| {
         let hard_state = Some(HardState { commit, ..hard_state });
         Append { hard_state, ..Append::default() }
     };
-    // The term and the vote are written before the entries of that term. The commit index is
-    // written after the entries.
-    wal.append(&hard_state_at(index.get()))?;
+    // The hard state is written twice, so that the log is valid at every point. The first write has
+    // the term and the vote, which must precede the entries of that term. The second write has the
+    // final commit index, which must follow the entries that it covers.
+    wal.append(&hard_state_with_commit(index.get()))?;
     for entry in entries {
         wal.append(&Append { entries: vec![entry], ..Append::default() })?;
         if wal.staged_bytes() > GROUP_BYTES {
             wal.write()?;
         }
     }
-    wal.append(&hard_state_at(hard_state.commit))?;
+    wal.append(&hard_state_with_commit(hard_state.commit))?;
     wal.write()?;
     wal.sync()?;
     Ok(())

@@ -34,7 +34,7 @@ pub enum OpenError {
     Mismatch(String),
 }
 
-/// Raft's log after the checkpoint.
+/// Raft's hard state, and the log entries that follow the checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     pub(super) hard_state: HardState,
@@ -50,11 +50,12 @@ pub(crate) trait DataDir {
     fn snap_dir(&self) -> &Path;
     /// Whether a log exists.
     fn has_wal(&self) -> Result<bool, WalError>;
-    /// As [`wal_writer::create`].
+    /// Creates an empty log; see [`wal_writer::create`].
     fn create_wal(&self, identity: Identity) -> Result<Wal, WalError>;
-    /// As [`wal_writer::open`].
+    /// Opens the log, and reads the entries after `after_index`; see [`wal_writer::open`].
     fn open_wal(&self, after_index: LogIndex) -> Result<(Wal, Recovered), WalError>;
-    /// As [`wal_writer::open_at_snapshot`].
+    /// Opens the log so that it continues after the snapshot `marker`; see
+    /// [`wal_writer::open_at_snapshot`].
     fn open_wal_at_snapshot(&self, marker: &SnapshotMarker) -> Result<(Wal, Recovered), WalError>;
     /// Opens the checkpoint store, and creates its directory if necessary.
     fn open_checkpoints(&self) -> Result<Box<dyn CheckpointStore>, StoreError>;

@@ -12,12 +12,13 @@ use crate::mvcc::StoreMeta;
 use crate::wal_writer::{Append, Wal};
 use crate::{LogIndex, MemberId};
 
-/// Appends committed membership changes to the log that leave this member as the only voter. The
-/// changes are durable on return, and a second call appends nothing. `initial` supplies the
-/// member's peer URLs in case the cluster does not know the member.
+/// Makes this member the only voter, by appending membership changes to the log and marking them as
+/// committed. The changes are durable on return, and a second call appends nothing. `initial`
+/// supplies the member's peer URLs in case the cluster does not know the member.
 ///
-/// Uncommitted writes are kept, since the commit index on disk may be behind acknowledged writes.
-/// The log is truncated only at the first membership change that may not be committed.
+/// Entries beyond the stored commit index are kept, because that index may lag behind writes that
+/// clients saw acknowledged. If a membership change follows the commit index, that change and all
+/// later entries are dropped.
 ///
 /// # Errors
 /// When the member was removed from its cluster or has not joined it yet, or when the log
@@ -39,26 +40,28 @@ pub(super) fn force_new_cluster(
     }
     let is_uncommitted_change =
         |e: &Entry| e.index > commit && e.entry_type() != EntryType::EntryNormal;
-    let kept = log.entries.iter().position(is_uncommitted_change).unwrap_or(log.entries.len());
-    let last = log.entries[..kept].last().map_or(applied, |entry| entry.index);
-    let truncated = log.entries.len() - kept;
-    log.entries.truncate(kept);
-    let cluster = members_at(&meta.cluster, &log.entries)?;
+    let kept_count =
+        log.entries.iter().position(is_uncommitted_change).unwrap_or(log.entries.len());
+    let last_kept_index = log.entries[..kept_count].last().map_or(applied, |entry| entry.index);
+    let truncated_count = log.entries.len() - kept_count;
+    log.entries.truncate(kept_count);
+    let cluster = cluster_after_changes(&meta.cluster, &log.entries)?;
     let changes = changes_to_single_member(cluster, meta.member_id, initial)?;
     let mut added: Vec<Entry> = changes.iter().map(conf_change_entry).collect();
-    if added.is_empty() && truncated > 0 {
-        // The log on disk is truncated by appending at an earlier index.
+    if added.is_empty() && truncated_count > 0 {
+        // The WAL drops entries only when a new entry overwrites them. So append an empty entry at
+        // the index of the first dropped entry.
         added.push(Entry::default());
     }
     if added.is_empty() {
         return Ok(());
     }
     let term = log.hard_state.term;
-    for (entry, index) in added.iter_mut().zip(last + 1..) {
+    for (entry, index) in added.iter_mut().zip(last_kept_index + 1..) {
         entry.index = index;
         entry.term = term;
     }
-    log.hard_state = HardState { commit: last + added.len() as u64, ..log.hard_state };
+    log.hard_state = HardState { commit: last_kept_index + added.len() as u64, ..log.hard_state };
     wal.append(&Append {
         entries: added.clone(),
         hard_state: Some(log.hard_state),
@@ -70,15 +73,18 @@ pub(super) fn force_new_cluster(
     log.entries.extend(added);
     tracing::warn!(
         members_changed = changes.len(),
-        entries_truncated = truncated,
+        entries_truncated = truncated_count,
         commit_index = log.hard_state.commit,
         "made this member the only one of its cluster"
     );
     Ok(())
 }
 
-/// The members after the membership changes in `entries`.
-fn members_at(cluster: &ClusterState, entries: &[Entry]) -> Result<ClusterState, OpenError> {
+/// Returns a copy of `cluster` with the membership changes in `entries` applied.
+fn cluster_after_changes(
+    cluster: &ClusterState,
+    entries: &[Entry],
+) -> Result<ClusterState, OpenError> {
     let mut cluster = cluster.clone();
     let changes = entries.iter().filter(|e| e.entry_type() == EntryType::EntryConfChange);
     for entry in changes.filter(|entry| !entry.data.is_empty()) {
@@ -91,8 +97,9 @@ fn members_at(cluster: &ClusterState, entries: &[Entry]) -> Result<ClusterState,
     Ok(cluster)
 }
 
-/// The changes that leave `own` as the only member. They first make it a voter and then remove the
-/// other members, so that there is always a voter.
+/// The changes that leave `own` as the only member. The first change makes `own` a voter, if
+/// necessary. The other members are removed only afterwards, so that the cluster always has a
+/// voter.
 fn changes_to_single_member(
     mut cluster: ClusterState,
     own: MemberId,
@@ -116,6 +123,7 @@ fn changes_to_single_member(
     }
     let others = cluster.members.keys().filter(|id| **id != own);
     changes.extend(others.map(|id| MemberChange::Remove { id: *id }));
+    // Try the changes on a copy of the state, to be sure that none will be refused later.
     for change in &changes {
         cluster.change(change).map_err(|error| {
             OpenError::Mismatch(format!(

@@ -22,24 +22,29 @@ use crate::{ClusterId, EntryId, LogIndex, MemberId};
 /// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;
 
-/// A defragmentation writes a checkpoint once this many rewritten bytes are in memory.
+/// Defragmentation keeps rewritten values in memory until a checkpoint saves them. It writes a
+/// checkpoint whenever these values exceed this size.
 const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 
-/// Number of records in one step of scrubbing.
-const SCRUBBED_RECORDS: usize = 100_000;
+/// Number of records that one call of `Store::scrub` processes. Scrubbing frees the records of
+/// compacted revisions.
+const RECORDS_PER_SCRUB_STEP: usize = 100_000;
 
-/// A block file of a stopped member cannot be read or written.
+/// The error for a block file (a file of a checkpoint that holds values) that cannot be read or
+/// written while a tool works on the data of a stopped member.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct BlockFileFailure(String);
 
-/// Runs `work` on the data from [`open_stopped`], and turns a failed block file into an error.
+/// Runs `work`, which uses data from [`open_stopped`]. If a block file cannot be read or written
+/// meanwhile, returns that failure as an error.
 ///
-/// The store returns no error for a failed block file, because a running member exits on it. In a
-/// tool, the failure unwinds to this function instead.
+/// The store's methods do not return such failures. They call a failure handler, which ends the
+/// process of a running member. The handler that [`open_stopped`] installs unwinds the stack
+/// instead, and this function catches the unwinding.
 ///
 /// # Errors
-/// The failure of a block file, or the error of the work.
+/// When a block file cannot be read or written, or when `work` returns an error.
 pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
     work: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
@@ -56,33 +61,38 @@ pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
 /// # Errors
 /// As [`open`].
 pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError> {
-    // Placeholders: `open` ignores both when the data exists.
+    // The identity and the initial state are placeholders. `open` uses them only to create new
+    // data.
     let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
+    // `catch_block_file_failure` turns this unwinding into an error.
     let fail = |reason: &str| resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
-    // No cache: each stored value is read only once.
+    // The cache has size 0, because a tool reads each stored value only once.
     let values = Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)));
     open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, false)
 }
 
 impl Opened {
-    /// Writes a checkpoint of all committed entries, without compacted revisions.
+    /// Applies all committed entries, frees the compacted revisions, and writes the result as a new
+    /// checkpoint.
     ///
     /// # Errors
     /// When the checkpoint cannot be written.
     pub fn defragment(&mut self) -> Result<(), StoreError> {
         self.apply_committed().map_err(StoreError::Caller)?;
-        // Without block files, the store keeps no reserve of disk space. A full disk only fails
-        // this command.
+        // A store that knows its block files stops rewriting when free disk space falls to a
+        // reserve. Turn that off: the member is stopped, so a full disk only makes this command
+        // fail.
         self.store.set_block_files(None);
+        // First finish marking the records that the last compaction has made obsolete.
         while self.store.is_marking() {
-            self.store.scrub(SCRUBBED_RECORDS);
+            self.store.scrub(RECORDS_PER_SCRUB_STEP);
         }
         let meta = self.meta();
         let applied = EntryId { index: self.applied, term: self.applied_term };
         self.store.defragment();
         loop {
-            let is_done = self.store.scrub(SCRUBBED_RECORDS).done;
+            let is_done = self.store.scrub(RECORDS_PER_SCRUB_STEP).done;
             let reclaim = if is_done { Reclaim::All } else { Reclaim::Paced };
             if is_done || self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
                 write_checkpoint(
@@ -106,10 +116,10 @@ impl Opened {
     /// When the log cannot be read.
     pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), String> {
         let (mut hard_state, mut pending) = self.apply_committed()?;
-        // In a cluster with one voter, every written entry is committed, whatever the commit index
-        // on disk says.
-        if self.cluster.conf_state().voters == [self.identity.member_id.get()]
-            && pending.iter().all(|entry| entry.entry_type() == EntryType::EntryNormal)
+        // If this member is the only voter, every entry in its log is committed, even beyond the
+        // commit index on disk. That holds only if no pending entry changes the membership.
+        let is_only_voter = self.cluster.conf_state().voters == [self.identity.member_id.get()];
+        if is_only_voter && pending.iter().all(|entry| entry.entry_type() == EntryType::EntryNormal)
         {
             hard_state.commit = pending.last().map_or(hard_state.commit, |last| last.index);
             self.apply(&std::mem::take(&mut pending))?;
@@ -119,8 +129,9 @@ impl Opened {
         Ok((Export::new(meta, Arc::new(view)), hard_state, pending))
     }
 
-    /// The state after all entries of the log. As with `--force-new-cluster`, that includes entries
-    /// that may not be committed: the commit index on disk may be behind acknowledged writes.
+    /// Applies all entries of the log, and returns the resulting state. As with
+    /// `--force-new-cluster`, entries beyond the stored commit index are applied too, because that
+    /// index may lag behind writes that clients saw acknowledged.
     ///
     /// # Errors
     /// When the log cannot be read, or the member has not received its first snapshot.
@@ -146,17 +157,20 @@ impl Opened {
         };
         let mut committed = entries.map_err(|error| error.to_string())?;
         let commit = state.hard_state.commit;
-        let pending = committed.split_off(committed.partition_point(|entry| entry.index <= commit));
+        let committed_count = committed.partition_point(|entry| entry.index <= commit);
+        let pending = committed.split_off(committed_count);
         self.apply(&committed)?;
         Ok((state.hard_state, pending))
     }
 
+    /// Applies `entries` to the cluster's state and the store, as ApplyLoop and Mvcc do in a
+    /// running member.
     fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
         self.store.set_block_files(self.checkpoints.block_files());
         let mut core = ApplyCore::new(std::mem::take(&mut self.cluster));
-        for entries in entries.chunks(BATCH_ENTRIES) {
-            let entries = entries.iter().cloned();
-            let entries = entries.map(|entry| CommittedEntry { entry, reply: None }).collect();
+        for chunk in entries.chunks(BATCH_ENTRIES) {
+            let entries =
+                chunk.iter().cloned().map(|entry| CommittedEntry { entry, reply: None }).collect();
             let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
             for operation in plan.batch.operations {
                 // A refused operation has no effect.

@@ -27,15 +27,18 @@ use crate::{EntryId, LogIndex, MemberId, Term};
 /// Number of blocks of a checkpoint that are read ahead while the store is built.
 const BLOCKS_AHEAD: usize = 64;
 
+/// The advice that ends the error messages about a missing log or checkpoint.
 const IF_LOST: &str = "if it is lost, move this member's data away and start it with 'castd join'";
 
 /// How a member without data starts.
 #[derive(Clone, Debug)]
 pub enum InitialState {
-    /// As part of a new cluster. All its members start with the same list of members.
+    /// The member is one of the founders of a new cluster. All founders start with this same list
+    /// of members.
     Bootstrap(ClusterState),
-    /// In an existing cluster with these members. The leader sends a snapshot. A leader that runs
-    /// etcd may send its log from the first entry instead.
+    /// The member joins an existing cluster that has these members. It gets its data as a snapshot
+    /// from the leader. A leader that runs etcd may instead send its whole log, from the first
+    /// entry.
     Join(ClusterState),
 }
 
@@ -48,7 +51,8 @@ impl InitialState {
     }
 
     /// Index and term of the initial state. In a new cluster the initial state counts as entry 1,
-    /// so that members that join later with an empty log are sent a snapshot.
+    /// although no log has such an entry. The leader thus cannot send its log from the start, and
+    /// must send a snapshot to each member that joins later.
     fn position(&self) -> EntryId {
         match self {
             Self::Bootstrap(_) => EntryId { index: LogIndex::new(1), term: Term::new(1) },
@@ -81,13 +85,13 @@ pub struct Opened {
     pub wal_client_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
-/// Opens a member's data, with `values` as the value cache. If there is no data, creates it for
-/// `identity` and `initial_state`, which are otherwise ignored. With `force_new`, the member
-/// becomes the only member of its cluster.
+/// Opens a member's data, with `values` as the value cache. If no data exists yet, creates it from
+/// `identity` and `initial_state`. Existing data takes precedence over these two arguments. With
+/// `force_new`, the member becomes the only member of its cluster.
 ///
 /// # Errors
-/// When data is damaged, missing, of a newer version or of another member, or when
-/// `force_new` is set for a member that is not in a cluster.
+/// When the data is damaged or partly missing, was written by a newer version, or mixes the files
+/// of different members. Also when `force_new` is set for a member that is not in a cluster.
 pub fn open(
     wal_options: WalOptions,
     snap_dir: &Path,
@@ -133,9 +137,11 @@ pub(crate) fn open_in(
     let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
     let (mut wal, mut log) = open_wal(dir, &checkpoint, &meta, identity)?;
     if meta.origin == Origin::Initial {
-        // From now on, a missing log is an error.
+        // The log now exists. Record that in the checkpoint, so that later starts treat a missing
+        // log as an error instead of creating a new log.
         mark_log_created(checkpoints.as_mut(), &mut store, &meta, &checkpoint)?;
     } else if is_format1_meta(&checkpoint.meta) {
+        // The checkpoint has the old on-disk format 1. Rewrite it in the current format.
         let position = last_entry(&checkpoint);
         write_checkpoint(checkpoints.as_mut(), &mut store, &meta, position, Reclaim::Paced)?;
         tracing::info!("converted data directory from format 1");
@@ -165,8 +171,8 @@ pub(crate) fn open_in(
     })
 }
 
-/// Client URLs by member id that members have published in `entries`. Empty when the cluster
-/// has the client URLs of all members.
+/// Collects the client URLs that members have published in `entries`, by member id. If `cluster`
+/// already has client URLs for all members, skips the search and returns an empty map.
 fn client_urls_in_log(
     entries: &[Entry],
     cluster: &ClusterState,
@@ -205,7 +211,7 @@ pub(super) fn write_first_checkpoint(
     write_checkpoint(checkpoints, &mut store, &meta, initial_state.position(), Reclaim::Paced)
 }
 
-/// Writes the first checkpoint again, marked as having a log.
+/// Rewrites the first checkpoint with `Origin::Log`, to record that the member's log now exists.
 fn mark_log_created(
     checkpoints: &mut dyn CheckpointStore,
     store: &mut Store,
@@ -222,7 +228,8 @@ fn last_entry(checkpoint: &CheckpointInfo) -> EntryId {
     EntryId { index: checkpoint.applied_index, term: checkpoint.applied_term }
 }
 
-/// Builds the store from blocks, while another thread reads the next blocks.
+/// Builds the store from the checkpoint blocks that arrive on `blocks`. Another thread reads them
+/// from disk at the same time.
 fn build_store(blocks: &Receiver<LogBlock>, compact_revision: i64) -> Store {
     let mut store = Store::default();
     for block in blocks {
@@ -231,6 +238,8 @@ fn build_store(blocks: &Receiver<LogBlock>, compact_revision: i64) -> Store {
     store
 }
 
+/// Loads the current checkpoint. This thread reads its blocks, while a second thread builds the
+/// store from them.
 fn load_checkpoint(
     checkpoints: &mut dyn CheckpointStore,
     dir: &Path,
@@ -243,10 +252,11 @@ fn load_checkpoint(
     let mut store = std::thread::scope(|scope| {
         let building = scope.spawn(move || build_store(&received, compact_revision));
         let loaded = checkpoints.load(&mut |block| {
-            // Fails only if the other thread has panicked.
+            // Fails only if the thread that builds the store has panicked.
             let _ = blocks.send(block);
             Ok(())
         });
+        // Closing the channel lets `build_store` return.
         drop(blocks);
         let store = building.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         loaded.map(|()| store).map_err(OpenError::from)
@@ -255,6 +265,8 @@ fn load_checkpoint(
     Ok((store, meta, checkpoint))
 }
 
+/// Opens the log that continues after `checkpoint`. Creates the log if this is the member's first
+/// start.
 fn open_wal(
     dir: &dyn DataDir,
     checkpoint: &CheckpointInfo,
@@ -263,12 +275,13 @@ fn open_wal(
 ) -> Result<(Wal, Log), OpenError> {
     let index = checkpoint.applied_index;
     let term = checkpoint.applied_term;
-    // Only index and term are needed: the members are in the checkpoint.
+    // The marker needs only the index and the term, because the checkpoint has the list of members.
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
     if !dir.has_wal()? {
         return match meta.origin {
             Origin::Initial => create_log(dir, &marker, identity),
-            // With a new log the member would forget its votes and its acknowledged entries.
+            // The member had a log and has lost it. Creating a new log would be unsafe, because the
+            // member would forget its votes and the entries that it has acknowledged.
             Origin::Log | Origin::Installed => Err(OpenError::Mismatch(format!(
                 "the checkpoint covers the log up to index {index}, but there is no log in {}; {IF_LOST}",
                 dir.wal_dir().display()
@@ -277,13 +290,15 @@ fn open_wal(
     }
     let (wal, recovered) = match meta.origin {
         Origin::Log => dir.open_wal(index)?,
+        // A crash may have come before the log was reset to this checkpoint.
         Origin::Initial | Origin::Installed => dir.open_wal_at_snapshot(&marker)?,
     };
     check_log(dir.wal_dir(), &recovered, &marker, identity)?;
     Ok((wal, Log { hard_state: recovered.hard_state, entries: recovered.entries }))
 }
 
-/// Checks that the log and the checkpoint belong together.
+/// Checks that the log and the checkpoint belong together: same member and cluster, and the same
+/// term at the checkpoint's index. Also logs a torn write that was cut off the log.
 fn check_log(
     dir: &Path,
     recovered: &Recovered,
@@ -319,6 +334,7 @@ fn check_log(
     Ok(())
 }
 
+/// Builds raft's in-memory log, which begins after the checkpoint.
 fn log_store(checkpoint: &CheckpointInfo, cluster: &ClusterState, log: Log) -> LogStore {
     let base = last_entry(checkpoint);
     // A joining member belongs to no raft configuration until it receives its first snapshot.

@@ -1,5 +1,5 @@
-//! Opens the data that a crash leaves behind, at every step of a first start and of a snapshot
-//! install.
+//! Tests of opening a member's data after a crash. They cover a crash at every step of the first
+//! start, and at every step of installing a snapshot.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -89,7 +89,7 @@ impl Dir {
         append(&mut self.open().unwrap().wal, entries, hard_state);
     }
 
-    /// Writes a checkpoint at `index` and term 5, of a store with `puts` puts.
+    /// Writes a checkpoint at `index` and term 5. Its store has `puts` keys.
     fn write_checkpoint(&self, index: u64, puts: i64, origin: Origin, cluster: &ClusterState) {
         let mut store = Store::default();
         for number in 0..puts {
@@ -205,7 +205,7 @@ fn entries(opened: &Opened) -> Vec<Entry> {
     opened.log.entries(first, last + 1, None, GetEntriesContext::empty(false)).unwrap()
 }
 
-/// The members after all changes in the log, with `is_learner`.
+/// Each member's id and `is_learner` flag, after applying all membership changes in the log.
 fn members_after_log(opened: &Opened) -> Vec<(MemberId, bool)> {
     let mut cluster = opened.cluster.clone();
     for entry in entries(opened).iter().filter(|e| e.entry_type() == EntryType::EntryConfChange) {
@@ -251,12 +251,12 @@ fn interrupted_first_start_is_completed() {
     let dir = Dir::new();
     dir.write_first_checkpoint();
     assert_eq!(log_state(&dir.open().unwrap()), expected);
-    // The log was created, too, but has no marker.
+    // The first checkpoint and the log were created, but the log has no snapshot marker yet.
     let dir = Dir::new();
     dir.write_first_checkpoint();
     drop(wal_writer::create(dir.wal(), IDENTITY).unwrap());
     assert_eq!(log_state(&dir.open().unwrap()), expected);
-    // The log has its marker, but the checkpoint does not record yet that a log exists.
+    // The log has its snapshot marker, but the checkpoint does not record yet that a log exists.
     let dir = Dir::new();
     dir.write_first_checkpoint();
     let mut wal = wal_writer::create(dir.wal(), IDENTITY).unwrap();
@@ -299,7 +299,8 @@ fn installed_snapshot_restarts_log_after_it() {
     let opened = dir.open().unwrap();
     assert_eq!((opened.applied.get(), opened.log.last_index()), (50, Ok(60)));
     drop(opened);
-    // The next checkpoint comes from applied entries, after the marker in the log.
+    // The next checkpoint is a regular one: it results from applying the log entries after the
+    // snapshot marker.
     dir.write_checkpoint(57, 12, Origin::Log, &cluster(&[]));
     let error = error_text(dir.open());
     assert!(error.contains("entry 57 is of term 6"), "{error}");
@@ -307,7 +308,7 @@ fn installed_snapshot_restarts_log_after_it() {
 
 #[test]
 fn snapshot_marker_restarts_log_with_and_without_later_entries() {
-    // The marker is durable, the hard state after it is not.
+    // The snapshot marker reached the disk, but the hard state that follows it did not.
     let dir = Dir::installed(Origin::Installed);
     let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(20)).unwrap();
     wal.append_snapshot_marker(&marker(50, 5)).unwrap();
@@ -320,7 +321,7 @@ fn snapshot_marker_restarts_log_with_and_without_later_entries() {
         LogState::new(51, 50, hard_state(5, 3, 50), vec![1, 2], vec![3])
     );
     drop(opened);
-    // The log goes on after the marker, and there is a later checkpoint.
+    // The log has entries after the snapshot marker, and a later checkpoint exists.
     dir.log(puts(51..=60, 5), hard_state(5, 3, 58));
     dir.write_checkpoint(55, 12, Origin::Log, &cluster(&[]));
     let opened = dir.open().unwrap();
@@ -329,7 +330,8 @@ fn snapshot_marker_restarts_log_with_and_without_later_entries() {
         LogState::new(56, 60, hard_state(5, 3, 58), vec![1, 2, 3], vec![])
     );
     drop(opened);
-    // The marker is newer than the checkpoint, so the snapshot's state is lost.
+    // The log has a snapshot marker beyond the newest checkpoint, which means that the snapshot's
+    // state is lost.
     let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(55)).unwrap();
     wal.append_snapshot_marker(&marker(90, 5)).unwrap();
     wal.write().unwrap();

@@ -1,4 +1,4 @@
-//! Names for the threads of actix's arbiters.
+//! Starts actix arbiters (threads that several actors share) with a thread name.
 
 use std::ffi::CStr;
 

@@ -1,12 +1,13 @@
-//! Work that may wait for the disk, for actors that share a thread with others.
+//! Moves disk I/O to another thread, so that an actor does not block the actors that share its
+//! thread.
 
 use castd_storage::block_file::MayWait;
 use tokio::runtime::Handle;
 
 use super::Error;
 
-/// Runs `work` on a thread that may wait for the disk. The simulator, which has no runtime, runs it
-/// on the calling thread.
+/// Runs `work` on tokio's blocking thread pool, and passes it [`MayWait`], the permission to wait
+/// for the disk. The simulator has no tokio runtime, so there `work` runs on the calling thread.
 ///
 /// # Errors
 /// [`Error::Stopped`] when the member stops.

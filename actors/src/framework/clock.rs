@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// The time of tokio's timers. It is the system's monotonic time, unless a test has paused it.
+/// The current time as tokio's timers see it. This is the system's monotonic time, unless a test
+/// has paused tokio's clock.
 pub(crate) fn timer_now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
@@ -13,7 +14,7 @@ pub(crate) fn timer_now() -> Instant {
 #[derive(Clone, Debug)]
 pub struct Clock {
     start: Instant,
-    /// The time since `start`, unless the system's clock gives it.
+    /// For a manual clock, the milliseconds since `start`. `None` for the system's clock.
     manual_ms: Option<Arc<AtomicU64>>,
 }
 
@@ -23,12 +24,12 @@ impl Clock {
         Self { start: timer_now(), manual_ms: None }
     }
 
-    /// A clock that the caller sets through `ms`.
+    /// A clock that moves only when the caller stores a new time, in milliseconds, in `ms`.
     pub fn manual(ms: Arc<AtomicU64>) -> Self {
         Self { manual_ms: Some(ms), ..Self::real() }
     }
 
-    /// The time.
+    /// The current time.
     pub fn now(&self) -> Instant {
         match &self.manual_ms {
             Some(ms) => self.start + Duration::from_millis(ms.load(Relaxed)),
@@ -36,7 +37,7 @@ impl Clock {
         }
     }
 
-    /// The time in milliseconds.
+    /// The milliseconds since this clock started.
     pub fn now_ms(&self) -> u64 {
         u64::try_from((self.now() - self.start).as_millis()).unwrap_or(u64::MAX)
     }

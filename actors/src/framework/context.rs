@@ -12,7 +12,8 @@ use futures::stream::FuturesUnordered;
 use super::mailbox::BATCH_MAX;
 use super::{Clock, Inbox, MailboxStats, ThreadInbox};
 
-/// A tick that is later than this also delays the following ticks.
+/// If a tick runs late by more than this, the next interval counts from the time at which the tick
+/// ran. Otherwise it counts from the time at which the tick was due.
 const TICK_TOLERANCE: Duration = Duration::from_millis(5);
 
 type Callback<A> = Box<dyn FnOnce(&mut A, &mut Context<A>)>;
@@ -21,24 +22,27 @@ type Callback<A> = Box<dyn FnOnce(&mut A, &mut Context<A>)>;
 /// each step and callback.
 pub struct Context<A> {
     clock: Clock,
-    /// Causes another turn.
+    /// Waking this makes the driver run another turn of the actor.
     waker: Waker,
-    /// The timers by their deadline and their number.
+    /// The pending timers, by deadline and sequence number. The sequence number orders timers with
+    /// the same deadline.
     timers: BTreeMap<(Instant, u64), Callback<A>>,
+    /// Number of timers created so far, which is the sequence number of the newest timer.
     timer_count: u64,
-    /// Set by [`Self::wake_at`], for the next turn only.
+    /// The deadline that [`Self::wake_at`] has set. It is cleared at the start of each turn.
     wake_at: Option<Instant>,
     futures: FuturesUnordered<LocalBoxFuture<'static, Callback<A>>>,
-    /// The mailbox of the batch that is being handled, and the real time at which the batch was
-    /// taken.
+    /// While the actor handles a batch: the counters of the batch's mailbox, and the real time at
+    /// which the batch was taken. Used to measure the actor's busy time.
     batch: Option<(Arc<MailboxStats>, Instant)>,
-    /// This step has taken a full batch, so more messages may wait.
+    /// Whether the current step has taken a batch of the maximum size, so that the inbox may have
+    /// more messages.
     has_full_batch: bool,
     is_stopped: bool,
 }
 
 impl<A: 'static> Context<A> {
-    /// The time. In the simulator it is virtual, and stands still during a turn.
+    /// The current time. In the simulator the time is virtual, and stands still during a turn.
     pub fn now(&self) -> Instant {
         self.clock.now()
     }
@@ -48,7 +52,8 @@ impl<A: 'static> Context<A> {
         self.clock.now_ms()
     }
 
-    /// Takes the waiting messages, if there are any. Further messages cause another step.
+    /// Takes a batch of waiting messages; `None` if the inbox is empty. If messages remain in the
+    /// inbox or arrive later, the driver runs another step.
     pub fn take_batch<M>(&mut self, inbox: &mut Inbox<M>) -> Option<Vec<M>> {
         self.end_batch();
         let batch = inbox.take_and_register(&self.waker)?;
@@ -57,7 +62,8 @@ impl<A: 'static> Context<A> {
         Some(batch)
     }
 
-    /// Takes the next message, if there is one. Further messages cause another turn.
+    /// Takes the next message; `None` if the inbox is empty. If messages remain in the inbox or
+    /// arrive later, the driver runs another turn.
     pub fn take_one<M>(&self, inbox: &ThreadInbox<M>) -> Option<M> {
         inbox.take_and_register(&self.waker)
     }
@@ -67,12 +73,12 @@ impl<A: 'static> Context<A> {
         self.waker.wake_by_ref();
     }
 
-    /// Causes the next turn at `deadline` at the latest.
+    /// Makes the driver run the next turn no later than `deadline`.
     pub fn wake_at(&mut self, deadline: Instant) {
         self.wake_at = Some(deadline);
     }
 
-    /// Calls `then` with the future's output.
+    /// Runs `future` in the background, and calls `then` with its output when it is ready.
     pub fn run_when_ready<T: 'static>(
         &mut self,
         future: impl Future<Output = T> + 'static,
@@ -90,8 +96,8 @@ impl<A: 'static> Context<A> {
         self.run_at(self.now() + delay, Box::new(then));
     }
 
-    /// Calls `tick` after each interval. Ticks that were missed while the process was paused come
-    /// as one tick, because a burst of ticks would cause timeouts.
+    /// Calls `tick` after each interval. If the process was paused for several intervals, `tick` is
+    /// called only once, because a burst of ticks would cause false timeouts.
     pub fn run_interval(&mut self, interval: Duration, tick: fn(&mut A, &mut Self)) {
         self.tick_at(self.now() + interval, interval, tick);
     }
@@ -101,11 +107,13 @@ impl<A: 'static> Context<A> {
         self.is_stopped = true;
     }
 
+    /// Schedules a call of `tick` at `due`. Each call schedules the next one.
     fn tick_at(&mut self, due: Instant, interval: Duration, tick: fn(&mut A, &mut Self)) {
         let repeat = move |actor: &mut A, context: &mut Self| {
             let now = context.now();
-            let from = if now > due + TICK_TOLERANCE { now } else { due };
-            context.tick_at(from + interval, interval, tick);
+            let is_late = now > due + TICK_TOLERANCE;
+            let interval_start = if is_late { now } else { due };
+            context.tick_at(interval_start + interval, interval, tick);
             tick(actor, context);
         };
         self.run_at(due, Box::new(repeat));
@@ -116,6 +124,7 @@ impl<A: 'static> Context<A> {
         self.timers.insert((deadline, self.timer_count), then);
     }
 
+    /// Adds the time spent on the current batch, if there is one, to the metrics of its mailbox.
     fn end_batch(&mut self) {
         if let Some((stats, started)) = self.batch.take() {
             stats.record_busy_time(started);
@@ -150,10 +159,12 @@ impl<A: 'static> Context<A> {
         !std::mem::take(&mut self.has_full_batch)
     }
 
-    /// Runs the timers that were due at `began`, the start of the turn. A later timer waits for the
-    /// next turn, so that the messages that have arrived meanwhile are handled first.
-    pub(super) fn run_timers(&mut self, actor: &mut A, began: Instant) {
-        let last_due = (began, self.timer_count);
+    /// Runs the timers that were due at `turn_start`. A timer that has become due since then waits
+    /// for the next turn, so that the messages that have arrived meanwhile are handled first.
+    pub(super) fn run_timers(&mut self, actor: &mut A, turn_start: Instant) {
+        // Timers that the callbacks create have higher sequence numbers, so they sort after this
+        // key even if they are due at once.
+        let last_due = (turn_start, self.timer_count);
         while let Some(timer) = self.timers.first_entry()
             && *timer.key() <= last_due
         {
@@ -162,8 +173,8 @@ impl<A: 'static> Context<A> {
         }
     }
 
-    /// Runs the callbacks of the ready futures. Futures that the callbacks start wait for the next
-    /// turn.
+    /// Polls the futures, and runs the callback of each finished future. If a callback starts a new
+    /// future, that future is first polled in the next turn.
     pub(super) fn run_callbacks(&mut self, actor: &mut A) {
         let mut task = task::Context::from_waker(&self.waker);
         let mut ready = Vec::new();
@@ -172,15 +183,18 @@ impl<A: 'static> Context<A> {
         {
             ready.push(callback);
         }
-        let polled = self.futures.len();
+        let pending_before = self.futures.len();
         for callback in ready {
             callback(actor, self);
         }
-        if self.futures.len() > polled {
+        // A new future cannot wake the actor before its first poll, so request a turn for it.
+        let has_new_futures = self.futures.len() > pending_before;
+        if has_new_futures {
             self.wake();
         }
     }
 
+    /// The earlier of the next timer's deadline and the deadline from [`Self::wake_at`].
     pub(super) fn deadline(&self) -> Option<Instant> {
         let timer = self.timers.keys().next().map(|(deadline, _)| *deadline);
         timer.into_iter().chain(self.wake_at).min()

@@ -6,19 +6,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::share::{Share, SharePermit};
 
-/// Memory of a pending request beside its data: its stream, its call and its log entry.
-/// Measured: 7 KB with 5,000 puts that wait for a leader.
+/// The memory that a pending request uses in addition to its data: for its stream, its call and its
+/// log entry. A measurement with 5,000 puts that waited for a leader showed 7 KB per request.
 pub const REQUEST_OVERHEAD_BYTES: usize = 8192;
 
 /// Limits the memory of all pending requests. A request holds a [`Permit`] until it is
 /// answered.
 #[derive(Clone, Debug)]
 pub struct Credits {
+    /// Has one permit for each KiB that is still available.
     kib: Arc<Semaphore>,
     total_bytes: usize,
 }
 
-/// The share of one request in the [`Credits`], released on drop.
+/// The memory that one request has reserved from the [`Credits`]. It is released on drop.
 #[derive(Debug)]
 pub struct Permit {
     _kib: OwnedSemaphorePermit,
@@ -26,11 +27,12 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Waits until a request with `bytes` of data also has its place in `share`. Returns `None` if
-    /// the share is full.
+    /// Also counts this request, which has `bytes` of data, against the per-connection limits in
+    /// `share`. Waits while the connection has too many writes in raft. Returns `None` if the
+    /// connection's pending writes use too much memory.
     pub async fn within(self, share: &Arc<Share>, bytes: usize) -> Option<Self> {
-        let place = share.acquire(bytes + REQUEST_OVERHEAD_BYTES).await?;
-        Some(Self { _share: Some(place), ..self })
+        let share_permit = share.acquire(bytes + REQUEST_OVERHEAD_BYTES).await?;
+        Some(Self { _share: Some(share_permit), ..self })
     }
 }
 
@@ -40,7 +42,8 @@ impl Credits {
         Self { kib: Arc::new(Semaphore::new(bytes / 1024)), total_bytes: bytes }
     }
 
-    /// The share of a new connection. It leaves a quarter of the credits to other connections.
+    /// Creates the limits for a new client connection. One connection may use three quarters of the
+    /// credits, so that a quarter remains for other connections.
     pub fn new_share(&self) -> Arc<Share> {
         Share::new(self.total_bytes / 4 * 3)
     }

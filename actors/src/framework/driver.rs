@@ -13,16 +13,19 @@ use super::{Context, FatalReport, Runtime, fail_stop};
 /// the other actors of the thread.
 const STEPS_MAX: usize = 16;
 
-/// A state machine with mailboxes. It gets the time from its [`Context`].
+/// A state machine that receives messages through mailboxes, and reads the time from its
+/// [`Context`].
 pub trait Actor: Sized + Unpin + 'static {
-    /// The actor's name in the report of a panic.
+    /// The name under which a panic of this actor is reported.
     const NAME: &'static str;
 
     /// Starts timers and futures. Called once, before the first step.
     fn start(&mut self, _context: &mut Context<Self>) {}
 
-    /// Handles the waiting messages, of which there may be none. A step must try each of the
-    /// actor's inboxes, or call [`Context::wake`]: otherwise a new message causes no turn.
+    /// Handles the waiting messages. It may also be called when no message is waiting.
+    ///
+    /// A step must read each of the actor's inboxes, because reading an inbox registers the waker
+    /// for its next message. A step that skips an inbox must call [`Context::wake`].
     fn step(&mut self, context: &mut Context<Self>);
 }
 
@@ -34,7 +37,8 @@ pub struct Driver<A> {
 }
 
 impl<A: Actor> Driver<A> {
-    /// Starts the actor. It needs its first turn at once.
+    /// Starts the actor. The caller must run the first turn right away, without waiting for a
+    /// wake-up.
     pub fn new(mut actor: A, runtime: &Runtime) -> Self {
         let Runtime { clock, fatal } = runtime.clone();
         let mut context = Context::new(clock);
@@ -48,7 +52,7 @@ impl<A: Actor> Driver<A> {
         if context.is_stopped() {
             return;
         }
-        let began = context.now();
+        let turn_start = context.now();
         context.begin_turn(waker);
         fail_stop(A::NAME, fatal, || {
             let mut is_drained = false;
@@ -62,12 +66,13 @@ impl<A: Actor> Driver<A> {
             if !is_drained {
                 context.wake();
             }
-            context.run_timers(actor, began);
+            context.run_timers(actor, turn_start);
             context.run_callbacks(actor);
         });
     }
 
-    /// The time of the next timer.
+    /// When the next turn is due even if nothing wakes the actor; `None` if the actor waits for no
+    /// timer.
     pub fn deadline(&self) -> Option<Instant> {
         self.context.deadline()
     }

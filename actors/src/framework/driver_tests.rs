@@ -1,4 +1,5 @@
-//! The order within a turn, and the wake-ups between turns.
+//! Tests of the order of messages, timers and callbacks within a turn, and of what causes the next
+//! turn.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -13,7 +14,7 @@ const TICK: Duration = Duration::from_millis(100);
 struct Counter {
     inbox: Inbox<()>,
     messages: usize,
-    /// The time of each tick, and the number of messages before it.
+    /// For each tick: its time in milliseconds, and the number of messages handled before it.
     ticks: Vec<(u64, usize)>,
 }
 

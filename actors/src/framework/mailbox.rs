@@ -1,10 +1,12 @@
 //! Mailboxes: the bounded queues between actors.
 //!
-//! Senders hold a [`Mailbox`], the actor holds its [`Inbox`]. An actor on an arbiter reads it in
-//! batches: all messages that arrived while it was busy come as one `Vec`. An actor with an OS
-//! thread of its own has a [`ThreadInbox`]. A full mailbox refuses messages or makes the sender
-//! wait; it never grows. [`Credits`](super::Credits) limit the requests that enter the actor
-//! system, so the mailboxes on the way of a write can be large enough never to fill.
+//! Senders hold a [`Mailbox`], and the actor holds the matching [`Inbox`]. An actor on an actix
+//! arbiter reads its inbox in batches: the messages that arrived while the actor was busy come as
+//! one `Vec`. An actor with a dedicated OS thread has a [`ThreadInbox`] instead.
+//!
+//! A full mailbox refuses messages or makes the sender wait; it never grows.
+//! [`Credits`](super::Credits) limit the number of pending requests, so the mailboxes that a write
+//! passes through can be sized so that they never fill.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use super::Error;
 /// Maximum number of messages in one batch.
 pub(super) const BATCH_MAX: usize = 512;
 
-/// Why a message was not sent. Returns the message.
+/// Why a message was not sent. Each variant gives the unsent message back.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SendError<M> {
     /// The mailbox is full.
@@ -44,7 +46,7 @@ impl<M> From<SendError<M>> for Error {
 /// Counters of one mailbox, for metrics.
 #[derive(Debug)]
 pub struct MailboxStats {
-    /// The mailbox's name, usually that of its actor.
+    /// The mailbox's name, which is usually the name of its actor.
     pub name: String,
     /// Maximum number of queued messages.
     pub capacity: usize,
@@ -164,7 +166,7 @@ impl<M> Mailbox<M> {
         self.sender.same_channel(&other.sender)
     }
 
-    /// Number of messages that fit in now.
+    /// Number of further messages that the mailbox can take now.
     pub fn room(&self) -> usize {
         self.sender.capacity()
     }
@@ -187,8 +189,9 @@ impl<M> Mailbox<M> {
         }
     }
 
-    /// Sends from a thread without an async runtime, waiting for room. Drops the message when
-    /// the actor has ended: then the process is ending, too.
+    /// Sends a message, and blocks while the mailbox is full. Only for threads without an async
+    /// runtime. If the actor has ended, the message is dropped, which is harmless because the
+    /// process is then exiting.
     pub fn send_blocking(&self, message: M) {
         if self.sender.blocking_send(message).is_ok() {
             self.stats.sent.fetch_add(1, Relaxed);
@@ -221,38 +224,44 @@ impl<M> Mailbox<M> {
         }
     }
 
-    /// Sends the message that `question` builds around a reply channel, and waits for the answer.
-    /// Waits for room, like [`Self::send`].
+    /// Sends a request, and waits for the answer. `question` gets the reply channel, and builds the
+    /// message that contains it. Waits while the mailbox is full, like [`Self::send`].
     ///
     /// # Errors
-    /// [`Error::Stopped`] when the actor has ended, or drops the question.
+    /// [`Error::Stopped`] when the actor has ended, or has dropped the reply channel without
+    /// answering.
     pub async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> M) -> Result<T, Error> {
         let (reply, answer) = oneshot::channel();
         self.send(question(reply)).await?;
-        Answer(Ok(answer)).await
+        Answer { receiver: Ok(answer) }.await
     }
 
-    /// Like [`Self::ask`], but sends at once or not at all, like [`Self::try_send`].
+    /// Like [`Self::ask`], but never waits for room. The message is sent during this call. If the
+    /// mailbox is full, the returned future fails.
     pub fn try_ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> M) -> Answer<T> {
         let (reply, answer) = oneshot::channel();
         match self.try_send(question(reply)) {
-            Ok(()) => Answer(Ok(answer)),
-            Err(error) => Answer(Err(error.into())),
+            Ok(()) => Answer { receiver: Ok(answer) },
+            Err(error) => Answer { receiver: Err(error.into()) },
         }
     }
 }
 
-/// The future answer to [`Mailbox::try_ask`]. It fails with [`Error::TooManyRequests`] if the
-/// mailbox was full, and with [`Error::Stopped`] if the actor has ended or drops the question.
+/// A future that resolves to the answer to [`Mailbox::try_ask`]. It fails with
+/// [`Error::TooManyRequests`] if the mailbox was full, and with [`Error::Stopped`] if the actor has
+/// ended or has dropped the reply channel.
 #[derive(Debug)]
 #[must_use = "the question is sent, but nobody receives the answer"]
-pub struct Answer<T>(Result<oneshot::Receiver<T>, Error>);
+pub struct Answer<T> {
+    /// The reply channel, or the reason why the message was not sent.
+    receiver: Result<oneshot::Receiver<T>, Error>,
+}
 
 impl<T> Future for Answer<T> {
     type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        match &mut self.0 {
+        match &mut self.receiver {
             Ok(answer) => Pin::new(answer).poll(context).map_err(|_| Error::Stopped),
             Err(error) => Poll::Ready(Err(*error)),
         }
@@ -274,7 +283,7 @@ impl<M> Inbox<M> {
         self.receiver.len()
     }
 
-    /// All queued messages as one batch; `None` when there are none.
+    /// Takes the queued messages, up to the maximum size of a batch; `None` when there are none.
     pub fn try_take(&mut self) -> Option<Vec<M>> {
         let mut batch = Vec::new();
         while batch.len() < BATCH_MAX
@@ -289,13 +298,15 @@ impl<M> Inbox<M> {
         Some(batch)
     }
 
-    /// As [`Self::try_take`]. Unless the batch is full, the next message wakes `waker`.
+    /// Like [`Self::try_take`], and also registers `waker` to be woken by the next message. After a
+    /// full batch `waker` is not registered, so the caller must call again.
     pub(super) fn take_and_register(&mut self, waker: &Waker) -> Option<Vec<M>> {
         let mut context = Context::from_waker(waker);
         let mut batch = Vec::new();
         while batch.len() < BATCH_MAX {
             let room = BATCH_MAX - batch.len();
             let polled = self.receiver.poll_recv_many(&mut context, &mut batch, room);
+            // `Pending` means that the inbox is empty, and `Ready(0)` that it is closed.
             if matches!(polled, Poll::Pending | Poll::Ready(0)) {
                 break;
             }
@@ -317,7 +328,7 @@ impl<M> Stream for Inbox<M> {
     type Item = Vec<M>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Vec<M>>> {
-        // The actor polls for the next batch when it has handled the last one.
+        // A new poll means that the actor has finished the previous batch.
         if let Some(started) = self.batch_started.take() {
             self.stats.record_busy_time(started);
         }
@@ -334,7 +345,7 @@ impl<M> Stream for Inbox<M> {
     }
 }
 
-/// The sending end of a thread actor's mailbox.
+/// The sending end of the mailbox of an actor that has a dedicated thread.
 #[derive(Debug)]
 pub struct ThreadMailbox<M> {
     sender: crossbeam::Sender<M>,
@@ -381,7 +392,7 @@ impl<M> ThreadMailbox<M> {
     }
 }
 
-/// The receiving end of a thread actor's mailbox.
+/// The receiving end of a [`ThreadMailbox`].
 #[derive(Debug)]
 pub struct ThreadInbox<M> {
     receiver: crossbeam::Receiver<M>,
@@ -390,8 +401,8 @@ pub struct ThreadInbox<M> {
 }
 
 impl<M> ThreadInbox<M> {
-    /// The next queued message, if there is one. Wakes `waker` at once if a further message is
-    /// queued, or else when one arrives.
+    /// Takes the next queued message, if there is one. If more messages are queued, wakes `waker`
+    /// at once. Otherwise `waker` is woken when the next message arrives.
     pub(super) fn take_and_register(&self, waker: &Waker) -> Option<M> {
         self.waker.register(waker);
         let message = self.receiver.try_recv().ok()?;
@@ -402,7 +413,8 @@ impl<M> ThreadInbox<M> {
         Some(message)
     }
 
-    /// The next queued message, counted as part of the previous message's batch.
+    /// Takes the next queued message. The metrics count it as part of the current batch, not as a
+    /// new batch.
     pub fn try_take_into_batch(&self) -> Option<M> {
         let message = self.receiver.try_recv().ok()?;
         self.stats.taken.fetch_add(1, Relaxed);

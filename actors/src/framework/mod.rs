@@ -1,17 +1,20 @@
-//! Runs the same actors on threads in a member, and in virtual time in the simulator.
+//! The actor framework. The same actor code runs on real threads in a cluster member, and in
+//! virtual time in the simulator.
 //!
 //! The worst bugs of a replicated store need a rare order of messages, timeouts and crashes. To
 //! find them, the simulator must run the real actors, choose that order, and repeat it from a seed.
 //!
-//! actix provides the threads that actors share, its *arbiters*, and schedules the actors on them.
-//! But its handlers get one message at a time, when actix chooses, and its timers use real time.
-//! So the ten actors do not implement `actix::Handler`. Each implements [`Actor::step`], which
-//! takes all waiting messages as one batch, and gets the time and timers from a [`Context`].
+//! actix provides threads that several actors share, called *arbiters*, and schedules the actors on
+//! them. But an actix handler gets one message at a time, at a moment that actix chooses, and
+//! actix's timers use real time. So castd's ten actors do not implement `actix::Handler`. Each
+//! implements [`Actor::step`], which takes all waiting messages as one batch, and gets the time and
+//! timers from a [`Context`].
 //!
-//! A [`Driver`] owns one actor and runs it in *turns*. In a member, [`Runtime`] makes the driver an
-//! actix actor, or gives it a thread of its own if it must wait for the disk. The simulator calls
-//! [`Driver::turn`] itself. PeerTransport is the one actor that it replaces, by a simulated
-//! network.
+//! A [`Driver`] owns one actor and runs it in *turns*. A turn handles the waiting messages, the due
+//! timers and the ready futures. In a cluster member, [`Runtime`] runs the driver as an actix
+//! actor, or on a dedicated thread if the actor must wait for the disk. The simulator calls
+//! [`Driver::turn`] directly. It runs all real actors except PeerTransport, which it replaces with
+//! a simulated network.
 //!
 //! A complete actor, run as in the simulator:
 //!
@@ -60,7 +63,8 @@
 //! assert_eq!(futures::executor::block_on(total), Ok(5));
 //! ```
 //!
-//! State that many threads read is not asked for. Its owner publishes it with a [`Publisher`].
+//! If many threads read a state, they do not send messages to ask for it. Instead, the actor that
+//! owns the state publishes it with a [`Publisher`].
 
 mod arbiter;
 mod blocking;
@@ -97,8 +101,8 @@ pub use supervise::{FatalReport, fail_stop, panic_text};
 pub use throttle::Throttle;
 pub use ticks::ticks;
 
-/// How long a request may take until its client gets a timeout, as in etcd: five seconds for
-/// queues and the disk, and two elections.
+/// The time after which a client's request fails with a timeout. As in etcd, this is five seconds
+/// for queues and the disk, plus twice the election timeout `election`.
 pub fn request_timeout(election: std::time::Duration) -> std::time::Duration {
     std::time::Duration::from_secs(5) + 2 * election
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The right to replace a [`Published`] state. It cannot be cloned, so the state has one writer.
+/// The writing end of a [`Published`] state. It cannot be cloned, so the state has one writer.
 ///
 /// ```compile_fail
 /// let publisher = castd_actors::framework::Publisher::new(1);
@@ -31,7 +31,8 @@ impl<T> Publisher<T> {
 
     /// Publishes `next` and wakes all subscribers.
     pub fn set(&self, next: Arc<T>) {
-        // Returned, and so dropped outside of the lock: dropping a large tree takes time.
+        // `send_replace` returns the previous state, so it is dropped after the channel's lock is
+        // released. This matters because dropping a large tree takes time.
         let _previous = self.0.channel.send_replace(next);
     }
 }
@@ -46,8 +47,8 @@ impl<T> Publisher<T> {
 /// ```
 #[derive(Debug)]
 pub struct Published<T> {
-    /// A sender rather than a receiver: it keeps the channel open after the publisher has stopped,
-    /// so that subscribers go on waiting instead of failing.
+    /// Readers hold a sender instead of a receiver, because a sender keeps the channel open. After
+    /// the publisher is dropped, subscribers then keep waiting instead of getting an error.
     channel: watch::Sender<Arc<T>>,
 }
 
@@ -68,8 +69,10 @@ impl<T> Published<T> {
         Arc::clone(&self.channel.borrow())
     }
 
-    /// A receiver to wait for changes with. Every [`Publisher::set`] wakes the waiting task: a task
-    /// that waits for long should not subscribe to a state that every write replaces.
+    /// Returns a receiver with which a task can wait for changes.
+    ///
+    /// Every [`Publisher::set`] wakes the waiting task. So avoid long waits on a state that is
+    /// replaced after every write to the store.
     pub fn subscribe(&self) -> watch::Receiver<Arc<T>> {
         self.channel.subscribe()
     }

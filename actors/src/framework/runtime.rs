@@ -1,5 +1,5 @@
-//! Gives the actors of a running member their turns: on an arbiter of actix, which actors share, or
-//! on a thread of their own, where they may block.
+//! Runs the actors of a real (not simulated) member. An actor runs either on an actix arbiter,
+//! which is a thread shared with other actors, or on a dedicated thread, where it may block.
 
 use std::io;
 use std::pin::Pin;
@@ -14,13 +14,14 @@ use tokio::time::{Sleep, sleep};
 
 use super::{Actor, Clock, Driver, FatalReport};
 
-/// Mvcc applies nested transactions by recursion. Only the pages in use take memory.
+/// The stack size of a dedicated thread. It is large because Mvcc applies nested transactions
+/// recursively. Only the stack pages that are in use take memory.
 const STACK_BYTES: usize = 16 << 20;
 
-/// The clock and the supervision that all actors of a process share.
+/// The clock and the panic handler that all actors of a process share.
 #[derive(Clone)]
 pub struct Runtime {
-    /// Gives the actors their time. Threads and arbiters need [`Clock::real`].
+    /// The actors' clock. It must be [`Clock::real`] if the actors run on threads or arbiters.
     pub clock: Clock,
     /// Called when an actor panics.
     pub fatal: FatalReport,
@@ -68,19 +69,23 @@ impl Runtime {
     }
 }
 
-/// Lets a thread sleep between turns. It never spins or yields: on a busy core, each yield would
-/// give a whole time slice to another process.
+/// Puts an actor's thread to sleep between turns. It never spins or yields, because on a busy core
+/// each yield would give a whole time slice to another process.
 struct Parker {
     thread: Thread,
-    /// The thread's park token is not enough, because a blocking send also parks the thread and can
-    /// consume the token.
+    /// Whether a wake-up is pending. The token of `thread::park` cannot record this alone: a
+    /// blocking send during a turn also parks the thread, and may consume the token.
     is_woken: AtomicBool,
 }
 
 impl Parker {
+    /// Sleeps until the thread is woken or `deadline` has passed. Returns at once if a wake-up is
+    /// pending.
     fn park(&self, deadline: Option<Instant>) {
         while !self.is_woken.swap(false, AcqRel) {
-            match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
+            let time_left =
+                deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            match time_left {
                 Some(Duration::ZERO) => return,
                 Some(remaining) => thread::park_timeout(remaining),
                 None => thread::park(),
@@ -91,7 +96,8 @@ impl Parker {
 
 impl Wake for Parker {
     fn wake(self: Arc<Self>) {
-        if !self.is_woken.swap(true, AcqRel) {
+        let was_woken = self.is_woken.swap(true, AcqRel);
+        if !was_woken {
             self.thread.unpark();
         }
     }
@@ -105,8 +111,9 @@ impl<A: Actor> actix::Actor for Driver<A> {
     }
 }
 
-/// Runs a turn whenever actix polls the actor.
+/// A future that runs one turn of the driver each time actix polls it.
 struct Turns {
+    /// Wakes the task no later than the driver's next deadline.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -124,8 +131,9 @@ impl<A: Actor> ActorFuture<Driver<A>> for Turns {
             return Poll::Ready(());
         }
         let Some(deadline) = driver.deadline() else { return Poll::Pending };
-        // A timer that fires before the deadline is not reset: one empty turn costs less than a
-        // reset in every turn.
+        // A running timer is only moved to an earlier time. If the deadline has moved later, the
+        // timer fires too early and causes one idle turn. That is cheaper than resetting the timer
+        // in every turn.
         if self.timer.is_elapsed() || deadline < self.timer.deadline().into_std() {
             self.timer.as_mut().reset(deadline.into());
         }

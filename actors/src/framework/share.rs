@@ -1,28 +1,32 @@
-//! One connection's share of the pending writes.
+//! Limits the pending writes of one client connection, so that it cannot crowd out other
+//! connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::Semaphore;
 
-/// Maximum number of one connection's writes in raft. Further writes wait, so that other
-/// connections can overtake them. With 10 ms for a commit, a connection can write 25,000 times a
-/// second.
+/// Maximum number of writes that one connection may have proposed to raft at a time. Its further
+/// writes wait, so that writes of other connections can overtake them. If a commit takes 10 ms,
+/// this limit allows a connection about 25,000 writes a second.
 const PROPOSED_MAX: usize = 256;
 
-/// The pending writes of one connection.
+/// Counts and limits the pending writes of one client connection.
 #[derive(Debug)]
 pub struct Share {
+    /// Each write that is proposed to raft holds one permit.
     proposed: Semaphore,
+    /// The total size of the writes that are proposed or wait to be proposed.
     pending_bytes: AtomicUsize,
     bytes_max: usize,
 }
 
-/// A pending write of a [`Share`], released on drop.
+/// Counts one pending write in a [`Share`] until the permit is dropped.
 #[derive(Debug)]
 pub struct SharePermit {
     share: Arc<Share>,
     bytes: usize,
+    /// Whether the write holds a permit of `Share::proposed`, which must be returned on drop.
     is_proposed: bool,
 }
 
@@ -33,13 +37,17 @@ impl Share {
         Arc::new(Self { proposed, pending_bytes: AtomicUsize::new(0), bytes_max })
     }
 
-    /// Waits until a write may be proposed, in the order of the calls. `None` if it is refused.
+    /// Waits until a write of `bytes` may be proposed. Callers are served in order. Returns `None`
+    /// at once if the connection's pending writes already exceed the byte limit.
     pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Option<SharePermit> {
-        let before = self.pending_bytes.fetch_add(bytes, Relaxed);
+        let bytes_before = self.pending_bytes.fetch_add(bytes, Relaxed);
+        // The permit is created first, so that its drop subtracts `bytes` again if the write is
+        // refused or the wait is cancelled.
         let mut permit = SharePermit { share: Arc::clone(self), bytes, is_proposed: false };
-        if before > self.bytes_max {
+        if bytes_before > self.bytes_max {
             return None;
         }
+        // The semaphore's permit is returned when the `SharePermit` is dropped.
         self.proposed.acquire().await.ok()?.forget();
         permit.is_proposed = true;
         Some(permit)

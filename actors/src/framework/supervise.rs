@@ -1,23 +1,25 @@
-//! What happens when an actor panics or meets an error that it must not survive.
+//! Ends the process when an actor panics or hits a fatal error.
 //!
-//! Actors are *fail-stop*: after a panic their memory may no longer agree with the log, so the
-//! process ends and the next start rebuilds it from disk. Only WatchHub and PeerTransport catch
-//! their own panics and restart, because their clients and peers reconnect.
+//! Actors are *fail-stop*. After a panic, an actor's state may no longer agree with the raft log.
+//! So the process ends, and the next start rebuilds the state from disk. Only WatchHub and
+//! PeerTransport catch their own panics and restart. They can do so because their clients and peers
+//! reconnect.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// Called with the actor's name and the reason; must not return.
+/// Reports that an actor has failed. It gets the actor's name and the reason, and must not return.
 pub type FatalReport = Arc<dyn Fn(&'static str, String) + Send + Sync>;
 
-/// Runs one step of the stateful actor `actor`. A panic is reported through `fatal` and ends
-/// the process.
+/// Runs `step` for the actor with the name `actor`. If `step` panics, reports the panic through
+/// `fatal` and ends the process.
 pub fn fail_stop<R>(actor: &'static str, fatal: &FatalReport, step: impl FnOnce() -> R) -> R {
     match catch_unwind(AssertUnwindSafe(step)) {
         Ok(value) => value,
         Err(panic) => {
             fatal(actor, panic_text(panic.as_ref()));
-            // If the report returned, the actor would go on with damaged state.
+            // `fatal` should never return. If it does, abort, so that the actor cannot go on with
+            // damaged state.
             std::process::abort()
         }
     }

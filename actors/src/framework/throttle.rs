@@ -15,7 +15,7 @@ impl Throttle {
         Self { interval, last: None }
     }
 
-    /// Whether an event at `now` is allowed.
+    /// Returns whether an event at `now` is allowed. An allowed event starts a new interval.
     pub fn pass(&mut self, now: Instant) -> bool {
         let allowed = self.last.is_none_or(|last| now.duration_since(last) >= self.interval);
         if allowed {

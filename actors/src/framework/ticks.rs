@@ -6,8 +6,9 @@ use futures::stream::{Stream, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::IntervalStream;
 
-/// A tick after each interval from now on. Ticks that were missed while the process was
-/// paused come as one tick: a burst of them would look like elapsed time and end in timeouts.
+/// A stream that ticks after each `interval`, counted from now. If the process was paused for
+/// several intervals, the stream ticks only once. A burst of ticks would look like elapsed time,
+/// and cause false timeouts.
 pub fn ticks(interval: Duration) -> impl Stream<Item = ()> {
     let mut ticks = interval_at(Instant::now() + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -24,9 +24,10 @@ use crate::{LogIndex, MemberId, Term};
 pub const TICK: Duration = Duration::from_millis(100);
 /// How often waiting keep-alives are retried and timed out.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause between two [`LeaseCore::step`]s. Each step blocks the thread of RaftNode.
+/// The pause between two calls of [`LeaseCore::step`]. RaftNode shares this actor's thread, and
+/// cannot run during a step.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
-/// The most leases in one answer to [`LeaseMessage::List`].
+/// Maximum number of leases in one answer to [`LeaseMessage::List`].
 pub const LEASES_PER_PAGE: usize = 8192;
 
 /// LeaseManager's connections to other actors.
@@ -36,9 +37,9 @@ pub struct LeaseEdges {
     pub proposer: Proposer,
     /// Shows the leader and the term.
     pub raft: Published<RaftStatus>,
-    /// Confirms this member's leadership.
+    /// RaftNode's mailbox, for requests to confirm that this member is still the leader.
     pub raft_requests: Mailbox<RaftMessage>,
-    /// Forwards keep-alives to the leader.
+    /// PeerTransport's mailbox, for forwarding keep-alives to the leader.
     pub peers: Mailbox<PeerMessage>,
     /// Shows whether the leader runs etcd.
     pub peer_status: Published<PeerStatus>,
@@ -51,7 +52,7 @@ pub struct LeaseManager {
     core: LeaseCore,
     keep_alives: KeepAliveQueue<KeepAliveReply>,
     follower_batches: FollowerBatches,
-    /// The term of the last applied entry; 0 until one is reported.
+    /// The term of the last entry that Mvcc has applied; 0 until Mvcc has reported a term.
     applied_term: Term,
     holders: Holders,
     edges: LeaseEdges,
@@ -61,7 +62,7 @@ pub struct LeaseManager {
     is_retrying: bool,
     /// Whether a timer for the next [`LeaseCore::step`] is running.
     is_stepping: bool,
-    /// Whether a batch of revocations is proposed and not finished.
+    /// Whether a batch of revocations is proposed, and some of its outcomes are still missing.
     is_revoking: bool,
 }
 
@@ -89,16 +90,17 @@ impl LeaseManager {
         }
     }
 
-    /// Tells the core whether this member leads, and returns the member's role. A leader counts
-    /// only once it has applied an entry of its own term.
+    /// Tells [`LeaseCore`] whether this member is the leader, and returns the member's role. A
+    /// newly elected leader is treated as the leader only after it has applied an entry of its own
+    /// term.
     fn update_role(&mut self, context: &Context<Self>) -> Role {
         let status = self.edges.raft.get();
         let is_ready_leader = status.is_leader && self.applied_term == status.term;
-        let term = is_ready_leader.then_some(status.term);
+        let leader_term = is_ready_leader.then_some(status.term);
         if status.is_elected_early {
-            self.core.set_early_leader_term(term, context.now_ms());
+            self.core.set_early_leader_term(leader_term, context.now_ms());
         } else {
-            self.core.set_leader_term(term, context.now_ms());
+            self.core.set_leader_term(leader_term, context.now_ms());
         }
         if is_ready_leader {
             Role::Leader(status.term)
@@ -116,14 +118,15 @@ impl LeaseManager {
     /// Revokes expired leases and proposes due checkpoints.
     fn tick(&mut self, context: &mut Context<Self>) {
         self.update_role(context);
-        self.continue_work(context);
+        self.schedule_core_steps(context);
         self.revoke_expired(context);
         self.propose_checkpoints(context);
         self.process_keep_alives(context);
     }
 
-    /// Runs the core's remaining steps, with pauses in which RaftNode can use the thread.
-    fn continue_work(&mut self, context: &mut Context<Self>) {
+    /// Calls [`LeaseCore::step`] from a timer until the core has no work left. RaftNode can use the
+    /// thread in the pauses between the steps.
+    fn schedule_core_steps(&mut self, context: &mut Context<Self>) {
         if self.is_stepping || !self.core.has_work() {
             return;
         }
@@ -131,11 +134,12 @@ impl LeaseManager {
         context.run_after(STEP_PAUSE, |manager, context| {
             manager.is_stepping = false;
             manager.core.step();
-            manager.continue_work(context);
+            manager.schedule_core_steps(context);
         });
     }
 
-    /// Proposes the next batch of revocations, unless one is pending.
+    /// Proposes revocations for the next batch of expired leases, unless an earlier batch is still
+    /// pending.
     fn revoke_expired(&mut self, context: &mut Context<Self>) {
         if self.is_revoking {
             return;
@@ -145,6 +149,7 @@ impl LeaseManager {
         let expired = self.core.take_expired(now_ms);
         let term = match self.core.leader_term() {
             Some(term) => term,
+            // A deliberate bug that tests can switch on: a follower revokes leases.
             None if is_injected(InjectedFault::LeaseEndedByFollower) => Term::ZERO,
             None => return,
         };
@@ -152,7 +157,7 @@ impl LeaseManager {
             return;
         }
         self.is_revoking = true;
-        let committed = self.edges.raft.get().committed;
+        let committed_before = self.edges.raft.get().committed;
         let proposer = self.edges.proposer.clone();
         let revocations = async move {
             let proposer = &proposer;
@@ -164,16 +169,16 @@ impl LeaseManager {
             join_all(expired.into_iter().map(revoke)).await
         };
         context.run_when_ready(revocations, move |manager, context, outcomes| {
-            manager.revoked(context, committed, &outcomes);
+            manager.finish_revocations(context, committed_before, &outcomes);
         });
     }
 
-    /// Handles the outcomes of a batch of revocations. `committed` is the commit index from before
-    /// the batch was proposed.
-    fn revoked(
+    /// Handles the outcomes of a batch of revocations. `committed_before` is the commit index from
+    /// before the batch was proposed.
+    fn finish_revocations(
         &mut self,
         context: &mut Context<Self>,
-        committed: LogIndex,
+        committed_before: LogIndex,
         outcomes: &[(i64, Result<(), Error>)],
     ) {
         self.is_revoking = false;
@@ -181,7 +186,7 @@ impl LeaseManager {
         for (id, outcome) in outcomes {
             match outcome {
                 Ok(()) => self.metrics.expired.inc(),
-                // A client has revoked the lease.
+                // A client has already revoked the lease.
                 Err(Error::LeaseNotFound) => {}
                 Err(_) => {
                     self.core.revoke_failed(*id);
@@ -190,10 +195,10 @@ impl LeaseManager {
                 }
             }
         }
-        let entries = self.edges.raft.get().committed.entries_since(committed);
-        let other_entries = entries.saturating_sub(outcomes.len() as u64);
+        let new_entries = self.edges.raft.get().committed.entries_since(committed_before);
+        let other_entries = new_entries.saturating_sub(outcomes.len() as u64);
         self.core.batch_applied(other_entries);
-        // After a failure, the next tick retries.
+        // Continue with the next batch at once. After a failure, wait for the next tick instead.
         if !has_failures {
             self.revoke_expired(context);
         }
@@ -208,13 +213,13 @@ impl LeaseManager {
         let checkpoint = Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: due });
         self.propose(context, term, checkpoint, |_, _, outcome| {
             if let Err(error) = outcome {
-                // The leases' next checkpoints are due in some minutes.
+                // No retry is needed: these leases get their next checkpoint in a few minutes.
                 tracing::warn!(%error, "failed to checkpoint leases");
             }
         });
     }
 
-    /// Proposes an operation that is valid in this term only.
+    /// Proposes an operation that takes effect only in `term`, and calls `then` with the outcome.
     fn propose(
         &self,
         context: &mut Context<Self>,
@@ -227,8 +232,8 @@ impl LeaseManager {
         context.run_when_ready(proposal, then);
     }
 
-    /// Answers the keep-alives that are ready, and sends the requests that the other keep-alives
-    /// need.
+    /// Answers the keep-alives that can be answered now. For the others, starts what they wait for:
+    /// a leadership confirmation, the clearing of a checkpoint, or a request to the leader.
     fn process_keep_alives(&mut self, context: &mut Context<Self>) {
         let role = self.update_role(context);
         let now_ms = context.now_ms();
@@ -243,7 +248,8 @@ impl LeaseManager {
         self.carry_out(context, effects);
     }
 
-    /// Sends the answers and the requests of the queue, and starts the retry timer if necessary.
+    /// Sends the answers and starts the actions that the keep-alive queue has returned. If the
+    /// queue is not empty, also starts the retry timer.
     fn carry_out(&mut self, context: &mut Context<Self>, effects: Effects<KeepAliveReply>) {
         let Effects { answers, renewed, actions } = effects;
         self.metrics.renewed.inc_by(renewed);
@@ -270,6 +276,9 @@ impl LeaseManager {
         }
     }
 
+    /// Asks RaftNode to confirm that this member is still the leader. With `waits_for_apply`,
+    /// RaftNode also waits until the read index is applied. The result arrives as
+    /// [`LeaseMessage::LeadershipConfirmed`].
     fn confirm_leadership(
         &self,
         context: &mut Context<Self>,
@@ -283,6 +292,8 @@ impl LeaseManager {
                 RaftMessage::ConfirmLeader(ReadReply(reply))
             }
         });
+        // The result goes through this actor's own mailbox, so that the lease changes that are
+        // already queued there are handled first.
         let own = self.edges.own.clone();
         let confirmation = async move {
             let is_confirmed = matches!(answer.await, Ok(Ok(())));
@@ -292,6 +303,8 @@ impl LeaseManager {
         context.run_when_ready(confirmation, |_, _, ()| {});
     }
 
+    /// Proposes a remaining TTL of 0 for each lease, which clears its checkpoint. Reports the
+    /// outcome to the keep-alive queue.
     fn clear_checkpoints(
         &self,
         context: &mut Context<Self>,
@@ -308,6 +321,8 @@ impl LeaseManager {
         });
     }
 
+    /// Sends keep-alives for the leases `ids` to the leader `to`, and passes its answer to the
+    /// keep-alive queue.
     fn forward(&self, context: &mut Context<Self>, batch_id: u64, to: MemberId, ids: Vec<i64>) {
         let keep_alives = question::KeepAlive { ids, accepts_partial: true };
         let question = Question { question: Some(question::Question::KeepAlive(keep_alives)) };
@@ -354,13 +369,16 @@ impl LeaseManager {
                 let _ = reply.send(self.holders.counts());
             }
             LeaseMessage::KeepAlive { id, permit, reply } => {
-                self.keep_alives.add(id, false, (Receiver::Client(reply), Some(permit)), now_ms);
+                let from_peer = false;
+                let reply = (Receiver::Client(reply), Some(permit));
+                self.keep_alives.add(id, from_peer, reply, now_ms);
             }
             LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, mut permits, reply } => {
                 let batch = self.follower_batches.add(ids.len(), accepts_partial, reply);
+                let from_peer = true;
                 for (index, id) in ids.into_iter().enumerate() {
                     let reply = (Receiver::Follower { batch, index }, permits.split(1));
-                    self.keep_alives.add(id, true, reply, now_ms);
+                    self.keep_alives.add(id, from_peer, reply, now_ms);
                 }
             }
             LeaseMessage::TimeToLive { id, reply } => {
@@ -393,7 +411,7 @@ impl Actor for LeaseManager {
         for message in batch {
             self.handle(message, context);
         }
-        self.continue_work(context);
+        self.schedule_core_steps(context);
         self.process_keep_alives(context);
     }
 }

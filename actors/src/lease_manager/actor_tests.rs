@@ -12,7 +12,7 @@ use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
 use crate::mvcc::LeaseMeta;
 
-/// A follower's manager with this number of leases of ten seconds.
+/// Creates the LeaseManager of a follower. It has `leases` leases, each with a TTL of ten seconds.
 fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseMessage>) {
     let registry = MailboxRegistry::default();
     let (own, messages) = registry.mailbox("lease_manager", 64);

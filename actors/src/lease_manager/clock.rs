@@ -1,11 +1,14 @@
 //! The clock for the expiry of leases.
 
 /// A clock that skips the time in which the member was paused, because clients could not renew
-/// their leases then. A pause is a stopped or starved process, or a suspended machine.
+/// their leases then. A member is paused when its process is stopped or gets no CPU time, or its
+/// machine is suspended.
 #[derive(Debug)]
 pub(super) struct LeaseClock {
-    /// A longer gap between two calls of [`Self::at`] counts as a pause.
+    /// If two calls of [`Self::at`] are further apart than this, the time between them counts as a
+    /// pause.
     stall_ms: u64,
+    /// The monotonic time of the last call of [`Self::at`].
     last_ms: u64,
     /// The total length of all pauses.
     paused_ms: u64,
@@ -16,8 +19,8 @@ impl LeaseClock {
         Self { stall_ms, last_ms: now_ms, paused_ms: 0 }
     }
 
-    /// Converts `now_ms` of the monotonic clock to the time without pauses. Must be called several
-    /// times in every `stall_ms` while the member runs.
+    /// Returns the monotonic time `now_ms` minus all pauses so far. Call this several times per
+    /// `stall_ms`, or normal running time is mistaken for a pause.
     pub(super) fn at(&mut self, now_ms: u64) -> u64 {
         let now_ms = now_ms.max(self.last_ms);
         let elapsed_ms = now_ms - self.last_ms;

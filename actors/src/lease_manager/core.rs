@@ -2,12 +2,13 @@
 //! clock in milliseconds.
 //!
 //! Expiry times belong to an *epoch*. A new epoch starts when this member gains or loses the
-//! leadership, and when a snapshot replaces the leases. Expiry times of earlier epochs are invalid,
-//! so a new leader need not visit all leases at once. A lease without a valid expiry time has its
-//! whole TTL, counted from the start of the epoch plus a grace period.
+//! leadership, and when a snapshot replaces the leases. Starting an epoch invalidates all expiry
+//! times without visiting any lease. A lease without a valid expiry time gets its whole TTL plus a
+//! grace period, counted from the start of the epoch.
 //!
-//! On a leader, [`LeaseCore::step`] schedules the expiry of a few leases at a time. A lease does
-//! not expire before it is scheduled.
+//! On a leader, [`LeaseCore::step`] then *schedules* a few leases at a time: it stores their expiry
+//! times, and adds them to a set that is ordered by time. A lease does not expire before it is
+//! scheduled.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
@@ -21,41 +22,47 @@ use crate::Term;
 use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::{LeaseChange, LeaseMeta};
 
-/// The most revocations in a batch while there are no other writes.
+/// Maximum number of revocations in a batch while there are no other writes.
 const BATCH_MAX_IDLE: usize = 128;
-/// The most revocations in a batch while there are a few other writes.
+/// Maximum number of revocations in a batch while there are a few other writes. It is lower than
+/// [`BATCH_MAX_IDLE`], because a batch delays those writes.
 const BATCH_MAX_FEW_WRITES: usize = 64;
-/// The most revocations in any batch.
+/// Maximum number of revocations in any batch.
 const BATCH_MAX: usize = 256;
 
 /// Settings for the expiry of leases.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseSettings {
-    /// Number of revocations in the first batch, when their cost is not known yet.
+    /// Number of revocations in the first batch after leases start to expire. Later batches adapt
+    /// their size to the load.
     pub first_batch: usize,
     /// Time that a new leader adds to all leases, because the previous leader may have gone on
     /// renewing them after it lost its leadership. Set to the election timeout.
     pub promotion_grace_ms: u64,
     /// Number of leases that one [`LeaseCore::step`] handles.
     pub leases_per_step: usize,
-    /// Whether a leader writes lease checkpoints, and starts the TTLs from them. Even if this is
-    /// off, a leader clears an existing checkpoint when it renews the lease: a leader that runs
-    /// etcd would never clear it.
+    /// Whether a leader writes lease checkpoints, and whether a new leader starts a lease with its
+    /// checkpointed time instead of its full TTL.
+    ///
+    /// Even if this is off, a leader clears an existing checkpoint when it renews the lease.
+    /// Otherwise the outdated checkpoint would stay, because a leader that runs etcd would never
+    /// clear it.
     pub uses_checkpoints: bool,
-    /// The time between two checkpoints of a lease. A lease that expires sooner gets no checkpoint.
+    /// The time between two checkpoints of a lease. A lease with less time left than this gets no
+    /// checkpoint.
     pub checkpoint_interval_ms: u64,
-    /// The most leases that are checkpointed in one tick.
+    /// Maximum number of leases that are checkpointed in one tick.
     pub checkpoints_per_tick: usize,
-    /// A longer gap between two calls means that the member was paused. A pause does not count
-    /// towards the expiry.
+    /// If [`LeaseCore`] is not given the time for longer than this, it assumes that the process was
+    /// paused. A pause does not count towards a lease's TTL.
     pub stall_ms: u64,
-    /// The minimum TTL. Shorter TTLs can be in the log, because etcd proposes a TTL as its client
-    /// sent it.
+    /// The minimum TTL; shorter TTLs are raised to it. The raft log can contain shorter TTLs,
+    /// because an etcd member proposes the TTL exactly as its client sent it.
     pub ttl_min_s: i64,
 }
 
 impl Default for LeaseSettings {
-    /// Checkpoints are as in etcd: 1000 leases at a time, every five minutes.
+    /// The checkpoint settings match etcd's: 1000 leases at a time, every five minutes.
     fn default() -> Self {
         Self {
             first_batch: 16,
@@ -75,8 +82,9 @@ impl Default for LeaseSettings {
 pub enum KeepAliveOutcome {
     /// The lease is renewed, with this TTL in seconds.
     Renewed(i64),
-    /// The lease has a checkpoint in the log, which must be cleared first: a new leader would
-    /// start with the remaining time of the checkpoint.
+    /// The lease is not renewed, because it has a checkpoint in the raft log. The caller must clear
+    /// the checkpoint first. Otherwise a new leader would use the checkpoint's remaining time, and
+    /// the renewal would be lost.
     HasCheckpoint,
     /// The lease's revocation is proposed; its outcome is not known yet.
     Revoking,
@@ -94,14 +102,15 @@ pub struct LeaseCore {
     schedule: Schedule,
     epoch: u64,
     epoch_start_ms: u64,
-    /// The time that is added to all leases at the start of this epoch.
+    /// The grace period of this epoch. It is added to the TTL of each lease that existed when the
+    /// epoch started.
     grace_ms: u64,
     /// The lease id at which [`Self::step`] continues to schedule leases; `None` when there is
     /// nothing left to schedule.
     next_to_schedule: Option<Bound<i64>>,
     /// Schedules and leases of earlier epochs, which [`Self::step`] frees.
     garbage: Garbage,
-    /// The most revocations in the next batch.
+    /// Maximum number of revocations in the next batch.
     batch_limit: usize,
     /// The term in which this member leads.
     leader_term: Option<Term>,
@@ -144,7 +153,7 @@ impl LeaseCore {
         self.start_epoch(now_ms);
     }
 
-    /// Follows a change that Mvcc has applied.
+    /// Updates the leases after Mvcc has applied a grant, a revocation or a lease checkpoint.
     pub fn apply_change(&mut self, change: LeaseChange, now_ms: u64) {
         let now_ms = self.clock.at(now_ms);
         match change {
@@ -166,7 +175,9 @@ impl LeaseCore {
         if let Some(lease) = self.leases.remove(&id) {
             self.schedule.remove(id, &lease, self.epoch);
         }
-        // Revoking a lease with many keys takes as long as revoking many leases.
+        // The time that a revocation takes grows with the lease's keys. Assume that the next leases
+        // have as many keys, and shrink the next batch so that it deletes about `BATCH_MAX` keys at
+        // most.
         let affordable_leases = BATCH_MAX / deleted_keys.max(1);
         self.batch_limit = self.batch_limit.min(affordable_leases).max(1);
     }
@@ -180,8 +191,9 @@ impl LeaseCore {
         if remaining_s != 0 || self.leader_term.is_none() {
             return;
         }
-        // The previous leader may have cleared the checkpoint in order to renew the lease. This
-        // member can apply that entry after its own election, and must then honour the renewal.
+        // The checkpoint was cleared, and this member is the leader. The previous leader may have
+        // proposed this entry in order to renew the lease, just before this member was elected. So
+        // treat the entry as a renewal.
         let renewed_expiry_ms = now_ms.saturating_add(millis(lease.granted_ttl_s));
         if renewed_expiry_ms > lease.expires_ms {
             self.set_expiry(id, renewed_expiry_ms, now_ms);
@@ -206,14 +218,15 @@ impl LeaseCore {
         KeepAliveOutcome::Renewed(ttl_s)
     }
 
-    /// Whether a lease has expired whose revocation is not proposed yet.
+    /// Whether any lease has expired and still needs its revocation to be proposed.
     pub fn has_expired(&mut self, now_ms: u64) -> bool {
         let now_ms = self.clock.at(now_ms);
         self.schedule.expiries.first().is_some_and(|expiry| expiry.at_ms <= now_ms)
     }
 
-    /// Restarts the TTL of an expired lease whose keep-alive cannot be answered yet. The client is
-    /// promised nothing, so the leadership need not be confirmed.
+    /// Restarts the TTL of an expired lease, so that it is not revoked while its keep-alive waits
+    /// for an answer. Unlike a renewal, this needs no confirmation of the leadership, because the
+    /// client gets no answer that it could rely on.
     pub fn postpone(&mut self, id: i64, now_ms: u64) {
         let now_ms = self.clock.at(now_ms);
         if let Some(lease) = self.leases.get(&id)
@@ -233,12 +246,13 @@ impl LeaseCore {
         }
     }
 
-    /// A lease's remaining time.
+    /// A lease's remaining time; `None` if the lease does not exist.
     pub fn time_to_live(&mut self, id: i64, now_ms: u64) -> Option<Remaining> {
         let now_ms = self.clock.at(now_ms);
         let lease = self.leases.get(&id)?;
         let left_ms = self.expires_ms(lease).saturating_sub(now_ms);
-        // Part of the current millisecond has passed, so the result is always below the TTL.
+        // Subtract 1 ms for the part of the current millisecond that has passed. So a lease that
+        // was just renewed for 10 s reports 9 s.
         let ttl_s = i64::try_from(left_ms.saturating_sub(1) / 1000).unwrap_or(i64::MAX);
         Some(Remaining { granted_ttl_s: lease.granted_ttl_s, ttl_s })
     }
@@ -271,20 +285,24 @@ impl LeaseCore {
         self.leader_term
     }
 
-    /// Sets the term in which this member leads. A new leader does not know which leases the
-    /// previous leader has renewed. So it gives every lease its whole TTL, or the remaining time of
-    /// its last checkpoint. So does a leader that is re-elected in a later term.
+    /// Sets the term in which this member leads; `None` if it does not lead.
+    ///
+    /// A new leader does not know which leases the previous leader has renewed. So it gives every
+    /// lease its whole TTL, or the remaining time of the lease's last checkpoint. This also applies
+    /// when the same member is re-elected in a later term.
     pub fn set_leader_term(&mut self, term: Option<Term>, now_ms: u64) {
         self.change_term(term, self.settings.promotion_grace_ms, now_ms);
     }
 
-    /// As [`Self::set_leader_term`], for a leader that was elected before the election timeout had
-    /// passed. Leases get a second election timeout, so that clients have as long to reconnect as
-    /// with etcd.
+    /// Like [`Self::set_leader_term`], for a leader that was elected before the election timeout
+    /// had passed. The grace period is two election timeouts instead of one. This makes up for the
+    /// faster election, so that clients have as much time to reconnect as they would have with
+    /// etcd.
     pub fn set_early_leader_term(&mut self, term: Option<Term>, now_ms: u64) {
         self.change_term(term, 2 * self.settings.promotion_grace_ms, now_ms);
     }
 
+    /// Starts a new epoch with the grace period `grace_ms`, unless `term` is unchanged.
     fn change_term(&mut self, term: Option<Term>, grace_ms: u64, now_ms: u64) {
         if self.leader_term == term {
             return;
@@ -292,12 +310,14 @@ impl LeaseCore {
         self.leader_term = term;
         self.grace_ms = grace_ms;
         let now_ms = self.clock.at(now_ms);
+        // A deliberate bug that tests can switch on: a new leader keeps the old expiry times.
         if term.is_some() && is_injected(InjectedFault::LeaseNotRenewedByLeader) {
             return;
         }
         self.start_epoch(now_ms);
     }
 
+    /// Invalidates all expiry times. A leader then starts to schedule the leases again.
     fn start_epoch(&mut self, now_ms: u64) {
         self.epoch += 1;
         self.epoch_start_ms = now_ms;
@@ -311,8 +331,8 @@ impl LeaseCore {
         self.next_to_schedule.is_some() || !self.garbage.is_empty()
     }
 
-    /// Does a limited part of the work that a new epoch brings: schedules leases and frees data
-    /// of earlier epochs.
+    /// Does a small part of the work that follows the start of an epoch: schedules a few leases,
+    /// and frees some data of earlier epochs.
     pub fn step(&mut self) {
         self.schedule_leases();
         self.garbage.free(self.settings.leases_per_step.max(1));
@@ -344,7 +364,8 @@ impl LeaseCore {
         }
     }
 
-    /// Whether this member schedules the expiry of leases. Only a leader does.
+    /// Whether this member schedules the expiry of leases. Only a leader does, unless a test has
+    /// injected a fault.
     fn schedules_expiry(&self) -> bool {
         self.leader_term.is_some()
             || is_injected(InjectedFault::LeaseEndedByFollower)
@@ -374,8 +395,9 @@ impl LeaseCore {
         }
     }
 
-    /// The next batch of expired leases, which this member must revoke. For each of them,
-    /// [`LeaseCore::apply_change`] or [`LeaseCore::revoke_failed`] must follow.
+    /// Returns the ids of the next batch of expired leases, and marks these leases as being
+    /// revoked. The caller must propose the revocations, and report each outcome with
+    /// [`LeaseCore::apply_change`] or [`LeaseCore::revoke_failed`].
     pub fn take_expired(&mut self, now_ms: u64) -> Vec<i64> {
         let now_ms = self.clock.at(now_ms);
         if self.leader_term.is_none() && !is_injected(InjectedFault::LeaseEndedByFollower) {
@@ -400,6 +422,7 @@ impl LeaseCore {
             expired.push(id);
         }
         if expired.is_empty() {
+            // The backlog is cleared. When leases expire again, start with a small batch.
             self.batch_limit = self.settings.first_batch;
         }
         expired
@@ -408,9 +431,10 @@ impl LeaseCore {
     /// Doubles the size of the next batch of revocations, up to a limit. Call it after a batch was
     /// applied.
     ///
-    /// `other_entries` is the number of other entries that were committed during that batch.
-    /// Revocations delay other writes, so the limit is low if there are few of them. If there are
-    /// many, revocations may be a third of the log.
+    /// `other_entries` is the number of other entries that were committed during that batch, and
+    /// decides the limit. Revocations delay other writes, so the limit is lowest when there are
+    /// only a few other writes. With many other writes, the limit is half their number, so that
+    /// revocations make up a third of the new log entries.
     pub fn batch_applied(&mut self, other_entries: u64) {
         let limit = match usize::try_from(other_entries).unwrap_or(usize::MAX) {
             0 => BATCH_MAX_IDLE,
@@ -431,7 +455,8 @@ impl LeaseCore {
         }
     }
 
-    /// The lease checkpoints that are due, which this member must propose.
+    /// Returns the lease checkpoints that are due, and schedules the next checkpoint of these
+    /// leases. The caller must propose the returned checkpoints.
     pub fn take_due_checkpoints(&mut self, now_ms: u64) -> Vec<LeaseCheckpoint> {
         let now_ms = self.clock.at(now_ms);
         let due = self.schedule.checkpoints.iter().take_while(|next| next.at_ms <= now_ms);
@@ -443,7 +468,8 @@ impl LeaseCore {
             let Some(lease) = self.leases.get_mut(&id) else { continue };
             let left_s = lease.expires_ms.saturating_sub(now_ms).div_ceil(1000);
             let left_s = i64::try_from(left_s).unwrap_or(i64::MAX);
-            // After an election a lease may have more time left than its TTL.
+            // Because of the grace period after an election, a lease may have more time left than
+            // its TTL. Such a lease needs no checkpoint.
             if left_s < lease.granted_ttl_s && !lease.is_revoking {
                 lease.is_checkpointing = true;
                 checkpoints.push(LeaseCheckpoint { id, remaining_ttl: left_s });
@@ -452,7 +478,7 @@ impl LeaseCore {
         checkpoints
     }
 
-    /// Lets a lease expire `ttl_s` from now.
+    /// Sets a lease's expiry to `ttl_s` seconds from now.
     fn restart_ttl(&mut self, id: i64, ttl_s: i64, now_ms: u64) {
         self.set_expiry(id, now_ms.saturating_add(millis(ttl_s)), now_ms);
     }
@@ -468,7 +494,8 @@ impl LeaseCore {
         self.schedule_checkpoint(id, now_ms);
     }
 
-    /// Schedules a lease's next checkpoint, if this member leads and the lease expires later.
+    /// Schedules a lease's next checkpoint one checkpoint interval from now. No checkpoint is
+    /// scheduled if this member writes no checkpoints, or if the lease expires before then.
     fn schedule_checkpoint(&mut self, id: i64, now_ms: u64) {
         let at_ms = self.next_checkpoint_ms(now_ms);
         let Some(lease) = self.leases.get_mut(&id) else { return };

@@ -21,15 +21,16 @@ use crate::raft_node::RaftStatus;
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The most keep-alives that may wait for their answers. At this limit, keep-alive streams are not
-/// read.
+/// Maximum number of keep-alives that wait for their answers on this member. At this limit, the
+/// member stops reading from its clients' keep-alive streams.
 pub(crate) const KEEP_ALIVES_MAX: usize = 65_536;
 
-/// The most unanswered keep-alives of one stream.
+/// Maximum number of unanswered keep-alives of one client stream.
 const STREAM_KEEP_ALIVES_MAX: usize = 8192;
 
-/// The most unanswered keep-alives of one stream if the leader may run etcd. Each keep-alive takes
-/// one of the connections to etcd, which other streams need too.
+/// Maximum number of unanswered keep-alives of one client stream if the leader may run etcd. The
+/// limit is low because each keep-alive occupies one of the connections to etcd, which all streams
+/// share.
 const STREAM_KEEP_ALIVES_MAX_FOR_ETCD: usize = 16;
 
 /// A lease's remaining time and keys.
@@ -43,7 +44,8 @@ pub struct LeaseInfo {
     pub keys: Vec<Bytes>,
 }
 
-/// Checks requests about leases in the caller's task, and sends them to LeaseManager.
+/// The API for lease requests. Its methods run in the caller's task: they check the caller's
+/// permissions, and send the request to LeaseManager or to the leader.
 #[derive(Debug)]
 pub struct LeaseHandle<'a> {
     pub(crate) member_id: MemberId,
@@ -62,9 +64,9 @@ impl LeaseHandle<'_> {
     /// Renews a lease. Returns its TTL in seconds, or 0 when the lease does not exist.
     ///
     /// # Errors
-    /// The errors of `access`, when the caller may not write one of the lease's keys. After the
-    /// request timeout: [`Error::NoLeader`] without a leader, otherwise [`Error::Timeout`].
-    /// [`Error::Stopped`].
+    /// An error from `access` if the caller may not write one of the lease's keys. When the request
+    /// times out, [`Error::NoLeader`] if there is no leader, and otherwise [`Error::Timeout`].
+    /// [`Error::Stopped`] if the member is stopping.
     pub async fn lease_keep_alive(&self, id: i64, access: &Access) -> Result<i64, Error> {
         self.send_keep_alive(id, access).await?.await
     }
@@ -73,7 +75,8 @@ impl LeaseHandle<'_> {
     /// future resolves to the answer.
     ///
     /// # Errors
-    /// The errors of `access`; [`Error::Stopped`].
+    /// An error from `access` if the caller may not write one of the lease's keys.
+    /// [`Error::Stopped`] if the member is stopping.
     pub async fn send_keep_alive(
         &self,
         id: i64,
@@ -86,7 +89,8 @@ impl LeaseHandle<'_> {
         Ok(answer.map(|answer| answer.unwrap_or(Err(Error::Stopped))))
     }
 
-    /// The number of unanswered keep-alives that one stream may have now.
+    /// The maximum number of unanswered keep-alives for one client stream. The limit is lower if
+    /// the leader runs etcd, or if there is no leader and an etcd member could be elected.
     pub fn stream_keep_alives_max(&self) -> usize {
         let peers = self.peer_status.get();
         let may_go_to_etcd = match self.raft_status.get().leader {
@@ -100,8 +104,9 @@ impl LeaseHandle<'_> {
     /// TTLs in seconds, in the same order, with 0 for leases that do not exist.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], [`Error::TooManyRequests`] for a batch that can never be admitted,
-    /// otherwise as [`Self::lease_keep_alive`].
+    /// [`Error::NotLeader`] if this member is not the leader. [`Error::TooManyRequests`] if the
+    /// batch alone exceeds the limit of pending keep-alives. Otherwise the same errors as
+    /// [`Self::lease_keep_alive`].
     pub async fn keep_alive_as_leader(
         &self,
         request: question::KeepAlive,
@@ -116,6 +121,7 @@ impl LeaseHandle<'_> {
         self.lease_manager.ask(message).await?
     }
 
+    /// Waits until `count` more keep-alives fit within [`KEEP_ALIVES_MAX`].
     async fn keep_alive_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Error> {
         if count > KEEP_ALIVES_MAX {
             return Err(Error::TooManyRequests);
@@ -129,8 +135,8 @@ impl LeaseHandle<'_> {
     /// not exist.
     ///
     /// # Errors
-    /// The errors of `access`, when the caller may not read one of the keys; otherwise as
-    /// [`Self::lease_keep_alive`].
+    /// An error from `access` if the caller may not read one of the keys. Otherwise the same errors
+    /// as [`Self::lease_keep_alive`].
     pub async fn lease_time_to_live(
         &self,
         id: i64,
@@ -138,9 +144,8 @@ impl LeaseHandle<'_> {
         access: &Access,
     ) -> Result<Option<LeaseInfo>, Error> {
         let lease = self.ask_leader_for_lease(id, keys).await?;
-        if access.check_admin().is_err()
-            && let Some(lease) = &lease
-        {
+        let is_admin = access.check_admin().is_ok();
+        if !is_admin && let Some(lease) = &lease {
             for key in &lease.keys {
                 access.check_read(key, b"")?;
             }
@@ -148,6 +153,8 @@ impl LeaseHandle<'_> {
         Ok(lease)
     }
 
+    /// Gets a lease's remaining time from the leader, which may be this member. Retries until the
+    /// request timeout.
     async fn ask_leader_for_lease(&self, id: i64, keys: bool) -> Result<Option<LeaseInfo>, Error> {
         let deadline = Instant::now() + self.request_timeout;
         loop {
@@ -164,13 +171,16 @@ impl LeaseHandle<'_> {
             match answer {
                 Ok(lease) => return Ok(lease),
                 Err(error @ (Error::TooManyRequests | Error::Stopped)) => return Err(error),
-                Err(_) if Instant::now() + RETRY_INTERVAL < deadline => {
-                    let leader_change = self.raft_status.wait_for_leader_change(leader);
-                    let _ = timeout(RETRY_INTERVAL, leader_change).await;
-                }
-                Err(_) if leader == MemberId::NONE => return Err(Error::NoLeader),
-                Err(_) => return Err(Error::Timeout),
+                Err(_) => {}
             }
+            let has_time_to_retry = Instant::now() + RETRY_INTERVAL < deadline;
+            if !has_time_to_retry {
+                let error = if leader == MemberId::NONE { Error::NoLeader } else { Error::Timeout };
+                return Err(error);
+            }
+            // Retry after the interval, or earlier if the leader changes.
+            let leader_change = self.raft_status.wait_for_leader_change(leader);
+            let _ = timeout(RETRY_INTERVAL, leader_change).await;
         }
     }
 
@@ -194,14 +204,15 @@ impl LeaseHandle<'_> {
     /// As [`Self::lease_time_to_live`], for a peer that believes this member to be the leader.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], or the errors of [`Proposer::read_index`].
+    /// [`Error::NotLeader`] if this member is not the leader, or an error of
+    /// [`Proposer::read_index`].
     pub async fn time_to_live_as_leader(
         &self,
         id: i64,
         keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {
-        // Confirms that this member still leads, and waits for leases that other members have
-        // just granted.
+        // The read index confirms that this member is still the leader. It also waits until
+        // committed grants are applied, including a grant that another member has just answered.
         self.proposer.read_index().await?;
         let remaining =
             self.lease_manager.ask(|reply| LeaseMessage::TimeToLive { id, reply }).await??;
@@ -211,7 +222,8 @@ impl LeaseHandle<'_> {
         } else {
             Vec::new()
         };
-        // After an election a lease may have more time left than its TTL.
+        // Because of the grace period after an election, a lease may have more time left than its
+        // TTL. Report at most the TTL.
         let ttl_s = remaining.ttl_s.min(remaining.granted_ttl_s);
         Ok(Some(LeaseInfo { granted_ttl_s: remaining.granted_ttl_s, ttl_s, keys }))
     }
@@ -220,10 +232,10 @@ impl LeaseHandle<'_> {
     /// granted or revoked during the call may be missing or included.
     ///
     /// # Errors
-    /// The errors of `access`, unless the caller may read the keys of all leases;
-    /// [`Error::Stopped`].
+    /// An error from `access` if any lease has a key that the caller may not read.
+    /// [`Error::Stopped`] if the member is stopping.
     pub async fn leases(&self, access: &Access) -> Result<Vec<i64>, Error> {
-        self.check_leases(access).await?;
+        self.check_may_list_leases(access).await?;
         let mut leases: Vec<LeaseDeadline> = Vec::new();
         loop {
             let after = leases.last().map(|lease| lease.id);
@@ -240,20 +252,20 @@ impl LeaseHandle<'_> {
 
     /// Records the client of a new lease, for [`Self::leases_by_client`].
     pub async fn name_lease_holder(&self, id: i64, client: Arc<str>) {
-        // Fails when the member stops.
+        // The send fails only when the member is stopping, so the error is ignored.
         let _ = self.lease_manager.send(LeaseMessage::GrantedTo { id, client }).await;
     }
 
     /// For each client, the number of existing leases that this member has granted to it.
     ///
     /// # Errors
-    /// [`Error::Stopped`].
+    /// [`Error::Stopped`] if the member is stopping.
     pub async fn leases_by_client(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
         self.lease_manager.ask(LeaseMessage::Count).await
     }
 
     /// Checks that the caller may list all leases.
-    async fn check_leases(&self, access: &Access) -> Result<(), Error> {
+    async fn check_may_list_leases(&self, access: &Access) -> Result<(), Error> {
         if access.check_admin().is_ok() {
             return Ok(());
         }

@@ -1,15 +1,15 @@
-//! Records the client to which this member has granted each lease. The data serves only reports,
-//! and is not replicated.
+//! Records the client to which this member has granted each lease. The data is used only for
+//! diagnostic reports, and is not replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most clients that are tracked, so that a report is quick. Leases of further clients are not
-/// counted.
+/// Maximum number of tracked clients, so that a report is quick to build. Leases of further clients
+/// are not counted.
 const CLIENTS_MAX: usize = 10_000;
 
 /// The client of each lease, and the number of leases of each client. The maps are B-trees, because
-/// resizing a hash table would pause the thread of RaftNode.
+/// resizing a hash table would block the thread that LeaseManager shares with RaftNode.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
     by_lease: BTreeMap<i64, Arc<str>>,
@@ -17,6 +17,8 @@ pub(super) struct Holders {
 }
 
 impl Holders {
+    /// Records that `client` holds the lease `id`. A new client is ignored if [`CLIENTS_MAX`]
+    /// clients are tracked already.
     pub(super) fn insert(&mut self, id: i64, client: Arc<str>) {
         self.remove(id);
         let client = match self.counts.get_key_value(&client) {

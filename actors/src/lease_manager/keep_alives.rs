@@ -1,22 +1,25 @@
 //! The queue of keep-alives. A leader answers them, and a follower forwards them to the leader. No
 //! keep-alive waits for another keep-alive.
 //!
-//! A leader answers once a majority has confirmed its leadership. Such a *confirmation* does not
-//! wait for writes. It covers the keep-alives that arrived before it was requested, and the
-//! keep-alives that arrive up to [`KeepAliveSettings::confirmation_valid_ms`] later. The leader
-//! waits until committed entries are applied only in these cases:
+//! A leader answers once a majority has confirmed that it is still the leader. Such a
+//! *confirmation* does not wait for pending writes. One confirmation *covers* many keep-alives,
+//! which means that the leader may answer them: all keep-alives that arrived before the
+//! confirmation was requested, or up to [`KeepAliveSettings::confirmation_valid_ms`] after the
+//! request.
+//!
+//! Only in the following cases does the leader also wait until the committed entries are applied:
 //!
 //! | case | the unapplied entries may contain |
 //! |---|---|
 //! | the lease is unknown | the lease's grant |
 //! | the leader has not applied the entries of earlier terms | revocations and checkpoints of the previous leader |
-//! | the first keep-alives after a revocation has failed | that revocation |
+//! | a revocation has just failed, so its outcome is unknown | that revocation |
 //!
-//! On a slow link, a confirmation would expire before it arrives. The leader then requests
-//! confirmations in advance, for as long as keep-alives come in.
+//! On a slow network, a confirmation takes so long that it no longer covers new keep-alives when it
+//! arrives. The leader then requests confirmations in advance, for as long as keep-alives come in.
 //!
-//! No lease expires while one of its keep-alives is in the leader's queue. Without a leader and
-//! after errors, keep-alives wait until they time out.
+//! No lease expires while one of its keep-alives is in the leader's queue. If there is no leader,
+//! or a request fails, the keep-alives are retried until they time out.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -30,16 +33,17 @@ use crate::{MemberId, Term};
 pub struct KeepAliveSettings {
     /// How long a keep-alive may wait.
     pub timeout_ms: u64,
-    /// For how long after it was requested a confirmation covers new keep-alives. Another member
-    /// may become leader a moment after the request, so this must be well below the grace that a
-    /// new leader adds to each lease.
+    /// A confirmation of the leadership also covers keep-alives that arrive up to this long after
+    /// the confirmation was requested. Another member may have become the leader in that time. So
+    /// this must be well below the grace period that a new leader adds to each lease.
     pub confirmation_valid_ms: u64,
-    /// The most keep-alives in one request to the leader.
+    /// Maximum number of keep-alives in one request to the leader.
     pub batch_max: usize,
-    /// Once this many requests are unanswered, new keep-alives wait for the next
-    /// [`KeepAliveQueue::retry`], and share one request.
+    /// While fewer requests than this are pending, a new keep-alive starts its request at once.
+    /// Otherwise new keep-alives wait for the next [`KeepAliveQueue::retry`], where they share one
+    /// request.
     pub immediate_requests_max: usize,
-    /// The most concurrent requests to a leader that runs etcd.
+    /// Maximum number of concurrent requests to a leader that runs etcd.
     pub etcd_requests_max: usize,
 }
 
@@ -58,13 +62,14 @@ impl Default for KeepAliveSettings {
 /// The role of this member, and the leader that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// This member leads, in this term.
+    /// This member is the leader of the given term.
     Leader(Term),
     /// This member leads, but has not applied the entries of earlier terms.
     NewLeader,
     /// The member with this id leads.
     Follower(MemberId),
-    /// The member with this id leads, and runs etcd, which renews one lease for each request.
+    /// The member with this id leads, and runs etcd. etcd accepts only one lease per forwarded
+    /// request.
     FollowerOfEtcd(MemberId),
     /// There is no leader.
     Leaderless,
@@ -76,28 +81,28 @@ pub enum Role {
 pub enum Action {
     /// Request a read index, then call [`KeepAliveQueue::leadership_confirmed`].
     ConfirmLeadership {
-        /// The batch.
+        /// The id with which the caller reports the result.
         batch_id: u64,
-        /// Whether to wait until that index is applied.
+        /// Whether to also wait until the read index is applied.
         waits_for_apply: bool,
     },
     /// Clear the leases' checkpoints in the log, then call
     /// [`KeepAliveQueue::checkpoints_cleared`].
     ClearCheckpoints {
-        /// The batch.
+        /// The id with which the caller reports the result.
         batch_id: u64,
         /// The proposal is valid in this term only.
         term: Term,
-        /// The leases.
+        /// The ids of the leases.
         ids: Vec<i64>,
     },
     /// Forward the keep-alives to the leader, then call [`KeepAliveQueue::leader_answered`].
     Forward {
-        /// The batch.
+        /// The id with which the caller reports the result.
         batch_id: u64,
         /// The leader.
         leader: MemberId,
-        /// The leases.
+        /// The ids of the leases.
         ids: Vec<i64>,
     },
 }
@@ -119,7 +124,8 @@ impl<R> Default for Effects<R> {
     }
 }
 
-/// In the leader's answer to a batch, the TTL of a keep-alive that still waits at the leader.
+/// Stands in place of a TTL in the leader's answer to a forwarded batch, and means that the leader
+/// has not answered this keep-alive yet.
 pub const STILL_WAITING: i64 = -1;
 
 #[derive(Debug)]
@@ -127,10 +133,12 @@ struct KeepAlive<R> {
     id: i64,
     reply: R,
     arrived_ms: u64,
-    /// Whether a peer forwarded the keep-alive. If the leader changes, that peer retries.
+    /// Whether a peer forwarded the keep-alive. It is never forwarded a second time: if this member
+    /// is not the leader, the peer gets an error and retries.
     from_peer: bool,
-    /// Set once all entries that were committed before this keep-alive arrived are applied. Holds
-    /// the term in which that happened.
+    /// The term in which this member has applied all entries that were committed before the
+    /// keep-alive arrived; `None` until then. If the lease is still unknown in that term, it does
+    /// not exist.
     applied_term: Option<Term>,
 }
 
@@ -144,15 +152,18 @@ struct Batch<R> {
 /// The request for which a batch waits.
 #[derive(Debug)]
 enum Request {
-    /// A majority confirms the leadership. The batch is empty, because any confirmation may cover
-    /// the keep-alives in [`KeepAliveQueue::unconfirmed`].
+    /// Waits for a majority to confirm the leadership. The batch itself holds no keep-alives. They
+    /// wait in [`KeepAliveQueue::unconfirmed`], because any of the pending confirmations may cover
+    /// them.
     Confirmation { requested_ms: u64 },
-    /// A read index is confirmed and applied. That settles the revocations that had failed before
-    /// the request.
+    /// Waits until a read index is confirmed and applied. After that, the outcome of each
+    /// revocation that failed before the request is known. `failed_revocations` is the number of
+    /// these revocations.
     AppliedLog { requested_ms: u64, failed_revocations: u64 },
-    /// The checkpoints of the leases are cleared in the log.
+    /// Waits until the checkpoints of the leases are cleared in the raft log.
     ClearCheckpoints,
-    /// The leader answers with one TTL for each of `ids`, which are in ascending order.
+    /// Waits for the leader's answer, which has one TTL for each of `ids`. The ids are in ascending
+    /// order.
     Forward { leader: MemberId, ids: Vec<i64> },
 }
 
@@ -160,7 +171,8 @@ enum Request {
 #[derive(Debug)]
 pub struct KeepAliveQueue<R> {
     settings: KeepAliveSettings,
-    /// The role to which the pending batches and the confirmations belong.
+    /// This member's role at the last call. When the role changes, the pending requests and the
+    /// confirmations are discarded.
     role: Role,
     /// The keep-alives for the next [`Self::process`].
     ready: Vec<KeepAlive<R>>,
@@ -177,9 +189,11 @@ pub struct KeepAliveQueue<R> {
     last_confirmation: u64,
     /// When the last keep-alive arrived.
     last_arrived_ms: u64,
-    /// Number of revocations with an unknown outcome.
+    /// Number of revocations that have failed so far. A failed revocation may still be applied
+    /// later.
     failed_revocations: u64,
-    /// Number of failed revocations whose outcome has reached [`LeaseCore`] since.
+    /// How many of the `failed_revocations` are *settled*: this member has since applied enough of
+    /// the log for [`LeaseCore`] to know whether they took effect.
     settled_revocations: u64,
 }
 
@@ -202,21 +216,22 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Adds a keep-alive. The caller limits their number.
+    /// Adds a keep-alive for the lease `id`. The queue has no size limit, so the caller must limit
+    /// the number of pending keep-alives.
     pub fn add(&mut self, id: i64, from_peer: bool, reply: R, now_ms: u64) {
         self.last_arrived_ms = now_ms;
         self.ready.push(KeepAlive { id, reply, arrived_ms: now_ms, from_peer, applied_term: None });
     }
 
-    /// Whether there are no keep-alives and no requests. While there are any, [`Self::retry`] must
-    /// be called regularly.
+    /// Whether the queue has no keep-alives and no pending requests. Until it is empty, the caller
+    /// must call [`Self::retry`] regularly.
     pub fn is_empty(&self) -> bool {
         let lists = [&self.ready, &self.delayed, &self.unconfirmed];
         lists.iter().all(|list| list.is_empty()) && self.pending.is_empty()
     }
 
-    /// Postpones the expiry of each lease that has a keep-alive in the queue. Must be called before
-    /// expired leases are taken.
+    /// Postpones the expiry of each expired lease that has a keep-alive in the queue. Call this
+    /// before [`LeaseCore::take_expired`].
     pub fn postpone_expiry(&self, core: &mut LeaseCore, now_ms: u64) {
         if !core.has_expired(now_ms) {
             return;
@@ -228,12 +243,13 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Records that a revocation has an unknown outcome, so it may still be applied.
+    /// Records that the proposal of a revocation has failed. The revocation may still be applied,
+    /// so the next keep-alives must wait until the committed entries are applied.
     pub fn revocation_failed(&mut self) {
         self.failed_revocations += 1;
     }
 
-    /// Takes the result of an [`Action::ConfirmLeadership`].
+    /// Handles the result of an [`Action::ConfirmLeadership`].
     pub fn leadership_confirmed(&mut self, batch_id: u64, is_confirmed: bool) {
         let Some(Batch { request, mut keep_alives }) = self.pending.remove(&batch_id) else {
             return;
@@ -256,11 +272,13 @@ impl<R> KeepAliveQueue<R> {
                 }
                 self.ready.append(&mut keep_alives);
             }
+            // The read index has failed, or this member is no longer the leader.
             _ => self.delayed.append(&mut keep_alives),
         }
     }
 
-    /// Makes the keep-alives ready that a confirmation covers.
+    /// Records a successful confirmation that was requested at `requested_ms`, and moves the
+    /// keep-alives that it covers to `ready`.
     fn record_confirmation(&mut self, requested_ms: u64) {
         let until_ms = self.confirmed_until_ms.max(self.covered_until_ms(requested_ms));
         self.confirmed_until_ms = until_ms;
@@ -269,7 +287,7 @@ impl<R> KeepAliveQueue<R> {
         self.ready.extend(covered);
     }
 
-    /// Takes the result of an [`Action::ClearCheckpoints`].
+    /// Handles the result of an [`Action::ClearCheckpoints`].
     pub fn checkpoints_cleared(&mut self, batch_id: u64, is_cleared: bool, core: &mut LeaseCore) {
         let Some(Batch { mut keep_alives, .. }) = self.pending.remove(&batch_id) else { return };
         let is_still_leader =
@@ -284,7 +302,7 @@ impl<R> KeepAliveQueue<R> {
         self.ready.append(&mut keep_alives);
     }
 
-    /// Takes the result of an [`Action::Forward`].
+    /// Handles the result of an [`Action::Forward`].
     pub fn leader_answered(
         &mut self,
         batch_id: u64,
@@ -304,14 +322,16 @@ impl<R> KeepAliveQueue<R> {
         };
         let mut unanswered = Vec::new();
         for keep_alive in keep_alives {
+            // `ids` is sorted and contains this id, so the binary search finds its index.
             let position = ids.partition_point(|id| *id < keep_alive.id);
             match ttls_s[position] {
                 STILL_WAITING => unanswered.push(keep_alive),
                 ttl_s => effects.answers.push((keep_alive.reply, Ok(ttl_s))),
             }
         }
-        // The unanswered keep-alives get a batch of their own. In a batch with new keep-alives, the
-        // leader's partial answer would leave them out again.
+        // Forward the unanswered keep-alives again, without any new keep-alives. The leader replies
+        // as soon as it can answer part of a batch, so in a mixed batch the slow keep-alives would
+        // be left out again.
         self.forward(unanswered, leader, &mut effects);
         effects
     }
@@ -326,8 +346,8 @@ impl<R> KeepAliveQueue<R> {
         effects
     }
 
-    /// As [`Self::process`], but also times keep-alives out, and retries the delayed keep-alives.
-    /// This visits all keep-alives.
+    /// Like [`Self::process`], but also fails the keep-alives that have timed out, and retries the
+    /// delayed keep-alives. This is slower, because it visits all keep-alives.
     pub fn retry(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
         self.set_role(role);
         // The delayed keep-alives are older, so they go first.
@@ -339,8 +359,9 @@ impl<R> KeepAliveQueue<R> {
         effects
     }
 
-    /// If the role or the leader has changed, abandons all requests and makes all keep-alives
-    /// ready. Renewing a lease twice is harmless.
+    /// If the role or the leader has changed, abandons all pending requests and moves all
+    /// keep-alives to `ready`. An abandoned request may already have renewed a lease, but a second
+    /// renewal is harmless.
     fn set_role(&mut self, role: Role) {
         if role == self.role {
             return;
@@ -352,8 +373,8 @@ impl<R> KeepAliveQueue<R> {
         self.ready.append(&mut self.delayed);
         self.ready.append(&mut self.unconfirmed);
         self.confirmed_until_ms = 0;
-        // A leader renews leases only after it has applied the entries of earlier terms, which
-        // settles all earlier revocations.
+        // A new leader applies the entries of earlier terms before it renews any lease. By then it
+        // knows the outcome of all revocations that have failed so far.
         self.settled_revocations = self.failed_revocations;
     }
 
@@ -363,18 +384,23 @@ impl<R> KeepAliveQueue<R> {
         let timeout_ms = self.settings.timeout_ms;
         let batches = self.pending.values_mut().map(|batch| &mut batch.keep_alives);
         for list in batches.chain([&mut self.ready, &mut self.unconfirmed]) {
-            for late in
-                list.extract_if(.., |keep_alive| keep_alive.arrived_ms + timeout_ms <= now_ms)
-            {
+            let timed_out =
+                list.extract_if(.., |keep_alive| keep_alive.arrived_ms + timeout_ms <= now_ms);
+            for late in timed_out {
                 effects.answers.push((late.reply, Err(error)));
             }
         }
+        // The batch of a confirmation is always empty, so it is kept until its own timeout. Any
+        // other batch is kept while it has keep-alives.
         self.pending.retain(|_, batch| match batch.request {
             Request::Confirmation { requested_ms } => now_ms < requested_ms + timeout_ms,
             _ => !batch.keep_alives.is_empty(),
         });
     }
 
+    /// Answers, forwards or delays each keep-alive in `ready`, depending on this member's role. If
+    /// `may_request` is false, too many requests are pending: keep-alives that need a new request,
+    /// other than a confirmation, wait for the next retry.
     fn process_ready(
         &mut self,
         core: &mut LeaseCore,
@@ -383,7 +409,9 @@ impl<R> KeepAliveQueue<R> {
         effects: &mut Effects<R>,
     ) {
         let mut ready = mem::take(&mut self.ready);
-        if !matches!(self.role, Role::Leader(_) | Role::NewLeader) {
+        let is_leader = matches!(self.role, Role::Leader(_) | Role::NewLeader);
+        if !is_leader {
+            // Keep-alives from peers are not forwarded a second time. The peers retry.
             for forwarded in ready.extract_if(.., |keep_alive| keep_alive.from_peer) {
                 effects.answers.push((forwarded.reply, Err(Error::NotLeader)));
             }
@@ -391,11 +419,11 @@ impl<R> KeepAliveQueue<R> {
         match self.role {
             Role::Leader(term) => {
                 let waiting = self.renew(ready, core, term, now_ms, effects);
-                self.request(waiting, term, may_request, now_ms, effects);
+                self.start_requests(waiting, term, may_request, now_ms, effects);
             }
             Role::Follower(leader) if may_request => self.forward(ready, leader, effects),
             Role::FollowerOfEtcd(leader) if may_request => {
-                self.forward_each(ready, leader, effects)
+                self.forward_to_etcd(ready, leader, effects)
             }
             Role::Follower(_) | Role::FollowerOfEtcd(_) | Role::NewLeader | Role::Leaderless => {
                 self.delayed.append(&mut ready);
@@ -403,8 +431,8 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Answers the keep-alives that can be answered now. Returns the keep-alives that need a
-    /// request first.
+    /// On the leader, renews leases and answers their keep-alives where that is safe now. Returns
+    /// the other keep-alives, grouped by the request that they must wait for.
     fn renew(
         &mut self,
         ready: Vec<KeepAlive<R>>,
@@ -418,11 +446,13 @@ impl<R> KeepAliveQueue<R> {
             2 * self.settings.confirmation_valid_ms <= core.promotion_grace_ms(),
             "a deposed leader could renew a lease beyond the grace that its successor gives"
         );
+        // A deliberate bug that tests can switch on.
         let skips_confirmation = is_injected(InjectedFault::LeaseRenewedUnconfirmed);
         let mut waiting =
             Waiting { confirmation: Vec::new(), log: Vec::new(), checkpoint: Vec::new() };
         for keep_alive in ready {
             let has_unsettled_revocations = self.settled_revocations < self.failed_revocations;
+            // The grant of an unknown lease may be committed, but not applied yet.
             let may_miss_grant =
                 !core.contains(keep_alive.id) && keep_alive.applied_term != Some(term);
             let needs_log = has_unsettled_revocations || may_miss_grant;
@@ -430,7 +460,8 @@ impl<R> KeepAliveQueue<R> {
                 waiting.log.push(keep_alive);
                 continue;
             }
-            if keep_alive.arrived_ms >= self.confirmed_until_ms && !skips_confirmation {
+            let needs_confirmation = keep_alive.arrived_ms >= self.confirmed_until_ms;
+            if needs_confirmation && !skips_confirmation {
                 waiting.confirmation.push(keep_alive);
                 continue;
             }
@@ -447,8 +478,10 @@ impl<R> KeepAliveQueue<R> {
         waiting
     }
 
-    /// Makes the requests that the leader's keep-alives wait for.
-    fn request(
+    /// On the leader, starts the requests that the `waiting` keep-alives need. If `may_request` is
+    /// false, only a confirmation may be requested, and the other keep-alives wait for the next
+    /// retry.
+    fn start_requests(
         &mut self,
         waiting: Waiting<R>,
         term: Term,
@@ -493,19 +526,24 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Whether to request another confirmation, now that the `added` keep-alives wait for one.
+    /// Whether to request another confirmation. `added` are the keep-alives that have just started
+    /// to wait for a confirmation.
     fn needs_confirmation(&self, added: &[KeepAlive<R>], now_ms: u64) -> bool {
         let last_request = self.pending.get(&self.last_confirmation).map(|batch| &batch.request);
         let Some(&Request::Confirmation { requested_ms }) = last_request else {
-            // The last request has ended, so any waiting keep-alive needs a new request.
+            // The last confirmation is no longer pending, so any waiting keep-alive needs a new
+            // one.
             return !added.is_empty() || !self.unconfirmed.is_empty();
         };
         let is_slow = now_ms > requested_ms + self.settings.confirmation_valid_ms / 4;
         let has_recent_keep_alives = now_ms < self.last_arrived_ms + self.settings.timeout_ms;
         if is_slow && has_recent_keep_alives {
-            // Requests in advance, for the keep-alives that are still to come.
+            // Confirmations are slow, so request the next one in advance. It will cover keep-alives
+            // that have not arrived yet.
             return true;
         }
+        // The pending confirmation suffices, unless a keep-alive arrived too late to be covered by
+        // it.
         let until_ms = self.covered_until_ms(requested_ms);
         added.iter().any(|keep_alive| keep_alive.arrived_ms >= until_ms)
     }
@@ -525,10 +563,17 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Forwards each lease in a request of its own, so that its answer waits for no other lease. A
-    /// lease has one request at a time: clients repeat an unanswered keep-alive, which must not
-    /// lengthen the queue for the connections to etcd.
-    fn forward_each(&mut self, all: Vec<KeepAlive<R>>, leader: MemberId, effects: &mut Effects<R>) {
+    /// Forwards keep-alives to a leader that runs etcd. Each lease gets its own request, so that
+    /// its answer does not wait for other leases.
+    ///
+    /// A lease has at most one pending request. Clients repeat unanswered keep-alives, and these
+    /// repetitions must not pile up in the queue for the connections to etcd.
+    fn forward_to_etcd(
+        &mut self,
+        all: Vec<KeepAlive<R>>,
+        leader: MemberId,
+        effects: &mut Effects<R>,
+    ) {
         let last_sent_batch_id = self.last_batch_id;
         let mut batch_of_lease = BTreeMap::new();
         for (&batch_id, batch) in &self.pending {
@@ -540,7 +585,8 @@ impl<R> KeepAliveQueue<R> {
             let id = keep_alive.id;
             let has_room = self.pending.len() < self.settings.etcd_requests_max;
             match batch_of_lease.get(&id).copied() {
-                // The lease's request is not sent yet, so it also covers this keep-alive.
+                // This call has created the lease's request, so it is not sent yet, and this
+                // keep-alive can join it.
                 Some(batch_id) if batch_id > last_sent_batch_id => {
                     if let Some(batch) = self.pending.get_mut(&batch_id) {
                         batch.keep_alives.push(keep_alive);
@@ -550,6 +596,7 @@ impl<R> KeepAliveQueue<R> {
                     let batch_id = self.forward_batch(vec![keep_alive], leader, effects);
                     batch_of_lease.insert(id, batch_id);
                 }
+                // The lease's request is already sent, or too many requests are pending.
                 _ => self.delayed.push(keep_alive),
             }
         }
@@ -578,8 +625,11 @@ impl<R> KeepAliveQueue<R> {
 
 /// Keep-alives at the leader, grouped by the request that they need.
 struct Waiting<R> {
+    /// Keep-alives that need a confirmation of the leadership.
     confirmation: Vec<KeepAlive<R>>,
+    /// Keep-alives that need the committed entries to be applied.
     log: Vec<KeepAlive<R>>,
+    /// Keep-alives whose lease has a checkpoint that must be cleared.
     checkpoint: Vec<KeepAlive<R>>,
 }
 

@@ -16,7 +16,7 @@ pub enum LeaseMessage {
     Changed(Vec<LeaseChange>),
     /// Mvcc has applied the first entry of this term, and has reported all earlier changes.
     TermApplied(Term),
-    /// A snapshot has replaced the store, and has these leases.
+    /// A snapshot has replaced the store. The message carries all leases in the snapshot.
     Reset(Vec<LeaseMeta>),
     /// Renew a lease. The answer is its TTL in seconds, or 0 when the lease does not exist.
     KeepAlive {
@@ -27,13 +27,15 @@ pub enum LeaseMessage {
         /// Receives the answer.
         reply: oneshot::Sender<Result<i64, Error>>,
     },
-    /// Renew leases for another member. A follower answers [`Error::NotLeader`] at once.
+    /// Renew leases whose keep-alives another member has forwarded. If this member is not the
+    /// leader, it answers [`Error::NotLeader`] at once.
     ForwardedKeepAlives {
         /// The ids of the leases, at least one.
         ids: Vec<i64>,
-        /// Whether the answer may have [`STILL_WAITING`](super::STILL_WAITING) for some leases.
+        /// Whether the sender accepts a partial answer, in which leases that are not renewed yet
+        /// have [`STILL_WAITING`](super::STILL_WAITING) instead of a TTL.
         accepts_partial: bool,
-        /// One permit for each lease.
+        /// One permit for each id. The permits limit the number of pending keep-alives.
         permits: OwnedSemaphorePermit,
         /// Receives the TTLs, in the order of `ids`.
         reply: oneshot::Sender<Result<Vec<i64>, Error>>,
@@ -50,8 +52,8 @@ pub enum LeaseMessage {
     List {
         /// Start after this id; `None` for the first page.
         after: Option<i64>,
-        /// Receives the expiry of each lease. The times are only good for ordering the leases, and
-        /// are precise only on the leader.
+        /// Receives the expiry time of each lease. Use the times only to sort the leases: they are
+        /// on LeaseManager's own clock, and are precise only on the leader.
         reply: oneshot::Sender<Vec<LeaseDeadline>>,
     },
     /// Records the client to which this member has granted a lease.
@@ -63,12 +65,13 @@ pub enum LeaseMessage {
     },
     /// Asks how many leases each client holds. Only leases announced by [`Self::GrantedTo`] count.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
-    /// A requested read index has arrived or failed. LeaseManager sends this to itself, so that
-    /// it handles lease changes up to that index first.
+    /// RaftNode has answered a request to confirm this member's leadership. LeaseManager sends this
+    /// message to itself, so that it first handles the lease changes that are already in its
+    /// mailbox.
     LeadershipConfirmed {
-        /// The batch of keep-alives that waits for the read index.
+        /// The batch of keep-alives that waits for the confirmation.
         batch_id: u64,
-        /// Whether the read index arrived.
+        /// Whether the leadership is confirmed.
         is_confirmed: bool,
     },
 }

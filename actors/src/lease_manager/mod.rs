@@ -1,9 +1,9 @@
 //! LeaseManager: renews and expires leases.
 //!
-//! Owns the expiry time of each lease and the pending keep-alives. The leases themselves and
-//! their keys belong to Mvcc, which reports their changes. Receives keep-alives and queries
-//! from the services and from other members. Sends revocations and checkpoints as proposals,
-//! and forwards keep-alives to the leader. Never revokes leases on a follower.
+//! Owns the expiry time of each lease, and the pending keep-alives. The leases themselves and their
+//! keys belong to Mvcc, which reports their changes. Receives keep-alives and queries from the
+//! network services and from other members. Proposes revocations and lease checkpoints to raft, and
+//! forwards keep-alives to the leader. Never revokes leases on a follower.
 //!
 //! Expired leases are revoked in batches, with one log entry per lease. The next batch is
 //! proposed when the previous batch is applied. Batches are smaller while clients write, and for
@@ -11,18 +11,20 @@
 //!
 //! Guarantee: if a keep-alive is answered, the lease lives for its whole TTL from the time at which
 //! the keep-alive was sent, even if the leader changes.
-//! - A new leader starts the TTLs once it has applied the entries of earlier terms. Each lease gets
-//!   its TTL, or the remaining time in its last lease checkpoint, plus an election timeout of
-//!   grace. The previous leader stops renewing leases half an election timeout after a majority has
-//!   last confirmed its leadership. So it does not matter how early the new leader is elected.
-//! - With the feature gate `LeaseCheckpoint`, the leader writes the remaining time of leases with
-//!   more than five minutes left to the log. A new leader starts from these lease checkpoints, so a
-//!   checkpoint must be cleared before its lease is renewed.
+//! - A new leader restarts the TTLs once it has applied the entries of earlier terms. Each lease
+//!   gets its full TTL, or the remaining time in its last lease checkpoint, plus a grace period of
+//!   one election timeout. The previous leader renews leases for at most half an election timeout
+//!   after a majority last confirmed its leadership. The grace period covers those late renewals,
+//!   however early the new leader is elected.
+//! - With the feature gate `LeaseCheckpoint`, the leader writes *lease checkpoints* to the raft
+//!   log: the remaining time of each lease that has more than five minutes left. A new leader uses
+//!   that time instead of the full TTL. So a lease's checkpoint must be cleared before the lease is
+//!   renewed.
 //! - Revocations and checkpoints are valid only in the term in which they were proposed. A
 //!   former leader that was paused cannot revoke leases that its successor has renewed.
-//! - Time in which the member was paused does not count.
-//! - A keep-alive that reaches the leader's LeaseManager before the expiry saves the lease, however
-//!   long the answer takes.
+//! - Time in which the member's process was paused does not count towards a TTL.
+//! - If a keep-alive reaches the leader's LeaseManager before the lease expires, the lease is not
+//!   revoked while the keep-alive waits for its answer.
 //!
 //! LeaseManager shares a thread with RaftNode. So work that touches all leases, such as scheduling
 //! their expiry after an election, is done in small steps.

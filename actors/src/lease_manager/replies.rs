@@ -12,7 +12,7 @@ use crate::framework::Error;
 pub enum Receiver {
     /// A client of this member.
     Client(oneshot::Sender<Result<i64, Error>>),
-    /// A position in the batch of a follower.
+    /// A follower that has forwarded the keep-alive as part of a batch.
     Follower {
         /// The number of the batch in `FollowerBatches`.
         batch: u64,
@@ -24,16 +24,17 @@ pub enum Receiver {
 /// A keep-alive's receiver, and the permit that counts the keep-alive as pending.
 pub type KeepAliveReply = (Receiver, Option<OwnedSemaphorePermit>);
 
-/// The answer to a follower, while it is being collected.
+/// Collects the answers to one batch of keep-alives that a follower has forwarded.
 #[derive(Debug)]
 struct Batch {
+    /// The TTL for each keep-alive, or [`STILL_WAITING`] if it has no answer yet.
     ttls_s: Vec<i64>,
     /// Number of answers that must still arrive before the batch is answered.
     missing: usize,
     reply: oneshot::Sender<Result<Vec<i64>, Error>>,
 }
 
-/// The batches of followers that have no answer yet.
+/// The batches of keep-alives that followers have forwarded, and that are not answered yet.
 #[derive(Debug, Default)]
 pub(super) struct FollowerBatches {
     batches: BTreeMap<u64, Batch>,
@@ -56,9 +57,11 @@ impl FollowerBatches {
         self.last_number
     }
 
-    /// Sends answers. A receiver may be gone; its lease is renewed anyway.
+    /// Sends each answer for a client at once. An answer for a follower is stored in its batch, and
+    /// the batch is sent when it has enough answers or an error. A failed send is ignored: the
+    /// receiver has stopped waiting, and the lease stays renewed.
     pub(super) fn send(&mut self, answers: Vec<(KeepAliveReply, Result<i64, Error>)>) {
-        let mut ended = Vec::new();
+        let mut finished_batches = Vec::new();
         for ((receiver, _permit), answer) in answers {
             match receiver {
                 Receiver::Client(reply) => {
@@ -69,15 +72,15 @@ impl FollowerBatches {
                     batch.missing = batch.missing.saturating_sub(1);
                     match answer {
                         Ok(ttl_s) => batch.ttls_s[index] = ttl_s,
-                        Err(error) => ended.push((number, Err(error))),
+                        Err(error) => finished_batches.push((number, Err(error))),
                     }
                     if batch.missing == 0 {
-                        ended.push((number, Ok(())));
+                        finished_batches.push((number, Ok(())));
                     }
                 }
             }
         }
-        for (number, result) in ended {
+        for (number, result) in finished_batches {
             if let Some(Batch { ttls_s, reply, .. }) = self.batches.remove(&number) {
                 let _ = reply.send(result.map(|()| ttls_s));
             }

@@ -11,7 +11,7 @@ pub struct LeaseDeadline {
     pub id: i64,
 }
 
-/// The times of one lease.
+/// The TTL, the expiry time and the checkpoint state of one lease.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Lease {
     pub(super) granted_ttl_s: i64,
@@ -19,7 +19,8 @@ pub(super) struct Lease {
     pub(super) checkpointed_ttl_s: i64,
     /// Whether the lease's revocation is proposed.
     pub(super) is_revoking: bool,
-    /// The epoch in which the following fields were set. They are invalid in later epochs.
+    /// The value of `LeaseCore::epoch` when the fields below were set. These fields are invalid
+    /// once a later epoch has started.
     pub(super) epoch: u64,
     /// Whether a checkpoint is proposed and not applied yet.
     pub(super) is_checkpointing: bool,
@@ -29,7 +30,8 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// The TTL that a new leader starts with.
+    /// The TTL that a new leader gives this lease: the checkpointed time if checkpoints are used
+    /// and the lease has one, and otherwise the granted TTL.
     pub(super) fn initial_ttl_ms(&self, uses_checkpoints: bool) -> u64 {
         let has_checkpoint = uses_checkpoints && self.checkpointed_ttl_s > 0;
         let ttl_s = if has_checkpoint { self.checkpointed_ttl_s } else { self.granted_ttl_s };
@@ -67,8 +69,9 @@ impl Schedule {
         }
     }
 
-    /// Sets a lease's next checkpoint, unless the lease expires first. The lease's expiry must
-    /// already be set in this epoch.
+    /// Schedules a lease's next checkpoint for `at_ms`. The lease gets no checkpoint if `at_ms` is
+    /// `None`, or if the lease expires first. Call [`Self::set_expiry`] for the current epoch
+    /// before this.
     pub(super) fn set_checkpoint(&mut self, id: i64, lease: &mut Lease, at_ms: Option<u64>) {
         if lease.checkpoint_ms > 0 {
             self.checkpoints.remove(&LeaseDeadline { at_ms: lease.checkpoint_ms, id });
@@ -91,8 +94,8 @@ impl Schedule {
     }
 }
 
-/// Collections that are no longer used. They are freed in steps, since dropping a million
-/// entries at once would delay consensus.
+/// Collections that are no longer used. They are freed in small steps, because dropping a million
+/// entries at once would block the thread that LeaseManager shares with RaftNode.
 #[derive(Debug, Default)]
 pub(super) struct Garbage {
     times: Vec<BTreeSet<LeaseDeadline>>,

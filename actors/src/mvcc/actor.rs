@@ -31,17 +31,17 @@ use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 use crate::{LogIndex, Term};
 
-/// Maximum size of the key-value pairs that Mvcc reads for one reply. Further pairs are deferred:
-/// the network services read them from a view.
+/// Maximum size of the key-value pairs that Mvcc copies into one reply. Further pairs are
+/// *deferred*: the reply carries a view of the store, from which the network service reads them.
 const REPLY_BYTES_MAX: usize = 16 << 10;
-/// The same limit for all replies of a batch together.
+/// Like [`REPLY_BYTES_MAX`], but for all replies of a batch together.
 const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// The mailboxes that Mvcc sends to.
 #[derive(Debug)]
 pub struct MvccEdges {
-    /// Receives the applied index, which makes room in RaftNode's window, and the index of each
-    /// checkpoint.
+    /// RaftNode's mailbox. It receives the index of each durable checkpoint, and the applied index,
+    /// which lets RaftNode hand over more committed entries.
     pub raft: Mailbox<RaftCompletion>,
     /// Receives changes to leases.
     pub leases: Mailbox<LeaseMessage>,
@@ -68,12 +68,13 @@ pub struct MvccSettings {
     /// Whether Compactor hashes each compaction; see
     /// [`ActorSystemConfig`](crate::actor_system::ActorSystemConfig).
     pub hash_compactions: bool,
-    /// The last index in the raft log when the process started. The quota applies to later entries
-    /// only.
+    /// The last index in the raft log when the process started. Entries up to this index are
+    /// replayed without checking the quota.
     pub replay_end: LogIndex,
 }
 
-/// A compaction with `physical`. Its reply waits until the compacted records are freed.
+/// A compaction whose request has the `physical` flag set. Its reply waits until the compacted
+/// records are freed.
 #[derive(Debug)]
 struct PhysicalCompaction {
     compact_revision: i64,
@@ -81,13 +82,16 @@ struct PhysicalCompaction {
     applied: Applied,
 }
 
-/// What remains to be sent after the operations of a batch, once its view is published.
+/// The replies and notifications that a batch of operations has produced. They are sent after the
+/// batch's view is published.
 struct BatchEffects {
     replies: ReplyBatch,
-    /// Replies with deferred key-value pairs, which need the view after the batch.
+    /// Replies whose key-value pairs were too large to copy. Each reply gets the view that follows
+    /// the batch, from which the network service reads the pairs.
     deferred_replies: Vec<(Reply, Applied, DeferredRanges)>,
     lease_changes: Vec<LeaseChange>,
-    /// The cost of the last write that exceeded the quota.
+    /// If writes exceeded the quota: the bytes that the last of these writes counts against the
+    /// quota.
     over_quota_bytes: Option<u64>,
     /// When the last operation ended.
     ended: Instant,
@@ -105,7 +109,8 @@ pub struct Mvcc {
     checkpoints: CheckpointSchedule,
     /// Start time of the current defragmentation.
     defragmenting: Option<Instant>,
-    /// Physical compactions that wait for the end of scrubbing.
+    /// Compactions with the `physical` flag, whose replies wait until the compacted records are
+    /// freed.
     physical: Vec<PhysicalCompaction>,
     /// Start time of each compaction whose records are not all freed yet.
     compacting: Vec<Instant>,
@@ -114,9 +119,11 @@ pub struct Mvcc {
     /// The time of the last step, if writes were waiting for a checkpoint then.
     stalled_since: Option<Instant>,
     backpressure: Backpressure,
-    /// The pause that `backpressure` has imposed after the last message.
+    /// Whether and how long Mvcc must pause before the next message, so that the checkpoint can
+    /// catch up.
     hold: Hold,
-    /// Messages that have arrived during a hold. The windows of their senders limit their number.
+    /// Messages that have arrived during a pause (see `hold`). The queue stays bounded, because
+    /// each sender limits its number of unanswered messages.
     held: VecDeque<MvccMessage>,
     inbox: ThreadInbox<MvccMessage>,
 }
@@ -161,7 +168,8 @@ impl Mvcc {
         }
     }
 
-    /// The next message to handle. During a hold, only `CheckpointWritten` and `Stop` are handled.
+    /// Returns the next message to handle. While backpressure pauses Mvcc (see `hold`), returns
+    /// only `CheckpointWritten` and `Stop`, and queues all other messages in `held`.
     fn next_message(&mut self, context: &mut Context<Self>) -> Option<MvccMessage> {
         if let Some(since) = self.stalled_since.take() {
             self.stalled += context.now() - since;
@@ -169,7 +177,8 @@ impl Mvcc {
         while self.hold != Hold::None
             && let Some(message) = context.take_one(&self.inbox)
         {
-            // After `Stop`, a restart replays the held batches from the raft log.
+            // These messages overtake the held messages. `CheckpointWritten` ends the pause. `Stop`
+            // may skip the held batches, because a restart replays them from the raft log.
             if matches!(message, MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) {
                 context.wake();
                 return Some(message);
@@ -181,7 +190,10 @@ impl Mvcc {
             Hold::UntilCheckpoint => {}
             Hold::None | Hold::Until(_) => return self.oldest_message(context),
         }
-        if self.held.iter().any(|message| matches!(message, MvccMessage::Apply(_))) {
+        // The pause continues. It counts as a stall only if it delays writes.
+        let has_held_writes =
+            self.held.iter().any(|message| matches!(message, MvccMessage::Apply(_)));
+        if has_held_writes {
             self.stalled_since = Some(context.now());
         }
         None
@@ -190,27 +202,28 @@ impl Mvcc {
     /// Takes the oldest held message, or else the next message in the inbox.
     fn oldest_message(&mut self, context: &Context<Self>) -> Option<MvccMessage> {
         if let Some(message) = self.held.pop_front() {
-            // This step does not read the inbox, so it must request the next turn itself.
+            // Only reading the inbox registers a wake-up for further messages. The inbox is not
+            // read here, so request the next turn explicitly.
             context.wake();
             return Some(message);
         }
         context.take_one(&self.inbox)
     }
 
-    /// Whether writes wait because a checkpoint is behind.
+    /// Whether writes are delayed because checkpoints do not save values fast enough.
     #[cfg(feature = "sim")]
     pub fn is_throttling(&self) -> bool {
         self.stalled_since.is_some()
     }
 
-    /// Whether all receivers have room for the messages of one step. Otherwise the step may block
-    /// its thread, so the simulator postpones it.
+    /// Whether the mailboxes that Mvcc sends to have room for the messages of one step. A step
+    /// blocks on a full mailbox, so the simulator postpones the step until this is true.
     #[cfg(feature = "sim")]
     pub fn has_room(&self) -> bool {
-        const MESSAGES: usize = 2;
+        const MESSAGES_PER_STEP: usize = 2;
         let MvccEdges { raft, leases, hub, .. } = &self.edges;
-        let hub_has_room = hub.iter().all(|shard| shard.room() >= MESSAGES);
-        hub_has_room && raft.room() >= MESSAGES && leases.room() >= MESSAGES
+        let hub_has_room = hub.iter().all(|shard| shard.room() >= MESSAGES_PER_STEP);
+        hub_has_room && raft.room() >= MESSAGES_PER_STEP && leases.room() >= MESSAGES_PER_STEP
     }
 
     fn report_slow_apply(
@@ -246,8 +259,8 @@ impl Mvcc {
                 self.defragmenting.get_or_insert_with(Instant::now);
                 self.metrics.defrag.inflight.set(1);
                 self.store.defragment();
-                // Wake Compactor, which finishes the defragmentation if the client disconnects. If
-                // its mailbox is full, Compactor wakes up anyway.
+                // Wake Compactor, so that it finishes the defragmentation even if the client
+                // disconnects. A failed send is harmless: a full mailbox wakes Compactor anyway.
                 let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
                 begun.send(());
             }
@@ -268,6 +281,8 @@ impl Mvcc {
         }
     }
 
+    /// Applies a batch, publishes the new view, and then sends the replies and notifies the other
+    /// actors.
     fn apply(&mut self, batch: ApplyBatch) {
         let ApplyBatch { index, term, log_bytes, cluster, operations } = batch;
         let applied_before = self.view.get().applied_index();
@@ -275,7 +290,8 @@ impl Mvcc {
         debug_assert!(index > applied_before, "entry {index} is applied again");
         let revision_before = self.store.revision();
         let compact_revision_before = self.store.compact_revision();
-        // Entries that are replayed after a restart are exempt: space may have been freed since.
+        // Skip the quota check for entries that are replayed after a restart. Space may have been
+        // freed since they were first applied, so they must not raise the NOSPACE alarm again.
         let checks_quota = applied_before >= self.settings.replay_end;
         let BatchEffects { mut replies, deferred_replies, lease_changes, over_quota_bytes, ended } =
             self.apply_operations(operations, term, checks_quota);
@@ -293,14 +309,16 @@ impl Mvcc {
             let deferred = Some(Box::new(DeferredPairs { ranges, view: Arc::clone(&view) }));
             replies.add(reply, Ok(Applied { deferred, ..applied }));
         }
-        // Lease changes precede the replies, so that a client finds the lease that it was granted.
+        // Send the lease changes before the replies, so that LeaseManager knows a new lease before
+        // its client can use it.
         if !lease_changes.is_empty() {
             self.edges.leases.send_blocking(LeaseMessage::Changed(lease_changes));
         }
         if begins_term {
             self.edges.leases.send_blocking(LeaseMessage::TermApplied(term));
         }
-        // The view precedes the replies, so that even serializable reads see the client's writes.
+        // The view must be published before the replies are sent, so that even a serializable read
+        // sees the client's own writes.
         debug_assert_eq!(self.view.get().applied_index(), index, "a reply precedes its view");
         replies.send();
 
@@ -313,10 +331,11 @@ impl Mvcc {
         if view.revision() > revision_before {
             self.send_events(Arc::clone(&view), records);
         }
-        // This never blocks: RaftNode's mailbox is larger than its windows.
+        // This never blocks. RaftNode limits the batches that it has in flight, and its mailbox has
+        // room for the completions of all of them.
         self.edges.raft.send_blocking(RaftCompletion::Applied { index: view.applied_index() });
-        // A put with `ignore_value` is small in the raft log, but replaying it writes a whole
-        // value.
+        // Estimate the work of replaying this batch after a restart. Its size in the raft log is
+        // not enough: a put with `ignore_value` is small there, but writes a whole value.
         let replay_bytes = log_bytes.max(writes.bytes);
         self.checkpoints.applied(replay_bytes, &mut self.store, &view);
     }
@@ -338,11 +357,14 @@ impl Mvcc {
             let is_physical =
                 matches!(&kind, OperationKind::Compaction(request) if request.physical);
             let (cost_bytes, summary) = cost_and_summary(&kind);
+            // The allowance limits the key-value pairs that are copied into the reply, and collects
+            // the ranges that do not fit. It is not used if no caller waits for the reply.
             let allowed_bytes = REPLY_BYTES_MAX.min(reply_bytes_left);
             let mut allowance = Allowance::new(allowed_bytes);
             let reply = reply.filter(Reply::is_awaited);
-            let for_reply = if reply.is_some() { Some(&mut allowance) } else { None };
-            let mut outcome = self.apply_operation(kind, &access, for_reply, &mut lease_changes);
+            let reply_allowance = if reply.is_some() { Some(&mut allowance) } else { None };
+            let mut outcome =
+                self.apply_operation(kind, &access, reply_allowance, &mut lease_changes);
             reply_bytes_left -= allowed_bytes - allowance.left_bytes();
             let deferred_ranges = allowance.into_deferred();
             // As in etcd, a write above the quota is applied, although its client gets an error.
@@ -354,8 +376,8 @@ impl Mvcc {
                 outcome = Err(Error::NoSpace);
             }
 
-            // The end of one operation is the start of the next: reading the clock costs as much
-            // as everything else here.
+            // Use the end time of this operation as the start time of the next. Reading the clock
+            // is as expensive as the rest of the bookkeeping in this loop.
             let ended = Instant::now();
             let took = ended - started;
             started = ended;
@@ -381,6 +403,8 @@ impl Mvcc {
         BatchEffects { replies, deferred_replies, lease_changes, over_quota_bytes, ended: started }
     }
 
+    /// Applies one operation to the store. For a compaction, also records the start time for the
+    /// metrics.
     fn apply_operation(
         &mut self,
         kind: OperationKind,
@@ -403,8 +427,8 @@ impl Mvcc {
             self.edges.compactor.try_send(CompactorMessage::QuotaExceeded { cost_bytes, raised });
     }
 
-    /// Asks Compactor to hash the compaction that led to `view`. `previous` is the compact revision
-    /// before that compaction.
+    /// Asks Compactor to compute the hash of the latest compaction in `view`, which members compare
+    /// to detect corruption. `previous` is the compact revision before that compaction.
     fn request_hash(&self, view: &Arc<View>, previous: i64) {
         let dropped_hashes = &self.metrics.compaction.dropped_hashes;
         let request = HashRequest {
@@ -413,8 +437,8 @@ impl Mvcc {
             dropped_hashes: dropped_hashes.clone(),
         };
         if self.edges.compactor.try_send(CompactorMessage::Hash(request)).is_err() {
-            // Nothing repeats the request: this compaction is never compared with the other
-            // members.
+            // The request is not retried, so this compaction's hash is never compared with the
+            // hashes of the other members.
             dropped_hashes.inc();
         }
     }
@@ -433,7 +457,8 @@ impl Mvcc {
         }
     }
 
-    /// Replaces the state with a snapshot's. Readers keep the old view until they drop it.
+    /// Replaces the store's state with the state from a snapshot. Readers keep the old view until
+    /// they drop it.
     fn install(&mut self, install: Install) {
         let Install { index, term, state } = install;
         self.metrics.installing.set(1);
@@ -443,6 +468,7 @@ impl Mvcc {
         self.store.replace(store);
         let before = self.view.get().applied_index();
         debug_assert!(index >= before, "a snapshot at {index} replaces the state at {before}");
+        // The injected fault is a deliberate bug that tests can switch on.
         let applied = if is_injected(InjectedFault::SnapshotWithoutIndex) { before } else { index };
         let view = Arc::new(self.store.view(applied, term, Arc::new(meta.cluster)));
         self.view.set(Arc::clone(&view));
@@ -454,7 +480,8 @@ impl Mvcc {
     /// Handles a durable checkpoint. The values that it has saved are evicted from memory, as far
     /// as the memory budget requires.
     fn checkpoint_written(&mut self, checkpoint: &CheckpointWritten) {
-        // RaftNode releases the log up to this index.
+        // RaftNode will discard its log up to the checkpoint's index, so these entries must be
+        // applied.
         debug_assert!(
             checkpoint.applied_index <= self.view.get().applied_index(),
             "a checkpoint claims entries that are not applied"
@@ -462,20 +489,23 @@ impl Mvcc {
         self.store.blocks_saved(&checkpoint.saved);
         self.publish_same_state();
         self.checkpoints.written(checkpoint);
-        // The next checkpoint may be due already. On an idle member, no later batch would request
-        // it.
+        // The next checkpoint may be due already. Check now, because an idle member has no further
+        // batch that would trigger the check.
         self.checkpoints.order_if_due(&mut self.store, &self.view.get());
     }
 
-    /// Publishes a view of the same state with the store's current blocks, to readers and to the
-    /// watch hub, so that the replaced blocks are freed.
+    /// Gives readers and the watch hub a new view with unchanged contents. Call this after the
+    /// store has replaced blocks of records: the old blocks stay in memory as long as an old view
+    /// refers to them.
     fn publish_same_state(&self) {
         self.refresh_view();
-        // The hub keeps the view of its last batch, to read history from it.
+        // The watch hub keeps the view of the last batch that it received, to read past events from
+        // it. An empty batch makes the hub drop that view.
         self.send_events(self.view.get(), Vec::new());
     }
 
-    /// Like [`Self::publish_same_state`], but for readers only.
+    /// Gives readers a new view with unchanged contents. Unlike [`Self::publish_same_state`], this
+    /// does not update the watch hub.
     fn refresh_view(&self) {
         self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get())));
     }
@@ -491,7 +521,8 @@ impl Mvcc {
         }
         self.checkpoints.order_if_due(&mut self.store, &self.view.get());
         for compaction in std::mem::take(&mut self.physical) {
-            if progress.done && compaction.compact_revision <= progress.marked {
+            let is_freed = progress.done && compaction.compact_revision <= progress.marked;
+            if is_freed {
                 compaction.reply.send(Ok(compaction.applied));
             } else {
                 self.physical.push(compaction);
@@ -500,6 +531,8 @@ impl Mvcc {
         reply.send(progress);
     }
 
+    /// Frees about `records` compacted records, and updates the metrics. If no work is left, also
+    /// finishes the running defragmentation.
     fn timed_scrub(&mut self, records: usize) -> ScrubProgress {
         let started = Instant::now();
         let is_marking = self.store.is_marking();
@@ -512,8 +545,8 @@ impl Mvcc {
         }
         if progress.done {
             if let Some(started) = self.defragmenting.take() {
-                // Disk space is freed by an early checkpoint, which needs room for all unsaved
-                // values.
+                // Only a checkpoint frees disk space, so request one now. Skip that if the disk has
+                // no room for the unsaved values, which the checkpoint must also write.
                 if self.store.has_room_for_checkpoint() {
                     self.checkpoints.free_disk_space();
                 }
@@ -528,7 +561,8 @@ impl Mvcc {
     }
 }
 
-/// The cost of an operation for the quota, and its summary for the log.
+/// Returns the bytes that an operation counts against the space quota, and its summary for the log
+/// message about slow operations.
 fn cost_and_summary(kind: &OperationKind) -> (u64, Summary) {
     let of_txn = |request: &TxnRequest| (txn_cost_bytes(request), request.into());
     match kind {

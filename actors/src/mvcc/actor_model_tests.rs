@@ -1,5 +1,6 @@
-//! A member that installed a snapshot must equal a member that applied the whole log, at every
-//! revision, whatever is compacted, freed, checkpointed and restarted afterwards.
+//! A property test: a member that installed a snapshot must have the same data at every revision as
+//! a member that applied the whole log. This must still hold after any compactions, checkpoints and
+//! restarts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::{EntryId, LogIndex};
 enum Op {
     Put(u8, u16),
     Delete(u8),
-    /// Compacts to this share of history, in 255ths.
+    /// `Compact(n)` compacts up to `n / 255` of the current revision.
     Compact(u8),
 }
 
@@ -85,7 +86,7 @@ fn checkpoints(dir: &Path) -> SledStore {
     SledStore::open(dir, options, Arc::new(ValueCache::without_metrics(1000))).unwrap()
 }
 
-/// The store in the checkpoint, and the last index it has applied.
+/// Loads the checkpoint. Returns its store, and the index of the last entry applied to that store.
 fn load(checkpoints: &mut SledStore) -> (Store, u64) {
     let mut store = Store::default();
     let Some(checkpoint) = checkpoints.current() else { return (store, 0) };
@@ -104,7 +105,7 @@ struct Follower<'a> {
     dir: &'a Path,
     mvcc: TestActor,
     completions: Vec<RaftCompletion>,
-    /// The operations of each index from 1 on.
+    /// The operations of each log entry. The first element is the entry with index 1.
     log: Vec<Vec<OperationKind>>,
 }
 
@@ -135,7 +136,7 @@ impl<'a> Follower<'a> {
         while next(&mut self.mvcc.raft, &mut self.completions) != *expected {}
     }
 
-    /// Frees all dead records that can be freed now.
+    /// Frees all compacted records that can be freed now.
     fn scrub(&self) {
         for _ in 0..3 {
             let (begun, _) = QueryReply::new(None);

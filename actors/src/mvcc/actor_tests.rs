@@ -37,7 +37,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of Compactor's mailbox.
 const COMPACTOR_MESSAGES: usize = 4;
 
-/// Reports each checkpoint to the test, and finishes it when the test says so.
+/// A checkpoint store that reports each started checkpoint to the test, and blocks until the test
+/// lets the checkpoint finish.
 struct GatedCheckpoints {
     started: Sender<CheckpointJob>,
     finish: Receiver<()>,
@@ -172,7 +173,7 @@ impl TestActor {
         self.mvcc.send_blocking(MvccMessage::Install(install));
     }
 
-    /// Stops both threads, after all ordered checkpoints.
+    /// Stops the threads of Mvcc and Checkpointer, after all requested checkpoints are written.
     pub(super) fn stop(self) {
         self.mvcc.send_blocking(MvccMessage::Stop);
         self.thread.join().unwrap();
@@ -205,8 +206,9 @@ impl World {
         self.mvcc.apply(index, vec![OperationKind::Put(put)]);
     }
 
-    /// Applies a put and a compaction up to that put, and waits for Mvcc. Each entry must have
-    /// one put, so that revisions equal indexes.
+    /// Applies a put and a compaction up to that put's revision, and waits until Mvcc has applied
+    /// both. `index` is used as the revision, so every earlier entry must have contained exactly
+    /// one put.
     fn put_and_compact(&mut self, index: u64) {
         let put = PutRequest { key: "mine".into(), ..put() };
         let compaction = CompactionRequest { revision: index as i64, physical: false };
@@ -260,7 +262,7 @@ fn snapshot(revisions: i64) -> ReceivedSnapshot {
     snapshot_of(&store, EntryId { index: LogIndex::new(50), term: Term::new(4) }, &cluster)
 }
 
-/// A snapshot of another member's `store`, sent and received.
+/// Encodes `store` as another member would send it, and returns the decoded snapshot.
 pub(super) fn snapshot_of(
     store: &Store,
     last: EntryId,

@@ -1,4 +1,5 @@
-//! Slows writes down while a checkpoint is behind, so that unsaved values stay within their limit.
+//! Slows writes down when checkpoints cannot keep up with them. Values stay in memory until a
+//! checkpoint has saved them, and the size of these *unsaved* values has a limit.
 //!
 //! Once unsaved values exceed half of the limit, Mvcc applies values no faster than checkpoints
 //! save them. The less room is left, the slower Mvcc applies, so writes slow down gradually on any
@@ -6,7 +7,8 @@
 
 use std::time::{Duration, Instant};
 
-/// A pause in which Mvcc applies nothing. Every hold ends when the checkpoint is written.
+/// A pause in which Mvcc applies no operations. Any pause ends as soon as the current checkpoint is
+/// written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hold {
     None,
@@ -17,24 +19,27 @@ pub(super) enum Hold {
 /// The checkpoint that is being written.
 #[derive(Clone, Copy, Debug)]
 struct Checkpoint {
+    /// When the checkpoint was requested.
     ordered: Instant,
+    /// The estimated size of the checkpoint.
     bytes: u64,
 }
 
 impl Checkpoint {
-    /// The checkpoint's time per byte, if it were to end at `now`.
+    /// The time that the checkpoint has taken up to `now`, divided by its size.
     fn seconds_per_byte(self, now: Instant) -> f64 {
         (now - self.ordered).as_secs_f64() / self.bytes as f64
     }
 }
 
+/// Computes Mvcc's pauses from the size of the unsaved values and the speed of the checkpoints.
 #[derive(Debug)]
 pub(super) struct Backpressure {
     unsaved_bytes_max: u64,
-    /// The unsaved bytes after the previous message.
+    /// The size of the unsaved values after Mvcc handled its previous message.
     unsaved_bytes: u64,
     current: Option<Checkpoint>,
-    /// The speed of the previous checkpoint.
+    /// The time per byte that the previous checkpoint took; 0 if unknown.
     seconds_per_byte: f64,
 }
 
@@ -43,6 +48,7 @@ impl Backpressure {
         Self { unsaved_bytes_max, unsaved_bytes: 0, current: None, seconds_per_byte: 0.0 }
     }
 
+    /// Ends the current checkpoint, and records its speed.
     pub(super) fn checkpoint_written(&mut self, now: Instant) {
         self.seconds_per_byte = match self.current.take() {
             Some(checkpoint) => checkpoint.seconds_per_byte(now),
@@ -53,25 +59,29 @@ impl Backpressure {
     /// Returns how long Mvcc must pause after a message. `is_writing` tells whether a checkpoint is
     /// being written.
     pub(super) fn hold(&mut self, unsaved_bytes: u64, is_writing: bool, now: Instant) -> Hold {
-        let before = std::mem::replace(&mut self.unsaved_bytes, unsaved_bytes);
+        let unsaved_before = std::mem::replace(&mut self.unsaved_bytes, unsaved_bytes);
         if !is_writing {
             return Hold::None;
         }
-        // The fixed costs of a small checkpoint must not count as a slow disk.
+        // Count a checkpoint as at least a quarter of the limit. The time of a smaller checkpoint
+        // is mostly fixed overhead, which would make the disk look slow.
         let bytes = unsaved_bytes.max(self.unsaved_bytes_max / 4).max(1);
         let current = self.current.get_or_insert(Checkpoint { ordered: now, bytes });
         if unsaved_bytes >= self.unsaved_bytes_max {
             return Hold::UntilCheckpoint;
         }
         let half = self.unsaved_bytes_max / 2;
-        let added_above_half = unsaved_bytes.saturating_sub(before.max(half));
+        let added_above_half = unsaved_bytes.saturating_sub(unsaved_before.max(half));
         if added_above_half == 0 {
             return Hold::None;
         }
+        // Pause for the time that the disk needs to save the added bytes, multiplied by
+        // `half / room`. That factor is 1 at half of the limit, and grows as the room shrinks.
         let room = self.unsaved_bytes_max - unsaved_bytes;
         let disk_seconds_per_byte = current.seconds_per_byte(now).max(self.seconds_per_byte);
-        let seconds_per_byte = disk_seconds_per_byte * half as f64 / room as f64;
-        Hold::Until(now + Duration::from_secs_f64(added_above_half as f64 * seconds_per_byte))
+        let pause_seconds_per_byte = disk_seconds_per_byte * half as f64 / room as f64;
+        let pause_seconds = added_above_half as f64 * pause_seconds_per_byte;
+        Hold::Until(now + Duration::from_secs_f64(pause_seconds))
     }
 }
 
@@ -81,8 +91,8 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    /// The longest wait of a client that writes 500 MB as fast as possible, with a disk of this
-    /// speed.
+    /// Simulates a client that writes 500 MB as fast as possible to a member with the given disk
+    /// speed. Returns the longest pause of a single write.
     fn longest_wait(disk_bytes_per_second: u64) -> Duration {
         let mut backpressure = Backpressure::new(128 * MB);
         let mut now = Instant::now();
@@ -115,7 +125,8 @@ mod tests {
 
     #[test]
     fn writes_slow_down_gradually_on_a_slow_disk_and_not_on_a_fast_one() {
-        // A whole checkpoint would take as long as writing 32 MB or more.
+        // Pauses are expressed as the megabytes that the disk writes meanwhile. Waiting for a whole
+        // checkpoint would give 32 MB or more, so less than 8 MB shows a gradual slowdown.
         for megabytes in [10, 20, 100] {
             let waited_megabytes = longest_wait(megabytes * MB).as_secs_f64() * megabytes as f64;
             assert!(waited_megabytes < 8.0, "{waited_megabytes} at {megabytes} MB a second");

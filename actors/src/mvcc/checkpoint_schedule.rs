@@ -1,8 +1,9 @@
-//! Decides when Mvcc orders a checkpoint from Checkpointer, and tells RaftNode when the checkpoint
-//! is durable.
+//! Decides when Mvcc *orders* a checkpoint, which means asking Checkpointer to write the store to
+//! disk. Tells RaftNode when the checkpoint is durable.
 //!
-//! One checkpoint is written at a time. Readers see an installed snapshot at once, but raft relies
-//! on the snapshot only when its checkpoint is durable.
+//! One checkpoint is written at a time. A snapshot from the leader also becomes durable through a
+//! checkpoint. Readers see the snapshot as soon as it is installed, but RaftNode is told only after
+//! that checkpoint is written.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,8 @@ pub(super) struct CheckpointSchedule {
     policy: CheckpointPolicy,
     checkpointer: CheckpointerHandle,
     raft: Mailbox<RaftCompletion>,
-    /// 1 until the checkpoint of an installed snapshot is durable.
+    /// A metric that is 1 from the installation of a snapshot until the snapshot's checkpoint is
+    /// durable.
     installing: IntGauge,
     state: State,
     /// Bytes of raft log applied since the last checkpoint was ordered.
@@ -60,13 +62,13 @@ pub(super) struct CheckpointSchedule {
     last_index: LogIndex,
     /// Raft index of the last snapshot that was installed.
     installed_index: Option<LogIndex>,
-    /// How much disk space the next checkpoint frees. With [`Reclaim::Stepwise`] that checkpoint is
-    /// due at once.
+    /// How much the next checkpoint rewrites in order to free disk space. [`Reclaim::Stepwise`]
+    /// also makes that checkpoint due at once.
     reclaim: Reclaim,
     /// The value of `reclaim` in the last checkpoint that was ordered.
     last_reclaim: Reclaim,
-    /// The disk had no room for the last checkpoint, so unsaved values alone do not make the next
-    /// one due.
+    /// Whether the last checkpoint was abandoned because the disk was full. If so, the size of the
+    /// unsaved values is no reason for another checkpoint.
     is_disk_full: bool,
 }
 
@@ -97,7 +99,8 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Counts the bytes of the batch that led to `view`, and orders a checkpoint if one is due.
+    /// Adds the size of an applied batch to the bytes since the last checkpoint, and orders a
+    /// checkpoint if one is due. `view` is the state after the batch.
     pub(super) fn applied(&mut self, log_bytes: u64, store: &mut Store, view: &View) {
         self.log_bytes += log_bytes;
         self.order_if_due(store, view);
@@ -110,27 +113,29 @@ impl CheckpointSchedule {
 
     /// Orders a checkpoint if one is due and none is being written.
     pub(super) fn order_if_due(&mut self, store: &mut Store, view: &View) {
-        // Unsaved bytes can grow without the log: blocks that scrubbing has rewritten also stay in
-        // memory until they are saved.
-        let frees_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_disk_full;
-        let is_due = self.is_due(view) || frees_memory;
+        // A checkpoint is also needed when unsaved data takes too much memory. That can happen
+        // without new log entries, because blocks that are rewritten after a compaction also stay
+        // in memory until they are saved.
+        let must_free_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_disk_full;
+        let is_due = self.is_due(view) || must_free_memory;
         if is_due && matches!(self.state, State::Idle) {
             self.order(store, view);
         }
     }
 
-    /// Whether a checkpoint is ordered and not reported yet.
+    /// Whether a checkpoint was ordered, and Checkpointer has not reported its end yet.
     pub(super) fn is_writing(&self) -> bool {
         !matches!(self.state, State::Idle)
     }
 
-    /// Makes checkpoints due until all files with gaps are rewritten.
+    /// Starts a series of checkpoints that free disk space. The series continues until all files
+    /// that contain unused space are rewritten.
     pub(super) fn free_disk_space(&mut self) {
         self.reclaim = Reclaim::Stepwise;
     }
 
-    /// Orders a final checkpoint at shutdown if one is due, even while another is being written.
-    /// This saves the restart from replaying the log.
+    /// Orders a final checkpoint at shutdown if one is due, even while an ordinary checkpoint is
+    /// being written. The next start then has less log to replay.
     pub(super) fn stop(&mut self, store: &mut Store, view: &View) {
         if self.is_due(view) && matches!(self.state, State::Idle | State::Writing) {
             self.order(store, view);
@@ -147,30 +152,36 @@ impl CheckpointSchedule {
         self.log_bytes >= self.policy.log_bytes || entries >= self.policy.entries
     }
 
+    /// Asks Checkpointer to write a checkpoint of `view`. If its mailbox is full, the checkpoint
+    /// stays due.
     fn order(&mut self, store: &mut Store, view: &View) {
-        // Right after a snapshot, the WAL on disk may still end before the snapshot's index. A
-        // restart accepts such a WAL only with a checkpoint with `Origin::Installed`.
+        // If nothing was applied since a snapshot was installed, the WAL on disk may still end
+        // before the snapshot's index. Recovery accepts such a short WAL only if the checkpoint is
+        // marked `Origin::Installed`.
         let is_snapshot = self.installed_index == Some(view.applied_index());
         let origin = if is_snapshot { Origin::Installed } else { Origin::Log };
         let job = self.job(store, view, origin);
         if self.checkpointer.try_write(job).is_ok() {
             self.state = State::Writing;
-            self.restart_counts(view.applied_index());
+            self.reset_counters(view.applied_index());
         }
     }
 
-    fn restart_counts(&mut self, index: LogIndex) {
+    /// Resets the counters that make a checkpoint due, because a checkpoint at `index` is ordered.
+    fn reset_counters(&mut self, index: LogIndex) {
         self.log_bytes = 0;
         self.apply_time = Duration::ZERO;
         self.last_index = index;
         self.last_reclaim = std::mem::replace(&mut self.reclaim, Reclaim::Paced);
     }
 
+    /// Prepares the store for a checkpoint of `view`, and builds the request for Checkpointer.
     fn job(&self, store: &mut Store, view: &View, origin: Origin) -> CheckpointJob {
         store.seal_blocks();
-        let ahead = origin == Origin::Log && is_injected(InjectedFault::CheckpointAhead);
+        // A deliberate bug that tests can switch on: the checkpoint claims one entry too many.
+        let is_index_ahead = origin == Origin::Log && is_injected(InjectedFault::CheckpointAhead);
         CheckpointJob {
-            applied_index: view.applied_index() + u64::from(ahead),
+            applied_index: view.applied_index() + u64::from(is_index_ahead),
             applied_term: view.applied_term(),
             meta: self.meta(store, view, origin).to_bytes(),
             reclaim: self.reclaim,
@@ -180,7 +191,8 @@ impl CheckpointSchedule {
         }
     }
 
-    /// The part of the current state that is not in `view`'s records.
+    /// Collects the state that a checkpoint or snapshot stores in addition to the key-value
+    /// records: ids, revisions, leases and the cluster's state.
     pub(super) fn meta(&self, store: &Store, view: &View, origin: Origin) -> StoreMeta {
         StoreMeta {
             cluster_id: self.identity.cluster_id,
@@ -193,8 +205,11 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Handles a checkpoint that is durable or abandoned.
+    /// Handles Checkpointer's report that a checkpoint is durable, or was abandoned because the
+    /// disk is full.
     pub(super) fn written(&mut self, checkpoint: &CheckpointWritten) {
+        // This checkpoint has moved blocks out of old files to free disk space. More such files may
+        // be left, so continue with another checkpoint.
         if self.last_reclaim == Reclaim::Stepwise && checkpoint.saved.has_moved_blocks() {
             self.free_disk_space();
         }
@@ -215,10 +230,10 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Orders the checkpoint of a snapshot that was installed at `index`, as soon as the current
-    /// checkpoint is durable.
+    /// Orders a checkpoint of the snapshot that was just installed at `index`. If another
+    /// checkpoint is being written, the new checkpoint waits for it.
     pub(super) fn installed(&mut self, index: LogIndex, store: &mut Store, view: &View) {
-        self.restart_counts(index);
+        self.reset_counters(index);
         self.installed_index = Some(index);
         let job = self.job(store, view, Origin::Installed);
         match self.state {
@@ -227,6 +242,8 @@ impl CheckpointSchedule {
         }
     }
 
+    /// Sends the checkpoint of an installed snapshot to Checkpointer. If its mailbox is full, the
+    /// job is sent again after the next checkpoint is written.
     fn order_snapshot(&mut self, job: CheckpointJob) {
         match self.checkpointer.try_write(job) {
             Ok(()) => self.state = State::WritingSnapshot,

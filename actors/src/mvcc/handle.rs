@@ -1,4 +1,4 @@
-//! Queries to Mvcc, for state that a view does not have.
+//! Queries to the Mvcc actor, for data that cannot be read from a published view.
 
 use std::sync::Arc;
 
@@ -12,21 +12,23 @@ use crate::snapshot::Export;
 #[derive(Clone, Debug)]
 pub struct MvccHandle {
     mailbox: ThreadMailbox<MvccMessage>,
-    /// Limits the queries, because the mailbox must always have room for RaftNode's window.
+    /// Limits the number of pending queries, so that the mailbox always has room for the batches of
+    /// committed entries.
     queries: Arc<Semaphore>,
 }
 
 impl MvccHandle {
-    /// A handle whose queries each take a permit of `queries`.
+    /// Creates a handle. Each query holds a permit of `queries` until Mvcc has handled it.
     pub fn new(mailbox: ThreadMailbox<MvccMessage>, queries: Arc<Semaphore>) -> Self {
         Self { mailbox, queries }
     }
 
-    /// Returns the newest applied state, for a snapshot. This costs Mvcc no more than any other
-    /// query.
+    /// Returns the newest applied state, from which a snapshot can be sent. This is cheap for Mvcc,
+    /// because the key-value data is shared and not copied.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] when Mvcc's mailbox is full, [`Error::Stopped`].
+    /// [`Error::TooManyRequests`] if Mvcc's mailbox is full. [`Error::Stopped`] if the member is
+    /// stopping.
     pub async fn export(&self) -> Result<Export, Error> {
         self.ask(|reply| MvccMessage::Export { reply }).await
     }
@@ -35,6 +37,7 @@ impl MvccHandle {
         self.ask(|reply| MvccMessage::LeaseKeys { id, reply }).await
     }
 
+    /// Waits for a query permit, sends the query that `message` builds, and waits for the answer.
     pub(crate) async fn ask<T>(
         &self,
         message: impl FnOnce(QueryReply<T>) -> MvccMessage,

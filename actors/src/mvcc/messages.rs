@@ -19,7 +19,7 @@ use crate::{LogIndex, Term};
 pub enum MvccMessage {
     /// Committed operations, in log order.
     Apply(ApplyBatch),
-    /// Run one step of scrubbing, which frees records that compactions superseded.
+    /// Run one step of *scrubbing*, which frees the records that compactions have made obsolete.
     Scrub {
         /// Approximate number of records to process.
         records: usize,
@@ -40,12 +40,13 @@ pub enum MvccMessage {
         /// Receives the outcome.
         reply: QueryReply<Result<(), Error>>,
     },
-    /// Rewrite every block that has dead records, in the next scrub steps.
+    /// Start a defragmentation: the next scrub steps rewrite every block that contains compacted
+    /// records.
     Defragment {
         /// Answered when the blocks are scheduled for rewriting.
         begun: QueryReply<()>,
     },
-    /// Replace the whole state with a snapshot's.
+    /// Replace the whole state with the state from a snapshot.
     Install(Install),
     /// Asks for the current state, to be sent to another member.
     Export {
@@ -54,12 +55,13 @@ pub enum MvccMessage {
     },
     /// A checkpoint is durable.
     CheckpointWritten(CheckpointWritten),
-    /// End the thread after all earlier messages.
+    /// Stop Mvcc's thread. Earlier messages are handled first, unless they are waiting for a
+    /// checkpoint to catch up.
     Stop,
 }
 
-/// The reply channel of a query, with the permit that admitted the query. The permit is released
-/// when Mvcc has handled the query, even if the caller gave up earlier.
+/// The reply channel of a query, together with the permit that counts the query as pending. The
+/// permit is held until Mvcc has handled the query, even if the caller stops waiting earlier.
 #[derive(Debug)]
 pub struct QueryReply<T> {
     sender: oneshot::Sender<T>,
@@ -73,7 +75,7 @@ impl<T> QueryReply<T> {
         (Self { sender, _permit: permit }, receiver)
     }
 
-    /// Sends the answer. The receiver may be gone; ignore the error.
+    /// Sends the answer. Does nothing if the caller has stopped waiting.
     pub fn send(self, value: T) {
         let _ = self.sender.send(value);
     }
@@ -94,10 +96,11 @@ pub struct ApplyBatch {
     pub operations: Vec<Operation>,
 }
 
-/// One committed operation, with the caller if it was proposed on this member.
+/// One committed operation. It has a reply channel if it was proposed on this member.
 #[derive(Debug)]
 pub struct Operation {
-    /// The type of the proposed request. It is kept when ApplyLoop has already decided the outcome.
+    /// The type of the proposed request, for metrics and logs. `kind` does not always show the
+    /// type, because it holds only the outcome if ApplyLoop has already decided the request.
     pub name: OperationName,
     /// The operation.
     pub kind: OperationKind,
@@ -112,7 +115,8 @@ pub struct Operation {
 pub struct EventBatch {
     /// The store after the batch.
     pub view: Arc<View>,
-    /// The changes. Empty if they are too large for memory: then the hub reads them from the view.
+    /// The changes. Empty if they are too large to keep in memory. The watch hub then reads them
+    /// from `view`.
     pub block: Arc<EventBlock>,
 }
 

@@ -21,7 +21,7 @@ pub struct MvccMetrics {
     /// Duration of committing a batch to the store.
     pub(super) commit_seconds: Histogram,
     put_bytes: IntGauge,
-    /// 1 while a snapshot from another member is installed.
+    /// 1 while a snapshot from another member is being installed, and otherwise 0.
     pub(super) installing: IntGauge,
     pub(super) applies: ApplyTimes,
     pub(super) compaction: CompactionMetrics,
@@ -33,7 +33,7 @@ pub struct MvccMetrics {
 pub struct StoreCounters {
     /// Ranges that were read.
     pub ranges: IntCounter,
-    /// See [`Writes::txns`].
+    /// Number of transactions, counted as etcd does; see [`Writes::txns`].
     pub txns: IntCounter,
     /// Requests that took longer than `--warning-apply-duration`.
     pub slow_applies: IntCounter,
@@ -101,12 +101,14 @@ impl MvccMetrics {
     }
 }
 
-/// Latency of applying operations, by name and success. Observations are collected in local
-/// histograms until the end of a batch, so that each costs a few nanoseconds only.
+/// The latency of applying operations, by operation type and success. Observations go to local
+/// histograms, which cost only a few nanoseconds each. These are added to the shared histograms at
+/// the end of a batch.
 #[derive(Debug)]
 pub(super) struct ApplyTimes {
     seconds: HistogramVec,
-    /// Indexed by operation and by success. Each histogram is created at its first observation.
+    /// The local histograms of the current batch, indexed by operation type and then by success (0
+    /// for failure, 1 for success). Each histogram is created at its first observation.
     batch: [[Option<LocalHistogram>; 2]; OperationName::ALL.len()],
 }
 
@@ -132,7 +134,7 @@ impl ApplyTimes {
         let success = matches!(outcome, Ok(_) | Err(Error::Compacted));
         let seconds = &self.seconds;
         let series = self.batch[name as usize][usize::from(success)].get_or_insert_with(|| {
-            let op = OperationName::ALL[name as usize].1;
+            let (_, op) = OperationName::ALL[name as usize];
             let success = if success { "true" } else { "false" };
             seconds.with_label_values(&["v3", op, success]).local()
         });
@@ -157,7 +159,7 @@ pub(super) struct CompactionMetrics {
     pause_ms: Histogram,
     index_pause_ms: Histogram,
     total_ms: Histogram,
-    /// Compactions that were not hashed. Compactor increases this counter too.
+    /// Number of compactions whose hash was skipped. Both Mvcc and Compactor increase this counter.
     pub(super) dropped_hashes: IntCounter,
 }
 
@@ -203,7 +205,8 @@ impl CompactionMetrics {
         })
     }
 
-    /// Observes one batch of work, which blocked writes for `took`.
+    /// Records one step of compaction work, which blocked writes for the duration `took`.
+    /// `changed_index` is whether the step changed the key index.
     pub(super) fn observe_pause(&self, changed_index: bool, took: Duration) {
         self.pause_ms.observe(millis(took));
         if changed_index {

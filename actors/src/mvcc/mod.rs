@@ -1,11 +1,17 @@
 //! Mvcc: the actor of the key-value store.
 //!
-//! **Owns** the [`Store`]; its thread is the store's only writer. **Receives** committed operations
-//! and snapshots from ApplyLoop in log order, scrub steps from Compactor, and reports of durable
-//! checkpoints from Checkpointer. **Sends** events to WatchHub, lease changes to LeaseManager, and
-//! replies to proposers. It tells Compactor about writes above the quota, and about compactions to
-//! hash. After each batch, Mvcc publishes an immutable [`View`], which serves all reads. **Never**
-//! lets the clock change the effect of an operation.
+//! **Owns** the [`Store`]. Mvcc's thread is the store's only writer. After each batch of
+//! operations, Mvcc publishes an immutable [`View`], which serves all reads.
+//!
+//! **Receives** committed operations and snapshots from ApplyLoop, in log order. Compactor sends
+//! requests for *scrub steps*, each of which frees some compacted records. Checkpointer reports
+//! when a checkpoint is durable.
+//!
+//! **Sends** events to WatchHub, lease changes to LeaseManager, and replies to the callers that
+//! proposed the operations. It tells Compactor when a write exceeds the quota, and when a
+//! compaction needs to be hashed.
+//!
+//! **Never** lets the clock change the effect of an operation.
 
 mod actor;
 mod backpressure;

@@ -1,4 +1,5 @@
-//! The space quota: the cost of writes, and whether the store has room for them.
+//! The space quota. The *cost* of a write is the number of bytes that it counts against the quota.
+//! A write is within the quota if the store's size plus that cost is below the limit.
 
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
@@ -17,8 +18,9 @@ pub const LEASE_COST_BYTES: u64 = 64;
 pub struct Quota {
     /// The store must stay below this size. `None`: no limit.
     pub max_bytes: Option<u64>,
-    /// The member defragments by itself when this many bytes are unused. Unused bytes then do not
-    /// count against the quota. `None`: only clients start a defragmentation.
+    /// The member defragments automatically when this many bytes of the store are unused. If this
+    /// is set, unused bytes do not count against the quota. `None`: only clients start a
+    /// defragmentation.
     pub unused_bytes_max: Option<u64>,
 }
 
@@ -36,7 +38,7 @@ impl Quota {
 
     /// Whether the member should defragment a store of these sizes. It should if the unused bytes
     /// reach [`Self::unused_bytes_max`], or if the store fills 90 % of the quota and has any unused
-    /// bytes.
+    /// bytes. Always false if automatic defragmentation is off.
     pub fn wants_defragmentation(self, sizes: DbSizes) -> bool {
         let Some(unused_bytes_max) = self.unused_bytes_max else { return false };
         let is_almost_full = self.max_bytes.is_some_and(|max| sizes.total_bytes >= max / 10 * 9);
@@ -44,7 +46,7 @@ impl Quota {
         sizes.total_bytes - sizes.in_use_bytes >= threshold_bytes
     }
 
-    /// The quota in etcd's form: -1 for no limit.
+    /// The limit in bytes as etcd reports it: a signed number, with -1 for no limit.
     pub fn signed_bytes(self) -> i64 {
         self.max_bytes.map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
     }

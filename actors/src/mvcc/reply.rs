@@ -10,7 +10,8 @@ use tokio::sync::oneshot;
 use super::Applied;
 use crate::framework::{Error, Mailbox, Permit};
 
-/// The reply channel for an operation's outcome, with the permit that admitted the request.
+/// The reply channel for an operation's outcome. It also holds the request's [`Permit`], so that
+/// the request counts against the memory limit until it is answered.
 pub struct Reply {
     sender: oneshot::Sender<Result<Applied, Error>>,
     batcher: Option<ReplySender>,
@@ -23,22 +24,24 @@ pub struct Reply {
 /// in raft from the time spent in Mvcc.
 pub type CommitNotice = oneshot::Sender<Instant>;
 
-/// Lets a caller withdraw its proposals, unless a leader has received them already. Clones share
-/// their state.
+/// A flag with which a caller withdraws those of its proposals that no leader has received yet.
+/// Clones share the same flag.
 #[derive(Clone, Debug, Default)]
-pub struct Withdrawal(Arc<AtomicBool>);
+pub struct Withdrawal {
+    is_withdrawn: Arc<AtomicBool>,
+}
 
 impl Withdrawal {
-    /// Makes the proposals that no leader has received, and all later proposals of the caller, fail
-    /// with [`Error::NoLeader`].
+    /// Sets the flag. The caller's proposals then fail with [`Error::NoLeader`], unless a leader
+    /// has already received them. This also applies to proposals that the caller makes later.
     pub fn withdraw(&self) {
-        self.0.store(true, Relaxed);
+        self.is_withdrawn.store(true, Relaxed);
     }
 }
 
 impl Reply {
-    /// Creates the channel for one outcome. Outcomes of a whole batch go through `batcher`, if
-    /// there is one.
+    /// Creates the channel for one outcome. If `batcher` is given, Mvcc sends the outcome through
+    /// it, together with the other outcomes of the batch that go to the same thread.
     pub fn new(
         permit: Option<Permit>,
         batcher: Option<ReplySender>,
@@ -47,13 +50,13 @@ impl Reply {
         (Self { sender, batcher, committed: None, withdrawal: None, _permit: permit }, receiver)
     }
 
-    /// The same reply, which also reports the commit.
+    /// Sets the channel that is notified when the proposal is committed.
     #[must_use]
     pub fn with_commit_notice(self, committed: Option<CommitNotice>) -> Self {
         Self { committed, ..self }
     }
 
-    /// The same reply, for a proposal that its caller can withdraw.
+    /// Sets the flag with which the caller can withdraw the proposal.
     #[must_use]
     pub fn with_withdrawal(self, withdrawal: Option<Withdrawal>) -> Self {
         Self { withdrawal, ..self }
@@ -61,7 +64,7 @@ impl Reply {
 
     /// Whether the caller has withdrawn the proposal.
     pub(crate) fn is_withdrawn(&self) -> bool {
-        self.withdrawal.as_ref().is_some_and(|withdrawal| withdrawal.0.load(Relaxed))
+        self.withdrawal.as_ref().is_some_and(|withdrawal| withdrawal.is_withdrawn.load(Relaxed))
     }
 
     /// Reports that the proposal is committed.
@@ -77,7 +80,7 @@ impl Reply {
         !self.sender.is_closed()
     }
 
-    /// Sends the outcome. The client may be gone; ignore the error.
+    /// Sends the outcome. Does nothing if the caller has stopped waiting.
     pub fn send(self, outcome: Result<Applied, Error>) {
         let _ = self.sender.send(outcome);
     }
@@ -89,14 +92,17 @@ impl fmt::Debug for Reply {
     }
 }
 
-/// Sends replies to one network thread in batches: one wake-up of the thread for many replies.
+/// Sends replies to one network thread in batches, so that the thread is woken only once for many
+/// replies.
 #[derive(Clone, Debug)]
-pub struct ReplySender(Mailbox<Vec<Delivery>>);
+pub struct ReplySender {
+    mailbox: Mailbox<Vec<Delivery>>,
+}
 
 impl ReplySender {
     /// Creates a sender. A task on the network thread must receive from `mailbox`.
     pub fn new(mailbox: Mailbox<Vec<Delivery>>) -> Self {
-        Self(mailbox)
+        Self { mailbox }
     }
 }
 
@@ -114,11 +120,12 @@ impl Delivery {
     }
 }
 
-/// The replies of one batch of operations, by receiving thread.
+/// The replies to one batch of operations, grouped by the thread that receives them.
 #[derive(Debug, Default)]
 pub(super) struct ReplyBatch {
+    /// The replies without a [`ReplySender`], which are sent one by one.
     direct: Vec<Delivery>,
-    /// One element for each network thread.
+    /// For each network thread, its sender and its replies.
     batched: Vec<(ReplySender, Vec<Delivery>)>,
 }
 
@@ -129,7 +136,9 @@ impl ReplyBatch {
             return;
         };
         let delivery = Delivery { reply, outcome };
-        match self.batched.iter_mut().find(|(known, _)| known.0.is_same(&batcher.0)) {
+        let same_thread =
+            self.batched.iter_mut().find(|(known, _)| known.mailbox.is_same(&batcher.mailbox));
+        match same_thread {
             Some((_, deliveries)) => deliveries.push(delivery),
             None => self.batched.push((batcher, vec![delivery])),
         }
@@ -140,7 +149,7 @@ impl ReplyBatch {
             delivery.deliver();
         }
         for (batcher, deliveries) in self.batched {
-            batcher.0.send_blocking(deliveries);
+            batcher.mailbox.send_blocking(deliveries);
         }
     }
 }

@@ -10,7 +10,8 @@ use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, Tx
 /// Keys are shown up to this length.
 const KEY_BYTES_MAX: usize = 256;
 
-/// The keys and the sizes of a request. It is shown with the field names of etcd's log.
+/// The keys and the sizes of a request. Its `Display` output uses the same field names as etcd's
+/// log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The key, or the first key of a transaction. Empty if the request has none.
@@ -61,6 +62,8 @@ impl Summary {
     /// Copies the keys, so that the summary does not keep the buffer of its request in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
+        // Keep one byte more than is shown, so that `Display` can tell that the key was longer, and
+        // append "...".
         let copy = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)]);
         Self { key: copy(&self.key), range_end: copy(&self.range_end), detail: self.detail }
     }
@@ -102,6 +105,8 @@ impl From<&TxnRequest> for Summary {
         let TxnRequest { compare, success, failure } = request;
         let detail =
             Detail::Txn { compare: compare.len(), success: success.len(), failure: failure.len() };
+        // Use the keys of the first operation that is not a nested transaction. Without such an
+        // operation, use the keys of the first comparison.
         let first = success.iter().chain(failure).find_map(|op| match op.request.as_ref()? {
             Request::RequestRange(range) => Some(range.into()),
             Request::RequestPut(put) => Some(put.into()),
@@ -125,11 +130,11 @@ impl fmt::Display for Summary {
             if key.is_empty() {
                 continue;
             }
-            let cut = if key.len() > KEY_BYTES_MAX { "..." } else { "" };
+            let ellipsis = if key.len() > KEY_BYTES_MAX { "..." } else { "" };
             let text = key[..key.len().min(KEY_BYTES_MAX)].escape_ascii();
-            fields.push(format!("{name}:\"{text}\"{cut}"));
+            fields.push(format!("{name}:\"{text}\"{ellipsis}"));
         }
-        let mut add = |name: &str, value: &dyn fmt::Display| {
+        let mut add_if_set = |name: &str, value: &dyn fmt::Display| {
             let value = value.to_string();
             if value != "0" && value != "false" {
                 fields.push(format!("{name}:{value}"));
@@ -138,22 +143,22 @@ impl fmt::Display for Summary {
         match self.detail {
             Detail::None | Detail::Delete => {}
             Detail::Range { limit, revision, count_only, keys_only } => {
-                add("limit", &limit);
-                add("revision", &revision);
-                add("keys_only", &keys_only);
-                add("count_only", &count_only);
+                add_if_set("limit", &limit);
+                add_if_set("revision", &revision);
+                add_if_set("keys_only", &keys_only);
+                add_if_set("count_only", &count_only);
             }
             Detail::Put { value_size, lease } => {
-                add("value_size", &value_size);
-                add("lease", &lease);
+                add_if_set("value_size", &value_size);
+                add_if_set("lease", &lease);
             }
             Detail::Txn { compare, success, failure } => {
-                add("compare", &compare);
-                add("success", &success);
-                add("failure", &failure);
+                add_if_set("compare", &compare);
+                add_if_set("success", &success);
+                add_if_set("failure", &failure);
             }
-            Detail::Compaction { revision } => add("revision", &revision),
-            Detail::Lease { id } => add("id", &format_args!("{id:x}")),
+            Detail::Compaction { revision } => add_if_set("revision", &revision),
+            Detail::Lease { id } => add_if_set("id", &format_args!("{id:x}")),
         }
         f.write_str(&fields.join(" "))
     }

@@ -1,5 +1,6 @@
-//! The actor: starts and stops the links, and passes messages to them. It reports the links' events
-//! to [`Reachability`], and carries out the resulting effects.
+//! The PeerTransport actor. It starts and stops one *link* for each peer, and passes raft messages
+//! to the links. It reports the links' events to the [`Reachability`] state machine, and carries
+//! out the effects that result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,15 +36,17 @@ use crate::{ClusterId, MemberId, Term};
 
 /// How often failed links are restarted, and unneeded links are stopped.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the link to a removed member stays open: it may still be sending the entry that
-/// commits the removal.
+/// How long the link to a removed member stays open. The link may still have to deliver the message
+/// that tells the member that its removal is committed.
 const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
 /// Minimum interval between log entries about the same refusal.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of entries in `refusal_logs`. Callers can claim any number of ids.
+/// Maximum number of entries in `refusal_logs`. A limit is needed because the map is keyed by
+/// member id, and a refused caller can claim any id.
 const REFUSAL_LOGS_MAX: usize = 64;
-/// The minimum of the memory that the learners' queues share. Raft sends this much at once to a
-/// learner that catches up, and a dropped message makes raft send the queued entries again.
+/// The learners' send queues together may always hold this many bytes, even if the configured
+/// budget is smaller. Raft sends this much at once to a learner that is catching up. If one of
+/// these messages were dropped, raft would send all the queued entries again.
 const LEARNER_BURST_BYTES: usize = 16 << 20;
 /// Capacity of the mailbox for [`PaceRequest`]s. Each snapshot lane sends one request at a time,
 /// and waits if the mailbox is full.
@@ -57,7 +60,8 @@ pub struct PeerEdges {
     pub transport: Mailbox<PeerMessage>,
     /// The reachability of the members is published here.
     pub status: Publisher<PeerStatus>,
-    /// Publishes the ids of the calling peers that get their own metric label.
+    /// Publishes the ids of the peers whose incoming requests are counted under their own metric
+    /// label. All other callers share one label.
     pub known_callers: Publisher<BTreeSet<MemberId>>,
     /// The latest view of the store, from which the links read the membership.
     pub view: Published<View>,
@@ -77,7 +81,8 @@ pub struct PeerTransport {
     removed_links: Vec<RemovedLink>,
     reachability: Reachability,
     snapshot_pace: SnapshotPace,
-    /// The snapshot lanes ask through this mailbox when they may send their next piece.
+    /// Before a snapshot lane sends a piece of a snapshot, it asks through this mailbox how long it
+    /// must wait. This limits the rate of all snapshot transfers together.
     pace_mailbox: Mailbox<PaceRequest>,
     pace_inbox: Inbox<PaceRequest>,
     pub(super) unknown_peers: UnknownPeers,
@@ -85,6 +90,7 @@ pub struct PeerTransport {
     grpc_routes: Option<Routes>,
     /// The latest term in which this member was the leader or followed a leader.
     term: Publisher<Term>,
+    /// Limits how often the same refusal is logged for the same peer.
     refusal_logs: HashMap<(MemberId, Refusal), Throttle>,
 }
 
@@ -97,7 +103,7 @@ struct RemovedLink {
 }
 
 impl PeerTransport {
-    /// An actor without links. The first [`PeerMessage::Members`] starts them.
+    /// Creates the actor without links. The first [`PeerMessage::Members`] starts the links.
     pub fn new(
         settings: PeerSettings,
         edges: PeerEdges,
@@ -116,7 +122,8 @@ impl PeerTransport {
                 settings.snapshot_speedup_max,
                 timer_now(),
             ),
-            // A leader sends heartbeats far more often, so its link does not expire.
+            // The link to a peer outside the known membership is stopped after this idle time. If
+            // that peer is the leader, its heartbeats come far more often, and keep the link open.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
             settings: Arc::new(settings),
             edges,
@@ -133,8 +140,8 @@ impl PeerTransport {
         }
     }
 
-    /// Lets the links open connections for peers that cannot dial this member, and serve `service`
-    /// on these connections.
+    /// Enables callbacks. If a peer cannot dial this member, the link opens a connection to that
+    /// peer, and serves the peer's requests on it with `service`.
     #[must_use]
     pub fn with_service(self, service: Option<PeerService>) -> Self {
         Self { grpc_routes: service.map(|service| service.grpc_routes()), ..self }
@@ -171,20 +178,22 @@ impl PeerTransport {
         }
     }
 
-    /// Queues a message of the urgent or the bulk lane, or reports its loss to raft.
+    /// Queues a message for the urgent or the bulk lane of its receiver's link. If the link is down
+    /// or the queue is full, drops the message and reports the loss to raft.
     fn send(&self, lane: Lane, message: Message) {
         let peer = MemberId::new(message.to);
         let Some(link) = self.links.get(&peer) else {
             self.metrics.count_undeliverable();
             return;
         };
-        let (lane_queue, dropped) = match lane {
+        let (lane_queue, drop_counter) = match lane {
             Lane::Urgent => (&link.urgent, &link.metrics.dropped_urgent),
             Lane::Bulk | Lane::Snapshot => (&link.bulk, &link.metrics.dropped_bulk),
         };
-        let stream = self.etcd_stream_for(peer, link, lane, message.msg_type());
-        if !self.reachability.drops(&message, stream.is_some()) {
-            let queue = stream.unwrap_or(lane_queue);
+        let etcd_stream = self.etcd_stream_for(peer, link, lane, message.msg_type());
+        let must_drop = self.reachability.drops(&message, etcd_stream.is_some());
+        if !must_drop {
+            let queue = etcd_stream.unwrap_or(lane_queue);
             let queued = match self.learner_queue_bytes(&message) {
                 Some(bytes_max) => queue.try_send_within(message, bytes_max),
                 None => queue.try_send(message),
@@ -193,13 +202,14 @@ impl PeerTransport {
                 return;
             }
         }
-        dropped.inc();
+        drop_counter.inc();
         link.metrics.send_failures.inc();
         link.loss_reporter.report();
     }
 
-    /// The queue of the stream in etcd's protocol that carries this type of message to the peer.
-    /// `None` if the message uses the lane's own connection.
+    /// If this type of message should go over a stream that the peer has opened with etcd's
+    /// protocol (rafthttp), returns the queue of that stream. Returns `None` if the message should
+    /// use the lane's own connection.
     fn etcd_stream_for<'a>(
         &self,
         peer: MemberId,
@@ -212,8 +222,11 @@ impl PeerTransport {
         self.reachability.prefers_etcd_stream(peer, lane, opened_by).then_some(queue)
     }
 
-    /// The limit of the receiver's queue, if the message carries entries to a learner. The learners
-    /// share one budget, because there can be many, and all of them can stall.
+    /// If `message` carries entries to a learner, returns how many bytes that learner's send queue
+    /// may hold. Returns `None` for other messages.
+    ///
+    /// All learners share one memory budget, because a cluster can have many learners, and they may
+    /// all stop reading at once.
     fn learner_queue_bytes(&self, message: &Message) -> Option<usize> {
         let members = &self.cluster.as_ref()?.members;
         let is_append = message.msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
@@ -222,7 +235,7 @@ impl PeerTransport {
             return None;
         }
         let mut other_learners = 0;
-        let mut used_bytes = 0;
+        let mut others_queued_bytes = 0;
         for member in members.values() {
             if !member.is_learner || member.id == to {
                 continue;
@@ -231,13 +244,15 @@ impl PeerTransport {
             if let Some(link) = self.links.get(&member.id) {
                 let stream =
                     self.etcd_stream_for(member.id, link, Lane::Bulk, MessageType::MsgAppend);
-                used_bytes += stream.unwrap_or(&link.bulk).queued_bytes();
+                others_queued_bytes += stream.unwrap_or(&link.bulk).queued_bytes();
             }
         }
         let budget_bytes = self.settings.learner_queues_bytes;
-        let free_bytes = budget_bytes.max(LEARNER_BURST_BYTES).saturating_sub(used_bytes);
-        // A healthy learner always gets its equal share, even if stalled learners use the budget.
-        Some(free_bytes.max(budget_bytes / (other_learners + 1)))
+        let free_bytes = budget_bytes.max(LEARNER_BURST_BYTES).saturating_sub(others_queued_bytes);
+        // A learner always gets an equal share of the budget, even if the queues of stalled
+        // learners have used up the whole budget.
+        let equal_share_bytes = budget_bytes / (other_learners + 1);
+        Some(free_bytes.max(equal_share_bytes))
     }
 
     fn send_snapshot(&self, message: Message) {
@@ -253,12 +268,15 @@ impl PeerTransport {
         }
     }
 
+    /// Tells a snapshot lane how long to wait before it sends its next piece.
     fn answer_pace_request(&mut self, request: PaceRequest) {
         let delay = self.snapshot_pace.take(request.bytes, timer_now());
-        // Fails if the transfer has ended meanwhile.
+        // The send fails if the snapshot transfer has ended meanwhile, which is harmless.
         let _ = request.reply.send(delay);
     }
 
+    /// Queues a request for the peer `to`. The request fails at once if there is no link to that
+    /// peer, or the link's queue is full.
     fn ask(&self, to: MemberId, question: PendingQuestion) {
         let Some(link) = self.links.get(&to) else {
             question.refuse();
@@ -275,19 +293,23 @@ impl PeerTransport {
         let own_id = self.settings.identity.member_id;
         let members = &cluster.members;
         let removed = &cluster.removed;
+        // Unknown peers are callers outside the membership that got a temporary link. A peer stops
+        // being unknown when it is added or removed as a member.
         self.unknown_peers.retain(|id| !members.contains_key(&id) && !removed.contains(&id));
         let is_unneeded =
             |id: &MemberId| !members.contains_key(id) && !self.unknown_peers.contains(*id);
         let unneeded: Vec<MemberId> = self.links.keys().copied().filter(is_unneeded).collect();
         for peer in unneeded {
             let Some(link) = self.remove_link(peer, "removed from the cluster") else { continue };
-            // A joining member replays etcd's log from the start. Its membership then lacks the
-            // leader, until it applies the entry that added the leader.
+            // The peer is missing from the membership, but was never removed. This happens while a
+            // joining member replays etcd's log from the start: the current leader is missing until
+            // the entry that added it is applied. Keep the URLs, so that the link can be restarted.
             if !removed.contains(&peer) {
                 self.unknown_peers.keep_urls(peer, link.urls.clone());
             }
             self.removed_links.push(RemovedLink { peer, removed_at: timer_now(), _handle: link });
         }
+        // The metric of known peers also has a series for this member itself.
         self.metrics.known(own_id, own_id).set(i64::from(members.contains_key(&own_id)));
         for member in members.values().filter(|member| member.id != own_id) {
             match self.links.get_mut(&member.id) {
@@ -300,6 +322,7 @@ impl PeerTransport {
         self.publish_status();
     }
 
+    /// Starts a link to `peer`, which replaces any earlier link to that peer.
     pub(super) fn start_link(&mut self, peer: MemberId, urls: Vec<String>) {
         let metrics = self.metrics.link(self.settings.identity.member_id, peer);
         metrics.known.set(1);
@@ -340,9 +363,10 @@ impl PeerTransport {
     fn own_urls(&self) -> Vec<String> {
         let own_id = self.settings.identity.member_id;
         let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&own_id));
-        let known = member.map_or(&[][..], |member| &member.peer_urls);
-        let others = self.settings.advertised_urls.iter().filter(|url| !known.contains(url));
-        known.iter().chain(others).cloned().collect()
+        let member_urls = member.map_or(&[][..], |member| &member.peer_urls);
+        let other_urls =
+            self.settings.advertised_urls.iter().filter(|url| !member_urls.contains(url));
+        member_urls.iter().chain(other_urls).cloned().collect()
     }
 
     /// Removes a link. The link stops when the returned handle is dropped.
@@ -356,16 +380,19 @@ impl PeerTransport {
         Some(link)
     }
 
-    /// Stops the links to members that were removed long enough ago, and removes their metrics.
+    /// Stops the links to members that were removed at least [`REMOVED_LINK_DELAY`] ago, and
+    /// removes their metrics.
     fn stop_removed_links(&mut self, now: Instant) {
         let is_due = |link: &mut RemovedLink| now - link.removed_at >= REMOVED_LINK_DELAY;
         for link in self.removed_links.extract_if(.., is_due) {
+            // If the peer has a new link by now, that link still uses the metrics.
             if !self.links.contains_key(&link.peer) {
                 self.metrics.remove_peer(self.settings.identity.member_id, link.peer);
             }
         }
     }
 
+    /// Handles an event from a link, or from the service that accepts the requests of peers.
     fn handle_notice(&mut self, notice: Notice) {
         if self.is_from_stopped_link(&notice) {
             return;
@@ -416,6 +443,8 @@ impl PeerTransport {
         }
     }
 
+    /// Handles a stream that a peer has opened with etcd's protocol (rafthttp). This member sends
+    /// raft messages to the peer in the response body of that stream.
     fn handle_etcd_stream(&mut self, stream: EtcdStream) {
         let EtcdStream { from, urls, program, key_budget, kind, body } = stream;
         let now = timer_now();
@@ -429,20 +458,25 @@ impl PeerTransport {
         self.update_reachability(from, now);
     }
 
+    /// Handles an event about the gRPC streams that a peer opens to this member, or about a
+    /// callback that is requested through such a stream.
     fn handle_caller(&mut self, CallerMessage { peer, event }: CallerMessage) {
         let is_opened = matches!(event, CallerEvent::Opened(_));
         if let CallerEvent::Opened(stream) = &event {
             self.set_key_budget(peer, stream.key_budget);
         }
         self.callers.handle(peer, event);
-        // The lanes can now ask for a callback on the new stream.
+        // Lanes that cannot dial the peer can now use the new stream to ask the peer to connect to
+        // this member. Make them retry at once.
         if is_opened && let Some(link) = self.links.get(&peer) {
             link.reconnect();
         }
         self.update_reachability(peer, timer_now());
     }
 
-    /// Handles a request from a peer. The peer is running, so its link reconnects at once.
+    /// Notes that a request has arrived from a peer, which announces `urls` as its peer URLs. The
+    /// request shows that the peer is running, so the link to the peer retries its connection at
+    /// once.
     fn handle_call(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         let Some(link) = self.links.get_mut(&from) else {
             self.link_unknown_peer(from, urls, now);
@@ -457,12 +491,14 @@ impl PeerTransport {
         self.refresh_unknown_peer(from, urls, now);
     }
 
+    /// Records the memory limit for keys that a peer has announced.
     fn set_key_budget(&mut self, peer: MemberId, budget: Option<KeyBudget>) {
         self.reachability.set_key_budget(peer, budget, |id| self.callers.has_stream(id));
         self.carry_out_effects();
     }
 
-    /// Lets the core decide, with the peer's current streams, whether the peer is active or gone.
+    /// Tells [`Reachability`] which streams the peer has open to this member, so that it can decide
+    /// whether the peer is active or has exited.
     fn update_reachability(&mut self, peer: MemberId, now: Instant) {
         let Some(link) = self.links.get(&peer) else { return };
         let streams = self.open_streams(peer, link);
@@ -470,13 +506,15 @@ impl PeerTransport {
         self.carry_out_effects();
     }
 
+    /// The streams that `peer` currently has open to this member.
     fn open_streams(&self, peer: MemberId, link: &LinkHandle) -> OpenStreams {
         let streams = &link.etcd_streams;
         let etcd_protocol = if streams.is_open() { streams.program() } else { None };
         OpenStreams { has_grpc: self.callers.has_stream(peer), etcd_protocol }
     }
 
-    /// Lets the core apply its timeouts: for links that are down, and for one-way links.
+    /// Runs the periodic checks of [`Reachability`]: which links count as down, and which links can
+    /// be opened in one direction only.
     fn check_links(&mut self, now: Instant) {
         self.reachability.update_down_links(now);
         self.carry_out_effects();
@@ -488,7 +526,8 @@ impl PeerTransport {
         self.carry_out_effects();
     }
 
-    /// Must be called after events were reported to the core, before the links change.
+    /// Carries out the effects that [`Reachability`] has queued. Call this after reporting events
+    /// to it, and before adding or removing a link, because the effects refer to the current links.
     fn carry_out_effects(&mut self) {
         for effect in self.reachability.take_effects() {
             match effect {
@@ -524,10 +563,12 @@ impl PeerTransport {
         );
     }
 
+    /// Tells RaftNode that the peer's process has probably exited.
     fn report_gone(&self, peer: MemberId, runs_etcd: bool) {
         let Some(link) = self.links.get(&peer) else { return };
-        // Raft may now fail the queued proposals. They must not reach the peer after its restart,
-        // because it may then run a program that forwards them to the new leader.
+        // Once the peer is reported as gone, RaftNode may fail the proposals that are queued for
+        // it. So discard them. Otherwise the peer could receive them after a restart, and forward
+        // them to the new leader, depending on the program that it then runs.
         link.bulk.discard_proposals();
         // If raft's mailbox is full, the next failed attempt to connect repeats this report.
         let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
@@ -586,12 +627,15 @@ impl PeerTransport {
         }
     }
 
+    /// Whether to log this refusal now. The same refusal is logged for a peer at most once per
+    /// [`REFUSAL_LOG_INTERVAL`].
     fn should_log(&mut self, peer: MemberId, refusal: Refusal) -> bool {
         if self.refusal_logs.len() >= REFUSAL_LOGS_MAX {
             self.refusal_logs.clear();
         }
-        let throttle = self.refusal_logs.entry((peer, refusal));
-        throttle.or_insert_with(|| Throttle::new(REFUSAL_LOG_INTERVAL)).pass(timer_now())
+        let entry = self.refusal_logs.entry((peer, refusal));
+        let throttle = entry.or_insert_with(|| Throttle::new(REFUSAL_LOG_INTERVAL));
+        throttle.pass(timer_now())
     }
 
     fn publish_status(&self) {
@@ -614,8 +658,8 @@ impl PeerTransport {
         }
     }
 
-    /// Runs `step`. After a panic, the links may be inconsistent: all of them are restarted from
-    /// the list of members.
+    /// Runs `step`, and catches its panic. A panic may leave the links inconsistent, so all links
+    /// are then restarted from the list of members.
     fn supervise(&mut self, step: impl FnOnce(&mut Self)) {
         if catch_unwind(AssertUnwindSafe(|| step(self))).is_err() {
             tracing::error!("PeerTransport panicked; restarting all links");
@@ -629,10 +673,11 @@ impl PeerTransport {
     }
 }
 
+/// Logs that a peer has become active. Warns if the peer runs an etcd release that needs an update.
 fn log_connection(own_id: MemberId, peer: MemberId, program: Program) {
     let peer = peer.to_string();
     tracing::info!({ "remote-peer-id" = peer, %program }, "peer became active");
-    // Scripts wait for this message.
+    // Scripts wait for this log message, so its text must not change.
     tracing::info!(
         { "local-member-id" = %own_id, "remote-peer-id" = peer },
         "established TCP streaming connection with remote peer"

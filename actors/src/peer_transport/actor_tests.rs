@@ -26,7 +26,8 @@ const fn id(number: u64) -> MemberId {
     MemberId::new(number)
 }
 
-/// The transport of member 1 in a cluster with member 2. Unknown peers expire after six seconds.
+/// Creates the PeerTransport of member 1, in a cluster of the members 1 and 2. The link to a caller
+/// outside the cluster is stopped after six idle seconds.
 fn transport() -> (PeerTransport, Registry) {
     let mailboxes = MailboxRegistry::default();
     let (raft, _) = mailboxes.mailbox("raft_inbound", 64);
@@ -68,7 +69,8 @@ fn linked_peers(transport: &PeerTransport) -> Vec<u64> {
     transport.links.keys().map(|peer| peer.get()).collect()
 }
 
-/// The distinct values of all metric labels that name a peer. They always include member 1.
+/// The distinct member ids that appear as peers in metric labels. The result always includes the
+/// local member 1, which has a series for itself.
 fn peer_labels(registry: &Registry) -> Vec<String> {
     let families = registry.gather();
     let metrics = families.iter().flat_map(|family| family.get_metric());

@@ -1,4 +1,5 @@
-//! Questions: requests to another member, such as a lease renewal, and the reasons why they fail.
+//! A *question* is a request to another member, such as a lease renewal. This module sends
+//! questions, and defines their errors.
 
 use castd_proto::castdpb::{Answer, Question, question};
 
@@ -20,8 +21,8 @@ pub(crate) async fn ask_peer(
     transport.try_ask(|reply| PeerMessage::Ask { to, question, token, reply }).await?
 }
 
-/// Why a question has failed. Outside of PeerTransport it becomes an [`Error`], through
-/// [`Self::into_error`].
+/// Why a request to another member has failed. [`Self::into_error`] converts it to the [`Error`]
+/// that code outside of PeerTransport sees.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
     /// There is no link or no connection to the peer, or the link's queue is full.
@@ -36,7 +37,7 @@ pub(crate) enum AskError {
     /// The connection could not be opened, or the request failed on it.
     #[error("the connection failed: {0}")]
     Connection(LinkError),
-    /// The lane dropped the question, because its connection or its link has ended.
+    /// The connection or the link to the peer ended while the question was waiting for its answer.
     #[error("the connection ended before the answer")]
     Interrupted,
     /// The answer could not be decoded, or does not fit the question.
@@ -55,15 +56,18 @@ impl AskError {
         Self::Malformed(reason.to_string())
     }
 
-    /// Keeps only the start of the text, which may be a whole error page of a proxy.
+    /// Creates a [`Self::UnknownPeerError`] from the first 200 characters of `text`. The text is
+    /// cut because it may be a whole error page from a proxy.
     pub(super) fn unknown_peer_error(text: &str) -> Self {
         Self::UnknownPeerError(format!("{text:.200}"))
     }
 
-    /// The error that other actors and clients see. This is the only conversion.
+    /// Converts this error to the error that other actors and clients see. All such conversions go
+    /// through this function.
     ///
-    /// [`Error`] has only etcd's errors. Whenever the peer may have handled the question and the
-    /// outcome is unknown, the result is [`Error::Timeout`], and the real cause is logged.
+    /// [`Error`] has only the errors that etcd returns, so most causes have no variant there. If
+    /// the peer may have handled the question but the outcome is unknown, the result is
+    /// [`Error::Timeout`], and the real cause is logged.
     pub(super) fn into_error(self) -> Error {
         match self {
             Self::NotSent => Error::NoLeader,

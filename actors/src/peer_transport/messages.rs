@@ -23,15 +23,18 @@ use crate::{ClusterId, MemberId, Term};
 /// Messages to PeerTransport.
 #[derive(Debug)]
 pub enum PeerMessage {
-    /// Raft messages to send, in order. Any of them may be lost. The state for a `MsgSnapshot`
-    /// is requested from Mvcc, and may be newer than the index in the message.
+    /// Raft messages to send, in order. Any of them may be lost. For a `MsgSnapshot`, the link gets
+    /// the snapshot's data from Mvcc, so the data may be newer than the index in the message.
     Send(Vec<Message>),
     /// The current and the removed members of the cluster.
     Members(Arc<ClusterState>),
-    /// A request to another member. There is always a reply, at the latest after
-    /// [`PeerSettings::ask_timeout`](super::PeerSettings); only a hash from etcd may take longer.
-    /// Without an answer, the reply is [`Error::NoLeader`] if the question was not sent, and
-    /// [`Error::Timeout`] if the member may have handled it.
+    /// Sends a request, such as a lease renewal, to another member.
+    ///
+    /// `reply` always gets a result, at the latest after
+    /// [`PeerSettings::ask_timeout`](super::PeerSettings). Only a hash request to a peer that runs
+    /// etcd may take longer. If the member does not answer, the result is [`Error::NoLeader`] if
+    /// the question was never sent, and [`Error::Timeout`] if the member may have handled the
+    /// question.
     Ask {
         /// Id of the member.
         to: MemberId,
@@ -47,11 +50,11 @@ pub enum PeerMessage {
     Notice(Notice),
     /// A peer has opened a stream of etcd's protocol, on which it receives raft messages.
     EtcdStream(EtcdStream),
-    /// An event of the incoming connections from a peer that runs castd.
+    /// Reports an event on the connections that a castd peer opens to this member.
     Caller(CallerMessage),
 }
 
-/// An event of the incoming connections from one peer.
+/// An event on the connections that one peer opens to this member, such as a new gRPC stream.
 #[derive(Debug)]
 pub struct CallerMessage {
     pub(super) peer: MemberId,
@@ -61,15 +64,20 @@ pub struct CallerMessage {
 /// The kind of event in a [`CallerMessage`].
 #[derive(Debug)]
 pub(super) enum CallerEvent {
+    /// The peer has opened a gRPC stream of raft messages to this member.
     Opened(CallerStream),
+    /// One of the peer's gRPC streams has ended.
     Closed,
-    /// A lane wants the peer to open a connection to this member. The reply is dropped if the peer
-    /// has no stream on which it can be asked.
+    /// A lane wants a callback: a connection that the peer opens to this member. The lane gets the
+    /// connection through this channel. The channel is closed instead if the peer has no open
+    /// stream on which the callback could be requested.
     CallbackWanted(oneshot::Sender<Box<dyn Socket>>),
+    /// The peer has opened this connection as a callback.
     CalledBack(Box<dyn Socket>),
 }
 
 impl CallerEvent {
+    /// Wraps this event in a message to PeerTransport that names the peer.
     pub(super) fn about(self, peer: MemberId) -> PeerMessage {
         PeerMessage::Caller(CallerMessage { peer, event: self })
     }
@@ -78,8 +86,10 @@ impl CallerEvent {
 /// A stream of raft messages from another member.
 #[derive(Debug)]
 pub(super) struct CallerStream {
-    /// Each message asks the peer for a callback. The channel closes when the stream ends.
+    /// Sending `()` asks the peer for a callback: a new connection to this member. The channel
+    /// closes when the stream ends.
     pub(super) requests: mpsc::Sender<()>,
+    /// Whether the peer accepts requests for callbacks on this stream.
     pub(super) calls_back: bool,
     pub(super) key_budget: Option<KeyBudget>,
 }
@@ -100,9 +110,9 @@ pub struct EtcdStream {
 /// The protocol of a lane's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// castd's protocol, over HTTP/2.
+    /// castd's protocol: gRPC over HTTP/2.
     Grpc,
-    /// etcd's protocol.
+    /// etcd's protocol, over HTTP/1.1.
     Http1,
 }
 
@@ -117,7 +127,8 @@ pub enum Notice {
         link_id: u64,
         /// The program that the member runs.
         program: Program,
-        /// True if this member opened the connection, and false if the peer called back.
+        /// True if this member opened the connection. False if the peer opened the connection at
+        /// this member's request (a callback).
         is_dialled: bool,
     },
     /// The urgent lane of a link could not connect.
@@ -126,8 +137,9 @@ pub enum Notice {
         peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
-        /// True if the connection was refused or reset. False if nothing answered, or if the peer
-        /// answered with a refusal.
+        /// True if the TCP connection was refused or reset, which suggests that the peer's process
+        /// has exited. False if the attempt timed out, or if the peer is running and rejected this
+        /// member's call.
         is_turned_away: bool,
     },
     /// The urgent lane of a link lost its connection.
@@ -150,17 +162,20 @@ pub enum Notice {
         /// The protocol of the new connection; `None` if the lane has disconnected.
         protocol: Option<Protocol>,
     },
-    /// The bulk lane got stuck, so that entries do not reach the peer; or the lane works again.
+    /// The bulk lane has become *stuck* (it is connected, but entries do not arrive), or has
+    /// recovered. A stuck lane takes its link down until the lane recovers or a new term begins.
     Stuck {
         /// The member that the link leads to.
         peer: MemberId,
         /// Tells the link apart from earlier links to the same member.
         link_id: u64,
-        /// The term in which the lane got stuck; `None` if it works again.
+        /// The term in which the lane got stuck; `None` if the lane has recovered.
         term: Option<Term>,
     },
-    /// The bulk lane cannot carry proposals, or the entries of an etcd peer. Unlike
-    /// [`Self::Stuck`], this takes the link down only long enough for an election.
+    /// The bulk lane has *stalled*: it is connected, but this member's proposals do not reach the
+    /// peer, or the entries of a peer that runs etcd do not reach this member. A stall takes the
+    /// link down only long enough for an election, whereas [`Self::Stuck`] can take the link down
+    /// for the rest of the term.
     Stalled {
         /// The member that the link leads to.
         peer: MemberId,
@@ -174,8 +189,9 @@ pub enum Notice {
         /// The reason.
         refusal: Refusal,
     },
-    /// A peer has sent a request to this member, so the peer is running. An unknown caller needs a
-    /// link too: it may have joined in an entry that this member has not applied yet.
+    /// A peer has sent a request to this member, so the peer is running. If the caller is not in
+    /// the list of members, PeerTransport starts a link to it, because this member may not yet have
+    /// applied the entry that added the caller.
     IncomingCall {
         /// Id of the caller.
         from: MemberId,
@@ -196,23 +212,27 @@ pub enum Notice {
 /// The reachability of the other members.
 #[derive(Clone, Debug, Default)]
 pub struct PeerStatus {
-    /// The connected members, and when they were connected.
+    /// The members that are reachable ("active"), each with the time at which it became active.
     pub active_since: BTreeMap<MemberId, Instant>,
-    /// The program (castd or etcd) that each peer ran when it was last connected. The programs may
-    /// decide what is proposed, but never how an entry is applied.
+    /// The program (castd or etcd) that each peer ran when it was last connected. Code may use this
+    /// map to decide what to propose. It must never use the map while applying an entry, because
+    /// all members must apply an entry in the same way.
     pub programs: BTreeMap<MemberId, Program>,
     /// The memory limit for keys that each peer announced when it last connected.
     pub key_budgets: BTreeMap<MemberId, KeyBudget>,
-    /// For each member whose link cannot carry entries, the last term whose messages are dropped.
+    /// The members whose links are down because entries do not get through, each with a term. Raft
+    /// messages to or from the member are dropped if they have that term or an older term.
     pub down_until_term: BTreeMap<MemberId, Term>,
     /// Whether a peer has reported that this member was removed from the cluster.
     pub removed: bool,
 }
 
 impl PeerStatus {
-    /// Whether a message to or from `peer` is dropped, because the link is down. Election messages
-    /// have a higher term, so they pass. In etcd's protocol only the receiver notices a stuck lane,
-    /// so incoming messages are dropped too.
+    /// Whether a message to or from `peer` must be dropped because the link to `peer` is down. The
+    /// messages of a new election are not dropped, because they have a higher term.
+    ///
+    /// Incoming messages are checked too if they use etcd's protocol. In that protocol only the
+    /// receiver notices that entries do not arrive, so the sender keeps sending heartbeats.
     pub(super) fn drops(&self, peer: MemberId, message: &Message) -> bool {
         self.down_until_term.get(&peer).is_some_and(|term| Term::new(message.term) <= *term)
     }

@@ -1,6 +1,6 @@
-//! PeerTransport's metrics, under etcd's names. Members and other peers with a link are labelled
-//! with their hexadecimal ids. All other callers share one label, because callers can claim any
-//! number of ids.
+//! PeerTransport's metrics, under etcd's names. A member, or any other peer with a link, is
+//! labelled with its hexadecimal id. All other callers share one label. Otherwise callers could
+//! create any number of time series by claiming new ids.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -16,7 +16,7 @@ use super::link::directions::Blocked;
 use crate::MemberId;
 use crate::framework::Published;
 
-/// The label of callers without a link.
+/// The label that is shared by all callers to which this member has no link.
 const UNKNOWN_CALLER: &str = "unknown";
 /// The labels of a link's lanes.
 const LANES: [&str; 3] = ["urgent", "bulk", "snapshot"];
@@ -36,7 +36,7 @@ pub struct PeerMetrics {
     latency: GaugeVec,
     snapshots_sent: SnapshotMetricVecs,
     snapshots_received: SnapshotMetricVecs,
-    /// Duration of receiving a snapshot until it is durable.
+    /// The time from the start of receiving a snapshot until the snapshot is durable.
     pub(super) snapshot_save_seconds: Histogram,
     dropped: IntCounterVec,
     appends_sent: IntCounter,
@@ -147,23 +147,23 @@ impl PeerMetrics {
     pub(super) fn link(&self, local_id: MemberId, remote_id: MemberId) -> LinkMetrics {
         let local = local_id.to_string();
         let remote = remote_id.to_string();
-        let pair = [local.as_str(), remote.as_str()];
-        let one = [remote.as_str()];
+        let local_and_remote = [local.as_str(), remote.as_str()];
+        let remote_only = [remote.as_str()];
         // Creates the counter at 0, so that a rate query shows the first failure.
-        self.receive_failures.with_label_values(&one);
+        self.receive_failures.with_label_values(&remote_only);
         let [urgent, bulk, snapshot] = LANES;
         let dropped = |lane| self.dropped.with_label_values(&[remote.as_str(), lane]);
         LinkMetrics {
-            active: self.active.with_label_values(&pair),
+            active: self.active.with_label_values(&local_and_remote),
             known: self.known(local_id, remote_id),
-            blocked_to_peer: self.one_way.with_label_values(&pair),
+            blocked_to_peer: self.one_way.with_label_values(&local_and_remote),
             blocked_from_peer: self.one_way.with_label_values(&[&remote, &local]),
-            disconnected: self.disconnected.with_label_values(&pair),
-            sent_bytes: self.sent_bytes.with_label_values(&one),
+            disconnected: self.disconnected.with_label_values(&local_and_remote),
+            sent_bytes: self.sent_bytes.with_label_values(&remote_only),
             appends_sent: self.appends_sent.clone(),
-            send_failures: self.send_failures.with_label_values(&one),
-            round_trip: self.round_trip.with_label_values(&one),
-            latency: self.latency.with_label_values(&one),
+            send_failures: self.send_failures.with_label_values(&remote_only),
+            round_trip: self.round_trip.with_label_values(&remote_only),
+            latency: self.latency.with_label_values(&remote_only),
             snapshots: self.snapshots_sent.with_label(&remote),
             dropped_urgent: dropped(urgent),
             dropped_bulk: dropped(bulk),
@@ -171,30 +171,31 @@ impl PeerMetrics {
         }
     }
 
-    /// The gauge that is 1 if `remote` is in the list of members of `local`. A member lists itself
-    /// too.
+    /// Returns the gauge that is 1 while the member `local` has `remote` in its list of members.
+    /// The two ids may be equal, because a member lists itself too.
     pub(super) fn known(&self, local: MemberId, remote: MemberId) -> IntGauge {
         self.known.with_label_values(&[local.to_string(), remote.to_string()])
     }
 
-    /// Removes the metrics of the link from `local` to `remote`, and of the peer's calls.
+    /// Removes all metrics about the peer `remote`: the metrics of the link from `local` to that
+    /// peer, and the metrics of the peer's incoming calls.
     pub(super) fn remove_peer(&self, local: MemberId, remote: MemberId) {
         let local = local.to_string();
         let remote = remote.to_string();
-        let pair = [local.as_str(), remote.as_str()];
-        let one = [remote.as_str()];
-        // Fails for metrics that were never used.
-        let _ = self.active.remove_label_values(&pair);
-        let _ = self.known.remove_label_values(&pair);
-        let _ = self.one_way.remove_label_values(&pair);
+        let local_and_remote = [local.as_str(), remote.as_str()];
+        let remote_only = [remote.as_str()];
+        // Errors are ignored: a removal fails only if that time series was never created.
+        let _ = self.active.remove_label_values(&local_and_remote);
+        let _ = self.known.remove_label_values(&local_and_remote);
+        let _ = self.one_way.remove_label_values(&local_and_remote);
         let _ = self.one_way.remove_label_values(&[&remote, &local]);
-        let _ = self.disconnected.remove_label_values(&pair);
-        let _ = self.sent_bytes.remove_label_values(&one);
-        let _ = self.received_bytes.remove_label_values(&one);
-        let _ = self.send_failures.remove_label_values(&one);
-        let _ = self.receive_failures.remove_label_values(&one);
-        let _ = self.round_trip.remove_label_values(&one);
-        let _ = self.latency.remove_label_values(&one);
+        let _ = self.disconnected.remove_label_values(&local_and_remote);
+        let _ = self.sent_bytes.remove_label_values(&remote_only);
+        let _ = self.received_bytes.remove_label_values(&remote_only);
+        let _ = self.send_failures.remove_label_values(&remote_only);
+        let _ = self.receive_failures.remove_label_values(&remote_only);
+        let _ = self.round_trip.remove_label_values(&remote_only);
+        let _ = self.latency.remove_label_values(&remote_only);
         self.snapshots_sent.remove(&remote);
         self.snapshots_received.remove(&remote);
         for lane in LANES {
@@ -249,8 +250,9 @@ pub(super) struct LinkMetrics {
 }
 
 impl LinkMetrics {
-    /// Records a round-trip time, and stores it in `previous`. The latency gauge gets the lower of
-    /// the last two times, because a single slow round trip may only mean that a member paused.
+    /// Records the round-trip time `took`, and stores it in `previous` for the next call. The
+    /// latency gauge is set to the lower of the last two times, because a single slow round trip
+    /// may only mean that a member was paused briefly.
     pub(super) fn observe_round_trip(&self, took: Duration, previous: &mut Duration) {
         self.round_trip.observe(took.as_secs_f64());
         self.latency.set(took.min(*previous).as_secs_f64());
@@ -272,8 +274,9 @@ pub(super) struct CallerMetrics {
     pub(super) snapshots: SnapshotMetrics,
 }
 
-/// A counter for one caller. It switches to the caller's own label when the caller becomes known: a
-/// peer may call before this member has received the list of members.
+/// A counter for one calling peer. A peer may call before this member has received the list of
+/// members. So the counter uses the shared label `unknown` at first, and switches to the peer's id
+/// once the peer is known.
 #[derive(Clone, Debug)]
 pub(super) struct CallerCounter {
     from: MemberId,
@@ -336,7 +339,7 @@ impl SnapshotMetricVecs {
     }
 
     fn remove(&self, member: &str) {
-        // Fails for metrics that were never used.
+        // Errors are ignored: a removal fails only if that time series was never created.
         let _ = self.success.remove_label_values(&[member]);
         let _ = self.failures.remove_label_values(&[member]);
         let _ = self.inflight.remove_label_values(&[member]);
@@ -354,14 +357,16 @@ pub(super) struct SnapshotMetrics {
 }
 
 impl SnapshotMetrics {
-    /// Starts a transfer. It counts as failed unless [`SnapshotGuard::arrived`] is called.
+    /// Counts a snapshot transfer as in flight until the returned guard is dropped. The transfer
+    /// counts as failed unless [`SnapshotGuard::arrived`] is called.
     pub(super) fn begin(&self) -> SnapshotGuard {
         self.inflight.inc();
         SnapshotGuard { metrics: self.clone(), since: Instant::now(), has_arrived: false }
     }
 }
 
-/// Tracks a snapshot transfer.
+/// Represents a snapshot transfer in flight. Dropping it records the transfer's success or failure
+/// in the metrics.
 #[derive(Debug)]
 pub(super) struct SnapshotGuard {
     metrics: SnapshotMetrics,
@@ -370,6 +375,7 @@ pub(super) struct SnapshotGuard {
 }
 
 impl SnapshotGuard {
+    /// Ends the transfer, and counts it as successful.
     pub(super) fn arrived(mut self) {
         self.has_arrived = true;
     }
@@ -387,6 +393,7 @@ impl Drop for SnapshotGuard {
     }
 }
 
+/// Registers the collector, and returns it.
 fn registered<C: Collector + Clone + 'static>(
     registry: &Registry,
     collector: C,

@@ -1,30 +1,35 @@
 //! PeerTransport: sends messages to the other members and receives theirs.
 //!
-//! Owns the links. The [actor](PeerTransport) passes each raft message to the *link* of its
-//! receiver. A link is an actor with three *lanes*. Each lane has its own bounded queue and its own
-//! connection, so that large messages never delay urgent messages:
+//! Owns one *link* to each other member. The [actor](PeerTransport) passes each raft message to the
+//! link that leads to the message's receiver. A link is an actor with three *lanes*. Each lane has
+//! its own bounded queue and its own connection, so that large messages never delay urgent
+//! messages:
 //!
 //! - the urgent lane: heartbeats, elections and read indexes;
 //! - the bulk lane: entries, their acknowledgements, and proposals;
 //! - the snapshot lane.
 //!
-//! The messages that wait in a lane are sent as one batch, a *parcel*. A message is dropped and
-//! counted when its queue is full or its lane stays down, and raft is told that the member is
-//! unreachable. Raft retransmits; the transport never does.
+//! The messages that wait in a lane are sent as one batch, a *parcel*. If a message's queue is
+//! full, or its lane stays disconnected, the message is dropped and counted in a metric, and raft
+//! is told that the member is unreachable. Raft retransmits; the transport never does.
 //!
 //! Receives raft messages from RaftNode, and the list of members from ApplyLoop. Any actor can send
-//! it a *question*: a request to another member, such as a lease renewal. Sends the messages of
-//! other members to RaftNode. They arrive through [`PeerService`], the gRPC service that members
-//! call, and a slow RaftNode blocks their senders. Publishes in [`PeerStatus`] which members are
-//! reachable; the core in `reachability` decides that.
+//! PeerTransport a *question*: a request to another member, such as a lease renewal.
 //!
-//! All lanes connect by the same rules (`connect`): with gRPC on a connection that this member
-//! dials, with gRPC on a connection that the peer opens, or with etcd's protocol (`rafthttp`). So
-//! it suffices if one of two members can dial the other. A peer that runs etcd supports only etcd's
-//! protocol. A link that cannot carry entries counts as down, and drops heartbeats too (`link`).
+//! Sends the raft messages of other members to RaftNode. These messages arrive through
+//! [`PeerService`], the gRPC service that members call. If RaftNode is slow, the sending members
+//! are blocked. Publishes in [`PeerStatus`] which members are reachable, as decided by the module
+//! `reachability`.
 //!
-//! A caller that this member does not know also gets a link for a while (`unknown_peers`): it may
-//! have joined the cluster meanwhile, and may be the leader.
+//! All lanes connect by the same rules (see `connect`). A lane uses gRPC on a connection that this
+//! member dials, gRPC on a connection that the peer opens (a *callback*), or etcd's protocol (see
+//! `rafthttp`). So two members can communicate even if only one of them can dial the other. A peer
+//! that runs etcd supports only etcd's protocol. A link that cannot carry entries counts as *down*,
+//! and drops heartbeats too (see `link`).
+//!
+//! A caller that is not in this member's list of members also gets a link for a while (see
+//! `unknown_peers`). Such a caller may have joined the cluster recently, and may even be the
+//! leader.
 //!
 //! Never changes the membership, and stores nothing. A link that fails is restarted. If the actor
 //! panics, all links are restarted.

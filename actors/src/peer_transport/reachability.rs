@@ -1,8 +1,9 @@
-//! The core of PeerTransport: decides which peers are reachable. It has no I/O and no clock.
+//! Decides which peers are reachable. This is the core of PeerTransport: it does no I/O and reads
+//! no clock.
 //!
 //! The actor reports the events of its links, and then carries out the resulting [`Effect`]s.
 //!
-//! | a peer is | when |
+//! | state of a peer | meaning |
 //! |---|---|
 //! | active | heartbeats can reach it, and its link is not down |
 //! | behind a link that is down | entries cannot reach it; see [`super::link::lane_states`] |
@@ -29,9 +30,10 @@ const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path 
 pub(super) enum Effect {
     /// Publish [`Reachability::status`].
     PublishStatus,
-    /// Publish the term of a new leader to the lanes.
+    /// A new leader was elected in this term. Publish the term to the lanes.
     PublishTerm(Term),
-    /// The peer has become active, or now runs another program.
+    /// The peer has become active, or now runs a different program (castd, or another etcd
+    /// release).
     Active { peer: MemberId, program: Program },
     /// The peer is no longer active.
     Inactive { peer: MemberId, reason: String },
@@ -39,7 +41,8 @@ pub(super) enum Effect {
     Gone { peer: MemberId, runs_etcd: bool },
     /// Connections can be opened in one direction only.
     OneWay { peer: MemberId, blocked: Blocked },
-    /// The link is no longer one-way: both directions work, or the blocked direction is unknown.
+    /// The link is no longer one-way. If `works_both_ways` is false, the link has not recovered; it
+    /// is only no longer known which direction is blocked.
     OneWayEnded { peer: MemberId, works_both_ways: bool },
 }
 
@@ -48,7 +51,8 @@ pub(super) enum Effect {
 pub(super) struct OpenStreams {
     /// Whether the peer has an open gRPC stream.
     pub(super) has_grpc: bool,
-    /// The peer's program, if the peer has an open stream of etcd's protocol.
+    /// The program (castd or etcd) that the peer runs, if the peer has an open stream of etcd's
+    /// protocol; otherwise `None`.
     pub(super) etcd_protocol: Option<Program>,
 }
 
@@ -61,13 +65,15 @@ impl OpenStreams {
 /// The connections of one link.
 #[derive(Debug)]
 struct LinkState {
-    /// The peer's program, while there is a connection for heartbeats.
+    /// The program (castd or etcd) that the peer runs. `None` while no connection can carry
+    /// heartbeats to the peer.
     connected_to: Option<Program>,
     lanes: LaneStates,
     directions: Directions,
 }
 
-/// The core; see the [module](self). It ignores events about a peer without a link.
+/// Decides which peers are reachable; see the [module](self). Events about a peer without a link
+/// are ignored.
 #[derive(Debug)]
 pub(super) struct Reachability {
     /// See [`PeerSettings::lane_timeout`](super::PeerSettings::lane_timeout).
@@ -99,11 +105,12 @@ impl Reachability {
         std::mem::take(&mut self.effects)
     }
 
-    /// Whether a raft message must be dropped instead of queued. `uses_etcd_stream` is whether a
-    /// stream of etcd's protocol would carry the message.
+    /// Whether an outgoing raft message must be dropped instead of queued. `uses_etcd_stream` is
+    /// true if the message would be sent on a stream of etcd's protocol that the peer has opened.
     pub(super) fn drops(&self, message: &Message, uses_etcd_stream: bool) -> bool {
         let peer = MemberId::new(message.to);
-        // Entries do not wait for a connection. Raft must learn of the loss, and then retransmits.
+        // Entries for an unreachable peer are dropped instead of queued until it reconnects. Raft
+        // is then told of the loss, and sends the entries again later.
         let is_append = message.msg_type() == MessageType::MsgAppend;
         if is_append && !uses_etcd_stream && self.is_unreachable(peer) {
             return true;
@@ -117,8 +124,9 @@ impl Reachability {
         link.directions.dialling.has_failed() && !self.status.active_since.contains_key(&peer)
     }
 
-    /// Whether a lane's messages use the peer's open stream of etcd's protocol, instead of the
-    /// lane's own connection. `opened_by` is the program that opened the stream.
+    /// Whether a lane's messages should be sent on the stream of etcd's protocol that the peer has
+    /// opened, instead of on the lane's own connection. `opened_by` is the program (castd or etcd)
+    /// that opened the stream. A stream that etcd has opened is always used.
     pub(super) fn prefers_etcd_stream(
         &self,
         peer: MemberId,
@@ -131,7 +139,8 @@ impl Reachability {
         let Some(link) = self.links.get(&peer) else { return false };
         match link.lanes.protocol(lane) {
             Some(protocol) => protocol == Protocol::Http1,
-            // A castd peer also opens streams in connection attempts that it then cancels.
+            // The lane has no connection. The stream may belong to a connection attempt that the
+            // castd peer is about to cancel, so use the stream only if the peer cannot be dialled.
             None => link.directions.relies_on_streams,
         }
     }
@@ -160,7 +169,8 @@ impl Reachability {
         self.effects.clear();
     }
 
-    /// Learns of a new leader from the messages that only a leader and its followers send.
+    /// Detects a new leader from the terms of raft's outgoing messages. Only appends, heartbeats
+    /// and heartbeat responses count, because they are sent only in a term that has a leader.
     pub(super) fn observe_term(&mut self, messages: &[Message], now: Instant) {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgHeartbeatResponse};
         let mut term = self.term;
@@ -176,7 +186,8 @@ impl Reachability {
         }
     }
 
-    /// Records that the urgent lane has connected. `is_dialled` is false if the peer called back.
+    /// Records that the urgent lane has connected. `is_dialled` is true if this member opened the
+    /// connection, and false if the peer opened it as a callback.
     pub(super) fn connected(
         &mut self,
         peer: MemberId,
@@ -203,18 +214,21 @@ impl Reachability {
         self.clear_connection(peer, reason);
     }
 
-    /// Records that the urgent lane could not connect. [`Self::update_peer`] must follow.
+    /// Records that the urgent lane could not connect. Must be followed by a call of
+    /// [`Self::update_peer`].
     pub(super) fn dial_failed(&mut self, peer: MemberId, is_turned_away: bool) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.directions.dialling =
             if is_turned_away { Dialling::TurnedAway } else { Dialling::Unanswered };
     }
 
-    /// Records a request from the peer. [`Self::update_peer`] must follow.
+    /// Records that the peer has sent a request. Must be followed by a call of
+    /// [`Self::update_peer`].
     pub(super) fn called(&mut self, peer: MemberId) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.directions.has_called = true;
-        // The peer is running, so it does not count as gone before the next attempt has failed.
+        // The request proves that the peer is running. Forget that the last connection was refused,
+        // so that the peer counts as gone only if another attempt is refused.
         if link.directions.dialling == Dialling::TurnedAway {
             link.directions.dialling = Dialling::Unanswered;
         }
@@ -223,7 +237,8 @@ impl Reachability {
     /// Records that the peer has opened a stream of etcd's protocol.
     pub(super) fn etcd_stream_opened(&mut self, peer: MemberId, program: Program, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
-        // A peer that now runs etcd cannot confirm that a stuck lane works again.
+        // If the peer has switched to etcd, clear the stuck state. Only a castd peer can answer the
+        // test that would otherwise clear it.
         if program != Program::Castd && link.lanes.stuck_in_term.is_some() {
             link.lanes.stuck_in_term = None;
             self.update_down_links(now);
@@ -243,7 +258,8 @@ impl Reachability {
         self.update_down_links(now);
     }
 
-    /// Records the term in which the bulk lane got stuck; `None` if the lane works again.
+    /// Records the term in which the bulk lane got stuck, meaning that its entries stopped
+    /// arriving. `None` means that the lane has recovered.
     pub(super) fn set_stuck(&mut self, peer: MemberId, term: Option<Term>, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.lanes.stuck_in_term = term;
@@ -251,7 +267,8 @@ impl Reachability {
         self.update_down_links(now);
     }
 
-    /// Records a stall of the bulk lane, which takes the link down for `lane_timeout`.
+    /// Records that the bulk lane has stalled: proposals, or the entries of an etcd peer, stopped
+    /// arriving. A stall takes the link down only for `lane_timeout`.
     pub(super) fn stalled(&mut self, peer: MemberId, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.lanes.last_stall = Some(LastStall { term: self.term, at: now });
@@ -266,8 +283,9 @@ impl Reachability {
         }
     }
 
-    /// Records the key budget that a peer has announced. A budget is kept while its peer has a link
-    /// or an open gRPC stream, even if the peer is inactive.
+    /// Records the memory limit for keys (the key budget) that a peer has announced. If the budget
+    /// has changed, also forgets the budgets of peers that have neither a link nor an open gRPC
+    /// stream. The budget of a peer that is merely inactive is kept.
     pub(super) fn set_key_budget(
         &mut self,
         peer: MemberId,
@@ -286,22 +304,26 @@ impl Reachability {
         self.effects.push(Effect::PublishStatus);
     }
 
-    /// Decides whether a peer that cannot be dialled is active through its streams of etcd's
-    /// protocol, or is gone. The cases are in [`super::link::directions`].
+    /// Updates the state of a peer that this member may be unable to dial. Such a peer is still
+    /// active if it has opened a stream of etcd's protocol. It is reported as gone if it refuses
+    /// connections and has no connection to this member. [`super::link::directions`] lists all
+    /// cases.
     pub(super) fn update_peer(&mut self, peer: MemberId, streams: OpenStreams, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let directions = &mut link.directions;
-        let relied_on_streams = directions.relies_on_streams;
+        let relied_on_streams_before = directions.relies_on_streams;
         let relies_on_streams = directions.dialling.has_failed()
             && streams.etcd_protocol.is_some()
             && directions.has_called;
         directions.relies_on_streams = relies_on_streams;
         directions.is_one_way |= relies_on_streams;
+        // On a one-way link, refused connections are normal, and do not mean that the peer has
+        // exited.
         let is_refusing = directions.dialling == Dialling::TurnedAway && !directions.is_one_way;
 
         if relies_on_streams && let Some(program) = streams.etcd_protocol {
             self.set_connection(peer, program, now);
-        } else if relied_on_streams {
+        } else if relied_on_streams_before {
             self.clear_connection(peer, "the peer closed the stream");
         }
 
@@ -311,8 +333,8 @@ impl Reachability {
         }
     }
 
-    /// Marks the links that carry no entries as down, and all other links as up. The rules are in
-    /// [`super::link::lane_states`].
+    /// Marks the links on which entries do not get through as down, and all other links as up. The
+    /// rules are in [`super::link::lane_states`].
     pub(super) fn update_down_links(&mut self, now: Instant) {
         let mut down_until_term = BTreeMap::new();
         for (peer, link) in &self.links {
@@ -324,6 +346,7 @@ impl Reachability {
             return;
         }
         self.status.down_until_term = down_until_term;
+        // Activate or deactivate each connected peer according to its link's new state.
         let peers: Vec<MemberId> = self.links.keys().copied().collect();
         for peer in peers {
             if let Some(program) = self.links[&peer].connected_to {
@@ -346,7 +369,8 @@ impl Reachability {
         }
     }
 
-    /// Records a connection for heartbeats. The peer is active unless its link is down.
+    /// Records that a connection can carry heartbeats to the peer. The peer becomes active, unless
+    /// its link is down because entries do not get through.
     fn set_connection(&mut self, peer: MemberId, program: Program, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.connected_to = Some(program);

@@ -8,7 +8,7 @@ const NO_STREAMS: OpenStreams = OpenStreams { has_grpc: false, etcd_protocol: No
 const ACTIVE: Effect = Effect::Active { peer: PEER, program: Program::Castd };
 const GONE: Effect = Effect::Gone { peer: PEER, runs_etcd: false };
 
-/// A core in term 3, whose only peer is active.
+/// Returns a [`Reachability`] in term 3 with one peer, which is active.
 fn with_active_peer(is_dialled: bool, now: Instant) -> Reachability {
     let mut core = Reachability::new(LANE_TIMEOUT);
     core.add_link(PEER, now);

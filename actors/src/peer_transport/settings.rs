@@ -14,8 +14,9 @@ use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
 use crate::{EtcdVersion, LogIndex};
 
-/// Maximum size of a message, as in etcd. It must exceed the largest entry that any member accepts
-/// from its clients, plus the rest of the message that carries the entry.
+/// Maximum size of a message between members; the same limit as in etcd. The limit must leave room
+/// for the largest entry that any member accepts from its clients, plus the other fields of the
+/// raft message that carries the entry.
 pub(super) const FRAME_BYTES_MAX: usize = crate::etcd::MESSAGE_BYTES_MAX as usize;
 
 /// etcd closes a connection to a peer after this time without progress.
@@ -26,11 +27,12 @@ pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct PeerSettings {
     /// The ids of this member and its cluster.
     pub identity: Identity,
-    /// This member's version, as `3.7.0`.
+    /// This member's version, for example `3.7.0`.
     pub version: String,
-    /// The highest cluster version that this member supports, as `3.7.0`.
+    /// The highest cluster version that this member supports, for example `3.7.0`.
     pub cluster_version: String,
-    /// Raft's tick. An unreachable member is reported at most once per tick.
+    /// The duration of a raft tick. Raft is told at most once per tick that a member is
+    /// unreachable.
     pub tick: Duration,
     /// Timeout of a DNS lookup, and of opening a TCP connection. The TLS handshake and the first
     /// response may take `keepalive_timeout`. After a timeout, further attempts get longer
@@ -48,10 +50,11 @@ pub struct PeerSettings {
     pub ask_timeout: Duration,
     /// Interval at which the round-trip time is measured.
     pub probe_interval: Duration,
-    /// Rate limit for all outgoing snapshots together, while they delay commits.
+    /// The lowest rate limit for all outgoing snapshots together. It applies while sending
+    /// snapshots slows down commits.
     pub snapshot_bytes_per_second: u64,
-    /// While snapshots do not delay commits, the rate limit rises up to this multiple of
-    /// `snapshot_bytes_per_second`.
+    /// While snapshots do not delay commits, their rate limit may rise to
+    /// `snapshot_bytes_per_second` times this number.
     pub snapshot_speedup_max: u64,
     /// A snapshot is aborted when it made no progress for this long.
     pub snapshot_stall: Duration,
@@ -59,17 +62,19 @@ pub struct PeerSettings {
     pub block_files: Option<Arc<BlockFiles>>,
     /// Connects to the members.
     pub dialer: Dialer,
-    /// This member's configured peer URLs. After the member has moved, they differ from its URLs in
-    /// the membership.
+    /// The peer URLs in this member's configuration. If the member has moved to another address,
+    /// they differ from the URLs that the cluster's membership records for the member.
     pub advertised_urls: Vec<String>,
     /// This member's `--max-learners`.
     pub max_learners: u32,
-    /// This member's memory limit for keys. The member announces the limit in its calls, so that
-    /// the replicated data does not exceed it.
+    /// This member's memory limit for keys. The member announces the limit in its calls to peers,
+    /// so that the cluster does not replicate more data than this member can hold.
     pub key_budget: Option<KeyBudget>,
-    /// The memory that the queues of entries to all learners share equally.
+    /// The memory budget for entries that are queued for sending to learners. All learners share
+    /// the budget equally.
     pub learner_queues_bytes: usize,
-    /// Whether castd bootstrapped the cluster, and this member's log begins with that bootstrap.
+    /// Whether this member's log begins with castd's bootstrap of a new cluster. If so, an initial
+    /// member that runs etcd is refused, because etcd bootstraps a different log.
     pub has_founding_log: bool,
     /// Limits of links to etcd.
     pub etcd: EtcdLimits,
@@ -87,13 +92,14 @@ pub struct BackoffLimits {
 /// Limits of links to members that run etcd.
 #[derive(Clone, Debug)]
 pub struct EtcdLimits {
-    /// A stream from etcd is closed when nothing arrives for this long. If the stream carries
-    /// entries, its lane then counts as stuck.
+    /// A stream from etcd is closed when nothing arrives for this long. A stream of entries that is
+    /// silent for this long also means that the bulk lane no longer gets entries through.
     pub read_timeout: Duration,
-    /// A stream or a post to etcd is closed when it makes no progress for this long.
+    /// An outgoing stream or a POST request to etcd is aborted when it makes no progress for this
+    /// long.
     pub write_timeout: Duration,
-    /// Number of concurrent requests to one member for which file descriptors are reserved. Each
-    /// request takes a connection.
+    /// Number of file descriptors that are reserved for requests to one member. Each concurrent
+    /// request needs its own connection, and so its own descriptor.
     pub requests_max: usize,
     /// The file descriptors that clients may use. Requests beyond `requests_max` borrow descriptors
     /// from this pool.
@@ -112,8 +118,9 @@ impl Default for EtcdLimits {
 }
 
 impl PeerSettings {
-    /// The answer to a peer that asks for this member's versions. `held` is a lower version to
-    /// report instead of the real one; see `MonitorStatus::held_version`.
+    /// Builds the answer for a peer that asks for this member's versions and applied index. If
+    /// `held` is set, it is reported as this member's version. It is lower than the real version,
+    /// so that the leader does not raise the cluster version; see `MonitorStatus::held_version`.
     pub fn info(&self, held: Option<EtcdVersion>, applied_index: LogIndex) -> Answer {
         let version = held.map_or_else(|| self.version.clone(), |held| held.to_string());
         let cluster_version = self.cluster_version.clone();
@@ -121,7 +128,8 @@ impl PeerSettings {
         Answer { answer: Some(answer::Answer::Info(info)) }
     }
 
-    /// The defaults for this tick (the heartbeat interval) and election timeout.
+    /// Creates the default settings. `tick` is the heartbeat interval, and `election` is the
+    /// election timeout.
     pub fn new(identity: Identity, version: &str, tick: Duration, election: Duration) -> Self {
         Self {
             identity,
@@ -151,7 +159,7 @@ impl PeerSettings {
         }
     }
 
-    /// The usual timeouts of an attempt to connect.
+    /// The timeouts of a normal connection attempt. A retry after a timeout gets longer timeouts.
     pub(super) fn timeouts(&self) -> Timeouts {
         let answer = self.connect_timeout.max(self.keepalive_timeout);
         Timeouts { answer, ..Timeouts::all(self.connect_timeout) }
@@ -162,8 +170,10 @@ impl PeerSettings {
         self.dialer.open_http(url, self.timeouts()).await
     }
 
-    /// How long the bulk lane may be without a connection before its link is down, and how long a
-    /// stalled link stays down. The time suffices for an election.
+    /// A duration that is long enough for an election. It has two uses:
+    ///
+    /// - A link is marked as down when its bulk lane has had no connection for this long.
+    /// - A link stays down for this long after a stall of its bulk lane; see `link::lane_states`.
     pub(super) fn lane_timeout(&self) -> Duration {
         self.keepalive_timeout.max(2 * self.election_timeout)
     }

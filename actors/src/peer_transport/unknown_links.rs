@@ -8,8 +8,8 @@ use super::actor::PeerTransport;
 use crate::MemberId;
 
 impl PeerTransport {
-    /// Starts a link to a caller that is not in the list of members. This member may be behind, and
-    /// the caller may be the leader, which needs this member's responses.
+    /// Starts a link to a caller that is not in this member's list of members. The list may be
+    /// outdated, and the caller may be the leader, which needs this member's responses.
     pub(super) fn link_unknown_peer(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         let Some(cluster) = &self.cluster else { return };
         if cluster.removed.contains(&from) || urls.is_empty() {
@@ -18,14 +18,15 @@ impl PeerTransport {
         if let Some(evicted) = self.unknown_peers.insert(from, now) {
             self.remove_unknown_peer(evicted, "too many unknown peers");
         }
-        // The new URLs replace the URLs of an earlier link.
+        // Forget any URLs that were saved from an earlier link to this peer. `urls` replaces them.
         let _ = self.unknown_peers.take_urls(from);
         self.start_link(from, urls);
         self.update_known_callers();
     }
 
-    /// Keeps or restarts the link to an unknown peer that raft sends to. Waiting for the peer's
-    /// next call would not work: a peer with an open stream does not call again.
+    /// Must be called when raft sends a message to `to`. If `to` is an unknown peer, keeps its link
+    /// from expiring, or restarts its expired link with the saved URLs. The restart cannot wait for
+    /// the peer's next call, because a peer that still has an open stream makes no new call.
     pub(super) fn keep_unknown_peer(&mut self, to: MemberId, now: Instant) {
         if self.unknown_peers.contains(to) {
             self.unknown_peers.touch(to, now);
@@ -36,7 +37,8 @@ impl PeerTransport {
         }
     }
 
-    /// If the caller is an unknown peer with a link, keeps the link and updates its URLs.
+    /// If the caller is an unknown peer with a link, keeps the link from expiring, and updates the
+    /// link's URLs.
     pub(super) fn refresh_unknown_peer(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         if !self.unknown_peers.contains(from) {
             return;
@@ -61,8 +63,9 @@ impl PeerTransport {
         }
     }
 
-    /// Removes the link to an unknown peer. Its metrics are removed too, because callers can claim
-    /// any number of ids.
+    /// Removes the link to an unknown peer, and saves the link's URLs. The peer's metrics are
+    /// removed too. Otherwise the metrics could grow without limit, because callers can claim any
+    /// number of ids.
     fn remove_unknown_peer(&mut self, id: MemberId, reason: &str) {
         if let Some(link) = self.links.get(&id) {
             self.unknown_peers.keep_urls(id, link.urls.clone());

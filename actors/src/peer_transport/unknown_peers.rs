@@ -1,9 +1,11 @@
 //! Tracks unknown peers: callers that are not in this member's list of members.
 //!
-//! If this member is behind, such a caller may be a leader that has joined meanwhile. But any
-//! process that knows the cluster id can call. So an unknown peer has a link only while it calls,
-//! or while raft sends messages to it. Its URLs are kept after its link has stopped, because a
-//! caller with an open stream does not call again.
+//! If this member's list is outdated, such a caller may be a leader that has joined recently, so
+//! the caller needs a link. But any process that knows the cluster id can call. So an unknown peer
+//! keeps its link only while it keeps calling, or while raft sends messages to it.
+//!
+//! The peer's URLs are saved when its link stops. They are needed to restart the link, because a
+//! peer that still has an open stream makes no new call that would announce them again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -49,7 +51,8 @@ impl UnknownPeers {
         evicted
     }
 
-    /// Records a message from or to the peer, if it has a link.
+    /// If the peer has a link, resets the peer's idle time. Called for each message from or to the
+    /// peer.
     pub(super) fn touch(&mut self, id: MemberId, now: Instant) {
         if let Some(last_active) = self.last_active.get_mut(&id) {
             *last_active = now;
@@ -76,7 +79,7 @@ impl UnknownPeers {
         self.removed.remove(at).map(|(_, urls)| urls)
     }
 
-    /// Removes the peers that are no longer unknown.
+    /// Keeps only the peers for which `is_unknown` returns true.
     pub(super) fn retain(&mut self, is_unknown: impl Fn(MemberId) -> bool) {
         self.last_active.retain(|id, _| is_unknown(*id));
     }

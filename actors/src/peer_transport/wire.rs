@@ -1,5 +1,5 @@
-//! The metadata of calls between members, the reasons to refuse a call, and how errors travel in
-//! answers.
+//! The metadata of calls between members, the reasons to refuse a call, and the encoding of errors
+//! in answers.
 
 use castd_proto::castdpb::answer;
 use castd_proto::castdpb::{Answer, Question};
@@ -23,8 +23,8 @@ const FROM: &str = "castd-from";
 const TO: &str = "castd-to";
 const VERSION: &str = "castd-version";
 const PEER_URLS: &str = "castd-peer-urls";
-/// The header with the two sizes of a [`KeyBudget`], separated by a comma. Earlier releases neither
-/// set nor read this header.
+/// The header that carries a [`KeyBudget`], as `<used_bytes>,<deleting_bytes>`. Earlier releases of
+/// castd neither set nor read this header.
 const KEY_BUDGET: &str = "castd-key-budget";
 const STREAM: &str = "castd-stream";
 
@@ -35,21 +35,23 @@ pub(super) const CALLBACK_HEADERS: [(HeaderName, HeaderValue); 2] = [
     (UPGRADE, HeaderValue::from_static("castd-callback")),
 ];
 
-// The HTTP/1.1 paths for the calls of the gRPC service. They are below `/raft`, because a proxy may
-// pass only etcd's paths.
+// The HTTP/1.1 paths that replace the gRPC calls when HTTP/2 does not get through. They start with
+// `/raft`, because a proxy may forward only the paths that etcd uses.
 pub(super) const PARCEL_PATH: &str = "/raft/castd/parcel";
 pub(super) const SNAPSHOT_PATH: &str = "/raft/castd/snapshot";
 /// The HTTP/1.1 path for questions between castd members. A caller keeps many connections open for
 /// this path, as it does for etcd's `/leases`.
 pub const ASK_PATH: &str = "/raft/castd/ask";
 
-/// The extra responses that the caller wants on its stream, beside the answers to probes.
+/// Selects the extra responses that a caller wants on its stream of raft messages. Without an
+/// option, the called member only echoes the caller's probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamOption {
-    /// Periodic keep-alive responses. The caller's own pings are too slow, because they queue
-    /// behind its entries.
+    /// The caller wants periodic keep-alive responses. The caller cannot rely on its own HTTP/2
+    /// pings, because the pings queue behind the entries that it sends.
     Bulk,
-    /// Requests to open another connection, on which the called member can send.
+    /// The caller accepts requests for callbacks. On such a request, the caller opens another
+    /// connection, on which the called member can send.
     CallsBack,
 }
 
@@ -61,7 +63,7 @@ impl StreamOption {
         }
     }
 
-    /// Reads the option from a call's metadata. Earlier releases set no option.
+    /// Reads the option from a call's metadata. Earlier releases of castd set no option.
     pub(super) fn of(metadata: &MetadataMap) -> Option<Self> {
         let name = metadata.get(STREAM)?;
         [Self::Bulk, Self::CallsBack].into_iter().find(|option| name == option.name())
@@ -90,8 +92,8 @@ pub enum Refusal {
     /// The call has no member ID.
     #[error("missing member ID")]
     MissingMemberId,
-    /// The caller runs etcd, and has bootstrapped its own log for a cluster that castd
-    /// bootstrapped.
+    /// The initial members mix the two programs: castd has bootstrapped this cluster's log, while
+    /// the caller runs etcd and has bootstrapped a different log.
     #[error(
         "etcd and castd cannot found a cluster together: start all first members with one program"
     )]
@@ -108,12 +110,12 @@ impl Refusal {
         Self::MixedFounders,
     ];
 
-    /// The status that the caller gets.
+    /// Converts the refusal into the gRPC status that is sent to the caller.
     pub(super) fn status(self) -> Status {
         Status::failed_precondition(self.to_string())
     }
 
-    /// The refusal that another member sent as `status`.
+    /// Decodes a refusal from another member's gRPC status; `None` if the status is not a refusal.
     pub(super) fn of(status: &Status) -> Option<Self> {
         if status.code() != Code::FailedPrecondition {
             return None;
@@ -138,11 +140,12 @@ pub(super) struct CallMetadata {
 }
 
 impl CallMetadata {
-    /// `peer_urls` are this member's own URLs. A peer that does not know this member yet needs
-    /// them.
+    /// Builds the metadata for calls to the member `to`. `peer_urls` are this member's own URLs. A
+    /// peer that does not know this member yet needs the URLs to connect back.
     pub(super) fn new(settings: &PeerSettings, to: MemberId, peer_urls: &[String]) -> Self {
         let ascii = |text: String| {
-            // An invalid version is sent as an empty one, and refused.
+            // Text that is not a valid header value is sent as an empty string. If that happens to
+            // the version, the peer refuses the call.
             text.parse().unwrap_or_else(|_| AsciiMetadataValue::from_static(""))
         };
         Self {
@@ -178,8 +181,9 @@ impl CallMetadata {
     }
 }
 
-/// Whether an HTTP request has castd's call metadata. A castd member sends the metadata to announce
-/// that it can use etcd's protocol with another castd member.
+/// Whether an HTTP request has castd's call metadata. By sending the metadata, a castd member
+/// announces that it supports etcd's protocol between two castd members. Earlier releases of castd
+/// do not send the metadata in such requests.
 pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
     headers.contains_key(FROM)
 }
@@ -211,7 +215,7 @@ pub(super) fn claimed_key_budget(headers: &HeaderMap) -> Option<KeyBudget> {
     Some(KeyBudget { used_bytes: used.parse().ok()?, deleting_bytes: deleting.parse().ok()? })
 }
 
-/// The URLs in a header.
+/// Splits a header's comma-separated list of URLs.
 pub(super) fn split_urls(text: &str) -> Vec<String> {
     text.split(',').filter(|url| !url.is_empty()).map(str::to_owned).collect()
 }
@@ -236,13 +240,14 @@ pub(super) fn check_call(
     if cluster.removed.contains(&from) {
         return Err(Refusal::Removed);
     }
-    let theirs = metadata.get(VERSION).and_then(|value| value.to_str().ok());
-    if theirs.and_then(major) != major(version) {
+    let caller_version = metadata.get(VERSION).and_then(|value| value.to_str().ok());
+    if caller_version.and_then(major) != major(version) {
         return Err(Refusal::IncompatibleVersion);
     }
     Ok(from)
 }
 
+/// Parses the hexadecimal id in the metadata entry `name`.
 fn id(metadata: &MetadataMap, name: &str) -> Option<u64> {
     let text = metadata.get(name)?.to_str().ok()?;
     u64::from_str_radix(text, 16).ok()

@@ -26,7 +26,8 @@ pub struct RaftEdges {
     pub apply: Mailbox<ApplyMessage>,
     /// Receives messages to peers.
     pub peers: Mailbox<PeerMessage>,
-    /// The connected members. RaftNode reads them before each tick and each batch of messages.
+    /// Says which members are connected. RaftNode reads this status before each tick and each batch
+    /// of messages.
     pub reachable: Published<PeerStatus>,
     /// The status that RaftNode publishes.
     pub status: Publisher<RaftStatus>,
@@ -34,13 +35,13 @@ pub struct RaftEdges {
     pub metrics: RaftMetrics,
 }
 
-/// The actor; see the module's documentation.
+/// The actor that runs raft for this member; see the module's documentation.
 pub struct RaftNode {
     core: RaftCore,
     edges: RaftEdges,
     /// The heartbeat interval.
     tick: Duration,
-    /// The connections that were last passed to the core.
+    /// The status of the peers, as it was last passed to the core.
     reachable: Arc<PeerStatus>,
     last_tick: Instant,
     last_read: LastRead,
@@ -53,7 +54,7 @@ pub struct RaftNode {
 /// The last read index request that the core has sent.
 #[derive(Clone, Copy, Debug)]
 struct LastRead {
-    /// The number of the request's context.
+    /// The sequence number that identifies the request. Raft carries it as the request's context.
     context: u64,
     sent_at: Instant,
 }
@@ -69,7 +70,7 @@ impl RaftNode {
         completions: Inbox<RaftCompletion>,
         fatal: FatalReport,
     ) -> Self {
-        // `start` sets the times.
+        // A placeholder: `Actor::start` sets `last_tick` and `last_read.sent_at` again.
         let last_tick = Instant::now();
         let reachable = Arc::default();
         Self {
@@ -86,7 +87,8 @@ impl RaftNode {
         }
     }
 
-    /// Runs `input` on the core and carries out the effects.
+    /// Calls `input` to pass an event to the core, lets the core advance raft, and carries out the
+    /// resulting effects.
     fn process(&mut self, input: impl FnOnce(&mut RaftCore, &mut Effects)) {
         let mut effects = Effects::default();
         input(&mut self.core, &mut effects);
@@ -113,15 +115,17 @@ impl RaftNode {
         let committed = effects.committed.into_iter().map(ApplyMessage::Committed);
         for message in committed.chain(effects.install.map(install_message)) {
             let sent = self.edges.apply.try_send(message);
-            // The mailbox is as large as the window. If it is closed, the process is ending.
-            let full = matches!(sent, Err(SendError::Full(_)));
-            assert!(!full, "ApplyLoop's mailbox holds the whole window");
+            // The mailbox cannot be full, because the core limits the unapplied batches to a window
+            // that fits into the mailbox. A closed mailbox is ignored, because it means that the
+            // process is ending.
+            let is_full = matches!(sent, Err(SendError::Full(_)));
+            assert!(!is_full, "ApplyLoop's mailbox holds the whole window");
         }
         if effects.messages.is_empty() {
             return;
         }
-        // Messages to peers may be lost, but raft must be told, so that it does not wait for
-        // responses.
+        // If PeerTransport's mailbox is full, the messages are dropped. Raft tolerates the loss,
+        // but must be told, so that it does not wait for responses.
         let sent = self.edges.peers.try_send(PeerMessage::Send(effects.messages));
         if let Err(SendError::Full(PeerMessage::Send(messages))) = sent {
             self.core.report_unsent(&messages);
@@ -149,8 +153,9 @@ impl RaftNode {
         self.process(|core, _| core.tick());
     }
 
-    /// Sends another read index request if reads are waiting and the last request is older than
-    /// [`read_spacing`]. The core's ticks are too coarse for this timer.
+    /// Sends another read index request while earlier requests are still unanswered, if reads are
+    /// waiting and the last request is older than [`read_spacing`]. The actor runs this timer
+    /// because the core measures time only in ticks, which are too coarse.
     fn pace_reads(&mut self, context: &mut Context<Self>) {
         let rounds = self.core.read_rounds();
         if rounds.last_context != self.last_read.context {
@@ -165,6 +170,7 @@ impl RaftNode {
             return;
         }
         self.process(|core, _| core.overlap_reads());
+        // Record the request that was just sent, and set the timer again if reads still wait.
         self.pace_reads(context);
     }
 
@@ -174,15 +180,19 @@ impl RaftNode {
         if Arc::ptr_eq(&reachable, &self.reachable) {
             return;
         }
-        // A connection that broke and came back since the last call counts as lost, too.
+        // A peer may have disconnected and reconnected since the last call, and the core must see
+        // that as a new connection. So first pass only the peers that stayed connected, which makes
+        // the core forget the other peers. Then pass all connected peers.
         let before = &self.reachable.active_since;
-        let kept = reachable.active_since.iter().filter(|(id, at)| before.get(*id) == Some(*at));
-        self.core.set_connected(kept.map(|(id, _)| *id));
+        let stayed_connected =
+            reachable.active_since.iter().filter(|(id, at)| before.get(*id) == Some(*at));
+        self.core.set_connected(stayed_connected.map(|(id, _)| *id));
         self.core.set_connected(reachable.active_since.keys().copied());
         self.reachable = reachable;
     }
 
-    /// Logs a late tick of the leader. Late heartbeats can make the followers start an election.
+    /// Logs a warning if this member is the leader and its tick is late. A late tick delays the
+    /// heartbeats, which can make the followers start an election.
     fn check_tick_delay(&mut self, now: Instant) {
         let took = now - self.last_tick;
         self.last_tick = now;

@@ -1,6 +1,7 @@
 //! Decides whether this member may campaign. Every campaign begins with [`may_campaign`].
 //!
-//! `elections` and `failover` only determine when a [`Reason`] to campaign arises.
+//! The modules `elections` and `failover` decide when there is a [`Reason`] to campaign. This
+//! module decides whether the campaign is then allowed.
 
 use raft::Raft;
 
@@ -9,7 +10,8 @@ use super::tick::Ticks;
 use super::typed::TypedRaft;
 use super::voters::is_only_voter;
 
-/// Number of election timeouts for which a quarantined member leaves the election to the others.
+/// A quarantined member campaigns only after this many election timeouts without a leader, so that
+/// the other members can win the election first.
 const PATIENCE_TIMEOUTS: u64 = 3;
 
 /// Why a member would campaign now.
@@ -21,19 +23,19 @@ pub(super) enum Reason {
     Timeout,
     /// A membership change has left the member as the only voter.
     OnlyVoter,
-    /// The leader's process has ended, and it is this member's turn.
+    /// The leader's process has ended, and it is this member's turn to campaign; see `failover`.
     LeaderGone,
     /// The leader has sent `MsgTimeoutNow` to transfer its leadership.
     Transfer,
 }
 
-/// The state of a member that raft does not know.
+/// Facts about this member that can forbid a campaign, and that raft-rs does not track.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health {
     pub(super) is_installing_snapshot: bool,
-    /// The age of the oldest append that is not durable.
+    /// How long the oldest unfinished WAL append has been waiting for the disk.
     pub(super) disk_lag: Ticks,
-    /// The time without a leader, if the member is quarantined.
+    /// How long this member has had no leader. `None` unless the member is quarantined.
     pub(super) quarantined_leaderless: Option<Ticks>,
 }
 
@@ -41,7 +43,8 @@ pub(super) fn may_campaign(raft: &Raft<LogStore>, health: Health, reason: Reason
     let log = &raft.raft_log;
     let timeout = raft.timeout_ticks();
     let is_alone = is_only_voter(raft);
-    // The only voter wins at once, and raft requires a new leader to have stored its whole log.
+    // raft panics if a member becomes leader before its whole log is on disk. The only voter of a
+    // cluster becomes leader as soon as it campaigns, so it must wait for its disk first.
     let would_panic =
         health.is_installing_snapshot || (is_alone && log.persisted < log.last_index());
     let is_disk_stalled = health.disk_lag >= timeout;
@@ -54,7 +57,7 @@ pub(super) fn may_campaign(raft: &Raft<LogStore>, health: Health, reason: Reason
         Reason::Start => is_alone,
         Reason::OnlyVoter => is_alone && log.applied == log.committed,
         Reason::LeaderGone => raft.promotable(),
-        // raft itself refuses these campaigns if the member is a learner.
+        // No check for a learner is needed here, because raft itself ignores a learner's campaign.
         Reason::Timeout | Reason::Transfer => true,
     }
 }

@@ -11,18 +11,21 @@ use crate::{LogIndex, MemberId, Term};
 struct Report {
     /// The sender's term.
     term: Term,
-    /// The acknowledged index of an append response, or the commit index of another message.
+    /// For an append response, the acknowledged index. For other messages, the commit index.
     index: LogIndex,
 }
 
-/// Drops append and heartbeat responses, and appends without entries, if a later message of
-/// the same type to the same member covers them. raft tolerates the loss of any message; under
-/// load this halves the messages that the leader has to read.
+/// Drops append responses, heartbeat responses and empty appends that are redundant.
+///
+/// Such a message is redundant if a later message has the same type, receiver and term, and reports
+/// the same or a higher index. Dropping is safe, because raft tolerates the loss of any message.
+/// Under load, it halves the number of messages that the leader has to read.
 pub(super) fn coalesce(messages: &mut Vec<Message>) {
     if messages.len() < 2 {
         return;
     }
-    // Term and index of the next kept message, by receiver and type.
+    // The loop visits the messages from last to first. For each receiver and message type, this map
+    // holds the report of the nearest later message that was kept.
     let mut later: HashMap<(MemberId, MessageType), Report> = HashMap::new();
     let mut kept = Vec::with_capacity(messages.len());
     for message in messages.drain(..).rev() {
@@ -30,7 +33,8 @@ pub(super) fn coalesce(messages: &mut Vec<Message>) {
         let index = match kind {
             MessageType::MsgAppendResponse if !message.reject => message.index,
             MessageType::MsgAppend => message.commit,
-            // A response with a context also answers a read index request.
+            // A heartbeat response with a context is always kept, because it also confirms a read
+            // index request.
             MessageType::MsgHeartbeatResponse if message.context.is_empty() => message.commit,
             _ => {
                 kept.push(message);

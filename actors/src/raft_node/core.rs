@@ -1,5 +1,5 @@
-//! RaftNode's decisions, without I/O: connects raft with the WAL, the state machine, the peers
-//! and the clients.
+//! The logic of RaftNode, without I/O. It connects raft-rs with the WAL, the state machine, the
+//! peers and the clients.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -42,14 +42,16 @@ use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::Append;
 use crate::{EntryId, LogIndex, MemberId, Term};
 
-/// raft-rs and the state machines around it. `S` is the state of a received snapshot.
+/// A raft-rs node, together with castd's logic for elections, proposals, reads and snapshots. `S`
+/// is the type of the state machine's data in a received snapshot.
 pub struct RaftCore<S = ReceivedSnapshot> {
     pub(super) node: RawNode<LogStore>,
     settings: RaftSettings,
     status: RaftStatus,
     /// The current time.
     now: Tick,
-    /// The last tick at which this member had a live leader, or [`Tick::START`].
+    /// The last tick at which this member had a live leader. [`Tick::START`] if it has had none
+    /// yet.
     leader_seen_at: Tick,
     /// The last index that the state machine has applied.
     applied: LogIndex,
@@ -64,16 +66,18 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     membership: Membership,
     removal: Removal,
     pub(super) flow_control: FlowControl,
-    /// Appends that are not durable yet, in order. They were sent to WalWriter, or `snapshots`
-    /// holds them back.
+    /// Appends that are not durable yet, in order. Each was either sent to WalWriter, or is held
+    /// back in `snapshots` until a snapshot is installed.
     appending: VecDeque<Appending>,
-    /// Written with the next append, or when `is_commit_due` is set.
+    /// A commit index that is not in the WAL yet. It is written with the next append, or on its own
+    /// when `is_commit_due` is set.
     unwritten_commit: Option<UnwrittenCommit>,
     /// Whether a tick or a request has asked to write `unwritten_commit` now.
     is_commit_due: bool,
-    /// Messages that wait for the WAL, in the order of their readies.
+    /// Messages that may be sent only once the WAL has stored their raft `Ready`. Oldest first.
     held_messages: VecDeque<HeldMessages>,
-    /// Committed entries that wait for room in the window of ApplyLoop.
+    /// Committed entries that are not sent to ApplyLoop yet, because it has too much unfinished
+    /// work.
     committed: VecDeque<Entry>,
     /// The batches that are being applied, in order.
     applying: VecDeque<Applying>,
@@ -82,7 +86,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     durability: Durability,
 }
 
-/// An append that is not durable.
+/// A WAL append that is not durable yet.
 #[derive(Clone, Copy, Debug)]
 struct Appending {
     ready_number: u64,
@@ -94,11 +98,11 @@ struct Appending {
 #[derive(Clone, Copy, Debug)]
 struct UnwrittenCommit {
     hard_state: HardState,
-    /// The number of the last ready.
+    /// The number of the latest raft `Ready`. The postponed append is sent under this number.
     ready_number: u64,
 }
 
-/// Messages that may be sent only when their ready is durable.
+/// Messages that may be sent only once the raft `Ready` with this number is durable.
 #[derive(Debug)]
 struct HeldMessages {
     ready_number: u64,
@@ -106,10 +110,11 @@ struct HeldMessages {
 }
 
 impl<S> RaftCore<S> {
-    /// Creates raft over a recovered log.
+    /// Creates the core from a log that was recovered from the WAL.
     ///
     /// # Errors
-    /// When the settings or the log contradict each other.
+    /// When the settings are invalid, or when the commit index or the applied index does not fit
+    /// the recovered log.
     pub fn new(mut settings: RaftSettings, store: LogStore) -> Result<Self, raft::Error> {
         settings.election_ticks = settings.election_ticks.max(Ticks::new(2));
         validation::check_recovered(&store, settings.applied)?;
@@ -162,7 +167,7 @@ impl<S> RaftCore<S> {
         })
     }
 
-    /// Handles requests of the services and of other actors.
+    /// Handles requests from the gRPC services and from other actors.
     pub fn request(&mut self, batch: Vec<RaftMessage>) {
         for message in batch {
             match message {
@@ -176,8 +181,14 @@ impl<S> RaftCore<S> {
                     let entry = Entry { entry_type, data, ..Entry::default() };
                     self.propose(change.id, entry, None, reply);
                 }
-                RaftMessage::ReadIndex(reply) => self.reads.add(reply, true, self.now),
-                RaftMessage::ConfirmLeader(reply) => self.reads.add(reply, false, self.now),
+                RaftMessage::ReadIndex(reply) => {
+                    let waits_for_apply = true;
+                    self.reads.add(reply, waits_for_apply, self.now);
+                }
+                RaftMessage::ConfirmLeader(reply) => {
+                    let waits_for_apply = false;
+                    self.reads.add(reply, waits_for_apply, self.now);
+                }
                 RaftMessage::TransferLeader { to, reply } => {
                     self.elections.transfer(
                         &mut self.node,
@@ -189,7 +200,7 @@ impl<S> RaftCore<S> {
                 }
                 RaftMessage::WriteCommit(reply) => {
                     self.is_commit_due = true;
-                    // The caller may have given up.
+                    // The caller may have stopped waiting; ignore the error.
                     let _ = reply.send(());
                 }
                 RaftMessage::SetQuarantined(is_quarantined) => {
@@ -225,8 +236,10 @@ impl<S> RaftCore<S> {
                     let failover = &mut self.elections.failover;
                     let was_leader =
                         failover.forget(&mut self.node, peer, &self.connected_since, self.now);
-                    // The peer may only be behind a firewall. If it runs etcd, it can still forward
-                    // this member's proposals to the next leader, so they must not fail early.
+                    // Proposals that were sent to a gone leader normally fail before their timeout.
+                    // That is unsafe if the leader runs etcd: it may still be alive behind a
+                    // firewall, and could pass the proposals on to the next leader after their
+                    // clients were told that they failed.
                     if was_leader && !runs_etcd {
                         self.proposals.record_leader_gone(self.node.raft.current_term());
                     }
@@ -259,8 +272,8 @@ impl<S> RaftCore<S> {
                 self.proposals.receive(message, self.now);
             }
             MessageType::MsgReadIndex if self.node.raft.state != StateRole::Leader => {
-                // Dropped, because raft would forward the request under the sender's id. The sender
-                // retries.
+                // Only a leader handles this request. A follower's raft would forward it to the
+                // leader under the original sender's id, so drop it instead. The sender retries.
             }
             MessageType::MsgTimeoutNow => {
                 if may_campaign(&self.node.raft, self.health(), Reason::Transfer) {
@@ -270,7 +283,7 @@ impl<S> RaftCore<S> {
                 }
             }
             MessageType::MsgHeartbeatResponse => {
-                let answers_removal = self.removal.take_response(&message);
+                let answers_removal = self.removal.record_response(&message);
                 if !answers_removal {
                     self.flow_control.step_heartbeat_response(&mut self.node, message);
                 }
@@ -287,7 +300,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Passes an append message to raft, unless this member's backlog is full.
+    /// Passes an append message to raft, unless too many entries already wait for this member's
+    /// disk or state machine.
     fn step_append(&mut self, append: Message) {
         if self.flow_control.accepts_append(&append, &self.node.raft, self.applied, self.now) {
             // Ignore step errors: raft retransmits.
@@ -295,8 +309,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Handles a snapshot message, whose state was received completely. If raft does not accept the
-    /// snapshot, the state and its hold are dropped.
+    /// Passes a snapshot message to raft. `state` is the snapshot's data, which has been received
+    /// completely. If raft does not accept the snapshot, `state` and `hold` are dropped.
     fn step_snapshot(
         &mut self,
         message: Message,
@@ -317,7 +331,7 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Handles a completion of another actor.
+    /// Handles another actor's report that it has finished some work.
     pub fn complete(&mut self, completion: RaftCompletion, effects: &mut Effects<S>) {
         match completion {
             RaftCompletion::Persisted { ready } => self.finish_appends(ready),
@@ -349,7 +363,7 @@ impl<S> RaftCore<S> {
             quarantine.tick(&mut self.node, &self.connected_since, self.now);
         }
         self.snapshots.report_failures(&mut self.node, self.now);
-        self.elections.advance_first(&mut self.node, &self.connected_since);
+        self.elections.hasten_first_election(&mut self.node, &self.connected_since);
         let health = self.health();
         self.elections.tick(&mut self.node, health);
         self.outgoing.extend(self.removal.heartbeats(self.now, self.node.raft.current_term()));
@@ -358,7 +372,7 @@ impl<S> RaftCore<S> {
         self.expire_requests();
     }
 
-    /// The state of the read index requests, from which RaftNode decides when to call
+    /// The state of the read index requests. RaftNode uses it to decide when to call
     /// [`Self::overlap_reads`].
     pub(super) fn read_rounds(&self) -> ReadRounds {
         self.reads.rounds()
@@ -379,7 +393,7 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Handles messages that PeerTransport's mailbox had no room for.
+    /// Tells raft that `messages` were lost because PeerTransport's mailbox was full.
     pub fn report_unsent(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgSnapshot) {
             self.snapshots.finish_send(&mut self.node, MemberId::new(message.to), false, self.now);
@@ -390,7 +404,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Advances raft as far as the windows allow, and collects the effects.
+    /// Proposes queued entries, handles raft's output, and adds the resulting work to `effects`.
+    /// Work for which WalWriter or ApplyLoop has no room is left for a later call.
     pub fn process(&mut self, effects: &mut Effects<S>) {
         let health = self.health();
         self.elections.campaign_if_only_voter(&mut self.node, health);
@@ -413,14 +428,15 @@ impl<S> RaftCore<S> {
             self.write_commit(effects);
         }
         self.take_urgent_messages();
-        // Like urgent messages, read indexes do not wait for room in the append window.
+        // Take the confirmed read indexes directly from raft. No `Ready` is taken while the append
+        // window is full, and reads must not wait for the disk.
         for state in internals::take_read_states(&mut self.node) {
             self.reads.confirm(&state.request_ctx, LogIndex::new(state.index));
         }
         self.send_committed(effects);
         self.proposals.fail_sent_to_gone_leader(&self.node.raft);
-        let waits = !is_injected(InjectedFault::ReadNotAwaited);
-        self.reads.answer(if waits { self.applied } else { LogIndex::MAX });
+        let waits_for_apply = !is_injected(InjectedFault::ReadNotAwaited);
+        self.reads.answer(if waits_for_apply { self.applied } else { LogIndex::MAX });
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
@@ -433,7 +449,8 @@ impl<S> RaftCore<S> {
     }
 
     fn check_invariants(&self) {
-        // The mailboxes of RaftNode and of its receivers have room for no more than these windows.
+        // The mailboxes of WalWriter, ApplyLoop and RaftNode are sized for these limits, so
+        // exceeding a limit could overflow a mailbox.
         assert!(self.appending.len() <= APPEND_WINDOW, "too many appends are not confirmed");
         assert!(self.applying.len() <= COMMIT_WINDOW, "too many batches are not applied");
         debug_assert!(
@@ -444,8 +461,11 @@ impl<S> RaftCore<S> {
         self.durability.check(&self.outgoing);
     }
 
-    /// Writes the commit index of an idle log, without a sync. After an export, etcd's
-    /// `--force-new-cluster` drops the entries beyond the written commit index.
+    /// Writes the postponed commit index to the WAL, without a sync, unless an append or a snapshot
+    /// is in progress.
+    ///
+    /// The written commit index matters when the data is exported to etcd: etcd's
+    /// `--force-new-cluster` drops all entries after that index.
     fn write_commit(&mut self, effects: &mut Effects<S>) {
         let is_idle = self.appending.is_empty() && !self.snapshots.is_busy();
         if !is_idle {
@@ -478,7 +498,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Handles raft's readies as far as the append window allows. Returns whether it handled any.
+    /// Handles raft's pending `Ready`s until none is left, or until [`APPEND_WINDOW`] appends are
+    /// outstanding. Returns whether it handled any.
     fn take_readies(&mut self, effects: &mut Effects<S>) -> bool {
         let mut taken = false;
         while self.node.has_ready() && self.appending.len() < APPEND_WINDOW {
@@ -488,8 +509,8 @@ impl<S> RaftCore<S> {
         taken
     }
 
-    /// Handles raft's next ready. Its messages that depend on the log wait until the append is
-    /// durable.
+    /// Handles raft's next `Ready`, and passes its entries and hard state to the WAL. Messages that
+    /// promise durability are held back until that append is durable.
     fn take_ready(&mut self, effects: &mut Effects<S>) {
         let mut ready = self.node.ready();
         let ready_number = ready.number();
@@ -505,19 +526,19 @@ impl<S> RaftCore<S> {
         let overwritten = self.node.mut_store().append(entries.clone());
         self.proposals.record_overwritten(&overwritten);
         self.proposals.record_logged(&entries);
-        // A new hard state replaces the postponed hard state, which could otherwise overwrite a
-        // newer term.
+        // If this `Ready` has a hard state, discard the postponed one. Writing the postponed hard
+        // state later could overwrite a newer term.
         let unwritten = self.unwritten_commit.take().map(|commit| commit.hard_state);
         let hard_state = ready.hs().copied().or(unwritten);
         let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();
-        let is_skipped = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
-        let must_sync = ready.must_sync() && !is_skipped;
+        let skips_write = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
+        let must_sync = ready.must_sync() && !skips_write;
         let messages = self.send_urgent(ready.take_persisted_messages());
         self.node.advance_append_async(ready);
 
         if entries.is_empty() && !must_sync {
-            // Only the commit index changed. raft learns it again after a crash, so its write can
-            // wait.
+            // At most the commit index changed. Writing it can be postponed, because raft learns
+            // the commit index again after a crash.
             self.unwritten_commit =
                 hard_state.map(|hard_state| UnwrittenCommit { hard_state, ready_number });
             if self.appending.is_empty() {
@@ -533,11 +554,11 @@ impl<S> RaftCore<S> {
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
-        effects.appends.extend(self.snapshots.hold_append(append));
+        effects.appends.extend(self.snapshots.pass_or_hold_append(append));
     }
 
-    /// Sends the urgent messages, which need not wait until the log is durable. Returns the
-    /// remaining messages.
+    /// Sends the messages that need not wait for the disk; see [`is_urgent`]. Returns the remaining
+    /// messages.
     fn send_urgent(&mut self, messages: Vec<Message>) -> Vec<Message> {
         let sends_all = is_injected(InjectedFault::AnsweredBeforeWritten);
         let (urgent, others): (Vec<_>, _) =
@@ -546,9 +567,11 @@ impl<S> RaftCore<S> {
         others
     }
 
-    /// Takes messages out of raft without a ready, because no ready is taken while the append
-    /// window is full. A leader's messages and a follower's urgent messages must not wait for the
-    /// disk.
+    /// Sends the messages that must not wait for the disk: all messages of a leader, and a
+    /// follower's urgent messages.
+    ///
+    /// They are taken directly from raft, because no `Ready` is taken while [`APPEND_WINDOW`]
+    /// appends are outstanding.
     fn take_urgent_messages(&mut self) {
         let messages = std::mem::take(internals::unsent_messages(&mut self.node));
         if self.node.raft.state == StateRole::Leader {
@@ -558,18 +581,21 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Records that the appends up to this ready are durable, and sends the messages that waited
-    /// for them.
+    /// Records that the appends of all `Ready`s up to `ready_number` are durable, and sends the
+    /// messages that waited for them.
     fn finish_appends(&mut self, ready_number: u64) {
         self.durability.record_synced(ready_number);
         while self.appending.front().is_some_and(|append| append.ready_number <= ready_number) {
             self.appending.pop_front();
         }
-        // Readies without an append are durable together with the append before them.
-        let limit = self.appending.front().map_or(u64::MAX, |next| next.ready_number - 1);
+        // A `Ready` with nothing to write has no append of its own. It counts as durable once all
+        // earlier appends are durable. So every `Ready` before the next unfinished append is
+        // durable.
+        let before_next_append =
+            self.appending.front().map_or(u64::MAX, |next| next.ready_number - 1);
         let mut durable = ready_number;
         for held in &self.held_messages {
-            if held.ready_number > limit {
+            if held.ready_number > before_next_append {
                 break;
             }
             durable = durable.max(held.ready_number);
@@ -582,7 +608,8 @@ impl<S> RaftCore<S> {
         self.advance_apply();
     }
 
-    /// Sends the committed entries to ApplyLoop as far as there is room in its window.
+    /// Sends committed entries to ApplyLoop, in batches, as long as flow control allows another
+    /// batch.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
         while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
             let committed: Vec<Entry> = self.committed.drain(..size.entries).collect();
@@ -605,6 +632,7 @@ impl<S> RaftCore<S> {
         }
     }
 
+    /// Records that the state machine has applied the log up to `index`.
     fn finish_apply(&mut self, index: LogIndex) {
         while self.applying.front().is_some_and(|batch| batch.last_index <= index) {
             self.applying.pop_front();
@@ -613,8 +641,10 @@ impl<S> RaftCore<S> {
         self.advance_apply();
     }
 
-    /// Tells raft the applied index, capped at the last durable index. After a snapshot is
-    /// installed, the WAL must have stored its marker first.
+    /// Tells raft the applied index, and compacts the log in memory.
+    ///
+    /// The reported index is capped at the last durable index. So an installed snapshot is reported
+    /// as applied only after the WAL has stored the snapshot's marker.
     fn advance_apply(&mut self) {
         let raft = &self.node.raft;
         self.snapshots.log_persisted(raft.persisted_index());
@@ -628,7 +658,8 @@ impl<S> RaftCore<S> {
         compact_log(&mut self.node, &self.settings, &mut self.snapshots.sent);
     }
 
-    /// Replaces the log in memory by a snapshot, and has ApplyLoop install its state.
+    /// Replaces the log in memory with a snapshot, and asks ApplyLoop to install the snapshot's
+    /// data.
     fn begin_install(&mut self, snapshot: &Snapshot, effects: &mut Effects<S>) {
         let metadata = snapshot.get_metadata();
         let index = LogIndex::new(metadata.index);
@@ -639,14 +670,16 @@ impl<S> RaftCore<S> {
         };
         tracing::info!(index = index.get(), term = term.get(), "applying snapshot");
         self.node.mut_store().reset(EntryId { index, term }, metadata.get_conf_state().clone());
-        // The snapshot covers the committed entries and membership changes that still wait.
+        // Drop the committed entries and membership changes that are not applied yet, because the
+        // snapshot already includes them.
         self.committed.clear();
         self.membership.clear();
         self.proposals.forget_overwritten(index);
         effects.install = Some(AcceptedSnapshot { index, term, state });
     }
 
-    /// Handles the installation of the snapshot at `index`: the WAL now continues after it.
+    /// Handles the report that the snapshot at `index` is installed. Sends the snapshot's marker to
+    /// the WAL, followed by the appends that were held back during the installation.
     fn finish_install(&mut self, index: LogIndex, effects: &mut Effects<S>) {
         let Some((marker, appends)) = self.snapshots.finish_install(index) else {
             tracing::warn!(index = index.get(), "ignored an unexpected snapshot installation");
@@ -659,7 +692,8 @@ impl<S> RaftCore<S> {
             effects.marker = Some(marker);
         }
         effects.appends.extend(appends);
-        // WalWriter receives the held appends only now, so the disk lag starts now.
+        // WalWriter receives the held appends only now. Restart their timers, so that the
+        // installation's duration does not count as a disk stall.
         for append in &mut self.appending {
             append.since = self.now;
         }
@@ -668,8 +702,8 @@ impl<S> RaftCore<S> {
     /// Applies the membership changes that ApplyLoop has validated.
     fn apply_conf_changes(&mut self, changes: &[ConfChange], effects: &mut Effects<S>) {
         if self.snapshots.is_busy() {
-            // The changes are older than the snapshot, and raft already has the snapshot's
-            // configuration.
+            // A snapshot is being installed. These changes are older than the snapshot, and raft
+            // already uses the snapshot's configuration.
             return;
         }
         if let Err(reason) = self.membership.apply(&mut self.node, changes, self.applied) {
@@ -677,7 +711,8 @@ impl<S> RaftCore<S> {
             return;
         }
         let raft = &self.node.raft;
-        if raft.state == StateRole::Leader && !raft.promotable() {
+        let is_leader_without_vote = raft.state == StateRole::Leader && !raft.promotable();
+        if is_leader_without_vote {
             let index = self.membership.newest_index().unwrap_or(raft.committed_index());
             let deadline = self.now + self.settings.request_timeout_ticks;
             self.removal = Removal::new(raft, index, deadline);
@@ -687,6 +722,7 @@ impl<S> RaftCore<S> {
         self.elections.must_campaign |= is_only_voter(&self.node.raft);
     }
 
+    /// Collects the facts that can forbid a campaign; see [`may_campaign`].
     fn health(&self) -> Health {
         let quarantine = self.quarantine.as_ref();
         Health {
@@ -696,7 +732,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Ticks since the oldest append that is not durable was sent.
+    /// How long the oldest unfinished append has been waiting for the disk. Zero while appends are
+    /// held back for a snapshot, because WalWriter has not received those appends yet.
     fn disk_lag(&self) -> Ticks {
         if self.snapshots.holds_appends() {
             return Ticks::ZERO;
@@ -704,12 +741,15 @@ impl<S> RaftCore<S> {
         self.appending.front().map_or(Ticks::ZERO, |append| self.now - append.since)
     }
 
+    /// Makes a leader transfer its leadership, or step down, if its disk stalls while the followers
+    /// keep committing.
     fn watch_disk(&mut self) {
         let lag = self.disk_lag();
         let raft = &self.node.raft;
         let persisted = raft.persisted_index();
-        let is_outrun = raft.state == StateRole::Leader && raft.committed_index() > persisted;
-        let outrun_at = is_outrun.then_some(persisted);
+        let is_commit_ahead_of_disk =
+            raft.state == StateRole::Leader && raft.committed_index() > persisted;
+        let outrun_at = is_commit_ahead_of_disk.then_some(persisted);
         match self.disk_watchdog.check(lag, raft.timeout_ticks(), outrun_at) {
             Some(StallAction::TransferLeadership) => {
                 let successor = best_successor(raft, &self.connected_since);
@@ -727,22 +767,23 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Fails proposals and reads that have no outcome in time.
+    /// Fails the proposals and reads that have waited for the whole request timeout.
     fn expire_requests(&mut self) {
-        let Some(deadline) = self.now.checked_sub(self.settings.request_timeout_ticks) else {
+        let Some(cutoff) = self.now.checked_sub(self.settings.request_timeout_ticks) else {
             return;
         };
-        let timeout =
+        let timeout_error =
             |since| self.elections.timeout_error(&self.node.raft, &self.connected_since, since);
-        for Expired { reply, since, was_proposed } in self.proposals.expire(deadline) {
-            let error = if was_proposed { timeout(since) } else { Error::NeverProposed };
+        for Expired { reply, since, was_proposed } in self.proposals.expire(cutoff) {
+            let error = if was_proposed { timeout_error(since) } else { Error::NeverProposed };
             reply.send(Err(error));
         }
-        for ExpiredRead { reply, since } in self.reads.expire(deadline) {
-            reply.send(Err(timeout(since)));
+        for ExpiredRead { reply, since } in self.reads.expire(cutoff) {
+            reply.send(Err(timeout_error(since)));
         }
     }
 
+    /// Computes the current status, and adds it to `effects` if it has changed.
     fn update_status(&mut self, effects: &mut Effects<S>) {
         let leader = self.elections.presumed_leader(&self.node.raft);
         let mut next = RaftStatus {
@@ -764,9 +805,11 @@ impl<S> RaftCore<S> {
     }
 }
 
-/// Whether a follower may send this message before its log is durable. A heartbeat response only
-/// confirms the leader of the current term, and a crash cannot make that confirmation wrong.
-/// Forwarded proposals and read index messages promise nothing about the log.
+/// Whether a follower may send this message before its log is durable.
+///
+/// A heartbeat response is safe to send, because it only confirms who leads in the current term,
+/// and a crash of the follower cannot make that wrong. Forwarded proposals and read index messages
+/// are safe, because they promise nothing about the log.
 fn is_urgent(message: &Message) -> bool {
     matches!(
         message.msg_type(),

@@ -1,11 +1,13 @@
 //! Detects that this member's disk stalls.
 //!
 //! In etcd, a leader with a stalled disk stays leader, since its followers can commit without it.
-//! Requests that need the leader's own state then hang. In castd, if the leader's disk stores
-//! nothing for an election timeout while the followers commit, the leader transfers its leadership
-//! to the most up-to-date voter. If the transfer fails, the leader steps down after another
-//! timeout. It does not campaign until its disk answers. If the followers' disks are no faster, the
-//! leader stays.
+//! Requests that need the leader's own state then hang.
+//!
+//! In castd, the leader reacts when its disk stores nothing for an election timeout although the
+//! followers commit new entries. It transfers its leadership to the most up-to-date voter. If the
+//! transfer fails, the leader steps down after another election timeout, and does not campaign
+//! until its disk works again. If the followers' disks are no faster than its own, the leader keeps
+//! its leadership.
 
 use super::tick::Ticks;
 use crate::LogIndex;
@@ -17,25 +19,30 @@ pub(super) enum StallAction {
     StepDown,
 }
 
+/// Logs stalls of this member's disk, and tells a leader when to give up its leadership.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskWatchdog {
     is_stalled: bool,
+    /// Set while this member leads and the commit index is ahead of its own disk.
     outrun: Option<Outrun>,
 }
 
-/// The followers have committed entries that this leader's own disk has not stored.
+/// A period in which the followers have committed entries that the leader's own disk has not
+/// stored.
 #[derive(Clone, Copy, Debug)]
 struct Outrun {
     /// The leader's last durable index.
     persisted: LogIndex,
-    /// How long that index has not changed.
+    /// How long `persisted` has stayed the same during this period.
     duration: Ticks,
 }
 
 impl DiskWatchdog {
-    /// Checks the disk once per tick. `lag` is the age in ticks of the oldest append that is not
-    /// durable. `outrun_at` is the last durable index, if this member leads and the commit index is
-    /// beyond that index.
+    /// Checks the disk, and returns what a leader must do about a stall. Call it once per tick.
+    ///
+    /// `lag` is how long the oldest unfinished WAL append has been waiting. `outrun_at` is this
+    /// member's last durable index. It is `Some` only while this member leads and the commit index
+    /// is higher than that durable index.
     pub(super) fn check(
         &mut self,
         lag: Ticks,
@@ -76,7 +83,8 @@ impl DiskWatchdog {
 mod tests {
     use super::*;
 
-    /// The actions in 30 ticks of a stall, with their ticks.
+    /// Runs a watchdog for 30 ticks of a disk stall. Returns each action with the tick at which it
+    /// was requested.
     fn actions(outrun_at: impl Fn(u64) -> Option<u64>) -> Vec<(u64, StallAction)> {
         let mut watchdog = DiskWatchdog::default();
         let mut actions = Vec::new();

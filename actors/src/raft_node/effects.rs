@@ -8,20 +8,21 @@ use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{Append, SnapshotMarker};
 use crate::{LogIndex, Term};
 
-/// What RaftNode has to do after a step. `S` is the state of a received snapshot.
+/// What RaftNode has to do after a step of RaftCore. `S` is the type of the state machine's data in
+/// a received snapshot.
 #[derive(Debug)]
 pub struct Effects<S = ReceivedSnapshot> {
-    /// For the WAL, before the appends: the log continues after a snapshot.
+    /// Tells the WAL that the log now continues after a snapshot. Must be sent before `appends`.
     pub marker: Option<SnapshotMarker>,
-    /// For the WAL, in order.
+    /// Appends to send to the WAL, in order.
     pub appends: Vec<Append>,
-    /// For ApplyLoop, in order.
+    /// Batches of committed entries to send to ApplyLoop, in order.
     pub committed: Vec<Committed>,
-    /// For ApplyLoop, after the committed entries.
+    /// A snapshot that ApplyLoop must install. Must be sent after `committed`.
     pub install: Option<AcceptedSnapshot<S>>,
-    /// For the peers.
+    /// Raft messages to send to the peers.
     pub messages: Vec<Message>,
-    /// For the WAL: the log up to this index is no longer needed.
+    /// Tells the WAL that the entries up to this index are no longer needed.
     pub release: Option<LogIndex>,
     /// The new status, if it changed.
     pub status: Option<RaftStatus>,
@@ -49,8 +50,8 @@ impl<S> Default for Effects<S> {
 pub struct AcceptedSnapshot<S> {
     /// The last index that the snapshot covers.
     pub index: LogIndex,
-    /// The term of that index.
+    /// The term of the entry at `index`.
     pub term: Term,
-    /// The state.
+    /// The state machine's data at `index`.
     pub state: S,
 }

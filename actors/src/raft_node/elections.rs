@@ -20,14 +20,15 @@ use super::voters::{is_only_voter, rank, voters};
 use crate::MemberId;
 use crate::framework::Error;
 
-/// A read replica reports no leader after this many election timeouts without a message from the
-/// leader. By then each voter has campaigned.
+/// A read replica (a learner that serves clients) reports that it has no leader after this many
+/// election timeouts without a message from the leader. If the leader has failed, every voter has
+/// started a campaign by then.
 const REPLICA_SILENCE_TIMEOUTS: u64 = 2;
 
 /// A requested leadership transfer that is still pending.
 #[derive(Debug)]
 struct Transfer {
-    /// The new leader's id; [`MemberId::NONE`] for any other member.
+    /// The requested new leader. [`MemberId::NONE`] means that any other member will do.
     to: MemberId,
     /// The tick at which the transfer times out.
     deadline: Tick,
@@ -51,11 +52,11 @@ pub(super) struct Elections {
     pub(super) elected_at: Tick,
     /// Number of times that this member's election timeout has passed.
     timeouts: u64,
-    /// Whether [`Self::advance_first`] is done, or is not needed.
-    is_first_advanced: bool,
-    /// This member has become the only voter and has to campaign.
+    /// Whether [`Self::hasten_first_election`] has nothing left to do.
+    is_hastening_done: bool,
+    /// Set when this member has become the only voter, and therefore has to campaign.
     pub(super) must_campaign: bool,
-    /// An order to campaign that raft could not follow yet.
+    /// A `MsgTimeoutNow` that did not start a campaign yet, and is kept for a retry.
     timeout_now: Option<TimeoutNow>,
     transfers: Vec<Transfer>,
     pub(super) failover: Failover,
@@ -68,7 +69,7 @@ impl Elections {
             serves_as_learner: settings.serves_as_learner,
             elected_at: Tick::START,
             timeouts: 0,
-            is_first_advanced: !settings.campaign_at_once,
+            is_hastening_done: !settings.campaign_at_once,
             must_campaign: false,
             timeout_now: None,
             transfers: Vec::new(),
@@ -83,7 +84,8 @@ impl Elections {
             return;
         }
         if !may_campaign(&node.raft, health, Reason::Timeout) {
-            // The election timer still advances, so that this member may vote for others.
+            // This member may not campaign, but its election timer must still advance. Until the
+            // timer expires, raft ignores the vote requests of other members.
             internals::advance_election_timer(node, node.raft.elapsed_ticks() + Ticks::ONE);
             return;
         }
@@ -94,11 +96,12 @@ impl Elections {
         }
     }
 
-    /// The leader that is reported to clients. A leader that `failover` has forgotten is reported
-    /// until it is replaced or times out, so that a false alarm fails no health check and cancels
-    /// no watch.
+    /// The leader that is reported to clients. After `failover` has forgotten a leader, that leader
+    /// is still reported until another one is elected or the election timeout passes. So a false
+    /// report that the leader is gone does not fail health checks or cancel watches.
     pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> MemberId {
-        // raft clears its leader only in a campaign, and a learner never campaigns.
+        // raft clears its leader only when it campaigns, which a learner never does. So a read
+        // replica has to detect a silent leader here.
         let is_silent = raft.elapsed_ticks() >= REPLICA_SILENCE_TIMEOUTS * raft.timeout_ticks();
         if self.serves_as_learner && !raft.promotable() && is_silent {
             return MemberId::NONE;
@@ -109,14 +112,16 @@ impl Elections {
     /// The next election timeout: between one and two times the configured timeout. It replaces
     /// raft's randomized timeout, which is not seeded and would make simulations irreproducible.
     ///
-    /// Voters that lose their leader campaign in turns, which avoids both a long wait and a split
-    /// vote. After an election without a winner, the timeout is random.
+    /// When voters lose their leader, each gets a different timeout, so that they campaign one
+    /// after another. This avoids both a long wait and a split vote. After an election without a
+    /// winner, the timeout is random.
     fn election_timeout(&self, raft: &Raft<LogStore>) -> Ticks {
         let configured = raft.timeout_ticks();
         let leader = self.presumed_leader(raft);
         if leader != MemberId::NONE || self.timeouts == 0 {
-            return configured + turn(raft, leader);
+            return configured + campaign_delay(raft, leader);
         }
+        // Mix a seed that is reproducible, but differs for each member, term and attempt.
         let mut seed = self.timeouts;
         for part in [self.seed, raft.id, raft.term] {
             seed = seed.rotate_left(17) ^ part;
@@ -125,22 +130,25 @@ impl Elections {
         configured + Ticks::from_raft(jitter)
     }
 
-    /// Brings the first election of a starting cluster forward once this member is connected to
-    /// a majority. Two ticks are left to hear from a leader.
-    pub(super) fn advance_first(
+    /// Lets a starting cluster hold its first election without waiting for a whole election
+    /// timeout. Once this member is connected to a majority, its election timer jumps to two ticks
+    /// before the configured timeout. These two ticks give an existing leader time to send a
+    /// heartbeat.
+    pub(super) fn hasten_first_election(
         &mut self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
     ) {
         let raft = &node.raft;
-        self.is_first_advanced |= raft.leader() != MemberId::NONE || self.timeouts > 0;
-        if self.is_first_advanced {
+        self.is_hastening_done |= raft.leader() != MemberId::NONE || self.timeouts > 0;
+        if self.is_hastening_done {
             return;
         }
         let voters = voters(raft);
         let connected = voters.iter().filter(|id| connected_since.contains_key(id)).count();
-        if connected > 0 && 2 * (connected + 1) > voters.len() {
-            self.is_first_advanced = true;
+        let is_majority_with_self = 2 * (connected + 1) > voters.len();
+        if connected > 0 && is_majority_with_self {
+            self.is_hastening_done = true;
             let elapsed = raft.timeout_ticks().saturating_sub(Ticks::new(2));
             internals::advance_election_timer(node, elapsed);
         }
@@ -160,24 +168,28 @@ impl Elections {
         }
     }
 
-    /// Handles a `MsgTimeoutNow` that arrived at tick `since`. raft does not campaign while a
-    /// committed membership change is not applied, and a removed leader sends this order together
-    /// with the commit of its removal. So the order is kept until the change is applied.
+    /// Passes a `MsgTimeoutNow`, which arrived at tick `since`, to raft. If raft does not start a
+    /// campaign, the message is kept for [`Self::retry_timeout_now`].
+    ///
+    /// raft refuses to campaign while a committed membership change is not applied. This is common
+    /// here, because a removed leader sends `MsgTimeoutNow` together with the commit of its own
+    /// removal.
     pub(super) fn step_timeout_now(
         &mut self,
         node: &mut RawNode<LogStore>,
         order: Message,
         since: Tick,
     ) {
-        // Ignore step errors: the leader's transfer times out.
+        // An error can be ignored: the leader's transfer then times out.
         let _ = node.step(order.clone());
         let raft = &node.raft;
-        let is_waiting =
+        let needs_retry =
             raft.state == StateRole::Follower && raft.promotable() && raft.term == order.term;
-        self.timeout_now = is_waiting.then_some(TimeoutNow { order, since });
+        self.timeout_now = needs_retry.then_some(TimeoutNow { order, since });
     }
 
-    /// Retries a kept `MsgTimeoutNow`, unless it is an election timeout old.
+    /// Passes the kept `MsgTimeoutNow` to raft again. Discards the message instead if it is an
+    /// election timeout old, if the term has changed, or if this member may not campaign.
     pub(super) fn retry_timeout_now(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -219,16 +231,19 @@ impl Elections {
         let _ = reply.send(outcome);
     }
 
-    /// Chooses another successor if the chosen successor has disconnected and a pending transfer
-    /// accepts any member.
+    /// Redirects a leadership transfer whose target has disconnected, provided that the caller did
+    /// not ask for a specific member. Aborts the transfer if no other voter is connected.
     pub(super) fn redirect_transfer(
         &self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
     ) {
         let transferee = node.raft.lead_transferee.map(MemberId::new);
-        let is_lost = transferee.is_some_and(|to| !connected_since.contains_key(&to));
-        if is_lost && self.transfers.iter().any(|transfer| transfer.to == MemberId::NONE) {
+        let is_target_disconnected =
+            transferee.is_some_and(|to| !connected_since.contains_key(&to));
+        if is_target_disconnected
+            && self.transfers.iter().any(|transfer| transfer.to == MemberId::NONE)
+        {
             match best_successor(&node.raft, connected_since) {
                 Some(successor) => node.transfer_leader(successor.get()),
                 None => internals::abort_transfer(node),
@@ -236,7 +251,7 @@ impl Elections {
         }
     }
 
-    /// Answers the transfers that have an outcome.
+    /// Replies to the transfer requests that have succeeded, were aborted or have timed out.
     pub(super) fn answer_transfers(&mut self, raft: &Raft<LogStore>, now: Tick) {
         let leader = raft.leader();
         let has_other_leader = leader != MemberId::NONE && leader != raft.own_id();
@@ -263,12 +278,15 @@ impl Elections {
         connected_since: &BTreeMap<MemberId, Tick>,
         since: Tick,
     ) -> Error {
-        let lost_at = self.elected_at.saturating_sub(2 * raft.timeout_ticks());
-        if (lost_at..self.elected_at).contains(&since) {
+        // The previous leader may have failed up to two election timeouts before the last election.
+        // A request from that period is assumed to have been lost with that leader.
+        let earliest_failure = self.elected_at.saturating_sub(2 * raft.timeout_ticks());
+        if (earliest_failure..self.elected_at).contains(&since) {
             return Error::TimeoutLeaderFailed;
         }
         let was_connected = |id: MemberId| connected_since.get(&id).is_some_and(|at| *at <= since);
         let is_connected = match raft.leader() {
+            // Without a leader, there is no connection to blame.
             MemberId::NONE => true,
             leader if leader == raft.own_id() => {
                 let voters = voters(raft);
@@ -282,7 +300,8 @@ impl Elections {
     }
 }
 
-/// The member that is to lead after a transfer to `to`. It may be this member.
+/// Checks a request to transfer the leadership to `to`, and returns the member that should lead.
+/// The result may be this member itself.
 fn transfer_target(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<MemberId, Tick>,
@@ -326,17 +345,18 @@ pub(super) fn successors(
     ranked.into_iter().map(|(_, id)| id).collect()
 }
 
-/// Steps down after this leader was removed or demoted to a learner, which raft-rs leaves to its
-/// caller. Returns the leader's last messages, which must be sent without waiting for the disk.
+/// Steps down after this leader was removed or demoted to a learner; raft-rs does not step down by
+/// itself. Returns the leader's last messages, which must be sent without waiting for the disk.
 pub(super) fn step_down_after_removal(
     node: &mut RawNode<LogStore>,
     connected_since: &BTreeMap<MemberId, Tick>,
 ) -> Vec<Message> {
     tracing::info!("stepping down: this member was removed or has no vote any more");
-    // A single remaining voter campaigns by itself. `MsgTimeoutNow` could make it campaign before
-    // it knows of the removal, and it would then ignore the heartbeats that announce the removal.
-    let has_rivals = voters(&node.raft).len() > 1;
-    if has_rivals && let Some(successor) = best_successor(&node.raft, connected_since) {
+    // If only one voter remains, do not send it `MsgTimeoutNow`. That voter campaigns anyway once
+    // it has applied the removal. `MsgTimeoutNow` could make it campaign too early, and as a
+    // candidate it would ignore the heartbeats that announce the removal.
+    let has_several_voters = voters(&node.raft).len() > 1;
+    if has_several_voters && let Some(successor) = best_successor(&node.raft, connected_since) {
         internals::order_campaign(node, successor);
     }
     let messages = std::mem::take(internals::unsent_messages(node));
@@ -344,13 +364,13 @@ pub(super) fn step_down_after_removal(
     messages
 }
 
-/// The delay that lets the voters of a lower rank campaign before this member. The ranks rotate
-/// with the term. The delay is at least one tick, because peers that heard from the leader a little
-/// later still ignore vote requests.
-fn turn(raft: &Raft<LogStore>, leader: MemberId) -> Ticks {
+/// The time that this member adds to its election timeout, so that voters with a lower [`rank`]
+/// campaign first. The delay is at least one tick: a peer that heard from the leader slightly later
+/// than this member would otherwise still ignore the vote request.
+fn campaign_delay(raft: &Raft<LogStore>, leader: MemberId) -> Ticks {
     let candidates = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
-    let longest = raft.election_timeout() - 1;
-    let spacing = (longest / candidates).max(1);
+    let delay_max = raft.election_timeout() - 1;
+    let spacing = (delay_max / candidates).max(1);
     let delay = 1 + rank(raft, raft.own_id(), leader) * spacing;
-    Ticks::from_raft(delay.min(longest))
+    Ticks::from_raft(delay.min(delay_max))
 }

@@ -1,13 +1,14 @@
 //! The early election after a leader's process has ended.
 //!
-//! When PeerTransport reports the leader as gone, a follower *forgets* that leader. The follower
-//! then answers vote requests, which it ignores while it has a leader. The followers campaign in
-//! turns, and the first follower campaigns at once.
+//! When PeerTransport reports the leader as gone, a follower *forgets* that leader. A follower
+//! ignores vote requests while it has a leader, so forgetting the leader lets it vote at once. The
+//! followers then campaign one after another. The first in this order campaigns immediately.
 //!
-//! The report may be false, so it changes nothing else. A campaign begins with a pre-vote, which
-//! raises no term, and wins only if a majority has forgotten the leader too. The next heartbeat
-//! makes the member a follower again. If the early election fails, the election timeout passes at
-//! its usual time.
+//! PeerTransport's report may be wrong, so forgetting a leader must be harmless. A campaign begins
+//! with a pre-vote, which does not raise the term, and which succeeds only if a majority has
+//! forgotten the leader too. If the leader is still alive, its next heartbeat makes the member its
+//! follower again. If the early election fails, the election timeout still expires at its usual
+//! time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,10 +24,11 @@ use super::typed::TypedRaft;
 use super::voters::{rank, voters};
 use crate::{MemberId, Term};
 
-/// The time between the turns of two followers. It is two ticks, because the first tick may come at
-/// once.
+/// The delay between one follower's campaign and the next follower's campaign. One tick would not
+/// be enough, because the next tick may be due immediately.
 const TURN_TICKS: Ticks = Ticks::new(2);
-/// Ticks for which an ignored pre-vote request is kept.
+/// An ignored pre-vote request is passed to raft again if this member forgets its leader within
+/// this time.
 const KEPT_TICKS: Ticks = Ticks::new(3);
 
 /// A leader that PeerTransport has reported as gone.
@@ -34,8 +36,8 @@ const KEPT_TICKS: Ticks = Ticks::new(3);
 struct Forgotten {
     leader: MemberId,
     term: Term,
-    /// The tick of this member's turn. `None` once it has campaigned, or has left the election to
-    /// another member.
+    /// The tick at which this member campaigns. `None` if it is a learner, has campaigned already,
+    /// or has left the election to another member.
     campaign_at: Option<Tick>,
 }
 
@@ -47,18 +49,21 @@ struct KeptRequest {
     since: Tick,
 }
 
+/// The state of the early election on this member.
 #[derive(Debug, Default)]
 pub(super) struct Failover {
     forgotten: Option<Forgotten>,
-    /// The tick by which the last forgotten leader would have timed out.
+    /// One election timeout after this member last forgot a leader. An election before this tick
+    /// counts as early.
     timeout_at: Tick,
-    /// Ignored pre-vote requests, by sender. A sender may have noticed that the leader is gone a
-    /// moment before this member.
+    /// Pre-vote requests that raft ignored, by sender. They are kept because the sender may have
+    /// noticed the leader's end a moment before this member does.
     kept: BTreeMap<MemberId, KeptRequest>,
 }
 
 impl Failover {
-    /// Forgets `peer` if it is the leader. Returns whether it was the leader.
+    /// If `peer` is this follower's leader, forgets it and schedules this member's campaign.
+    /// Returns whether the leader was forgotten. Does nothing if pre-vote is disabled.
     pub(super) fn forget(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -72,14 +77,15 @@ impl Failover {
         }
         tracing::info!(leader = %peer, "the leader refuses connections");
         let own_rank = rank(raft, raft.own_id(), peer);
-        let is_before = |id: &MemberId| {
+        let campaigns_earlier = |id: &MemberId| {
             *id != peer && connected_since.contains_key(id) && rank(raft, *id, peer) < own_rank
         };
-        let turn = voters(raft).into_iter().filter(is_before).count() as u64;
-        let campaign_at = raft.promotable().then_some(now + turn * TURN_TICKS);
+        let earlier_voters = voters(raft).into_iter().filter(campaigns_earlier).count() as u64;
+        let campaign_at = raft.promotable().then_some(now + earlier_voters * TURN_TICKS);
         self.forgotten = Some(Forgotten { leader: peer, term: raft.current_term(), campaign_at });
         self.timeout_at = now + raft.timeout_ticks();
         internals::forget_leader(node);
+        // Without a leader, raft answers the pre-vote requests that it has recently ignored.
         for KeptRequest { request, since } in std::mem::take(&mut self.kept).into_values() {
             if now <= since + KEPT_TICKS {
                 self.step_pre_vote(node, request, now);
@@ -88,14 +94,16 @@ impl Failover {
         true
     }
 
-    /// The forgotten leader, while there is neither a leader nor a new term.
+    /// The leader that this member has forgotten. `None` once it has a leader again, or the term
+    /// has changed.
     pub(super) fn forgotten_leader(&self, raft: &Raft<LogStore>) -> Option<MemberId> {
         let forgotten = self.forgotten?;
         let is_current = forgotten.term == raft.current_term() && raft.leader() == MemberId::NONE;
         is_current.then_some(forgotten.leader)
     }
 
-    /// Whether an election at this tick was earlier than the election timeout would have allowed.
+    /// Whether an election at `elected_at` happened before the forgotten leader would have timed
+    /// out.
     pub(super) fn is_early(&self, elected_at: Tick) -> bool {
         elected_at < self.timeout_at
     }
@@ -121,14 +129,15 @@ impl Failover {
             && may_campaign(&node.raft, health, Reason::LeaderGone)
         {
             let _ = node.campaign();
-            // raft refuses while a committed membership change is not applied.
+            // raft refuses to campaign while a committed membership change is not applied. In that
+            // case, try again at the next tick.
             let is_refused = node.raft.state == StateRole::Follower;
             *campaign_at = is_refused.then_some(now + Ticks::ONE);
         }
     }
 
-    /// Passes a pre-vote request to raft. If the sender and this member compete in an early
-    /// election, only one of them continues, which avoids a split vote.
+    /// Passes a pre-vote request to raft. In an early election, the sender and this member may both
+    /// want to campaign. One of the two then gives up its campaign, which avoids a split vote.
     pub(super) fn step_pre_vote(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -137,6 +146,7 @@ impl Failover {
     ) {
         let raft = &node.raft;
         let sender = MemberId::new(request.from);
+        // raft ignores the request while this member has a leader. Keep a copy for `forget`.
         if raft.leader() != MemberId::NONE && raft.progress(sender).is_some() {
             self.kept.insert(sender, KeptRequest { request: request.clone(), since: now });
         }
@@ -144,19 +154,24 @@ impl Failover {
         if is_rival && let Some(forgotten) = &mut self.forgotten {
             let own_log = (raft.raft_log.last_term(), raft.raft_log.last_index());
             let rival_log = (request.log_term, request.index);
-            // The more up-to-date log wins, and between equal logs the earlier turn.
+            // The member with the more up-to-date log has priority. If the logs are equal, the
+            // member with the lower rank has priority.
             let priority = |log, id| (log, Reverse(rank(raft, id, forgotten.leader)));
             if raft.state == StateRole::Follower {
-                // A rival with a shorter log may lose, so its turn passes to this member.
+                // This member is not campaigning. If the rival's log is behind this member's log,
+                // the rival may lose, so this member moves its pending campaign forward to now.
+                // Otherwise it leaves the election to the rival.
                 let takes_turn = forgotten.campaign_at.is_some() && rival_log < own_log;
                 forgotten.campaign_at = takes_turn.then_some(now);
             } else if priority(rival_log, sender) > priority(own_log, raft.own_id()) {
+                // Give up this member's campaign. Stepping down resets the election timer, so
+                // restore the timer afterwards.
                 let elapsed = raft.elapsed_ticks();
                 internals::step_down(node);
                 internals::advance_election_timer(node, elapsed);
             }
         }
-        // Ignore step errors: the election times out.
+        // An error can be ignored: the sender campaigns again after its election timeout.
         let _ = node.step(request);
     }
 }

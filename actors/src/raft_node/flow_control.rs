@@ -1,5 +1,5 @@
-//! All limits on entries: how many may wait for a disk, a state machine or a slow follower,
-//! and how long the log is kept in memory for followers.
+//! Limits the memory of log entries: how many entries may wait for a disk, a state machine or a
+//! slow follower, and how long applied entries stay in memory for followers that still need them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,19 +18,22 @@ use crate::{LogIndex, MemberId};
 pub(crate) const APPEND_WINDOW: usize = 64;
 /// Maximum number of batches that were sent to ApplyLoop and are not applied yet.
 pub(crate) const COMMIT_WINDOW: usize = 64;
-/// Bytes of committed entries that raft hands out at a time.
+/// Maximum bytes of committed entries in one raft `Ready`.
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
-/// Bytes of entries in one message; a larger entry is sent alone.
+/// Maximum bytes of entries in one message. A larger entry is sent in a message of its own.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Bounds of the number of unacknowledged append messages to one follower. The follower's first
-/// heartbeat response in a tick allows one more message, since acknowledgements may have been lost.
+/// Upper and lower bound for [`inflight_max`], the number of unacknowledged append messages to one
+/// follower. Acknowledgements can be lost, so even at the limit, the follower's first heartbeat
+/// response in each tick lets the leader send one more message.
 const INFLIGHT_MAX: u64 = 128;
 const INFLIGHT_MIN: u64 = 16;
-/// A probe above this size is repeated without its entries, because the first copy may still be in
+/// A probe is an append with which the leader finds out where a follower's log ends. When a probe
+/// above this size is repeated, its entries are left out, because the first copy may still be in
 /// transit on a slow link.
 const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
-/// Bytes of entries that a leader has proposed and not committed; further proposals wait. Credits
-/// bound the proposals of this member's clients, but not the proposals that other members forward.
+/// Maximum bytes of entries that a leader has proposed but not committed. Further proposals wait.
+/// The `Credits` of this member are not a sufficient limit, because they cover only its own
+/// clients, and not the proposals that other members forward.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 
 /// A batch of committed entries that was sent to ApplyLoop and is not applied yet.
@@ -55,7 +58,8 @@ pub(super) struct FlowControl {
     budgets: RaftBudgets,
     /// Followers that have responded to a heartbeat in this tick.
     pub(super) responded: BTreeSet<MemberId>,
-    /// Number of append messages dropped because the backlog was full.
+    /// Number of append messages that were dropped because too many entries waited for this
+    /// member's disk or state machine.
     pub(super) refused_appends: u64,
     /// The tick at which an append message was last dropped.
     last_refused: Option<Tick>,
@@ -70,9 +74,11 @@ impl FlowControl {
         self.responded.clear();
     }
 
-    /// The size of ApplyLoop's next batch, which is a prefix of `committed`. `None` if there are no
-    /// entries, or if `applying` fills the window. Two batches always fit, so that one is decoded
-    /// while the other is applied.
+    /// Chooses how many entries from the front of `committed` go into ApplyLoop's next batch.
+    ///
+    /// Returns `None` if `committed` is empty, or if the batches in `applying` have reached the
+    /// limit on their number or on their bytes. The byte limit always allows two batches, so that
+    /// one batch can be decoded while the other is applied.
     pub(super) fn next_batch(
         &self,
         committed: &VecDeque<Entry>,
@@ -90,6 +96,7 @@ impl FlowControl {
         }
         let mut batch = BatchSize::default();
         for entry in committed {
+            // A batch ends once it exceeds a quarter of the byte limit.
             if batch.bytes > window_bytes / 4 {
                 break;
             }
@@ -99,9 +106,9 @@ impl FlowControl {
         Some(batch)
     }
 
-    /// The bytes of entries that may be proposed now. The followers can commit without the leader's
-    /// disk, so only this limit slows clients down while the leader's disk or state machine is
-    /// behind.
+    /// How many bytes of entries this member may propose now. Only a leader is limited. Its
+    /// followers can commit without it, so nothing else would slow clients down while the leader's
+    /// own disk or state machine is behind.
     pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: LogIndex) -> usize {
         if raft.state != StateRole::Leader {
             return usize::MAX;
@@ -110,8 +117,9 @@ impl FlowControl {
         usize::try_from(room).unwrap_or(usize::MAX)
     }
 
-    /// Whether there is room for the entries of an append message. If not, the message is dropped,
-    /// and the leader probes this member until there is room.
+    /// Whether this follower has room for the entries of an append message. If not, the refusal is
+    /// counted, and the caller must drop the message. The leader then keeps probing this follower
+    /// until there is room.
     pub(super) fn accepts_append(
         &mut self,
         append: &Message,
@@ -124,16 +132,20 @@ impl FlowControl {
         }
         self.refused_appends += 1;
         let previous = self.last_refused.replace(now);
-        if previous.is_none_or(|previous| now - previous > raft.timeout_ticks()) {
+        let is_first_in_a_while =
+            previous.is_none_or(|previous| now - previous > raft.timeout_ticks());
+        if is_first_in_a_while {
             tracing::warn!("cannot keep up with the leader: dropping new entries");
         }
         false
     }
 
-    /// Passes a heartbeat response to raft. On every response, raft resends the entries that the
-    /// follower lacks, even if they are in flight. Read index requests, or a follower that was
-    /// paused, cause many responses in one tick. So only a follower's first response in a tick may
-    /// resend entries.
+    /// Passes a heartbeat response to raft, but lets raft resend entries at most once per tick to
+    /// each follower.
+    ///
+    /// On every heartbeat response, raft resends the entries that the follower lacks, even if they
+    /// are still in flight. A follower can send many responses in one tick: each read index request
+    /// causes one, and a process that was paused answers many heartbeats at once.
     pub(super) fn step_heartbeat_response(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -141,24 +153,27 @@ impl FlowControl {
     ) {
         let from = MemberId::new(response.from);
         let raft = &node.raft;
-        let is_counted = raft.state == StateRole::Leader
+        let is_from_own_follower = raft.state == StateRole::Leader
             && raft.term == response.term
             && raft.progress(from).is_some();
-        if is_counted {
+        if is_from_own_follower {
             let is_first_in_tick = self.responded.insert(from);
             if !is_first_in_tick {
                 internals::step_without_resending(node, response);
                 return;
             }
         }
-        let is_probing = |it: &Progress| it.state == ProgressState::Probe && it.paused;
-        let has_probe = node.raft.progress(from).is_some_and(is_probing);
+        let is_probing =
+            |progress: &Progress| progress.state == ProgressState::Probe && progress.paused;
+        let has_unanswered_probe = node.raft.progress(from).is_some_and(is_probing);
         let earlier_messages = node.raft.msgs.len();
         // Ignore step errors: raft retransmits.
         let _ = node.step(response);
-        if !has_probe {
+        if !has_unanswered_probe {
             return;
         }
+        // raft has repeated the probe. Remove the entries from a large probe, because the first
+        // copy may still be in transit.
         for message in internals::unsent_messages(node).iter_mut().skip(earlier_messages) {
             let is_append = message.msg_type() == MessageType::MsgAppend;
             if is_append && message.encoded_len() > REPEATED_PROBE_BYTES_MAX {
@@ -168,8 +183,11 @@ impl FlowControl {
     }
 }
 
-/// Passes an append response to raft. A follower that acknowledges only an empty probe has lost the
-/// earlier probe with entries, so the next probe has entries again.
+/// Passes an append response to raft.
+///
+/// A large probe is repeated without its entries; see [`REPEATED_PROBE_BYTES_MAX`]. If the follower
+/// acknowledges only this empty repetition, the original probe was lost. The leader is then allowed
+/// to send a probe with entries again.
 pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
     let from = MemberId::new(response.from);
     let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
@@ -185,8 +203,9 @@ pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Messa
     let _ = node.step(response);
 }
 
-/// Bytes of entries that wait for this member's disk or state machine. Entries that are durable
-/// and not committed do not count: only further messages of the leader can commit them.
+/// Bytes of entries that wait for this member's disk or state machine. Entries that are durable but
+/// not committed do not count. Only further messages from the leader can commit such entries, so
+/// they must not cause those messages to be dropped.
 fn backlog_bytes(raft: &Raft<LogStore>, applied: LogIndex) -> u64 {
     let log = &raft.raft_log;
     let unapplied = log.store.bytes_between(applied, raft.committed_index());
@@ -195,9 +214,10 @@ fn backlog_bytes(raft: &Raft<LogStore>, applied: LogIndex) -> u64 {
     unapplied + unsaved + log.unstable.entries_size as u64
 }
 
-/// The maximum number of append messages in flight to each follower. The messages stay in memory
-/// while the follower is paused, and a follower with the same budgets drops the entries that exceed
-/// its backlog.
+/// The maximum number of append messages in flight to each follower. It follows from this member's
+/// `backlog_bytes`. A much higher limit would waste memory, because the messages pile up while a
+/// follower is paused. It would not help either, because a follower with the same budgets drops the
+/// entries that exceed `backlog_bytes`.
 pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
     let backlog_messages = settings.budgets.backlog_bytes / MESSAGE_BYTES_MAX;
     (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
@@ -207,8 +227,8 @@ pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
 const ENTRIES_WITHOUT_FOLLOWERS: u64 = 256;
 const BYTES_WITHOUT_FOLLOWERS: u64 = 4 << 20;
 
-/// Drops applied entries from memory, many at a time. `sent_snapshots` holds the last index of
-/// the snapshot that was sent to each follower.
+/// Drops applied entries from memory once enough of them have accumulated. `sent_snapshots` holds,
+/// for each follower that was sent a snapshot, the last index that the snapshot covers.
 pub(super) fn compact_log(
     node: &mut RawNode<LogStore>,
     settings: &RaftSettings,
@@ -216,15 +236,17 @@ pub(super) fn compact_log(
 ) {
     let applied = node.raft.applied_index();
     let store = node.store();
-    let held = applied.entries_since(store.first());
+    let applied_in_memory = applied.entries_since(store.first());
     let is_alone = node.raft.prs().iter().all(|(id, _)| *id == node.raft.id);
-    let has_many = held > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
+    let has_many =
+        applied_in_memory > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
     let index = if is_alone && has_many {
         applied
-    } else if held > settings.snapshot_count + settings.catchup_entries {
+    } else if applied_in_memory > settings.snapshot_count + settings.catchup_entries {
         applied.saturating_sub(settings.catchup_entries)
     } else if store.bytes() > settings.budgets.applied_log_bytes {
-        store.first() + held / 2
+        // The log is over its memory budget, so drop the older half of the applied entries.
+        store.first() + applied_in_memory / 2
     } else {
         return;
     };
@@ -232,8 +254,12 @@ pub(super) fn compact_log(
     node.mut_store().compact(index);
 }
 
-/// The index up to which no follower needs the log any more. Followers are ignored once the log in
-/// memory exceeds its budget.
+/// The highest index up to which the log can be compacted without dropping entries that a follower
+/// still needs. Also removes the followers that have caught up from `sent_snapshots`.
+///
+/// Entries are kept for followers only while the log in memory is within a budget:
+/// `applied_log_bytes` for followers that replicate normally, and `log_bytes` for followers that
+/// were sent a snapshot.
 fn replicated_index(
     raft: &Raft<LogStore>,
     sent_snapshots: &mut BTreeMap<MemberId, LogIndex>,

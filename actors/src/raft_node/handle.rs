@@ -1,7 +1,7 @@
 //! The API for membership changes and leader transfer.
 //!
-//! The checks here use one member's local knowledge, such as its connections. Checks on which all
-//! members must agree are made when a change is applied.
+//! The checks in this module use only this member's local knowledge, such as its connections.
+//! Checks that must give the same result on all members run later, when the change is applied.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A learner can be promoted when it has this share of the leader's log, as in etcd.
+/// A learner can be promoted once it has replicated this percentage of the leader's log, as in
+/// etcd.
 const READY_PERCENT: u64 = 90;
 
 /// Configured limits of membership changes.
@@ -38,7 +39,7 @@ const READY_PERCENT: u64 = 90;
 pub struct MembershipRules {
     /// Whether to refuse changes that could cost the cluster its quorum.
     pub strict: bool,
-    /// The number of learners allowed; above 0.
+    /// The maximum number of learners. Must be at least 1.
     pub max_learners: u32,
 }
 
@@ -48,7 +49,8 @@ impl Default for MembershipRules {
     }
 }
 
-/// Checks changes of the members or of the leader in the caller's task, and sends them to RaftNode.
+/// Checks membership changes and leadership transfers, and sends them to RaftNode. The checks run
+/// in the caller's task.
 #[derive(Debug)]
 pub struct RaftHandle<'a> {
     pub(crate) member_id: MemberId,
@@ -67,14 +69,15 @@ impl RaftHandle<'_> {
     /// The other members and the last log index that each is known to have.
     ///
     /// # Errors
-    /// [`Error::NotLeader`]: only the leader tracks the progress.
+    /// [`Error::NotLeader`] if this member is not the leader. Only the leader tracks the progress
+    /// of the other members.
     pub async fn progress(&self) -> Result<Vec<(MemberId, LogIndex)>, Error> {
         self.raft_requests.try_ask(|reply| RaftMessage::Progress { reply }).await?
     }
 
     /// Asks RaftNode to write the commit index to the WAL. Call it before the actors stop.
     pub async fn write_commit(&self) {
-        // After a failure, the log has the commit index of the last tick.
+        // A failure can be ignored, because RaftNode also writes the commit index at its ticks.
         let _ = self.raft_requests.try_ask(RaftMessage::WriteCommit).await;
     }
 
@@ -82,8 +85,10 @@ impl RaftHandle<'_> {
     /// when `to` is [`MemberId::NONE`]. Returns when that member leads.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], [`Error::BadLeaderTransferee`],
-    /// [`Error::Unhealthy`] when no member can take over, [`Error::Timeout`].
+    /// - [`Error::NotLeader`] if this member is not the leader.
+    /// - [`Error::BadLeaderTransferee`] if `to` is not a voter.
+    /// - [`Error::Unhealthy`] if `to` is [`MemberId::NONE`] and no other voter is connected.
+    /// - [`Error::TimeoutLeaderTransfer`] if the transfer is aborted or takes too long.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), Error> {
         self.raft_requests.try_ask(|reply| RaftMessage::TransferLeader { to, reply }).await?
     }
@@ -91,7 +96,8 @@ impl RaftHandle<'_> {
     /// Replicates and applies a membership change without the checks of [`MembershipRules`].
     ///
     /// # Errors
-    /// The errors of the proposal and of [`ClusterState::change`](crate::ClusterState::change).
+    /// When the proposal fails, or when [`ClusterState::change`](crate::ClusterState::change)
+    /// rejects the change.
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Error> {
         self.proposer.change_members(change).await.map(|_| ())
     }
@@ -99,8 +105,9 @@ impl RaftHandle<'_> {
     /// Adds a member.
     ///
     /// # Errors
-    /// As [`Self::change_members`]; with strict rules
-    /// [`Error::MemberNotEnoughStarted`] and [`Error::Unhealthy`].
+    /// Fails like [`Self::change_members`]. With [`MembershipRules::strict`], it also refuses a
+    /// change that could cost the cluster its quorum: with [`Error::MemberNotEnoughStarted`] if too
+    /// few voters have started, and with [`Error::Unhealthy`] if too few voters are connected.
     pub async fn add_member(
         &self,
         id: MemberId,
@@ -114,13 +121,15 @@ impl RaftHandle<'_> {
         self.change_members(&MemberChange::Add { member, max_learners: self.max_learners() }).await
     }
 
-    /// The limit of learners for additions through this member.
+    /// The maximum number of learners that this member allows when it adds a member. It is the
+    /// configured limit, or 1 if a peer runs an etcd before 3.6.
     pub fn max_learners(&self) -> u32 {
         let configured = self.rules.max_learners;
         let etcd = self.peer_status.get().oldest_etcd();
         etcd.map_or(configured, |etcd| mixed::max_learners(etcd, configured))
     }
 
+    /// Refuses to add a member if the larger cluster might have no quorum.
     fn check_addition(&self, is_learner: bool) -> Result<(), Error> {
         let view = self.view.get();
         let cluster = view.cluster();
@@ -129,7 +138,8 @@ impl RaftHandle<'_> {
             return Err(refused(Error::MemberNotEnoughStarted));
         }
         let voters = cluster.voters().count();
-        // The new member is not connected yet.
+        // The new member is not connected yet, so the connected voters alone must be a quorum of
+        // the larger cluster.
         if voters > 1 && self.connected_voters() < quorum(voters + 1) {
             return Err(refused(Error::Unhealthy));
         }
@@ -139,14 +149,15 @@ impl RaftHandle<'_> {
     /// Removes a member.
     ///
     /// # Errors
-    /// As [`Self::change_members`]; with strict rules
-    /// [`Error::MemberNotEnoughStarted`] and [`Error::Unhealthy`].
+    /// Fails like [`Self::change_members`]. With [`MembershipRules::strict`], it also refuses a
+    /// change that could cost the cluster its quorum: with [`Error::MemberNotEnoughStarted`] if too
+    /// few voters have started, and with [`Error::Unhealthy`] if too few voters are connected.
     pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
         if self.rules.strict {
             self.check_removal(id)?;
         }
-        // The last voter must stay. castd would refuse its removal when it applies the entry, but a
-        // learner that runs etcd would not.
+        // Refuse to remove the last voter before the removal is proposed. castd would also refuse
+        // when it applies the entry, but a learner that runs etcd would not.
         if self.view.get().cluster().voters().all(|voter| voter.id == id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
@@ -154,13 +165,14 @@ impl RaftHandle<'_> {
         let change = MemberChange::Remove { id };
         tokio::select! {
             outcome = self.change_members(&change) => outcome,
-            // The other members disconnect this member as soon as they have applied its removal.
+            // A member that removes itself may never get the outcome, because the other members
+            // disconnect it as soon as they have applied the removal.
             () = self.wait_until_removed(), if id == self.member_id => Ok(()),
         }
     }
 
-    /// Whether this member was removed from the cluster, according to its log or to another
-    /// member.
+    /// Whether this member was removed from the cluster: it has applied its own removal, or a peer
+    /// has rejected it as removed.
     pub fn is_removed(&self) -> bool {
         self.view.get().cluster().removed.contains(&self.member_id)
             || self.peer_status.get().removed
@@ -168,22 +180,23 @@ impl RaftHandle<'_> {
 
     /// Waits until this member is removed from the cluster.
     pub async fn wait_until_removed(&self) {
-        // Subscribing to the view would wake this task for every write.
+        // Poll, because a subscription to the view would wake this task for every write.
         while !self.is_removed() {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         }
     }
 
-    /// Whether this member, a removed leader, still has to tell the others that its removal is
-    /// committed.
+    /// Whether this member, after its own removal as the leader, still has to tell the followers
+    /// that the removal is committed.
     pub fn must_announce_removal(&self) -> bool {
         let raft = self.raft_status.get();
-        // A peer that rejects this member as removed has applied the removal, and answers no
-        // heartbeat.
+        // Stop once a peer rejects this member as removed. That peer has applied the removal, and
+        // will not answer this member's heartbeats any more.
         (raft.is_leader || raft.is_repeating_removal) && !self.peer_status.get().removed
     }
 
-    /// Waits while [`Self::must_announce_removal`], but no longer than the request timeout.
+    /// Waits until [`Self::must_announce_removal`] is false, but no longer than the request
+    /// timeout.
     pub async fn wait_until_removal_is_known(&self) {
         let waiting = async {
             while self.must_announce_removal() {
@@ -193,16 +206,18 @@ impl RaftHandle<'_> {
         let _ = timeout(self.request_timeout, waiting).await;
     }
 
-    /// Transfers leadership if this member leads and `id` is its own, which saves the others an
-    /// election. The removal goes on if the transfer fails.
+    /// If the member to be removed (`id`) is this member and is the leader, transfers the
+    /// leadership first. The other members then need not wait for an election timeout. A failed
+    /// transfer does not stop the removal.
     async fn transfer_before_removal(&self, id: MemberId) {
-        let leads = id == self.member_id && self.raft_status.get().is_leader;
-        if leads && self.view.get().cluster().voters().count() > 1 {
+        let is_leader_removing_itself = id == self.member_id && self.raft_status.get().is_leader;
+        if is_leader_removing_itself && self.view.get().cluster().voters().count() > 1 {
             let outcome = timeout(TRANSFER_TIMEOUT, self.transfer_leader(MemberId::NONE)).await;
             tracing::info!(?outcome, "leadership transfer before the leader's removal");
         }
     }
 
+    /// Refuses to remove a voter if the remaining voters might have no quorum.
     fn check_removal(&self, id: MemberId) -> Result<(), Error> {
         let view = self.view.get();
         let cluster = view.cluster();
@@ -212,19 +227,21 @@ impl RaftHandle<'_> {
         if !cluster.may_remove_voter(id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
-        let own = id == self.member_id;
-        if !own && !self.peer_status.get().active_since.contains_key(&id) {
+        let is_self = id == self.member_id;
+        if !is_self && !self.peer_status.get().active_since.contains_key(&id) {
             // Removing a disconnected member does not reduce the number of connected voters.
             return Ok(());
         }
         let voters = cluster.voters().count();
+        // The `+ 1` is for the member to be removed: the others must be a quorum without it.
         if self.connected_voters() < quorum(voters.saturating_sub(1)) + 1 {
             return Err(refusal("remove", id, Error::Unhealthy));
         }
         Ok(())
     }
 
-    /// Number of voters connected for [`HEALTHY_AFTER`], including this member.
+    /// Number of voters that have been connected for more than [`HEALTHY_AFTER`]. This member
+    /// counts too if it is a voter.
     fn connected_voters(&self) -> usize {
         let view = self.view.get();
         let peers = self.peer_status.get();
@@ -240,12 +257,16 @@ impl RaftHandle<'_> {
     /// Changes a member's peer URLs.
     ///
     /// # Errors
-    /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], [`Error::LearnerUpdateUnsafe`], or the
-    /// errors of the proposal.
+    /// - [`Error::MemberNotFound`] if there is no member `id`.
+    /// - [`Error::PeerUrlExists`] if one of the URLs is already in use.
+    /// - [`Error::LearnerUpdateUnsafe`] if the member is a learner, and a peer runs an etcd that
+    ///   would clear its learner flag.
+    /// - Any error of the read index request or of the proposal.
     pub async fn update_member(&self, id: MemberId, peer_urls: Vec<String>) -> Result<(), Error> {
         self.proposer.read_index().await?;
         let view = self.view.get();
-        // This also refuses the id 0, whose entry would crash a member that runs an earlier castd.
+        // This check also refuses the id 0. An entry with that id would crash a member that runs an
+        // earlier release of castd.
         if !view.cluster().members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }
@@ -256,13 +277,17 @@ impl RaftHandle<'_> {
         self.change_members(&MemberChange::Update { id, peer_urls }).await
     }
 
-    /// Promotes a learner to a voter. The request goes to the leader, which alone knows the
-    /// learner's progress. Retries while there is no leader, so the caller must set a timeout. A
-    /// leader that runs etcd checks the client's `token`.
+    /// Promotes a learner to a voter. The request is sent to the leader, because only the leader
+    /// knows the learner's progress. This function retries while there is no leader, so the caller
+    /// must set a timeout. `token` is the client's auth token, which the leader checks if it runs
+    /// etcd.
     ///
     /// # Errors
-    /// [`Error::MemberNotFound`], [`Error::MemberNotLearner`], [`Error::LearnerNotReady`],
-    /// [`Error::MemberNotEnoughStarted`], or the errors of the proposal.
+    /// - [`Error::MemberNotFound`] if there is no member `id`.
+    /// - [`Error::MemberNotLearner`] if the member is a voter already.
+    /// - [`Error::LearnerNotReady`] if the learner's log is too far behind.
+    /// - [`Error::MemberNotEnoughStarted`] if too few voters have started.
+    /// - Any error of the proposal.
     pub async fn promote_member(&self, id: MemberId, token: Option<&Secret>) -> Result<(), Error> {
         loop {
             let leader = self.raft_status.get().leader;
@@ -272,7 +297,7 @@ impl RaftHandle<'_> {
                 other => self.ask_to_promote(other, id, token.cloned()).await,
             };
             match outcome {
-                // The leader may have changed.
+                // The leader may have changed, so try again.
                 Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => {}
                 outcome => return outcome,
             }
@@ -280,6 +305,7 @@ impl RaftHandle<'_> {
         }
     }
 
+    /// Asks `leader`, which is another member, to promote the learner `id`.
     async fn ask_to_promote(
         &self,
         leader: MemberId,
@@ -291,16 +317,18 @@ impl RaftHandle<'_> {
         match outcome.map(|answer| answer.answer) {
             // Waits until this member has applied the promotion, too.
             Ok(Some(answer::Answer::Promote(_))) => self.proposer.read_index().await,
-            // The outcome is unknown. Retries, as etcd does.
+            // The outcome is unknown. `NotLeader` makes `promote_member` retry, as etcd does.
             Ok(_) | Err(Error::Timeout) => Err(Error::NotLeader),
             Err(error) => Err(error),
         }
     }
 
-    /// As [`Self::promote_member`], if this member leads.
+    /// Promotes a learner like [`Self::promote_member`], but only if this member is the leader. The
+    /// request is not forwarded or retried.
     ///
     /// # Errors
-    /// As [`Self::promote_member`], and [`Error::NotLeader`].
+    /// [`Error::NotLeader`] if this member is not the leader, and the errors of
+    /// [`Self::promote_member`].
     pub async fn promote_as_leader(&self, id: MemberId) -> Result<(), Error> {
         let outcome = self.promote(id).await;
         self.promotion_metrics.count(outcome);

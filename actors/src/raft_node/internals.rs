@@ -1,8 +1,8 @@
-//! All changes to raft-rs that `RawNode` has no method for.
+//! Functions that change the state of raft-rs directly, where `RawNode` offers no method.
 //!
-//! The fields of `Raft` are public, but raft-rs promises nothing about changing them. Each function
-//! names the behaviour that it relies on, and a test checks that behaviour. Read this file before
-//! updating raft-rs.
+//! The fields of `Raft` are public, but raft-rs promises nothing about changing them. So each
+//! function states what it assumes about raft-rs, and a test checks that assumption. Read this file
+//! before updating raft-rs.
 
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, ProgressState, RawNode, ReadState};
@@ -13,36 +13,37 @@ use crate::MemberId;
 
 type Node = RawNode<LogStore>;
 
-/// Ticks a follower or candidate with this election timeout. Returns whether the timeout has
-/// passed.
+/// Advances the clock of a follower or candidate by one tick, with `timeout` as its election
+/// timeout. Returns whether the timeout has expired.
 ///
-/// Relies on: a tick draws no new timeout before it compares, and a timeout resets
-/// `election_elapsed`.
+/// Assumes that raft does not choose a new random timeout before it checks the timer, and that it
+/// resets `election_elapsed` when the timeout expires.
 pub(super) fn tick_with_timeout(node: &mut Node, timeout: Ticks) -> bool {
     node.raft.set_randomized_election_timeout(timeout.to_raft());
     node.tick();
     node.raft.promotable() && node.raft.election_elapsed == 0
 }
 
-/// Advances the election timer to `elapsed`, without a campaign.
+/// Advances the election timer to `elapsed`, without starting a campaign.
 ///
-/// Relies on: only a tick starts a campaign, and `election_elapsed` also ends the leader lease,
-/// during which a follower ignores vote requests.
+/// Assumes that raft checks for an election timeout only in a tick. Also assumes that
+/// `election_elapsed` measures the leader lease, which is the time during which a follower ignores
+/// vote requests.
 pub(super) fn advance_election_timer(node: &mut Node, elapsed: Ticks) {
     node.raft.election_elapsed = node.raft.election_elapsed.max(elapsed.to_raft());
 }
 
-/// Lets a follower answer vote requests at once.
+/// Clears a follower's leader, so that the follower answers vote requests at once.
 ///
-/// Relies on: a follower ignores vote requests only while `leader_id` is set, and a heartbeat sets
-/// it again.
+/// Assumes that a follower ignores vote requests only while `leader_id` is set, and that the
+/// leader's next heartbeat sets `leader_id` again.
 pub(super) fn forget_leader(node: &mut Node) {
     node.raft.leader_id = INVALID_ID;
 }
 
 /// Makes this member a follower without a leader, and restarts its election timer.
 ///
-/// Relies on: the vote is kept within the same term.
+/// Assumes that raft keeps this member's vote, since the term does not change.
 pub(super) fn step_down(node: &mut Node) {
     let term = node.raft.term;
     node.raft.become_follower(term, INVALID_ID);
@@ -50,48 +51,52 @@ pub(super) fn step_down(node: &mut Node) {
 
 /// Tells a voter to campaign at once.
 ///
-/// Relies on: `MsgTimeoutNow` is sent even if the voter lacks entries, unlike in a transfer.
+/// Assumes that raft sends `MsgTimeoutNow` even if the voter lacks entries. A regular leadership
+/// transfer would wait until the voter has caught up.
 pub(super) fn order_campaign(node: &mut Node, voter: MemberId) {
     node.raft.send_timeout_now(voter.get());
 }
 
-/// Ends a transfer of the leadership.
+/// Aborts a leadership transfer.
 ///
-/// Relies on: the leader then accepts proposals again.
+/// Assumes that the leader then accepts proposals again.
 pub(super) fn abort_transfer(node: &mut Node) {
     node.raft.abort_leader_transfer();
 }
 
-/// The messages of the next ready, which may be taken or shortened.
+/// The messages that raft would put into its next `Ready`. The caller may remove messages, or
+/// remove entries from a message.
 ///
-/// Relies on: new messages are appended, and raft does not read them again.
+/// Assumes that raft only adds new messages at the end, and never reads earlier messages again.
 pub(super) fn unsent_messages(node: &mut Node) -> &mut Vec<Message> {
     &mut node.raft.msgs
 }
 
-/// Takes the confirmed read indexes without a ready.
+/// Takes the confirmed read indexes directly from raft, instead of from its next `Ready`.
 ///
-/// Relies on: raft keeps no other record of them, so no ready repeats them.
+/// Assumes that raft keeps no other copy of these read indexes, so that no later `Ready` repeats
+/// them.
 pub(super) fn take_read_states(node: &mut Node) -> Vec<ReadState> {
     std::mem::take(&mut node.raft.read_states)
 }
 
-/// Passes a heartbeat response to a leader, which sends no entries in return.
+/// Passes a heartbeat response to a leader's raft, but keeps raft from sending entries in return.
+/// To do so, it puts the follower's progress into the state `Snapshot` for this one step.
 ///
-/// Relies on: raft sends no entries to a follower in the state `Snapshot`, but counts its
-/// responses.
+/// Assumes that raft sends no entries to a follower in the state `Snapshot`, but still counts that
+/// follower's heartbeat responses.
 pub(super) fn step_without_resending(node: &mut Node, response: Message) {
     let from = response.from;
-    let mut before = None;
+    let mut saved = None;
     if let Some(progress) = node.raft.mut_prs().get_mut(from)
         && progress.state != ProgressState::Snapshot
     {
-        before = Some((progress.state, progress.paused));
+        saved = Some((progress.state, progress.paused));
         progress.state = ProgressState::Snapshot;
     }
     // Ignore step errors: raft retransmits.
     let _ = node.step(response);
-    if let Some((state, paused)) = before
+    if let Some((state, paused)) = saved
         && let Some(progress) = node.raft.mut_prs().get_mut(from)
         && progress.state == ProgressState::Snapshot
     {
@@ -102,7 +107,7 @@ pub(super) fn step_without_resending(node: &mut Node, response: Message) {
 
 /// Lets a leader send its next probe to a follower.
 ///
-/// Relies on: only `paused` holds a probe back.
+/// Assumes that only the flag `paused` keeps raft from sending the probe.
 pub(super) fn resume_probing(node: &mut Node, follower: MemberId) {
     if let Some(progress) = node.raft.mut_prs().get_mut(follower.get()) {
         progress.resume();

@@ -1,4 +1,5 @@
-//! Checks the assumptions of `internals` on raft-rs alone. Member 1 is one of three voters.
+//! Checks the assumptions that `internals` makes about raft-rs, using raft-rs without RaftCore. The
+//! tested node is member 1, one of three voters.
 
 use raft::eraftpb::MessageType::{self, *};
 use raft::eraftpb::{ConfState, HardState};

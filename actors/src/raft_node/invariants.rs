@@ -1,8 +1,9 @@
 //! Checks that a member acknowledges entries and casts votes only after they are on its disk.
 //!
-//! RaftCore holds back such messages by the number of their ready. This check is independent of
-//! that logic: it compares the content of each message with the state that the WAL has confirmed.
-//! Input from a peer could trigger it, so it runs only with debug assertions.
+//! RaftCore holds back such messages until the WAL confirms the number of their raft `Ready`. This
+//! check does not reuse that logic. Instead, it compares the content of each message with the state
+//! that the WAL has confirmed. It runs only with debug assertions, because input from a peer could
+//! make it panic.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use raft::eraftpb::{HardState, Message, MessageType};
 
 use crate::{LogIndex, MemberId, Term};
 
-/// The part of raft's state that messages make promises about.
+/// The state that must be on disk before a message may acknowledge entries or cast a vote.
 #[derive(Clone, Copy, Debug)]
 struct Promises {
     term: Term,
@@ -45,7 +46,7 @@ pub(super) struct Durability {
 }
 
 impl Durability {
-    /// Starts with the recovered log.
+    /// Starts from the log that was recovered from the WAL, which counts as synced.
     pub(super) fn new(hard_state: &HardState, last_index: LogIndex) -> Self {
         Self { synced: Promises::new(hard_state, last_index), pending: VecDeque::new() }
     }
@@ -78,9 +79,8 @@ impl Durability {
             let term = Term::new(message.term);
             synced.term > term || (synced.term == term && synced.vote == vote)
         };
-        let is_backed = |message: &Message| match message.msg_type() {
-            _ if message.reject => true,
-            // The response to a stale leader acknowledges no entry.
+        let is_on_disk = |message: &Message| match message.msg_type() {
+            // A response with index 0, as sent to a stale leader, acknowledges no entry.
             MessageType::MsgAppendResponse if message.index == 0 => true,
             MessageType::MsgAppendResponse => {
                 message.index <= synced.index.get() && message.term <= synced.term.get()
@@ -89,8 +89,9 @@ impl Durability {
             MessageType::MsgRequestVote => has_voted(message, MemberId::new(message.from)),
             _ => true,
         };
+        // A rejection promises nothing, so it is not checked.
         debug_assert_eq!(
-            messages.iter().find(|message| !is_backed(message)),
+            messages.iter().find(|message| !message.reject && !is_on_disk(message)),
             None,
             "a message promises more than the disk has: {synced:?}"
         );

@@ -1,4 +1,4 @@
-//! The recent part of the raft log in memory, from which raft reads.
+//! The in-memory copy of the most recent log entries. raft-rs reads the log from here.
 
 use std::collections::VecDeque;
 
@@ -7,8 +7,8 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 use crate::{EntryId, LogIndex, Term};
 
-/// The entries that are not compacted, and the state that raft starts with. The WAL stores both on
-/// disk.
+/// The log entries that are not compacted yet, and the hard state and configuration with which raft
+/// starts. This store is in memory only; durability is the WAL's job.
 #[derive(Debug, Default)]
 pub struct LogStore {
     hard_state: HardState,
@@ -16,11 +16,11 @@ pub struct LogStore {
     /// Index and term of the last compacted entry.
     base: EntryId,
     entries: VecDeque<Entry>,
-    /// Total bytes of the log up to and including each entry.
+    /// For each element of `entries`, the total bytes of the log up to and including that entry.
     end_bytes: VecDeque<u64>,
-    /// Total bytes of the log up to `base`.
+    /// Total bytes of the log up to and including `base`.
     base_bytes: u64,
-    /// The last applied index. A snapshot that is taken now ends there.
+    /// The last applied index. [`Storage::snapshot`] describes a snapshot at this index.
     applied: LogIndex,
     /// The configuration at `applied`.
     applied_conf_state: ConfState,
@@ -47,8 +47,8 @@ impl LogStore {
         store
     }
 
-    /// Appends entries. Returns the overwritten entries: all old entries from the first new index
-    /// on.
+    /// Appends entries. Existing entries at or after the index of the first new entry are removed,
+    /// and are returned newest first.
     pub fn append(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
         let mut overwritten = Vec::new();
         let Some(first) = entries.first() else { return overwritten };
@@ -78,8 +78,8 @@ impl LogStore {
         self.applied_conf_state = conf_state;
     }
 
-    /// Records that the log is applied up to `index`. `conf_state` is the configuration there,
-    /// if it changed.
+    /// Records that the log is applied up to `index`. `conf_state` is the configuration at `index`,
+    /// or `None` if the configuration has not changed.
     pub fn set_applied(&mut self, index: LogIndex, conf_state: Option<ConfState>) {
         self.applied = index;
         if let Some(conf_state) = conf_state {
@@ -96,7 +96,8 @@ impl LogStore {
             self.entries.pop_front();
             self.base_bytes = self.end_bytes.pop_front().unwrap_or(self.base_bytes);
         }
-        // The log is longest after a start, which replays it.
+        // Release unused capacity. At startup the whole recovered log is loaded, so the capacity
+        // can be far larger than is needed afterwards.
         if self.entries.capacity() / 4 > self.entries.len() {
             self.entries.shrink_to(2 * self.entries.len());
             self.end_bytes.shrink_to(2 * self.end_bytes.len());
@@ -132,6 +133,7 @@ impl LogStore {
         self.base.index + self.entries.len() as u64
     }
 
+    /// The position in `entries` of the entry with this log index. It may be beyond the last entry.
     fn position(&self, index: LogIndex) -> Result<usize> {
         if index <= self.base.index {
             return Err(Error::Store(StorageError::Compacted));
@@ -141,6 +143,7 @@ impl LogStore {
     }
 }
 
+/// The approximate memory that an entry uses.
 fn entry_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len() + size_of::<Entry>()) as u64
 }
@@ -191,8 +194,8 @@ impl Storage for LogStore {
         Ok(self.last().get())
     }
 
-    /// The metadata of a snapshot at the last applied entry. PeerTransport adds the state when
-    /// it sends the message.
+    /// Returns a snapshot at the last applied entry that has only metadata. PeerTransport adds the
+    /// state machine's data when it sends the snapshot.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
         let index = self.applied.get();
         if index == 0 || index < request_index {

@@ -1,12 +1,13 @@
-//! Logs the messages of raft-rs with the texts of etcd's raft.
+//! Rewrites the log messages of raft-rs to the wording of etcd's raft library, and logs them.
 
 use std::collections::BTreeMap;
 use std::fmt::{Arguments, Write};
 
 use slog::{Drain, KV, Key, Level, OwnedKVList, Record, Serializer};
 
-/// Messages that differ in etcd: the beginning of raft-rs's message, and etcd's text with the
-/// keys of raft-rs's values in braces.
+/// The log messages whose wording differs in etcd. Each pair holds the beginning of raft-rs's
+/// message, and a template of etcd's message. In a template, `{key}` stands for the value with that
+/// key in raft-rs's log record.
 const ETCD_TEXTS: [(&str, &str); 12] = [
     (
         "newRaft",
@@ -56,7 +57,7 @@ const ETCD_TEXTS: [(&str, &str); 12] = [
     ),
 ];
 
-/// Parts of message type names in raft-rs and in etcd.
+/// Replacements that turn raft-rs's names of message types into etcd's names.
 const TYPE_NAMES: [(&str, &str); 5] = [
     ("MsgRequest", "Msg"),
     ("MsgAppend", "MsgApp"),
@@ -65,8 +66,8 @@ const TYPE_NAMES: [(&str, &str); 5] = [
     ("Response", "Resp"),
 ];
 
-/// Numbers of at least this size are taken for member ids, which etcd logs in hexadecimal. Terms
-/// and indexes are smaller.
+/// A number in a log message is assumed to be a member id if it is at least this large. Terms and
+/// indexes stay below this value. etcd logs member ids in hexadecimal.
 const MEMBER_ID_MIN: u64 = 1 << 48;
 
 struct TracingDrain;
@@ -93,7 +94,9 @@ impl Drain for TracingDrain {
 
 /// The values of a log record, by key.
 #[derive(Default)]
-struct Values(BTreeMap<String, String>);
+struct Values {
+    by_key: BTreeMap<String, String>,
+}
 
 impl Serializer for Values {
     fn emit_arguments(&mut self, key: Key, value: &Arguments<'_>) -> slog::Result {
@@ -103,13 +106,13 @@ impl Serializer for Values {
             "peers" => voters(&value).join(","),
             _ => with_hexadecimal_ids(value.trim_matches(['[', ']'])),
         };
-        self.0.insert(key.to_owned(), value);
+        self.by_key.insert(key.to_owned(), value);
         Ok(())
     }
 }
 
 impl Values {
-    /// etcd's text for a message of raft-rs.
+    /// Rewrites a log message of raft-rs to etcd's wording, using these values.
     fn text(&self, message: &str) -> String {
         let etcd_text = ETCD_TEXTS.iter().find(|(start, _)| message.starts_with(start));
         let mut text = match etcd_text {
@@ -125,24 +128,27 @@ impl Values {
     /// Replaces each `{key}` in `template` with its value.
     fn fill_in(&self, template: &str) -> String {
         let mut text = template.to_owned();
-        for (key, value) in &self.0 {
+        for (key, value) in &self.by_key {
             text = text.replace(&format!("{{{key}}}"), value);
         }
         text
     }
 
-    /// The member's id, then the message, then the values that the message does not contain. Values
-    /// that are structs are omitted.
+    /// Formats a message that has no template in [`ETCD_TEXTS`]. Puts this member's id in front of
+    /// the message, and appends each value that the message does not contain yet. Values that are
+    /// structs are omitted.
     fn with_values(&self, message: &str) -> String {
-        let vote = self.0.get("msg type").map_or("vote", String::as_str);
+        // Where raft-rs writes "cast vote for", etcd names the request: "cast MsgPreVote for".
+        let vote = self.by_key.get("msg type").map_or("vote", String::as_str);
         let mut text = message.replacen(" vote ", &format!(" {vote} "), 1);
-        if let Some(id) = self.0.get("raft_id")
+        if let Some(id) = self.by_key.get("raft_id")
             && !text.starts_with(id)
         {
             text.insert_str(0, &format!("{id} "));
         }
-        for (key, value) in &self.0 {
-            if !value.contains('{') && !text.contains(value) {
+        for (key, value) in &self.by_key {
+            let is_struct = value.contains('{');
+            if !is_struct && !text.contains(value) {
                 // Writing to a String cannot fail.
                 let _ = write!(text, ", {key}: {value}");
             }
@@ -151,7 +157,7 @@ impl Values {
     }
 }
 
-/// The text with member ids in hexadecimal.
+/// Returns `text` with each member id converted from decimal to hexadecimal.
 fn with_hexadecimal_ids(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -173,9 +179,10 @@ fn with_hexadecimal_ids(text: &str) -> String {
     out
 }
 
-/// The member ids in a configuration that raft-rs logs with `Debug`: incoming voters, outgoing
-/// voters, learners, and voters that become learners.
+/// Parses the `Debug` output of a raft-rs configuration. Returns four lists of member ids: incoming
+/// voters, outgoing voters, learners, and voters that become learners.
 fn members(debug: &str) -> Vec<Vec<String>> {
+    // Each set of ids is an innermost pair of braces, such as `{1, 2}`.
     let sets = debug.split('{').filter_map(|part| part.split_once('}'));
     let ids = |set: &str| {
         let mut ids: Vec<String> =
@@ -186,11 +193,13 @@ fn members(debug: &str) -> Vec<Vec<String>> {
     sets.map(|(set, _)| ids(set)).collect()
 }
 
+/// The ids of the incoming voters in the `Debug` output of a raft-rs configuration.
 fn voters(debug: &str) -> Vec<String> {
     members(debug).into_iter().next().unwrap_or_default()
 }
 
-/// A configuration as etcd logs it: `voters=(1 2)&&(1 2 3) learners=(4)`.
+/// Converts the `Debug` output of a raft-rs configuration to etcd's format, such as
+/// `voters=(1 2)&&(1 2 3) learners=(4)`.
 fn configuration(debug: &str) -> String {
     const NAMES: [&str; 4] = [" voters=", "&&", " learners=", " learners_next="];
     let sets = members(debug);

@@ -1,4 +1,6 @@
-//! Committed membership changes, until raft has applied them.
+//! Tracks membership changes from their commit until they are applied.
+//!
+//! ApplyLoop validates each committed change first. The valid changes are then passed to raft.
 
 use std::collections::VecDeque;
 
@@ -21,31 +23,34 @@ struct Configuration {
 pub(super) struct Membership {
     /// Indexes of the changes that were sent to ApplyLoop and are not validated yet.
     validating: VecDeque<LogIndex>,
-    /// Configurations that raft already uses, but whose entries are not reported as applied yet.
-    /// Oldest first.
+    /// Configurations that raft already uses, although the state machine has not reported their log
+    /// entries as applied yet. Oldest first.
     unapplied: VecDeque<Configuration>,
 }
 
 impl Membership {
-    /// Remembers the changes among committed entries that are sent to ApplyLoop.
+    /// Records the indexes of the membership changes in `entries`, which are about to be sent to
+    /// ApplyLoop.
     pub(super) fn record_committed(&mut self, entries: &[Entry]) {
         let changes = entries.iter().filter(|e| e.entry_type() != EntryType::EntryNormal);
         self.validating.extend(changes.map(|entry| LogIndex::new(entry.index)));
     }
 
-    /// Forgets all changes: a snapshot brings its own configuration.
+    /// Forgets all tracked changes. Called when a snapshot is installed, because the snapshot
+    /// contains its own configuration.
     pub(super) fn clear(&mut self) {
         self.validating.clear();
         self.unapplied.clear();
     }
 
-    /// The index of the newest change that raft has applied. `None` once the state machine has
-    /// applied that index too.
+    /// The log index of the newest membership change that was passed to raft. `None` once the state
+    /// machine has applied that entry too.
     pub(super) fn newest_index(&self) -> Option<LogIndex> {
         self.unapplied.back().map(|newest| newest.index)
     }
 
-    /// The configuration at `applied`, if it changed since the last call.
+    /// Returns the configuration at index `applied`, or `None` if it has not changed since the last
+    /// call. Stops tracking the changes up to `applied`.
     pub(super) fn conf_state_at(&mut self, applied: LogIndex) -> Option<ConfState> {
         let mut newest = None;
         while let Some(next) = self.unapplied.pop_front_if(|next| next.index <= applied) {
@@ -54,10 +59,11 @@ impl Membership {
         newest
     }
 
-    /// Passes the changes that ApplyLoop has validated to raft. Rejected changes have node id 0.
+    /// Passes the changes that ApplyLoop has validated to raft. ApplyLoop marks a rejected change
+    /// by setting its node id to 0, and such a change is skipped.
     ///
     /// # Errors
-    /// When raft refuses a change that the cluster has accepted: this member must exit.
+    /// When raft refuses a change that the cluster has accepted. This member must then exit.
     pub(super) fn apply(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -68,7 +74,8 @@ impl Membership {
             let index = self.validating.pop_front().unwrap_or(applied);
             let removes = change.change_type() == ConfChangeType::RemoveNode;
             let is_ignored = removes && is_injected(InjectedFault::RemovedMemberInQuorum);
-            if change.node_id == raft::INVALID_ID || is_ignored {
+            let is_rejected = change.node_id == raft::INVALID_ID;
+            if is_rejected || is_ignored {
                 continue;
             }
             let mut conf_state = node.apply_conf_change(change).map_err(|error| {

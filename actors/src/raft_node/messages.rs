@@ -9,14 +9,15 @@ use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
 use crate::{LogIndex, MemberId, Term};
 
-/// A request of this member's services or of another actor.
+/// A request from one of this member's gRPC services or from another actor.
 #[derive(Debug)]
 pub enum RaftMessage {
     /// Replicate and apply an entry.
     Propose(Propose),
-    /// Reply when everything committed by now is applied.
+    /// Reply once this member has applied all entries that were committed when the request arrived.
     ReadIndex(ReadReply),
-    /// Reply when a majority has confirmed the leader, however many entries wait to be applied.
+    /// Reply once a majority has confirmed the current leader. Unlike `ReadIndex`, this does not
+    /// wait until entries are applied.
     ConfirmLeader(ReadReply),
     /// Replicate and apply a membership change.
     ChangeMembers(ProposeMembers),
@@ -24,40 +25,42 @@ pub enum RaftMessage {
     TransferLeader {
         /// The new leader's id; [`MemberId::NONE`] for the most up-to-date voter that is reachable.
         to: MemberId,
-        /// The outcome.
+        /// Receives the outcome.
         reply: oneshot::Sender<Result<(), Error>>,
     },
-    /// Write the commit index now, unless other appends are under way.
+    /// Write the commit index to the WAL now, unless other appends are in progress.
     WriteCommit(oneshot::Sender<()>),
-    /// Whether this member must avoid leading and send no snapshot, because its data may be wrong.
+    /// Start (`true`) or end (`false`) this member's quarantine. A quarantined member's data may be
+    /// wrong, so it avoids leading and sends no snapshots.
     SetQuarantined(bool),
-    /// Tell how far the other members have replicated the log.
+    /// Report how far the other members have replicated the log.
     Progress {
-        /// The last index that each other member is known to have, by id;
-        /// [`Error::NotLeader`] when this member does not lead.
+        /// Receives the id of each other member with the last index that it is known to have.
+        /// Receives [`Error::NotLeader`] if this member is not the leader.
         reply: oneshot::Sender<Result<Vec<(MemberId, LogIndex)>, Error>>,
     },
 }
 
-/// Input from PeerTransport. `S` is the state of a received snapshot; tests use their own type.
+/// Input from PeerTransport. `S` is the type of the state machine's data in a received snapshot.
+/// Tests substitute a type of their own.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "a mailbox of a few hundred holds them")]
 pub enum RaftInbound<S = ReceivedSnapshot> {
-    /// raft messages of one peer, in order.
+    /// Raft messages from one peer, in order.
     Step(Vec<Message>),
     /// A snapshot that was received completely.
     Snapshot {
-        /// raft's message; its snapshot carries no data.
+        /// The `MsgSnapshot`. It has only the snapshot's metadata; the data is in `state`.
         message: Message,
-        /// The state.
+        /// The state machine's data.
         state: S,
-        /// Keeps the sender's call open until the hold is dropped.
+        /// Keeps the sender's RPC open until this value is dropped.
         hold: SnapshotHold,
     },
     /// Messages to this peer are being lost.
     Unreachable(MemberId),
-    /// All connections to and from a peer are closed, and it refuses new connections. Its process
-    /// has probably ended, but a firewall or a proxy looks the same.
+    /// All connections to and from a peer are closed, and the peer refuses new connections. Its
+    /// process has probably ended, although a firewall or a proxy can cause the same symptoms.
     Gone {
         /// The member's id.
         peer: MemberId,
@@ -73,8 +76,9 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
     },
 }
 
-/// Keeps the call that sent a snapshot open. It is dropped when the snapshot is installed and
-/// durable, or is not needed: until then, the sender's raft sends this member no entries.
+/// Keeps open the RPC in which the leader sent a snapshot. While the RPC is open, the leader sends
+/// this member no entries. RaftNode drops the hold once the snapshot is installed and durable, or
+/// turns out not to be needed.
 #[derive(Debug)]
 pub struct SnapshotHold {
     _released: oneshot::Sender<()>,
@@ -104,7 +108,8 @@ pub struct Propose {
     pub id: u64,
     /// The encoded request, with this id.
     pub data: Bytes,
-    /// Fails the proposal unless this member appends it to the log as the leader of this term.
+    /// If set, the proposal fails unless this member appends it to the log as the leader of this
+    /// term.
     pub only_in_term: Option<Term>,
     /// Receives the outcome.
     pub reply: Reply,
@@ -122,12 +127,13 @@ impl ReadReply {
     }
 }
 
-/// Progress of another actor; makes room in a window.
+/// Another actor's report that it has finished some work. RaftNode limits the unfinished work of
+/// WalWriter and ApplyLoop, so a report can allow RaftNode to send more.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RaftCompletion {
-    /// The WAL has made everything up to this ready durable.
+    /// The WAL has durably stored the appends of all raft `Ready`s up to this number.
     Persisted {
-        /// The ready's number.
+        /// The number of the last durable `Ready`.
         ready: u64,
     },
     /// The state machine has applied the log up to here.
@@ -140,13 +146,13 @@ pub enum RaftCompletion {
         /// The last index that the checkpoint covers.
         index: LogIndex,
     },
-    /// The snapshot at this index has durably replaced the state machine.
+    /// The snapshot at this index has replaced the state machine's data, and is durable.
     Installed {
         /// The snapshot's index.
         index: LogIndex,
     },
-    /// Committed membership changes that ApplyLoop has validated. Rejected changes have node id 0.
-    /// ApplyLoop sends this before it passes the batch to Mvcc, so it arrives before the batch's
-    /// `Applied`.
+    /// Committed membership changes that ApplyLoop has validated. A rejected change has node id 0.
+    /// ApplyLoop sends this message before it passes the entries to Mvcc, so it arrives before the
+    /// `Applied` message for the same entries.
     ConfChanges(Vec<ConfChange>),
 }

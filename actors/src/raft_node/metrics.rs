@@ -12,7 +12,7 @@ impl RaftMetrics {
     /// Creates and registers the metrics.
     ///
     /// # Errors
-    /// When a name is taken.
+    /// When a metric of the same name is already registered.
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let late_heartbeats = IntCounter::new(
             "etcd_server_heartbeat_send_failures_total",

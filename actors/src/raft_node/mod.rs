@@ -1,11 +1,14 @@
-//! RaftNode: this member's part in the consensus.
+//! RaftNode: the actor that runs the Raft protocol for this member.
 //!
-//! Owns raft's state machine and the recent part of its log in memory. Receives proposals, read
-//! requests, raft messages of the peers, ticks, and completions: appends that the WAL has made
-//! durable, entries that Mvcc has applied, checkpoints. Sends appends to WalWriter, committed
-//! entries to ApplyLoop and messages to PeerTransport, and publishes [`RaftStatus`]. Never does
-//! I/O, and never waits: appends and committed entries have windows, and any excess stays in
-//! RaftNode until there is room again.
+//! Owns the state of raft-rs, and the recent part of the raft log in memory. Receives proposals,
+//! read requests, raft messages from peers, ticks, and *completions*. A completion reports that the
+//! WAL has made appends durable, that Mvcc has applied entries, or that a checkpoint was written.
+//! Sends appends to WalWriter, committed entries to ApplyLoop and messages to PeerTransport, and
+//! publishes [`RaftStatus`].
+//!
+//! Never does I/O, and never waits. A *window* limits how many appends may be outstanding at
+//! WalWriter, and another window does the same for committed entries at ApplyLoop. While a window
+//! is full, further work for that actor stays in RaftNode.
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
 //! `elections`, `failover`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,

@@ -30,14 +30,16 @@ impl PromotionMetrics {
     pub(crate) fn count(&self, outcome: Result<(), Error>) {
         match outcome {
             Ok(()) => self.done.inc(),
-            // The request is retried at the leader, which counts the outcome.
+            // Not counted here, because the request is retried at the leader, which counts the
+            // outcome.
             Err(Error::NotLeader) => {}
             Err(error) => self.failed.with_label_values(&[&reason(error)]).inc(),
         }
     }
 }
 
-/// The `Reason` label of a failed promotion. etcd has texts of its own for some errors.
+/// The `Reason` label of a failed promotion. For two errors, etcd's label differs from the error
+/// message that clients get.
 fn reason(error: Error) -> String {
     match error {
         Error::MemberNotLearner => "membership: can only promote a learner member".to_owned(),

@@ -1,14 +1,19 @@
 //! Pending proposals. They wait in a queue until there is a leader. This member's own proposals are
 //! then tracked until they are committed or fail.
 //!
-//! A write that fails before the request timeout must never be applied later. So only the member
-//! that made a proposal may send it to a leader, and the `MsgPropose` names that leader's term in
-//! `log_term`. A receiver that does not lead in this term sends the proposal back, with `reject`
-//! set. The proposing member sends it to the next leader only if the client still waits. There is
-//! never more than one copy of a proposal.
+//! If a write fails before the request timeout, it must never be applied later. These rules ensure
+//! that:
 //!
-//! etcd and earlier releases of castd neither set nor read these fields. As in etcd, their
-//! proposals are passed on to the current leader.
+//! - Only the member that made a proposal may send it to a leader. The `MsgPropose` names that
+//!   leader's term in its field `log_term`.
+//! - A receiver that is not the leader of that term sends the proposal back, with `reject` set.
+//! - The proposing member sends a returned proposal to the next leader only if the client is still
+//!   waiting.
+//!
+//! So there is never more than one copy of a proposal.
+//!
+//! etcd and earlier releases of castd neither set nor read `log_term` and `reject` in a
+//! `MsgPropose`. Proposals from such members are passed on to the current leader, as in etcd.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,15 +34,15 @@ use crate::{LogIndex, MemberId, Term};
 /// Approximate overhead of an entry, in addition to its data.
 const ENTRY_BYTES: usize = 48;
 
-/// A proposal of this member without an outcome.
+/// A proposal that this member has made, and that is neither committed nor failed yet.
 #[derive(Debug)]
 struct Pending {
     reply: Reply,
-    /// Tick of the proposal.
+    /// The tick at which the proposal was made.
     since: Tick,
-    /// Whether there was a leader at that time.
+    /// Whether this member knew a leader when the proposal was made.
     had_leader: bool,
-    /// See [`Propose`](super::Propose).
+    /// If set, the proposal fails unless this member appends it as the leader of this term.
     only_in_term: Option<Term>,
     stage: Stage,
 }
@@ -53,19 +58,21 @@ enum Stage {
     Logged,
 }
 
-/// A pending proposal that was removed in order to fail it, usually after a timeout.
+/// A proposal that is no longer tracked, usually because it has timed out. The caller must send an
+/// error to `reply`.
 #[derive(Debug)]
 pub(super) struct Expired {
     pub(super) reply: Reply,
-    /// Tick of the proposal.
+    /// The tick at which the proposal was made.
     pub(super) since: Tick,
-    /// Whether there was a leader to take the proposal. If so, the client gets a timeout error, as
-    /// in etcd: etcd's raft takes a proposal even if the link to the leader is broken and that is
-    /// not detected yet.
+    /// Whether the proposal was passed to raft, or a leader was known when it was made. If so, the
+    /// client gets a timeout error instead of [`Error::NeverProposed`]. This matches etcd, whose
+    /// raft accepts a proposal whenever it knows a leader, even if the link to that leader has just
+    /// broken.
     pub(super) was_proposed: bool,
 }
 
-/// An entry to propose when there is a leader that accepts it.
+/// An entry that waits until there is a leader that accepts proposals.
 #[derive(Debug)]
 struct Queued {
     entry: Entry,
@@ -87,7 +94,7 @@ enum Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Forwarder {
     member: MemberId,
-    /// Only the leader of this term may append the proposals. 0 allows any leader.
+    /// Only the leader of this term may append the proposals. Term 0 means that any leader may.
     term: Term,
 }
 
@@ -95,23 +102,25 @@ struct Forwarder {
 #[derive(Debug)]
 pub(super) struct Proposals {
     member_id: MemberId,
-    /// This member's proposals without an outcome, by id.
+    /// This member's proposals that are neither committed nor failed yet, by id.
     pending: HashMap<u64, Pending>,
     queue: VecDeque<Queued>,
-    /// Membership changes; separate, because they are proposed one at a time.
+    /// Membership changes. They have their own queue, because only one may be proposed at a time.
     queued_changes: VecDeque<Queued>,
     /// Bytes of queued entries that other members forwarded.
     forwarded_bytes: usize,
     forwarded_bytes_max: usize,
-    /// Ids of this member's proposals that a new leader has overwritten, by log index. Another
-    /// leader may restore them until the entries that replaced them are committed.
+    /// Ids of this member's proposals whose log entries a new leader has overwritten, by log index.
+    /// They fail only once that index is committed, because until then yet another leader may
+    /// restore the original entries.
     overwritten: BTreeMap<LogIndex, Vec<u64>>,
     /// Forwarded proposals that must be sent back, because they were meant for another leader.
     returning: BTreeMap<Forwarder, Vec<Entry>>,
-    /// The last term whose leader has sent a proposal back. Nothing more is proposed in this term,
-    /// since it would be sent back too.
+    /// The latest term whose former leader has sent a proposal back. While raft is still in this
+    /// term, nothing is proposed, because each proposal would be sent back too.
     ended_term: Term,
-    /// The term of a leader that is gone, until the proposals that were sent to it are failed.
+    /// The term of a leader that was reported as gone. Cleared once the proposals that were sent to
+    /// that leader are dealt with; see [`Self::fail_sent_to_gone_leader`].
     gone_term: Option<Term>,
 }
 
@@ -146,7 +155,8 @@ impl Proposals {
         self.enqueue(Queued { entry, since: now, origin: Origin::Own(id) });
     }
 
-    /// Queues the proposals of a `MsgPropose`.
+    /// Queues the entries of a `MsgPropose` from a peer. They are either the peer's proposals, or,
+    /// if `reject` is set, this member's own proposals that the peer has sent back.
     pub(super) fn receive(&mut self, message: Message, now: Tick) {
         let term = Term::new(message.log_term);
         if message.reject {
@@ -191,8 +201,9 @@ impl Proposals {
         }
     }
 
-    /// Proposes queued entries while a leader accepts them, until they have used up `room_bytes`.
-    /// Forwarded proposals that must be sent back are added to `outgoing`.
+    /// Proposes queued entries as long as there is a leader that accepts them. Stops proposing
+    /// normal entries once their total size reaches `room_bytes`. Forwarded proposals that must be
+    /// sent back are added to `outgoing`.
     pub(super) fn propose(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -215,13 +226,13 @@ impl Proposals {
             && accepts_membership_change(&node.raft, connected_since)
             && let Some(queued) = self.queued_changes.pop_front()
         {
-            let entries = Vec::from_iter(self.advance(queued, &node.raft));
+            let entries = Vec::from_iter(self.admit(queued, &node.raft));
             self.send(node, entries, outgoing);
         }
     }
 
-    /// Passes `entries` to raft. Also sends back the forwarded proposals that [`Self::advance`] has
-    /// set aside.
+    /// Proposes `entries` to raft. Before that, adds a message to `outgoing` for each peer whose
+    /// proposals wait in `returning` to be sent back.
     fn send(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -248,13 +259,13 @@ impl Proposals {
             return;
         }
         if let Err(error) = node.raft.step(proposal(node.raft.current_term(), entries)) {
-            // The client gets a timeout error.
+            // The proposals stay pending, so their clients get a timeout error later.
             tracing::warn!(%error, "raft dropped proposals");
         }
     }
 
-    /// Removes the next entries for one message. The first entry is returned even if it is larger
-    /// than `bytes_max`.
+    /// Takes the entries for one message from the front of the queue, up to `bytes_max` in total.
+    /// The first entry is taken even if it is larger than `bytes_max`.
     fn dequeue(&mut self, bytes_max: usize, raft: &Raft<LogStore>) -> Vec<Entry> {
         let bytes_max = bytes_max.min(MESSAGE_BYTES_MAX as usize);
         let mut entries = Vec::new();
@@ -264,22 +275,23 @@ impl Proposals {
             .pop_front_if(|next| bytes == 0 || bytes + entry_bytes(&next.entry) <= bytes_max)
         {
             bytes += entry_bytes(&queued.entry);
-            entries.extend(self.advance(queued, raft));
+            entries.extend(self.admit(queued, raft));
         }
         entries
     }
 
-    /// Returns the entry of a dequeued proposal, or `None` if the proposal has failed or may no
-    /// longer be proposed.
-    fn advance(&mut self, queued: Queued, raft: &Raft<LogStore>) -> Option<Entry> {
+    /// Decides what happens to a proposal that was taken from a queue. Returns its entry if it
+    /// should be proposed now, and `None` if it has failed, is abandoned or must be sent back.
+    fn admit(&mut self, queued: Queued, raft: &Raft<LogStore>) -> Option<Entry> {
         match queued.origin {
-            Origin::Own(id) => self.advance_own(id, queued.entry, raft),
-            Origin::Peer(forwarder) => self.advance_forwarded(forwarder, queued.entry, raft),
+            Origin::Own(id) => self.admit_own(id, queued.entry, raft),
+            Origin::Peer(forwarder) => self.admit_forwarded(forwarder, queued.entry, raft),
         }
     }
 
-    /// Sets a forwarded proposal aside for its return, if it was meant for another leader.
-    fn advance_forwarded(
+    /// Returns a peer's entry if this member may propose it. If the entry was meant for another
+    /// leader, puts it into `returning` to be sent back, and returns `None`.
+    fn admit_forwarded(
         &mut self,
         forwarder: Forwarder,
         entry: Entry,
@@ -295,8 +307,10 @@ impl Proposals {
         None
     }
 
-    /// Moves a proposal of this member to its next stage, or ends it if it must not be proposed.
-    fn advance_own(&mut self, id: u64, entry: Entry, raft: &Raft<LogStore>) -> Option<Entry> {
+    /// Returns the entry of this member's proposal `id`, and records that it is being logged or
+    /// forwarded. If the entry must no longer be proposed, stops tracking the proposal and returns
+    /// `None`.
+    fn admit_own(&mut self, id: u64, entry: Entry, raft: &Raft<LogStore>) -> Option<Entry> {
         let pending = self.pending.get_mut(&id)?;
         // The client has given up. It may have sent a newer write since, which this proposal must
         // not overwrite.
@@ -319,7 +333,7 @@ impl Proposals {
         Some(entry)
     }
 
-    /// Records entries that were appended to this member's log.
+    /// Marks this member's proposals among `entries` as [`Stage::Logged`].
     pub(super) fn record_logged(&mut self, entries: &[Entry]) {
         if self.pending.is_empty() {
             return;
@@ -337,20 +351,23 @@ impl Proposals {
         self.gone_term = Some(term);
     }
 
-    /// Fails the proposals that were sent to a leader that is gone, and are not in the log of its
-    /// successor. They are not retried, because a snapshot may have covered them.
+    /// Fails the proposals that were forwarded to a leader that is now gone, and that did not reach
+    /// the next leader's log. They are not retried, because that could apply them twice: a proposal
+    /// may have reached this member unnoticed, inside a snapshot.
     pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
         if is_injected(InjectedFault::FailedWritePassedOn) {
             self.gone_term = raft.term.checked_sub(1).map(Term::new);
         }
         let Some(term) = self.gone_term else { return };
-        // Once a leader has committed an entry of its term, no older entry can be added to the log.
+        // Wait until the current leader has committed an entry of its own term. From then on, no
+        // entry of an earlier term can be added to the log.
         let is_settled = raft.leader() != MemberId::NONE && raft.commit_to_current_term();
         if !is_settled {
             return;
         }
         self.gone_term = None;
-        // In the same term the leader is still there: the report was false.
+        // If the term has not changed, the leader is still alive, and the report that it was gone
+        // was wrong.
         if term >= raft.current_term() {
             return;
         }
@@ -368,7 +385,7 @@ impl Proposals {
         }
     }
 
-    /// Removes the pending proposals that match; oldest first.
+    /// Removes the pending proposals for which `matches` is true, and returns them oldest first.
     fn remove_pending(&mut self, matches: impl Fn(&Pending) -> bool) -> Vec<Expired> {
         let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
         let mut ids: Vec<(Tick, u64)> =
@@ -384,7 +401,8 @@ impl Proposals {
         removed
     }
 
-    /// Removes the pending proposal of a committed entry, if it is this member's.
+    /// If this member proposed the committed `entry`, stops tracking the proposal and returns its
+    /// reply.
     pub(super) fn take_reply(&mut self, entry: &Entry) -> Option<Reply> {
         if self.pending.is_empty() {
             return None;
@@ -393,7 +411,8 @@ impl Proposals {
         self.pending.remove(&id).map(|pending| pending.reply)
     }
 
-    /// Records entries that a new leader has overwritten.
+    /// Records which of this member's pending proposals are among `entries`, which a new leader has
+    /// overwritten in the log.
     pub(super) fn record_overwritten(&mut self, entries: &[Entry]) {
         if self.pending.is_empty() {
             return;
@@ -407,8 +426,8 @@ impl Proposals {
         }
     }
 
-    /// Fails overwritten proposals up to the committed index `index`: they will never be
-    /// applied.
+    /// Fails the overwritten proposals whose log index is at most `index`. The log is committed up
+    /// to `index`, so these proposals can never be restored and applied.
     pub(super) fn fail_overwritten(&mut self, index: LogIndex) {
         while let Some(first) = self.overwritten.first_entry()
             && *first.key() <= index
@@ -421,22 +440,23 @@ impl Proposals {
         }
     }
 
-    /// Forgets the overwritten proposals up to `index`. A snapshot replaces the log there, so their
-    /// outcome is unknown.
+    /// Forgets that proposals up to `index` were overwritten, because a snapshot replaces that part
+    /// of the log. The snapshot may or may not include them, so they are left to time out.
     pub(super) fn forget_overwritten(&mut self, index: LogIndex) {
         self.overwritten = self.overwritten.split_off(&(index + 1));
     }
 
-    /// Removes the proposals that were made at tick `deadline` or before; oldest first.
-    pub(super) fn expire(&mut self, deadline: Tick) -> Vec<Expired> {
+    /// Removes the proposals that were made at or before the tick `cutoff`. Returns this member's
+    /// own proposals among them, oldest first.
+    pub(super) fn expire(&mut self, cutoff: Tick) -> Vec<Expired> {
         for queue in [&mut self.queue, &mut self.queued_changes] {
-            while let Some(first) = queue.pop_front_if(|first| first.since <= deadline) {
+            while let Some(first) = queue.pop_front_if(|first| first.since <= cutoff) {
                 if matches!(first.origin, Origin::Peer(_)) {
                     self.forwarded_bytes -= entry_bytes(&first.entry);
                 }
             }
         }
-        self.remove_pending(|pending| pending.since <= deadline)
+        self.remove_pending(|pending| pending.since <= cutoff)
     }
 
     /// The proposal's id, if this member proposed the entry.
@@ -464,13 +484,14 @@ fn proposable_bytes(
     }
     let uncommitted = raft.uncommitted_size();
     let room = (UNCOMMITTED_BYTES_MAX as usize).saturating_sub(uncommitted);
+    // raft drops proposals during a leadership transfer, and after the leader's own removal.
     let is_accepting = raft.lead_transferee.is_none() && raft.prs().get(raft.id).is_some();
     let has_room = uncommitted == 0 || room >= MESSAGE_BYTES_MAX as usize;
     (is_accepting && has_room).then_some(room)
 }
 
-/// Whether a membership change can be proposed. While an earlier change is not applied, a leader
-/// replaces a new change with an empty entry.
+/// Whether a membership change can be proposed now. A leader must wait until the previous change is
+/// applied, because raft would replace the new change with an empty entry.
 fn accepts_membership_change(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<MemberId, Tick>,

@@ -17,29 +17,35 @@ use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 use crate::{MemberId, Term};
 
-/// Answers a read when its index is applied.
+/// Notifies a waiting read once this member has applied the log up to the read index.
 pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;
 
 /// Proposes writes of clients and of other actors. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     raft: Mailbox<RaftMessage>,
+    /// Limits the memory of all pending proposals.
     credits: Credits,
-    /// Set if the calls come from one connection.
+    /// The pending writes of one client connection, which may use only a part of `credits`. `None`
+    /// if this proposer is not tied to a connection.
     share: Option<Arc<Share>>,
     member_id: MemberId,
     next_id: Arc<AtomicU64>,
-    /// Batches the replies, if the calls come from a network thread.
+    /// Delivers replies to a network thread in batches. `None` unless this proposer belongs to a
+    /// network thread.
     reply_sender: Option<ReplySender>,
-    /// Lets the reads of a network thread share read indexes.
+    /// Collects the reads of a network thread, so that they share one read index request. `None`
+    /// unless this proposer belongs to a network thread.
     batched_reads: Option<Mailbox<ReadWaiter>>,
-    /// Set if the calls come from one request, which may withdraw its proposals.
+    /// Lets a client request withdraw its proposals before they reach a leader. `None` if this
+    /// proposer is not tied to such a request.
     withdrawal: Option<Withdrawal>,
 }
 
 impl Proposer {
-    /// A proposer of the member `member_id` that takes permits from `credits`. `first_id` must be
-    /// above all ids that earlier processes of this member used.
+    /// Creates a proposer for the member `member_id`. Pending proposals hold permits from
+    /// `credits`. `first_id` is the first proposal id. It must be higher than all ids that this
+    /// member used before its last restart.
     pub fn new(
         raft: Mailbox<RaftMessage>,
         credits: Credits,
@@ -83,13 +89,14 @@ impl Proposer {
     /// checked when `op` is applied.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] at once when too many requests are pending; the error of the
-    /// operation when it is applied; [`Error::Stopped`] when the member stops.
+    /// - [`Error::TooManyRequests`], without waiting, if too many requests are pending.
+    /// - The operation's own error, if applying it fails.
+    /// - [`Error::Stopped`] if the member stops.
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Applied, Error> {
         self.propose_with_notice(caller, op, None).await
     }
 
-    /// As [`Self::propose`], and reports the commit to `committed`.
+    /// Like [`Self::propose`], but also notifies `committed` as soon as the entry is committed.
     pub(crate) async fn propose_with_notice(
         &self,
         caller: &Caller,
@@ -108,13 +115,17 @@ impl Proposer {
         .await
     }
 
-    /// Proposes an internal operation. It has no effect unless this member appends it to the log as
-    /// the leader of `term`, so a deposed leader cannot make its successor's decisions. Takes no
-    /// permit, so that pending client requests cannot delay the revocation of leases. The caller
-    /// must limit its pending proposals itself.
+    /// Proposes an internal operation that only the leader of `term` may decide, such as the
+    /// revocation of an expired lease. The proposal fails unless this member appends it to the log
+    /// as the leader of `term`. So a deposed leader cannot forward an outdated decision to its
+    /// successor.
+    ///
+    /// The proposal needs no permit from the credits, so that pending client requests cannot delay
+    /// it. The caller must therefore limit the number of its pending proposals itself.
     ///
     /// # Errors
-    /// As [`Self::propose`]; [`Error::LeaderChanged`] when this member no longer leads.
+    /// [`Error::LeaderChanged`] if this member is no longer the leader of `term`, and the errors of
+    /// [`Self::propose`].
     pub async fn propose_in_term(&self, term: Term, op: Op) -> Result<Applied, Error> {
         let (id, data) = self.encode(&Caller::internal(), op);
         self.send(None, |reply| {
@@ -126,7 +137,7 @@ impl Proposer {
     /// Proposes a membership change and waits until it is applied here.
     ///
     /// # Errors
-    /// As [`Self::propose`].
+    /// The same as for [`Self::propose`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<Applied, Error> {
         let change = conf_change(self.next_id(), change);
         let permit = self.acquire_permit(change.encoded_len())?;
@@ -139,8 +150,8 @@ impl Proposer {
     /// Waits until everything that was committed at the time of the call is applied here.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] at once when too many reads wait; [`Error::Stopped`] when the
-    /// member stops.
+    /// - [`Error::TooManyRequests`], without waiting, if too many reads are pending.
+    /// - [`Error::Stopped`] if the member stops.
     pub async fn read_index(&self) -> Result<(), Error> {
         let answer = match &self.batched_reads {
             Some(reads) => reads.try_ask(|reply| reply),
@@ -166,6 +177,7 @@ impl Proposer {
         self.credits.try_acquire(bytes).ok_or(Error::TooManyRequests)
     }
 
+    /// Sends the request that `message` builds to RaftNode, and waits for its outcome.
     async fn send(
         &self,
         permit: Option<Permit>,

@@ -1,10 +1,11 @@
-//! How a quarantined member takes part in raft. Its data differs, or may differ, from the data of
-//! the majority.
+//! How a quarantined member takes part in raft. A member is quarantined when its key-value data
+//! differs, or may differ, from the data of the majority.
 //!
-//! The member's log is still correct, so it votes and acknowledges entries. It avoids leading, and
-//! sends no snapshot. But it may be the only member with all committed entries. So it campaigns if
-//! no other member is elected, and then transfers the leadership. The transfer first replicates its
-//! log to the successor.
+//! The member's raft log is still correct, so it votes and acknowledges entries as usual. It sends
+//! no snapshots, and it avoids becoming leader. However, it may be the only member that has all
+//! committed entries, and then no other member can be elected. So if no leader appears, it
+//! campaigns, and then transfers the leadership to another member. The transfer first replicates
+//! the missing entries to that member.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +18,15 @@ use super::typed::TypedRaft;
 use super::validation::has_live_leader;
 use crate::MemberId;
 
-/// Number of election timeouts between attempts to transfer the leadership. raft drops proposals
-/// during the first timeout of each attempt.
+/// Number of election timeouts between attempts to transfer the leadership. raft accepts no
+/// proposals while an attempt runs, which takes up to one election timeout.
 const HANDOVER_TIMEOUTS: u64 = 2;
 
 #[derive(Debug)]
 pub(super) struct Quarantine {
     /// The last tick at which there was a leader.
-    led_at: Tick,
-    /// Number of transfers that this leader has begun.
+    leader_seen_at: Tick,
+    /// Number of leadership transfers that this member has started since it became leader.
     handovers: usize,
     /// The earliest tick of the next transfer.
     next_handover_at: Tick,
@@ -33,11 +34,11 @@ pub(super) struct Quarantine {
 
 impl Quarantine {
     pub(super) fn new(now: Tick) -> Self {
-        Self { led_at: now, handovers: 0, next_handover_at: Tick::START }
+        Self { leader_seen_at: now, handovers: 0, next_handover_at: Tick::START }
     }
 
     pub(super) fn leaderless_ticks(&self, now: Tick) -> Ticks {
-        now - self.led_at
+        now - self.leader_seen_at
     }
 
     /// Records whether there is a leader. If this member leads, tries to transfer the leadership.
@@ -49,7 +50,7 @@ impl Quarantine {
     ) {
         let raft = &node.raft;
         if has_live_leader(raft) {
-            self.led_at = now;
+            self.leader_seen_at = now;
         }
         if raft.state != StateRole::Leader {
             self.handovers = 0;
@@ -61,7 +62,8 @@ impl Quarantine {
         }
         // Each attempt tries the next successor, because the best successor may be quarantined too.
         let successors = successors(raft, connected_since);
-        if let Some(to) = successors.get(self.handovers % successors.len().max(1)) {
+        if !successors.is_empty() {
+            let to = successors[self.handovers % successors.len()];
             tracing::warn!(
                 to = %to,
                 "data differs from other members: transferring the leadership"

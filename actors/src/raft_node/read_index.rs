@@ -1,8 +1,10 @@
-//! Linearizable reads: one read index request to the leader for all reads that wait.
+//! Linearizable reads. All waiting reads share one read index request to the leader. Such a request
+//! together with its reads is called a *round*. raft identifies a request by its *context*, an
+//! opaque byte string that the answer repeats.
 //!
-//! New reads wait until the previous request is answered, or for [`read_spacing`]. So a member
-//! close to the leader has one request under way, and a distant member has several. A
-//! `ConfirmLeader` request is sent without this wait.
+//! The next round starts when the previous round is answered, or after [`read_spacing`] at the
+//! latest. So a member close to the leader has one request in flight, and a distant member has
+//! several. A `ConfirmLeader` request starts a round without waiting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,27 +19,30 @@ use super::typed::TypedRaft;
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::{LogIndex, MemberId, Term};
 
-/// The time between the starts of two overlapping read index requests. It grows with the requests
-/// that are `under_way`, which limits their number to about 10 for a round trip of 50 ms, and 35
-/// for 600 ms.
+/// How long to wait after sending a read index request before sending the next one, while
+/// `under_way` requests are unanswered. The wait grows with `under_way`. This limits the unanswered
+/// requests to about 10 at a round-trip time of 50 ms, and to about 35 at 600 ms.
 pub(crate) fn read_spacing(under_way: usize) -> Duration {
-    Duration::from_micros(500 * under_way.max(8) as u64)
+    const MICROS_PER_REQUEST: u64 = 500;
+    const MICROS_MIN: u64 = 4000;
+    Duration::from_micros((MICROS_PER_REQUEST * under_way as u64).max(MICROS_MIN))
 }
 
 /// The state of the read index requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadRounds {
-    /// The number of the last context. It changes with each request that is sent.
+    /// The sequence number of the latest request. It changes whenever a request is sent.
     pub(super) last_context: u64,
+    /// Number of requests that the leader has not answered yet.
     pub(super) under_way: usize,
-    /// Whether reads wait only because of the requests that are under way.
+    /// Whether new reads are being held back because earlier requests are unanswered.
     pub(super) holds_reads: bool,
 }
 
 #[derive(Debug)]
 struct Read {
     reply: ReadReply,
-    /// Tick of the request.
+    /// The tick at which the read arrived.
     since: Tick,
     /// Whether the read index must be applied before the reply. If not, the leader's confirmation
     /// is enough.
@@ -55,8 +60,8 @@ pub(super) struct ExpiredRead {
 /// A read index request that the leader has not answered.
 #[derive(Debug)]
 struct Round {
-    /// Numbers of the contexts of the request and its retries. An answer to any of them is valid,
-    /// because each was sent after the reads had arrived.
+    /// The sequence numbers in the contexts of the request and of its retries. An answer to any of
+    /// these is valid, because each was sent after all `reads` had arrived.
     contexts: Vec<u64>,
     leader: MemberId,
     term: Term,
@@ -68,19 +73,21 @@ struct Round {
 #[derive(Debug)]
 pub(super) struct ReadRequests {
     member_id: MemberId,
+    /// Distinguishes this process's contexts from those of earlier processes of this member.
     run: u64,
     retry_ticks: Ticks,
-    /// Number of the last context. A context is never used twice: raft identifies requests by their
-    /// context, and would answer with an old index.
+    /// The sequence number in the latest context. A context is never reused, because raft
+    /// identifies requests by their context, and could answer a new request with an old index.
     last_context: u64,
     /// Reads that arrived after the last round was sent.
     new: Vec<Read>,
     /// Whether a request for the `new` reads may be sent while `rounds` are unanswered.
     may_overlap: bool,
     rounds: Vec<Round>,
-    /// Reads by the index that must be applied before they are answered.
+    /// Reads that the leader has confirmed, by their read index. Each read is answered once its
+    /// index is applied.
     confirmed: BTreeMap<LogIndex, Vec<Read>>,
-    /// See [`RaftStatus::slow_read_indexes`](super::RaftStatus).
+    /// Number of requests that timed out, plus the number of answers that came too late.
     pub(super) slow: u64,
     /// Number of requests that failed because the leader changed.
     pub(super) failed: u64,
@@ -111,6 +118,7 @@ impl ReadRequests {
         ReadRounds { last_context: self.last_context, under_way: self.rounds.len(), holds_reads }
     }
 
+    /// Lets the waiting reads start a new round even if earlier rounds are unanswered.
     pub(super) fn allow_overlap(&mut self) {
         self.may_overlap = !self.new.is_empty();
     }
@@ -130,27 +138,31 @@ impl ReadRequests {
         let leader = raft.leader();
         let term = raft.current_term();
         self.fail_rounds_of_old_leader(leader);
-        // A leader does not answer before it has committed an entry of its term.
+        // Wait until the leader has committed an entry of its own term, because it answers no read
+        // index request before that.
         if leader == MemberId::NONE || !raft.commit_to_current_term() || is_installing {
             return;
         }
-        for at in (0..self.rounds.len()).rev() {
-            let round = &self.rounds[at];
-            if round.term != term || now >= round.sent_at + self.retry_ticks {
-                self.send_round(at, node, now);
+        for position in (0..self.rounds.len()).rev() {
+            let round = &self.rounds[position];
+            let needs_retry = round.term != term || now >= round.sent_at + self.retry_ticks;
+            if needs_retry {
+                self.send_round(position, node, now);
             }
         }
-        let is_free = std::mem::take(&mut self.may_overlap) || self.rounds.is_empty();
-        if self.new.iter().any(|read| is_free || !read.waits_for_apply) {
+        let may_start_round = std::mem::take(&mut self.may_overlap) || self.rounds.is_empty();
+        // A `ConfirmLeader` request, which has `waits_for_apply` unset, always starts a round.
+        if self.new.iter().any(|read| may_start_round || !read.waits_for_apply) {
             let reads = std::mem::take(&mut self.new);
             self.rounds.push(Round { contexts: Vec::new(), leader, term, sent_at: now, reads });
             self.send_round(self.rounds.len() - 1, node, now);
         }
     }
 
-    fn send_round(&mut self, at: usize, node: &mut RawNode<LogStore>, now: Tick) {
+    /// Sends or resends the request of `self.rounds[position]`, with a new context.
+    fn send_round(&mut self, position: usize, node: &mut RawNode<LogStore>, now: Tick) {
         let raft = &node.raft;
-        let round = &mut self.rounds[at];
+        let round = &mut self.rounds[position];
         if !is_injected(InjectedFault::ReadContextReused) {
             self.last_context += 1;
         }
@@ -166,6 +178,8 @@ impl ReadRequests {
         node.read_index(context);
     }
 
+    /// Fails the reads whose request was sent to another leader than `leader`. Does nothing while
+    /// no leader is known.
     fn fail_rounds_of_old_leader(&mut self, leader: MemberId) {
         let is_old = |round: &mut Round| leader != MemberId::NONE && leader != round.leader;
         for round in self.rounds.extract_if(.., is_old) {
@@ -176,8 +190,8 @@ impl ReadRequests {
         }
     }
 
-    /// Handles the leader's answer: the reads of the round with this context may be answered
-    /// when `index` is applied.
+    /// Handles the leader's answer to the request with this `context`. The reads of that request
+    /// are answered once `index` is applied. `ConfirmLeader` requests are answered at once.
     pub(super) fn confirm(&mut self, context: &[u8], index: LogIndex) {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
@@ -202,10 +216,10 @@ impl ReadRequests {
         }
     }
 
-    /// Removes the reads that arrived at tick `deadline` or before, and returns them.
-    pub(super) fn expire(&mut self, deadline: Tick) -> Vec<ExpiredRead> {
+    /// Removes the reads that arrived at or before the tick `cutoff`, and returns them.
+    pub(super) fn expire(&mut self, cutoff: Tick) -> Vec<ExpiredRead> {
         let mut expired: Vec<Read> = Vec::new();
-        let is_old = |read: &mut Read| read.since <= deadline;
+        let is_old = |read: &mut Read| read.since <= cutoff;
         expired.extend(self.new.extract_if(.., is_old));
         for round in &mut self.rounds {
             expired.extend(round.reads.extract_if(.., is_old));
@@ -224,11 +238,14 @@ impl ReadRequests {
             .collect()
     }
 
+    /// Encodes a context: the member id, `run` and the sequence `number`, each as a little-endian
+    /// `u64`.
     fn encode_context(&self, number: u64) -> Vec<u8> {
         [self.member_id.get(), self.run, number].into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
-    /// The context's number, if this process of this member sent the context.
+    /// Returns the sequence number in a context. `None` if the context is malformed, or comes from
+    /// another member or from an earlier process of this member.
     fn decode_context(&self, context: &[u8]) -> Option<u64> {
         let (words, rest) = context.as_chunks::<8>();
         let [member_id, run, number] = words else { return None };

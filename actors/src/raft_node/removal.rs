@@ -1,9 +1,9 @@
 //! Tells the followers that a leader's own removal is committed.
 //!
 //! The leader steps down as soon as it has applied its removal. A follower that has not learnt of
-//! the commit by then still counts the leader as a voter. With two members, that follower would
-//! never have a quorum again. So the former leader repeats the commit index in heartbeats, which do
-//! not wait behind entries.
+//! the commit by then still counts the former leader as a voter. In a cluster of two, that follower
+//! would never have a quorum again. So the former leader keeps sending the commit index in
+//! heartbeats. Unlike appends, heartbeats are not queued behind log entries.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,12 @@ use super::log_store::LogStore;
 use super::tick::Tick;
 use crate::{LogIndex, MemberId, Term};
 
-/// Marks these heartbeats. A response echoes the context, and is recognized by it, because etcd's
-/// responses have no commit index.
+/// The context of the heartbeats that announce the removal. A follower echoes the context in its
+/// response, which is how the response is recognized. The commit index cannot serve this purpose,
+/// because etcd's heartbeat responses do not carry one.
 const CONTEXT: Bytes = Bytes::from_static(b"removal");
 
-/// The heartbeats that their receivers have not answered yet.
+/// The heartbeats that announce this leader's removal. Each is repeated until its receiver answers.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
     heartbeats: BTreeMap<MemberId, Message>,
@@ -28,9 +29,11 @@ pub(super) struct Removal {
 }
 
 impl Removal {
-    /// Must be called before the leader steps down. `index` is the log index of the removal. A
-    /// follower without that entry needs no heartbeat: the others can elect a leader, which
-    /// replicates the entry.
+    /// Prepares a heartbeat for each follower that has the removal's log entry, which is at
+    /// `index`. Must be called before the leader steps down.
+    ///
+    /// A follower without that entry needs no heartbeat. The followers that have the entry can
+    /// elect a new leader, which then replicates it.
     pub(super) fn new(raft: &Raft<LogStore>, index: LogIndex, deadline: Tick) -> Self {
         let mut heartbeats = BTreeMap::new();
         for (&to, progress) in raft.prs().iter() {
@@ -51,20 +54,21 @@ impl Removal {
         Self { heartbeats, deadline }
     }
 
-    /// The heartbeats for this tick. They stop when the term changes, since followers would then
-    /// ignore them.
+    /// Returns the heartbeats to send in this tick. There are none after the deadline, or once the
+    /// term has changed, since followers ignore heartbeats of an old term.
     pub(super) fn heartbeats(&mut self, now: Tick, term: Term) -> impl Iterator<Item = Message> {
         self.heartbeats.retain(|_, heartbeat| now < self.deadline && heartbeat.term == term.get());
         self.heartbeats.values().cloned()
     }
 
-    /// Returns whether `response` answers one of the heartbeats.
-    pub(super) fn take_response(&mut self, response: &Message) -> bool {
-        let is_own = *response.context == *CONTEXT;
-        if is_own {
+    /// If `response` answers one of the removal heartbeats, stops repeating that heartbeat and
+    /// returns true.
+    pub(super) fn record_response(&mut self, response: &Message) -> bool {
+        let answers_removal = *response.context == *CONTEXT;
+        if answers_removal {
             self.heartbeats.remove(&MemberId::new(response.from));
         }
-        is_own
+        answers_removal
     }
 
     pub(super) fn is_pending(&self) -> bool {

@@ -12,23 +12,24 @@ pub struct RaftSettings {
     pub election_ticks: Ticks,
     /// Whether candidates hold a pre-vote.
     pub pre_vote: bool,
-    /// Whether this member is a read replica while it is a learner.
+    /// Whether this member serves clients, as a read replica, while it is a learner.
     pub serves_as_learner: bool,
-    /// Whether the only voter campaigns at once, and the first election of a starting cluster
-    /// does not wait for a whole election timeout.
+    /// Whether to speed up the first election. If set, the only voter of a cluster campaigns at
+    /// startup, and a larger cluster does not wait for a whole election timeout.
     pub campaign_at_once: bool,
     /// Number of applied entries in memory that triggers a compaction of the in-memory log.
     pub snapshot_count: u64,
-    /// Number of applied entries that such a compaction keeps.
+    /// Number of applied entries that a compaction of the in-memory log keeps, so that slow
+    /// followers can catch up without a snapshot.
     pub catchup_entries: u64,
-    /// The index that the loaded state covers.
+    /// The last log index that the state machine had already applied at startup.
     pub applied: LogIndex,
-    /// Distinguishes the read index contexts of this process from the contexts of earlier
-    /// processes.
+    /// A number that differs for each start of this member. It is part of each read index request,
+    /// so that answers to the requests of an earlier process are ignored.
     pub run: u64,
     /// Ticks after which a proposal or a read without an outcome fails.
     pub request_timeout_ticks: Ticks,
-    /// The memory for entries.
+    /// Limits on the memory that log entries use.
     pub budgets: RaftBudgets,
     /// Ticks after which a read index request without an answer is repeated.
     pub read_retry_ticks: Ticks,
@@ -36,13 +37,14 @@ pub struct RaftSettings {
     pub seed: u64,
 }
 
-/// The memory for entries, in bytes.
+/// Limits on the memory that log entries use, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftBudgets {
-    /// Limit of a leader's entries that wait for its own disk and state machine, or for a follower
-    /// that receives a snapshot.
+    /// On a leader, limits the entries that wait for its own disk or state machine. It also limits
+    /// the log that the leader keeps in memory for a follower that is receiving a snapshot.
     pub log_bytes: u64,
-    /// Above this size of the log in memory, applied entries are dropped early.
+    /// When the log in memory exceeds this size, applied entries are dropped even if there are
+    /// fewer than [`RaftSettings::snapshot_count`].
     pub applied_log_bytes: u64,
     /// Limit of a follower's entries that wait for its disk and state machine. The follower drops
     /// further entries.
@@ -55,7 +57,8 @@ pub struct RaftBudgets {
 }
 
 impl RaftBudgets {
-    /// For tests and the simulator, which reach a follower's limits with few small entries.
+    /// Budgets for tests and the simulator. With a small `backlog_bytes`, a few small entries are
+    /// enough to reach a follower's limits.
     pub fn with_backlog(backlog_bytes: u64) -> Self {
         Self {
             log_bytes: (4 * backlog_bytes).max(16 << 20),

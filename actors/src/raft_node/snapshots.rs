@@ -13,20 +13,24 @@ use super::typed::TypedRaft;
 use crate::wal_writer::{Append, SnapshotMarker};
 use crate::{LogIndex, MemberId, Term};
 
+/// The snapshots in progress. A received snapshot is first `accepted`, then `installing`, and then
+/// `unsaved`. `S` is the type of the state machine's data in a snapshot.
 #[derive(Debug)]
 pub(super) struct Snapshots<S> {
-    /// A received snapshot that raft has accepted, until raft's ready with it is handled.
+    /// A received snapshot that raft has accepted. It stays here until raft's next `Ready` asks for
+    /// its installation.
     accepted: Option<(S, SnapshotHold)>,
     /// The snapshot that Mvcc is installing.
     installing: Option<SnapshotMarker>,
-    /// Appends that the WAL must receive after the marker.
+    /// Appends that are held back during the installation, because the WAL must receive the
+    /// snapshot's marker first.
     held_appends: Vec<Append>,
-    /// Index of an installed snapshot until the WAL has durably stored its marker. Until then,
-    /// there is a gap between raft's log and the snapshot.
+    /// The index of an installed snapshot whose marker is not durable in the WAL yet. Until the
+    /// marker is durable, the log on disk does not reach up to the snapshot.
     unsaved: Option<LogIndex>,
-    /// Dropped when the installed snapshot is durable.
+    /// Keeps the leader's snapshot RPC open. Dropped once the installed snapshot is durable.
     hold: Option<SnapshotHold>,
-    /// The last index of the snapshot that was sent to each follower.
+    /// For each follower that was sent a snapshot, the last index that the snapshot covers.
     pub(super) sent: BTreeMap<MemberId, LogIndex>,
     failed: BTreeMap<MemberId, FailedSnapshot>,
 }
@@ -37,7 +41,7 @@ struct FailedSnapshot {
     /// The time between a failure and the next attempt. It doubles with each failure, up to the
     /// election timeout.
     backoff: Ticks,
-    /// Tick at which raft is told of the failure.
+    /// The tick at which the failure will be reported to raft. `None` once it has been reported.
     report_at: Option<Tick>,
 }
 
@@ -56,7 +60,8 @@ impl<S> Default for Snapshots<S> {
 }
 
 impl<S> Snapshots<S> {
-    /// Whether a snapshot is accepted and not yet installed and durable.
+    /// Whether a received snapshot is in progress: raft has accepted it, but it is not both
+    /// installed and durable yet.
     pub(super) fn is_busy(&self) -> bool {
         self.accepted.is_some() || self.installing.is_some() || self.unsaved.is_some()
     }
@@ -66,8 +71,9 @@ impl<S> Snapshots<S> {
         self.installing.is_some()
     }
 
-    /// Returns the append if it may be sent to the WAL now.
-    pub(super) fn hold_append(&mut self, append: Append) -> Option<Append> {
+    /// Returns `append` if it may be sent to the WAL now. While a snapshot is being installed,
+    /// keeps `append` for [`Self::finish_install`] and returns `None`.
+    pub(super) fn pass_or_hold_append(&mut self, append: Append) -> Option<Append> {
         if !self.holds_appends() {
             return Some(append);
         }
@@ -80,7 +86,8 @@ impl<S> Snapshots<S> {
         self.accepted = Some((state, hold));
     }
 
-    /// Begins to install the accepted snapshot; returns its state.
+    /// Marks the accepted snapshot as being installed, and returns its data. `None` if no snapshot
+    /// was accepted.
     pub(super) fn begin_install(&mut self, metadata: &SnapshotMetadata) -> Option<S> {
         let (state, hold) = self.accepted.take()?;
         self.installing = Some(SnapshotMarker {
@@ -92,8 +99,8 @@ impl<S> Snapshots<S> {
         Some(state)
     }
 
-    /// Returns the marker and the appends for the WAL; `None` unless the snapshot at `index` is
-    /// being installed.
+    /// Records that the snapshot at `index` is installed. Returns its marker and the held appends,
+    /// which the caller must send to the WAL. `None` if no snapshot at `index` was being installed.
     pub(super) fn finish_install(
         &mut self,
         index: LogIndex,
@@ -103,7 +110,8 @@ impl<S> Snapshots<S> {
         Some((marker, std::mem::take(&mut self.held_appends)))
     }
 
-    /// Records that the log is durable up to `persisted`.
+    /// Records that the log is durable up to `persisted`. If that includes an installed snapshot,
+    /// releases the leader's snapshot RPC.
     pub(super) fn log_persisted(&mut self, persisted: LogIndex) {
         if self.unsaved.is_some_and(|index| index <= persisted) {
             self.unsaved = None;
@@ -111,7 +119,8 @@ impl<S> Snapshots<S> {
         }
     }
 
-    /// Remembers the snapshots among messages that are sent.
+    /// Records the receiver and the index of each snapshot in `messages`, which are about to be
+    /// sent.
     pub(super) fn record_sent(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgSnapshot) {
             let index = LogIndex::new(message.get_snapshot().get_metadata().index);
@@ -120,7 +129,7 @@ impl<S> Snapshots<S> {
     }
 
     /// Handles the outcome of sending a snapshot. A failure is reported to raft only after a
-    /// backoff, because raft then sends the next snapshot at once.
+    /// backoff, because raft sends a new snapshot as soon as it learns of the failure.
     pub(super) fn finish_send(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -139,7 +148,7 @@ impl<S> Snapshots<S> {
         failed.report_at = Some(now + failed.backoff);
     }
 
-    /// Reports failures whose backoff is over to raft.
+    /// Tells raft about each failed snapshot whose backoff has ended.
     pub(super) fn report_failures(&mut self, node: &mut RawNode<LogStore>, now: Tick) {
         if node.raft.state != StateRole::Leader {
             self.failed.clear();

@@ -7,8 +7,8 @@ use super::typed::TypedRaft;
 use crate::framework::{Error, Published};
 use crate::{LogIndex, MemberId, Term};
 
-/// Committed entries that may wait to be applied before clients' requests are
-/// refused, as in etcd.
+/// Client requests are refused while more than this number of committed entries wait to be applied,
+/// as in etcd.
 const APPLY_BACKLOG_MAX: u64 = 5000;
 
 /// The state of raft on this member. RaftNode publishes it after each change.
@@ -18,7 +18,9 @@ pub struct RaftStatus {
     pub leader: MemberId,
     /// Whether this member leads.
     pub is_leader: bool,
-    /// Whether this member leads, and was elected before its predecessor would have timed out.
+    /// Whether this member is the leader and won an early election. An early election starts when
+    /// the previous leader is reported as gone, and ends before the election timeout would have
+    /// expired.
     pub is_elected_early: bool,
     /// Whether this member has no vote.
     pub is_learner: bool,
@@ -34,14 +36,15 @@ pub struct RaftStatus {
     pub voters: u64,
     /// Number of learners, as of the last applied membership change.
     pub learners: u64,
-    /// Number of read index requests that timed out, and of answers that came too late.
+    /// Number of read index requests that timed out, plus the number of answers that came too late.
     pub slow_read_indexes: u64,
     /// Number of read index requests that failed because the leader changed.
     pub failed_read_indexes: u64,
     /// Number of append messages dropped because this member's disk or state machine was too
     /// far behind.
     pub refused_appends: u64,
-    /// Whether this member has committed its own removal, and a follower may not know of that yet.
+    /// Whether this member has committed its own removal as the leader, and is still announcing
+    /// that commit to a follower.
     pub is_repeating_removal: bool,
 }
 
@@ -49,7 +52,7 @@ impl Published<RaftStatus> {
     /// Waits until this member's leader is no longer `leader`. Losing the leader counts as a
     /// change.
     pub(crate) async fn wait_for_leader_change(&self, leader: MemberId) {
-        // Cannot fail: `self` keeps the channel open.
+        // This cannot fail, because `self` keeps the channel open.
         let _ = self.subscribe().wait_for(|status| status.leader != leader).await;
     }
 }

@@ -69,7 +69,7 @@ impl Ticks {
         Self(count as u64)
     }
 
-    /// Converts for raft-rs.
+    /// Converts to the `usize` in which raft-rs counts ticks.
     pub(super) fn to_raft(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }

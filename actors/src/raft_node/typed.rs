@@ -1,4 +1,5 @@
-//! Reads the plain numbers in raft-rs's state as castd's types.
+//! Getters that return the plain integers in raft-rs's state as castd's types, such as [`MemberId`]
+//! and [`LogIndex`].
 
 use raft::{Progress, Raft};
 

@@ -1,5 +1,5 @@
-//! Validates messages of peers before raft sees them. raft trusts its messages, and panics on some
-//! messages that a stale, damaged or newly created member could send.
+//! Validates messages from peers before they are passed to raft. raft trusts all messages, and
+//! panics on some that a stale, damaged or newly created member could send.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{Raft, StateRole, Storage};
@@ -17,17 +17,18 @@ pub(super) enum Verdict {
     Accept,
     /// Drop the message, for this reason.
     Drop(&'static str),
-    /// Exit the process: this member, or a majority of the others, has lost durable entries.
+    /// Exit the process, because this member or a majority of the other members has lost durable
+    /// entries. The string is the message for the operator.
     Fatal(String),
 }
 
 use Verdict::{Accept, Drop, Fatal};
 
-/// Number of election timeouts without a leader after which a member also votes for a candidate
-/// that it does not know.
+/// After this many election timeouts without a leader, a member also votes for a candidate that is
+/// not in its configuration.
 const UNKNOWN_CANDIDATE_TIMEOUTS: u64 = 5;
 
-/// Validates a message from a peer. `leaderless_ticks` have passed since [`has_live_leader`] was
+/// Validates a message from a peer. `leaderless_ticks` is the time since [`has_live_leader`] was
 /// last true.
 pub(super) fn validate(
     raft: &Raft<LogStore>,
@@ -38,15 +39,19 @@ pub(super) fn validate(
         return Drop("it is not from another member to this one");
     }
     let kind = message.msg_type();
-    let has_no_term = matches!(kind, MessageType::MsgPropose | MessageType::MsgReadIndex);
-    if has_no_term != (message.term == 0) {
+    // raft sends forwarded client requests without a term, and all other messages with a term.
+    let needs_term = !matches!(kind, MessageType::MsgPropose | MessageType::MsgReadIndex);
+    let has_term = message.term != 0;
+    if has_term != needs_term {
         return Drop("it has a term and must not, or has none and must");
     }
-    if !has_no_term && message.term < raft.term {
+    if has_term && message.term < raft.term {
         // raft answers or ignores a message of an older term without reading its contents.
         return Accept;
     }
-    if needs_membership(raft, message, leaderless_ticks) && raft.prs().get(message.from).is_none() {
+    if requires_known_sender(raft, message, leaderless_ticks)
+        && raft.prs().get(message.from).is_none()
+    {
         return Drop("its sender is not a member of this cluster");
     }
     match kind {
@@ -68,19 +73,28 @@ pub(super) fn validate(
     }
 }
 
-/// Whether the sender must be in this member's configuration. After a restore, a leftover member of
-/// the old cluster can have the same cluster id and a different log.
+/// Whether this message is accepted only from a member of this member's configuration. The check
+/// protects a restored cluster from a leftover member of the old cluster, which can have the same
+/// cluster id but a different log.
 ///
-/// A new member is not affected: it learns of a leader only from a leader that has added it. This
-/// member may not have applied the sender's addition yet. So it follows an unknown leader once the
-/// previous leader is silent, and votes for an unknown candidate once the known voters have failed
-/// to elect a leader.
-fn needs_membership(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: Ticks) -> bool {
+/// The check does not lock out a newly added member, which learns of a leader only from a leader
+/// that has already added it. But this member may not have applied the addition yet when the new
+/// member campaigns or leads. So there are two exceptions:
+///
+/// - This member follows an unknown leader once its previous leader is silent.
+/// - This member votes for an unknown candidate once the known voters have failed to elect a leader
+///   for [`UNKNOWN_CANDIDATE_TIMEOUTS`] election timeouts.
+fn requires_known_sender(
+    raft: &Raft<LogStore>,
+    message: &Message,
+    leaderless_ticks: Ticks,
+) -> bool {
     // A joining member has no configuration before its first snapshot.
     let has_configuration = || raft.prs().get(raft.id).is_some();
     match message.msg_type() {
         MessageType::MsgReadIndex => true,
-        // A former leader returns proposals, also after its removal.
+        // With `reject` set, a former leader is sending proposals back. It may do so even after its
+        // removal.
         MessageType::MsgPropose => !message.reject,
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
             raft.leader_id != message.from && has_live_leader(raft) && has_configuration()
@@ -98,8 +112,9 @@ pub(super) fn has_live_leader(raft: &Raft<LogStore>) -> bool {
     raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout()
 }
 
-/// Whether this member cannot have missed an addition: it is part of every quorum, and has applied
-/// its whole log.
+/// Whether this member is sure to know all members of the cluster. That holds if no addition can be
+/// committed without it, because it is one of at most two voters, and if it has applied its whole
+/// log.
 fn knows_all_members(raft: &Raft<LogStore>) -> bool {
     let voters = raft.prs().conf().voters().ids();
     let is_in_each_quorum = voters.contains(raft.id) && voters.iter().count() <= 2;
@@ -110,7 +125,8 @@ fn accept_if(is_valid: bool, otherwise: &'static str) -> Verdict {
     if is_valid { Accept } else { Drop(otherwise) }
 }
 
-/// Entries must be contiguous, and must not contradict entries that are committed here.
+/// Checks that the entries of an append message are contiguous, and do not contradict entries that
+/// this member has committed.
 fn validate_append(raft: &Raft<LogStore>, message: &Message) -> Verdict {
     if (message.index == 0) != (message.log_term == 0) {
         return Drop("the entry before its entries has no term");
@@ -144,13 +160,13 @@ fn validate_append(raft: &Raft<LogStore>, message: &Message) -> Verdict {
 /// Whether this member has committed an entry with the index of `id`, but with another term.
 fn contradicts_committed(raft: &Raft<LogStore>, id: EntryId) -> bool {
     let is_committed = id.index > LogIndex::ZERO && id.index <= raft.committed_index();
-    // The term of a compacted entry is unknown.
+    // raft returns term 0 for a compacted entry, so such an entry cannot be compared.
     let differs = |own_term: u64| own_term != 0 && own_term != id.term.get();
     is_committed && raft.raft_log.term(id.index.get()).is_ok_and(differs)
 }
 
-/// A leader's commit index for a follower never exceeds what the follower has acknowledged as
-/// durable.
+/// Detects that this member has lost entries. The commit index in a heartbeat never exceeds the
+/// index that the receiver has acknowledged as durable, so it must be within this member's log.
 fn validate_heartbeat(raft: &Raft<LogStore>, message: &Message) -> Verdict {
     let last = raft.raft_log.last_index();
     if message.commit <= last {
@@ -164,6 +180,8 @@ fn validate_heartbeat(raft: &Raft<LogStore>, message: &Message) -> Verdict {
     ))
 }
 
+/// Checks that a snapshot has an index, a term and a valid configuration. Joint configurations are
+/// not supported.
 fn validate_snapshot(snapshot: &Snapshot) -> Verdict {
     let metadata = snapshot.get_metadata();
     if metadata.index == 0 || metadata.term == 0 {
@@ -181,16 +199,18 @@ fn validate_snapshot(snapshot: &Snapshot) -> Verdict {
     accept_if(is_valid, "the membership in its snapshot is invalid")
 }
 
-/// A follower never has more committed entries than its leader. If it acknowledges entries
-/// beyond the leader's log and they are committed, the leader has lost them.
+/// Detects that this leader has lost entries. A follower never has more committed entries than its
+/// leader. So if a follower acknowledges committed entries beyond the end of the leader's log, the
+/// leader must have lost those entries.
 fn validate_append_response(raft: &Raft<LogStore>, message: &Message) -> Verdict {
     let last = raft.raft_log.last_index();
-    let is_beyond = message.term == raft.term && message.index > last;
-    if message.reject || !is_beyond {
+    let is_beyond_own_log = message.term == raft.term && message.index > last;
+    if message.reject || !is_beyond_own_log {
         return Accept;
     }
-    let is_follower = raft.state == StateRole::Leader && raft.prs().get(message.from).is_some();
-    if !is_follower || message.commit < message.index {
+    let is_from_own_follower =
+        raft.state == StateRole::Leader && raft.prs().get(message.from).is_some();
+    if !is_from_own_follower || message.commit < message.index {
         return Drop("it acknowledges entries that were never sent");
     }
     Fatal(format!(
@@ -201,11 +221,11 @@ fn validate_append_response(raft: &Raft<LogStore>, message: &Message) -> Verdict
     ))
 }
 
-/// Every member must be able to apply a forwarded proposal: an entry that is in the log can no
-/// longer be rejected.
+/// Checks that every member will be able to apply a forwarded proposal. This must be checked now,
+/// because an entry cannot be rejected once it is in the log.
 fn validate_proposal(entries: &[Entry]) -> Verdict {
     let is_valid = |entry: &Entry| match EntryType::try_from(entry.entry_type) {
-        // Decoding does not copy keys and values.
+        // Decoding is cheap, because it does not copy keys and values.
         Ok(EntryType::EntryNormal) => decode_request(entry.data.clone()).is_ok(),
         Ok(EntryType::EntryConfChange) => decode_member_change(&entry.data).is_ok(),
         Ok(EntryType::EntryConfChangeV2) | Err(_) => false,
@@ -214,7 +234,8 @@ fn validate_proposal(entries: &[Entry]) -> Verdict {
     accept_if(are_valid, "it proposes an entry that this member could not apply")
 }
 
-/// Whether the recovered log is consistent; raft would panic if it is not.
+/// Checks that the commit index and the applied index fit the recovered log. raft would panic
+/// otherwise.
 pub(super) fn check_recovered(store: &LogStore, applied: LogIndex) -> Result<(), raft::Error> {
     let applied = applied.get();
     let state = store.initial_state()?;
@@ -222,17 +243,19 @@ pub(super) fn check_recovered(store: &LogStore, applied: LogIndex) -> Result<(),
     let last = store.last_index()?;
     let invalid = |text: String| Err(raft::Error::ConfigInvalid(text));
     let hard_state = state.hard_state;
-    if state.hard_state != Default::default() && !(first - 1..=last).contains(&hard_state.commit) {
+    let last_compacted = first - 1;
+    let has_hard_state = hard_state != Default::default();
+    if has_hard_state && !(last_compacted..=last).contains(&hard_state.commit) {
         return invalid(format!(
             "the log holds entries {first} to {last}, but {} is committed",
             hard_state.commit
         ));
     }
-    if applied != 0 && !(first - 1..=hard_state.commit.max(first - 1)).contains(&applied) {
+    let last_committed = hard_state.commit.max(last_compacted);
+    if applied != 0 && !(last_compacted..=last_committed).contains(&applied) {
         return invalid(format!(
             "the state covers the log up to {applied}, of which only {} is committed and {} compacted",
-            hard_state.commit,
-            first - 1
+            hard_state.commit, last_compacted
         ));
     }
     Ok(())
@@ -271,7 +294,7 @@ mod tests {
         Entry { entry_type, ..normal_entry(change.encode_to_vec()) }
     }
 
-    /// The addition of a learner.
+    /// A membership change that adds the learner `id`.
     fn addition(id: u64) -> ConfChange {
         let peer_urls = vec![format!("http://{id}")];
         let member = MemberInfo {
@@ -314,7 +337,7 @@ mod tests {
         assert!(matches!(validate_proposal(&[]), Drop(_)));
     }
 
-    /// The only voter of a cluster, which leads it, and a learner.
+    /// Creates the leader of a cluster in which it is the only voter, and `PEER` is a learner.
     fn leader() -> (RaftCore<()>, ApplyCore) {
         let conf = ConfState { voters: vec![ME], learners: vec![PEER], ..ConfState::default() };
         let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
@@ -324,7 +347,7 @@ mod tests {
         (RaftCore::new(settings(0), log).unwrap(), ApplyCore::new(cluster))
     }
 
-    /// Passes a message of the peer to a member; returns the reason if the message causes a fatal
+    /// Passes a message from `PEER` to `core`. Returns the reason if the message causes a fatal
     /// error.
     fn step(core: &mut RaftCore<()>, message: Message) -> Option<String> {
         let mut effects = Effects::default();

@@ -10,13 +10,16 @@ pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
     raft.promotable() && raft.prs().is_singleton()
 }
 
-/// The place of a voter in the order in which the followers of `leader` campaign.
+/// The position of the voter `id` in the order in which the followers campaign after they lose
+/// `leader`. Rank 0 campaigns first. The voters are ordered by id, and the order rotates with each
+/// term.
 pub(super) fn rank(raft: &Raft<LogStore>, id: MemberId, leader: MemberId) -> usize {
     let mut others = voters(raft);
-    others.retain(|id| *id != leader);
+    others.retain(|other| *other != leader);
     others.sort_unstable();
     let position = others.iter().position(|other| *other == id).unwrap_or(0) as u64;
-    ((position + raft.term) % others.len().max(1) as u64) as usize
+    let count = others.len().max(1) as u64;
+    ((position + raft.term) % count) as usize
 }
 
 pub(super) fn voters(raft: &Raft<LogStore>) -> Vec<MemberId> {

@@ -1,4 +1,5 @@
-//! The actor: runs the log on its own OS thread, with group commit.
+//! The WalWriter actor, which writes the log on its own OS thread. It uses group commit: the
+//! messages that are waiting form a *group*, which is written with one write and at most one sync.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +9,16 @@ use crate::framework::{
     Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
 };
 
-/// A group of this size is written even if more messages wait.
+/// Once a group has this many bytes, it is written even if more messages are waiting.
 const GROUP_BYTES_MAX: usize = 1 << 20;
-/// Longer syncs are logged.
+/// A sync that takes longer than this is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// The sending end of the log's mailbox.
+/// The sending end of WalWriter's mailbox.
 pub type WalHandle = ThreadMailbox<WalMessage>;
 
-/// Creates the actor and its mailbox, for up to `capacity` messages, in `mailboxes`.
+/// Creates the actor and its mailbox. The mailbox holds up to `capacity` messages, and is
+/// registered in `mailboxes`.
 pub fn writer<E: WalEvents>(
     wal: Wal,
     mailboxes: &MailboxRegistry,
@@ -32,14 +34,15 @@ pub fn writer<E: WalEvents>(
 #[derive(Default)]
 struct Group {
     must_sync: bool,
-    /// The highest ready number of the group.
+    /// The highest raft `Ready` number among the group's appends. `None` if there is no append.
     ready_number: Option<u64>,
-    /// The index up to which the log is released.
+    /// The entries up to this index are no longer needed, and are released after the write.
     release: Option<LogIndex>,
     stop: bool,
 }
 
-/// The actor. It stops after [`WalMessage::Stop`], or when the log fails.
+/// The actor that writes the WAL. It stops after [`WalMessage::Stop`], or after an error of the
+/// WAL.
 pub struct WalWriter<E> {
     wal: Wal,
     inbox: ThreadInbox<WalMessage>,
@@ -48,11 +51,12 @@ pub struct WalWriter<E> {
 }
 
 impl<E: WalEvents> WalWriter<E> {
-    /// Writes the group that begins with `first`, and reports it as persisted.
+    /// Writes `first` and the messages that wait behind it as one group, and reports the group as
+    /// persisted.
     fn serve(&mut self, first: WalMessage, context: &mut Context<Self>) -> Result<(), WalError> {
         let started = Instant::now();
         if is_injected(InjectedFault::AcknowledgedBeforeSync) {
-            self.sync_rest()?;
+            self.sync_if_dirty()?;
         }
         let group = self.collect(first)?;
         self.commit(&group)?;
@@ -68,20 +72,21 @@ impl<E: WalEvents> WalWriter<E> {
         }
         if group.stop {
             context.stop();
-            self.sync_rest()?;
+            self.sync_if_dirty()?;
         }
         self.inbox.stats().record_busy_time(started);
         Ok(())
     }
 
-    fn sync_rest(&mut self) -> Result<(), WalError> {
+    fn sync_if_dirty(&mut self) -> Result<(), WalError> {
         if self.wal.is_dirty() {
             self.sync()?;
         }
         Ok(())
     }
 
-    /// Receives all waiting messages, up to the size of a group.
+    /// Stages `first` and then the messages that wait in the mailbox. Stops at [`GROUP_BYTES_MAX`],
+    /// or after a [`WalMessage::Stop`].
     fn collect(&mut self, first: WalMessage) -> Result<Group, WalError> {
         let mut group = Group::default();
         let mut next = Some(first);
@@ -95,6 +100,8 @@ impl<E: WalEvents> WalWriter<E> {
         Ok(group)
     }
 
+    /// Buffers the message's records for the next write, and notes in `group` what else the message
+    /// requires.
     fn stage(&mut self, message: WalMessage, group: &mut Group) -> Result<(), WalError> {
         match message {
             WalMessage::Append(request) => {
@@ -116,6 +123,7 @@ impl<E: WalEvents> WalWriter<E> {
         Ok(())
     }
 
+    /// Writes the staged records, and syncs them if the group requires a sync.
     fn commit(&mut self, group: &Group) -> Result<(), WalError> {
         let started = Instant::now();
         let bytes = self.wal.write()?;
@@ -123,8 +131,8 @@ impl<E: WalEvents> WalWriter<E> {
             self.metrics.write_seconds.observe(started.elapsed().as_secs_f64());
             self.metrics.write_bytes.add(bytes as f64);
         }
-        let is_late = is_injected(InjectedFault::AcknowledgedBeforeSync);
-        if group.must_sync && self.wal.is_dirty() && !is_late {
+        let skips_sync = is_injected(InjectedFault::AcknowledgedBeforeSync);
+        if group.must_sync && self.wal.is_dirty() && !skips_sync {
             self.sync()?;
         }
         Ok(())

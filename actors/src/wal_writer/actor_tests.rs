@@ -1,4 +1,4 @@
-//! The actor, on real and simulated disks.
+//! Tests of WalWriter, on real and simulated disks.
 
 use std::path::Path;
 use std::sync::Arc;

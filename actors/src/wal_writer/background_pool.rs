@@ -1,4 +1,4 @@
-//! Opens the log in a real directory, with a thread that prepares segments.
+//! Opens the WAL on the real file system, with a background thread that prepares segment files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,26 +13,27 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use super::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 use crate::LogIndex;
 
-/// As [`create_on`], in a real directory.
+/// Creates a WAL on the real file system; see [`create_on`].
 ///
 /// # Errors
-/// As for [`create_on`].
+/// The same as for [`create_on`].
 pub fn create(options: WalOptions, identity: Identity) -> Result<Wal, WalError> {
     create_on(disk(&options), options, identity, BackgroundPool::start)
 }
 
-/// As [`open_on`], in a real directory.
+/// Opens a WAL on the real file system; see [`open_on`].
 ///
 /// # Errors
-/// As for [`open_on`].
+/// The same as for [`open_on`].
 pub fn open(options: WalOptions, after_index: LogIndex) -> Result<(Wal, Recovered), WalError> {
     open_on(disk(&options), options, after_index, BackgroundPool::start)
 }
 
-/// As [`open_at_snapshot_on`], in a real directory.
+/// Opens a WAL on the real file system, so that it continues after a snapshot; see
+/// [`open_at_snapshot_on`].
 ///
 /// # Errors
-/// As for [`open_at_snapshot_on`].
+/// The same as for [`open_at_snapshot_on`].
 pub fn open_at_snapshot(
     options: WalOptions,
     marker: &SnapshotMarker,
@@ -44,21 +45,23 @@ fn disk(options: &WalOptions) -> Arc<RealDisk> {
     Arc::new(RealDisk { unsafe_no_fsync: options.unsafe_no_fsync })
 }
 
-/// A request to the thread.
+/// A request to the background thread.
 enum Request {
     Prepare,
     Allocate { bytes: u64, reply: Sender<Result<SpareSegment, WalError>> },
     Recycle(PathBuf),
 }
 
-/// Capacity of the thread's channel. When it is full, the log blocks.
+/// Capacity of the background thread's request channel. While the channel is full, the WAL's thread
+/// blocks.
 const REQUESTS_MAX: usize = 64;
 
 /// A [`SegmentPool`] on a thread of its own, so that the log does not wait while a segment is
 /// prepared.
 struct BackgroundPool {
     requests: Option<Sender<Request>>,
-    /// The first error of [`Request::Recycle`], returned by the next request.
+    /// Holds the first error of a [`Request::Recycle`], which has no reply of its own. The next
+    /// request returns this error.
     failures: Receiver<WalError>,
     thread: Option<JoinHandle<()>>,
 }
@@ -88,11 +91,13 @@ impl BackgroundPool {
     }
 }
 
+/// Handles one request on the background thread.
 fn serve(pool: &mut SegmentPool, request: Request, report: &Sender<WalError>) {
     match request {
         Request::Prepare => {
-            // Not fatal: a segment may be released before the log needs one. Otherwise `allocate`
-            // tries again, and its error is final.
+            // This is not fatal, because an old segment may become free for reuse before the WAL
+            // needs a new one. If none does, `allocate` tries again, and returns its error to the
+            // WAL.
             if let Err(error) = pool.prepare() {
                 tracing::warn!(%error, "could not prepare a WAL segment");
             }
@@ -129,9 +134,11 @@ impl SegmentAllocator for BackgroundPool {
 
 impl Drop for BackgroundPool {
     fn drop(&mut self) {
+        // Closing the channel ends the background thread.
         self.requests = None;
         if let Some(thread) = self.thread.take() {
-            // The panic hook has printed a panic already; ignore the error.
+            // `join` fails only if the thread panicked, and the panic hook has printed that
+            // already.
             let _ = thread.join();
         }
     }

@@ -3,13 +3,14 @@
 use super::{Append, SnapshotMarker, WalError};
 use crate::LogIndex;
 
-/// A message to the log.
+/// A message to WalWriter.
 #[derive(Clone, Debug)]
 pub enum WalMessage {
     /// Write entries and a hard state.
     Append(Append),
-    /// Restart the log after a snapshot. The marker is always synced. It has no report of its own:
-    /// the next `Append` is reported only after the marker is durable.
+    /// Write a marker which says that the log continues after a snapshot. The marker is always
+    /// synced, but [`WalEvents::persisted`] is not called for it. Once the next `Append` is
+    /// reported as persisted, the marker is durable too.
     Snapshot(SnapshotMarker),
     /// Entries up to this index are in a durable checkpoint and no longer needed.
     Release {
@@ -20,12 +21,13 @@ pub enum WalMessage {
     Stop,
 }
 
-/// Receives the log's reports, on the log's thread. Must not block for long.
+/// Receives WalWriter's reports. The methods run on WalWriter's thread, so they must not block for
+/// long.
 pub trait WalEvents: Send + Unpin + 'static {
-    /// Reports the highest ready number of a group. All appends up to that number are written, and
-    /// synced if any of them requires a sync.
+    /// Reports that the appends of all raft `Ready`s up to `ready_number` are written. They are
+    /// also synced if any of them required a sync.
     fn persisted(&mut self, ready_number: u64);
-    /// The log has failed and its thread ends, so the process must end too. Requests that were not
-    /// reported as persisted may be lost.
+    /// Reports that the WAL has failed. WalWriter's thread ends, so the process must end too.
+    /// Appends that were not reported as persisted may be lost.
     fn failed(&mut self, error: WalError);
 }

@@ -5,9 +5,9 @@ use prometheus::{Gauge, Histogram, HistogramOpts, Registry, exponential_buckets}
 /// Latency of writes and syncs, and bytes written. Clones share the metrics.
 #[derive(Clone, Debug)]
 pub struct WalMetrics {
-    /// Seconds of each fdatasync.
+    /// Duration of each fdatasync, in seconds.
     pub fsync_seconds: Histogram,
-    /// Seconds of each write, without the sync.
+    /// Duration of each write without its sync, in seconds.
     pub write_seconds: Histogram,
     /// Bytes of records written since the start. A gauge, as in etcd.
     pub write_bytes: Gauge,

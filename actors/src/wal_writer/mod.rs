@@ -1,10 +1,10 @@
 //! WalWriter: writes the raft log to disk.
 //!
-//! **Owns** the directory `member/wal`, with a [`Wal`]. **Receives** batches of raft entries and
-//! hard states, snapshot markers, and releases ([`WalMessage`]). **Sends** the number of the last
-//! durable ready, or the error that stopped the actor ([`WalEvents`]). **Never** retries a failed
-//! write or fsync, and never acknowledges data before its fsync. [`castd_storage::wal`] describes
-//! the format and the recovery.
+//! **Owns** the directory `member/wal`, through a [`Wal`]. **Receives** batches of raft entries and
+//! hard states, snapshot markers, and requests to release old entries ([`WalMessage`]). **Sends**
+//! the number of the last durable raft `Ready`, or the error that stopped the actor
+//! ([`WalEvents`]). **Never** retries a failed write or fsync, and never acknowledges data before
+//! its fsync. [`castd_storage::wal`] describes the format and the recovery.
 
 mod actor;
 mod background_pool;
@@ -25,8 +25,8 @@ pub use metrics::WalMetrics;
 
 use crate::raft_node::APPEND_WINDOW;
 
-/// Capacity of WalWriter's mailbox. It holds RaftNode's window of appends, and leaves room for
-/// releases, a snapshot marker and [`WalMessage::Stop`].
+/// Capacity of WalWriter's mailbox. It fits all appends that RaftNode may have outstanding, with
+/// room to spare for releases, a snapshot marker and [`WalMessage::Stop`].
 pub(crate) const MAILBOX_CAPACITY: usize = 2 * APPEND_WINDOW + 2;
 
 const _: () = assert!(MAILBOX_CAPACITY > APPEND_WINDOW, "RaftNode cannot wait for room");

@@ -25,7 +25,9 @@ use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::mvcc::View;
 
-/// Total cost of the turns in one round. After a round, the shard yields; see [`Pace`].
+/// Limits how much a shard sends before it yields; see [`Pace`]. In a *turn*, one stream is sent
+/// one chunk. A turn costs 1, or more if it reads the store. A *round* of turns ends when their
+/// total cost reaches this budget.
 const TURN_BUDGET: usize = 64;
 /// How often the lag metrics are updated.
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,18 +39,20 @@ pub struct HubEdges {
     pub view: Published<View>,
 }
 
-/// A stream that can continue, and the events that were read for it.
+/// A stream that is no longer blocked. If it was waiting for a disk read, the second field holds
+/// the events that were read.
 type Unblocked = (StreamId, Option<Box<StoreEvents>>);
 
 /// Maximum number of concurrent disk reads of a shard.
 const DISK_READS_MAX: usize = 4;
 
-/// Streams that cannot receive the next chunk because their channel is full, or because its events
-/// are read from the disk.
+/// Streams that cannot be sent their next chunk yet, because their channel is full or because the
+/// chunk's events are still being read from disk.
 #[derive(Debug)]
 struct BlockedStreams {
     /// One future for each blocked stream. It completes when the stream can continue or is closed.
     streams: FuturesUnordered<LocalBoxFuture<'static, Unblocked>>,
+    /// Limits the concurrent disk reads to [`DISK_READS_MAX`].
     disk_reads: Arc<Semaphore>,
     /// Wakes the actor when a stream is added.
     waker: Option<Waker>,
@@ -62,15 +66,17 @@ impl Default for BlockedStreams {
 }
 
 impl BlockedStreams {
+    /// Blocks `stream` until its channel has room for `capacity` chunks.
     fn await_room(&mut self, stream: StreamId, capacity: usize, chunks: Sender<Box<Chunk>>) {
         self.add(async move {
-            // Only wait for the room, and release the permits at once: the stream's turn uses
-            // `try_send`.
+            // The reservation only serves to wait for room, so it is dropped at once. The chunk is
+            // sent later, with `try_send`.
             drop(chunks.reserve_many(capacity).await);
             (stream, None)
         });
     }
 
+    /// Runs `read` on a blocking thread, and blocks `stream` until the read is done.
     fn read_from_disk(&mut self, stream: StreamId, read: Box<StoreRead>) {
         let disk_reads = Arc::clone(&self.disk_reads);
         self.add(async move {
@@ -92,7 +98,7 @@ impl BlockedStreams {
         }
     }
 
-    /// Returns the streams that can continue, as soon as there is one.
+    /// Returns all streams that are no longer blocked, or `Pending` if there is none yet.
     fn poll_unblocked(&mut self, context: &mut task::Context<'_>) -> Poll<Vec<Unblocked>> {
         let mut unblocked = Vec::new();
         while let Poll::Ready(Some(stream)) = self.streams.poll_next_unpin(context) {
@@ -110,9 +116,10 @@ impl BlockedStreams {
 struct StreamChannel {
     chunks: Sender<Box<Chunk>>,
     client: Arc<str>,
-    /// The number under which [`Pace`] knows the thread that reads the channel.
+    /// Identifies the thread that reads this channel. The number comes from [`Pace::register`].
     reader: Option<usize>,
-    /// Permits of the requests that are not answered yet.
+    /// One permit for each batch of the stream's requests that is not answered yet. Holding the
+    /// permits limits how many more requests the client can submit.
     permits: Vec<OwnedSemaphorePermit>,
 }
 
@@ -135,7 +142,7 @@ impl Outbox for StreamChannels {
                 self.pace.record_chunk(thread);
             }
             let sent = channel.chunks.try_send(Box::new(chunk));
-            // Fails only if the stream has ended.
+            // The only acceptable error is that the stream has ended.
             assert!(!matches!(sent, Err(TrySendError::Full(_))), "the caller checks for room");
         }
     }
@@ -178,13 +185,15 @@ pub struct WatchHub {
     shard: String,
     metrics: HubMetrics,
     revision_times: RevisionTimes,
-    /// The next round of turns is scheduled. Until it begins, no stream is served.
+    /// Whether the next round of turns is already scheduled. No stream is served until that round
+    /// begins.
     has_scheduled_turns: bool,
 }
 
 impl WatchHub {
-    /// Creates the shard with this number. The first inbox is for Mvcc and the second for the gRPC
-    /// services, so that Mvcc never waits behind clients.
+    /// Creates the shard with the number `shard`. Mvcc sends to the inbox `events`, and the gRPC
+    /// services send to the inbox `requests`. The inboxes are separate so that Mvcc never waits
+    /// behind clients.
     pub fn new(
         shard: usize,
         settings: HubSettings,
@@ -231,8 +240,8 @@ impl WatchHub {
         });
     }
 
-    /// Serves blocked streams as soon as they can continue. The first call is made when the actor
-    /// starts, and each callback makes the next call.
+    /// Registers a callback that serves blocked streams as soon as they can continue. The callback
+    /// calls this function again, so it only has to be called once, when the actor starts.
     fn watch_blocked_streams(&mut self, context: &mut Context<Self>) {
         let blocked = Rc::clone(&self.streams.blocked);
         let unblocked = poll_fn(move |context| blocked.borrow_mut().poll_unblocked(context));
@@ -250,8 +259,9 @@ impl WatchHub {
         );
     }
 
-    /// Runs `change` and serves streams. A panic only closes the streams of this shard: their
-    /// clients reconnect and resume from the last revision they received.
+    /// Runs `change`, and then serves the streams that have something to send. A panic in either
+    /// step is caught, and only closes the streams of this shard. Their clients reconnect, and
+    /// resume from the last revision that they received.
     fn update(&mut self, context: &mut Context<Self>, change: impl FnOnce(&mut Self)) {
         let run = || {
             change(self);
@@ -267,6 +277,7 @@ impl WatchHub {
         }
     }
 
+    /// Recovers from a panic by closing all streams and starting with an empty [`HubCore`].
     fn restart(&mut self, panic: &str) {
         let shard = &self.shard;
         let streams = self.streams.channels.len();
@@ -275,16 +286,16 @@ impl WatchHub {
         self.core = HubCore::new(self.settings, self.edges.view.get(), self.metrics.clone());
     }
 
-    /// Runs a round of turns, unless the next round is already scheduled. Returns whether there may
-    /// be more streams to serve.
+    /// Serves streams for one round, unless the next round is already scheduled. Returns whether
+    /// there may be more streams to serve.
     fn take_turns(&mut self) -> bool {
         let has_more = self.has_scheduled_turns || self.serve_round();
         self.core.publish_metrics();
         has_more
     }
 
-    /// Runs one round of turns. Returns true if the round has used up its budget, and false if no
-    /// stream is left to serve.
+    /// Serves streams, one chunk at a time. Returns true if it stopped because [`TURN_BUDGET`] is
+    /// used up, and false if no stream is left to serve.
     fn serve_round(&mut self) -> bool {
         let mut spent = 0;
         while spent < TURN_BUDGET {
@@ -297,8 +308,9 @@ impl WatchHub {
         true
     }
 
-    /// Schedules the next round of turns. It begins when the reader threads have taken their
-    /// chunks, and the shard has read its mailboxes.
+    /// Schedules the next round of serving streams. That round begins after the threads that read
+    /// the streams' channels have taken the chunks of this round, and after the shard has read its
+    /// mailboxes.
     fn schedule_turns(&mut self, context: &mut Context<Self>) {
         if self.has_scheduled_turns {
             return;
@@ -308,6 +320,7 @@ impl WatchHub {
             self.streams.pace.end_round(),
             |hub: &mut Self, context: &mut Context<Self>, ()| {
                 hub.has_scheduled_turns = false;
+                // There is nothing to change; `update` is called only to serve the streams.
                 hub.update(context, |_| {});
             },
         );
@@ -364,7 +377,7 @@ impl WatchHub {
         })
     }
 
-    /// The client and the number of watchers of each stream that has watchers.
+    /// Returns the client's name and the number of watchers for each stream that has watchers.
     fn count_watchers(&self) -> Vec<(Arc<str>, u64)> {
         let mut counts = Vec::new();
         for (_, stream) in self.core.streams.iter() {

@@ -1,4 +1,5 @@
-//! The logic of a WatchHub shard: watchers, their positions, and which stream is served next.
+//! The logic of a WatchHub shard. It tracks the watchers and the revision that each has reached,
+//! and decides which stream is served next.
 //!
 //! Streams, watcher groups and watched ranges live in slabs, and refer to each other by their index
 //! there, the *slot*. In the methods of [`HubCore`], `slot` is the slot of a stream, and
@@ -21,8 +22,8 @@ use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
 use crate::{ClusterId, MemberId, Term};
 
-/// [`HubSettings::look_ahead_records`] is divided by at most this number, however many requests
-/// wait.
+/// The requests of one batch share [`HubSettings::look_ahead_records`] equally, but the budget is
+/// split into at most this many shares. So each request gets a useful share even in a large batch.
 const LOOK_AHEAD_SHARES_MAX: usize = 128;
 
 /// Settings of the hub.
@@ -32,20 +33,24 @@ pub struct HubSettings {
     pub cluster_id: ClusterId,
     /// Member id in response headers.
     pub member_id: MemberId,
-    /// Size in bytes above which responses to watchers with `fragment` are split.
+    /// A response above this size in bytes is split into fragments, if the watcher has set the
+    /// option `fragment`.
     pub fragment_bytes: usize,
-    /// If the events of one revision exceed this size, the hub does not read them from the store,
-    /// but sends [`DeferredEvents`](super::DeferredEvents).
+    /// If the events of one revision exceed this size in total, the hub does not read and encode
+    /// them itself. The stream reads them from the store while it sends them; see
+    /// [`DeferredEvents`](super::DeferredEvents).
     pub response_bytes_max: usize,
-    /// Maximum size of a shard's event logs.
+    /// Maximum total size of a shard's event logs, which hold the recent events of each watched
+    /// range in memory.
     pub log_bytes: usize,
     /// Limits of one read from the store.
     pub read_limits: PieceLimits,
-    /// Maximum number of records that are examined to find the first events of new watchers. All
-    /// requests in one batch of the mailbox share this budget.
+    /// Maximum number of store records that are examined to find the first event of a new watcher.
+    /// All requests that the shard takes from its mailbox in one batch share this budget.
     pub look_ahead_records: usize,
-    /// When a watcher group is behind by more than this number of responses, several revisions are
-    /// merged into one response.
+    /// Normally each response holds the events of one revision. If a watcher group would need more
+    /// than this number of such responses to catch up, several revisions are merged into each
+    /// response.
     pub unmerged_responses_max: usize,
 }
 
@@ -89,12 +94,12 @@ pub(super) trait Outbox {
     /// Sends a chunk to a stream that has room.
     fn send(&mut self, stream: StreamId, chunk: Chunk);
 
-    /// Requests a call of [`HubCore::unblock`] as soon as the stream's channel has the required
-    /// room.
+    /// Arranges for [`HubCore::unblock`] to be called as soon as the stream's channel has the
+    /// required room.
     fn await_room(&mut self, stream: StreamId, room: RequiredRoom);
 
-    /// Runs `read` on a thread that may wait for the disk, and then requests a call of
-    /// [`HubCore::unblock`] with the result.
+    /// Runs `read` on a thread that may wait for the disk, and arranges for [`HubCore::unblock`] to
+    /// be called with the result.
     fn read_from_disk(&mut self, stream: StreamId, read: Box<StoreRead>);
 
     /// Reports that all requests of the stream have been answered.
@@ -111,15 +116,15 @@ pub(super) struct HubCore {
     pub(super) groups: PagedSlab<WatcherGroup>,
     pub(super) run_queues: RunQueues,
     pub(super) recent_reads: RecentReads,
-    /// Slots of the streams whose progress request is due at a revision that the hub has not
-    /// reached yet.
+    /// Slots of the streams whose progress request cannot be answered yet, because this shard has
+    /// not received the events up to the store's revision at the time of the request.
     pub(super) deferred_progress: Vec<u32>,
     /// The view that came with the last batch of events.
     pub(super) view: Arc<View>,
     /// The latest compact revision. It may be newer than the compact revision of `view`.
     pub(super) compact_revision: i64,
-    /// The raft term for response headers: the applied term of the newest view that has the same
-    /// revision as `view`.
+    /// The raft term for response headers. It is the applied term of `view`, or of a newer view at
+    /// the same revision. The term can rise without a new revision.
     pub(super) term: Term,
     /// One request's share of [`HubSettings::look_ahead_records`].
     pub(super) look_ahead_records: usize,
@@ -155,21 +160,21 @@ impl HubCore {
         self.recent_reads = RecentReads::default();
     }
 
-    /// Sets the compact revision: older events can no longer be read.
+    /// Sets the compact revision. Events before that revision can no longer be read.
     pub fn set_compact_revision(&mut self, revision: i64) {
         self.compact_revision = revision;
     }
 
-    /// Takes the term for response headers from a view, unless the shard has not yet received all
-    /// events of that view.
+    /// Raises the term for response headers to the applied term of `view`. Does nothing unless
+    /// `view` is at the same revision as this shard.
     pub fn advance_term(&mut self, view: &View) {
         if view.revision() == self.view.revision() {
             self.term = self.term.max(view.applied_term());
         }
     }
 
-    /// Divides [`HubSettings::look_ahead_records`] among the `count` requests that are handled
-    /// before the next turn.
+    /// Splits the budget [`HubSettings::look_ahead_records`] among the `count` requests that the
+    /// shard is about to handle.
     pub fn expect_requests(&mut self, count: usize) {
         self.look_ahead_records =
             self.settings.look_ahead_records / count.clamp(1, LOOK_AHEAD_SHARES_MAX);
@@ -180,7 +185,7 @@ impl HubCore {
         self.view.revision()
     }
 
-    /// The first revision that the slowest watcher has not been sent; `None` if no watcher is
+    /// The oldest revision that still has to be sent to some watcher. `None` if no watcher is
     /// behind.
     pub fn oldest_unsent_revision(&self) -> Option<i64> {
         let queued = self.streams.iter().flat_map(|(_, stream)| stream.queued_groups());
@@ -192,7 +197,7 @@ impl HubCore {
         self.metrics.publish();
     }
 
-    /// Whether there are no streams and closed streams have left nothing behind.
+    /// Whether the shard has no streams, watcher groups or watched ranges.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty() && self.groups.is_empty() && self.ranges.is_empty()
@@ -211,10 +216,11 @@ impl HubCore {
         let closed = self.streams.remove(slot);
         self.metrics.add_streams(-1);
         self.metrics.add_watchers(-(closed.watchers.len() as i64));
-        let with_watchers = closed.watchers.values().map(|position| position.group);
-        let mut group_slots: Vec<u32> = with_watchers.chain(closed.queued_groups()).collect();
-        // The order of removal determines the order of the remaining groups: it must not depend
-        // on a hash table, or simulations would not be reproducible.
+        let groups_with_watchers = closed.watchers.values().map(|position| position.group);
+        let mut group_slots: Vec<u32> =
+            groups_with_watchers.chain(closed.queued_groups()).collect();
+        // Sort, because `watchers` is a hash table with an arbitrary order. The order of removal
+        // affects the order of the remaining groups, and that must be reproducible in simulations.
         group_slots.sort_unstable();
         group_slots.dedup();
         for group_slot in group_slots {
@@ -232,15 +238,17 @@ impl HubCore {
             self.ranges.group_dequeued(group.range);
         }
         let index = group.index_in_range;
+        // Another group of the range may have moved into the removed group's position.
         if let Some(moved) = self.ranges.remove_group(group.range, index, group.options) {
             self.groups[moved].index_in_range = index;
         }
     }
 
-    /// Handles a batch of changes: queues the watcher groups whose ranges changed.
+    /// Handles a batch of changes from Mvcc. Each watcher group whose range has changed is queued
+    /// at its stream.
     pub fn handle_events(&mut self, batch: &EventBatch) {
         if batch.view.revision() < self.view.revision() {
-            // The shard has started from a later view.
+            // The shard was created from a later view, which already includes these changes.
             return;
         }
         let first_revision = self.view.revision() + 1;
@@ -248,9 +256,12 @@ impl HubCore {
         self.advance_term(&batch.view);
         self.metrics.set_revision(self.view.revision());
         if batch.block.records.is_empty() {
-            // Any changes were too large for the batch, so their watchers read them from the view.
+            // The batch has no records: either nothing changed, or the changes were too large to
+            // include. Watchers of the changed ranges become unsynced, and read the events from the
+            // view.
+            let is_unsynced = true;
             for range in self.ranges.skip_logging(&self.view, first_revision) {
-                self.enqueue_range(range, first_revision, true);
+                self.enqueue_range(range, first_revision, is_unsynced);
             }
         }
         let changed_ranges = self.ranges.append(&batch.block, &self.view);
@@ -259,25 +270,27 @@ impl HubCore {
             return;
         };
         debug_assert!(first.revision.main <= first_revision, "the shard has missed events");
+        let is_unsynced = false;
         for range in changed_ranges {
-            self.enqueue_range(range, first.revision.main, false);
+            self.enqueue_range(range, first.revision.main, is_unsynced);
             self.ranges.drop_log_if_unused(range);
         }
         self.schedule_progress();
     }
 
-    /// As [`Self::enqueue`], for all watcher groups of a range.
+    /// Calls [`Self::enqueue`] for each watcher group of a range.
     fn enqueue_range(&mut self, range: u32, first_revision: i64, is_unsynced: bool) {
         for index in 0..self.ranges.get(range).groups.len() {
             self.enqueue(self.ranges.get(range).groups[index], first_revision, is_unsynced);
         }
     }
 
-    /// Continues from a snapshot: `view` is a later state of the same history, whose events were
-    /// not delivered. All watchers read these events from the new view.
+    /// Switches to `view` after a raft snapshot has replaced the store. The shard never received
+    /// the events between its previous revision and the revision of `view`, so all watchers read
+    /// those events from `view`.
     pub fn install_snapshot(&mut self, view: Arc<View>) {
         if view.revision() < self.view.revision() {
-            // The shard has started from a later view.
+            // The shard was created from a later view, which already includes these changes.
             return;
         }
         let previous_revision = self.view.revision();
@@ -288,14 +301,19 @@ impl HubCore {
         self.ranges.clear_logs();
         self.forget_reads();
         let group_slots: Vec<u32> = self.groups.iter().map(|(group_slot, _)| group_slot).collect();
+        let is_unsynced = true;
         for group_slot in group_slots {
-            self.enqueue(group_slot, previous_revision + 1, true);
+            self.enqueue(group_slot, previous_revision + 1, is_unsynced);
         }
         self.schedule_progress();
     }
 
-    /// Queues a watcher group at its stream, unless it is queued or starts at a later
-    /// revision. All events before `first_revision` have been sent.
+    /// Queues a watcher group at its stream, so that it is sent its events from `first_revision`
+    /// on. The group must already have been sent all earlier events. With `is_unsynced`, the group
+    /// reads the events from the store instead of from its range's event log.
+    ///
+    /// Does nothing if the group is queued already, or if its start revision is still in the
+    /// future.
     pub(super) fn enqueue(&mut self, group_slot: u32, first_revision: i64, is_unsynced: bool) {
         let group = &mut self.groups[group_slot];
         if group.is_queued || group.next_revision > self.view.revision() {
@@ -312,7 +330,8 @@ impl HubCore {
         self.schedule(slot);
     }
 
-    /// Puts a stream into the run queues for which it has work, unless it is blocked.
+    /// Adds a stream to each run queue (synced, unsynced) for which it has something to send. Does
+    /// nothing if the stream is blocked.
     pub(super) fn schedule(&mut self, slot: u32) {
         let revision = self.view.revision();
         let stream = &mut self.streams[slot];
@@ -331,7 +350,8 @@ impl HubCore {
         }
     }
 
-    /// Schedules the streams whose deferred progress request has become due.
+    /// Schedules each stream in `deferred_progress` whose progress request can be answered now,
+    /// because the shard has reached the request's revision.
     fn schedule_progress(&mut self) {
         let revision = self.view.revision();
         for slot in std::mem::take(&mut self.deferred_progress) {
@@ -366,6 +386,7 @@ impl HubCore {
             }
         }
         for slot in due {
+            // The round visits the stream's watchers in the order of their ids, from the lowest.
             self.streams[slot].next_notified = Some(i64::MIN);
             self.schedule(slot);
         }
@@ -410,7 +431,8 @@ impl HubCore {
         assert_eq!(queued, in_queues.sum::<usize>());
     }
 
-    /// Each queued group is in the queue of its kind, once.
+    /// Asserts that each queued group of the stream appears exactly once, in the queue for its kind
+    /// (synced or unsynced).
     fn check_group_queues(&self, slot: u32, stream: &Stream) {
         let mut seen = std::collections::BTreeSet::new();
         for kind in QueueKind::ALL {
@@ -433,8 +455,8 @@ impl HubCore {
         }
     }
 
-    /// An unblocked stream is in each run queue for which it has work. No stream is in a run queue
-    /// twice.
+    /// Asserts that a stream which is not blocked is in each run queue for which it has work, and
+    /// that it is in no run queue twice.
     fn check_run_queues(&self, slot: u32, stream: &Stream) {
         for kind in QueueKind::ALL {
             let entry = ScheduledStream { slot, id: stream.id };
@@ -447,7 +469,7 @@ impl HubCore {
     }
 }
 
-/// Converts an index to `u32`, in which indexes are stored to save memory.
+/// Converts an index to `u32`. The hub stores indexes as `u32` to save memory.
 pub(super) fn to_u32(index: usize) -> u32 {
     u32::try_from(index).expect("memory ends before 2^32 entries")
 }

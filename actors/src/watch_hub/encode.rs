@@ -1,7 +1,9 @@
-//! Encoding of watch responses. A response is the stream's header, the watcher's id and the events.
-//! The encoded events are the same for all watchers of a group, so they are encoded once and
-//! appended to the header and id of each watcher. This works because an encoded protobuf message is
-//! the concatenation of its fields.
+//! Encoding of watch responses.
+//!
+//! A response consists of a header, the watcher's id and the events. All watchers of a group get
+//! the same events, so the events are encoded only once. The encoded bytes are then appended to the
+//! header and id of each watcher. This works because an encoded protobuf message is the
+//! concatenation of its fields.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,25 +22,32 @@ use crate::prefix::KeyPrefix;
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Usual size of the events that a watcher gets in one turn. Only a single revision may exceed it.
+/// Target size of the events that a watcher gets in one chunk. A read stops at the first revision
+/// boundary after this size, because the events of one revision are sent together.
 pub(super) const RESPONSE_EVENTS_BYTES: usize = CHUNK_BYTES - 256;
 
-/// Events of at least this size are sent without a copy. Smaller events are copied after each
-/// watcher's header, which is cheaper than another buffer.
+/// If the events of a response total at least this size, the chunk shares their buffer instead of
+/// copying it. Smaller events are copied behind the header of each response, which is cheaper than
+/// adding a buffer to the chunk.
 const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 
-/// Maximum size of the `prev_kv` pairs that the hub's own thread copies at a time. A single range
-/// deletion can have the whole store as its `prev_kv` pairs.
+/// Maximum total size of the `prev_kv` pairs that the hub copies on its own thread, for one batch
+/// or one read. The limit is needed because a single range deletion can return the whole store as
+/// `prev_kv` pairs.
 pub(super) const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// Upper bound for the size of a response without its events.
 const RESPONSE_OVERHEAD_BYTES: usize = 80;
 
-// Field numbers and wire types of WatchResponse.
+// Protobuf tags of the fields of WatchResponse: `field_number << 3 | wire_type`. Wire type 0 is a
+// varint, and wire type 2 is length-delimited.
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;
 const FRAGMENT_TAG: u8 = 7 << 3;
 const EVENTS_TAG: u8 = 11 << 3 | 2;
+
+/// The compression flag of an uncompressed gRPC message.
+const UNCOMPRESSED: u8 = 0;
 
 /// The records of one batch and their encoded events, shared by all shards.
 #[derive(Debug)]
@@ -47,9 +56,10 @@ pub struct EventBlock {
     pub records: Vec<Record>,
     /// The event of each record, without `prev_kv`.
     plain: Box<[OnceLock<Bytes>]>,
-    /// The event of each record, with `prev_kv`. See [`Self::with_prev_kv`] for `None`.
+    /// The event of each record, with `prev_kv`. An element is `None` if the previous key-value
+    /// pair could not be copied; see [`Self::with_prev_kv`].
     with_prev_kv: Box<[OnceLock<Option<Bytes>>]>,
-    /// Size of the previous pairs in `with_prev_kv`.
+    /// Approximate total size of the previous key-value pairs that were copied into `with_prev_kv`.
     copied_bytes: AtomicUsize,
 }
 
@@ -61,25 +71,25 @@ impl EventBlock {
         Self { plain, with_prev_kv, records, copied_bytes: AtomicUsize::new(0) }
     }
 
-    /// The encoded event of a record.
-    pub(super) fn plain(&self, at: usize) -> Bytes {
-        self.plain[at].get_or_init(|| encode_event(&self.records[at], None)).clone()
+    /// The encoded event of the record at `index`, without `prev_kv`.
+    pub(super) fn plain(&self, index: usize) -> Bytes {
+        self.plain[index].get_or_init(|| encode_event(&self.records[index], None)).clone()
     }
 
-    /// The encoded event of a record with the previous key-value pair, which is read from `view`.
-    /// `None` if the previous pair is on disk only, or if the block has exceeded
-    /// [`COPIED_BYTES_MAX`].
-    pub(super) fn with_prev_kv(&self, at: usize, view: &View) -> Option<Bytes> {
+    /// The encoded event of the record at `index`, with the previous key-value pair read from
+    /// `view`. Returns `None` if reading that pair needs the disk, or if this block has already
+    /// copied more than [`COPIED_BYTES_MAX`] of previous pairs.
+    pub(super) fn with_prev_kv(&self, index: usize, view: &View) -> Option<Bytes> {
         let encode = || {
             if self.copied_bytes.load(Ordering::Relaxed) > COPIED_BYTES_MAX {
                 return None;
             }
-            let record = &self.records[at];
+            let record = &self.records[index];
             let event = encode_event_with_prev_kv(record, view, NoWait).ok()?;
             self.copied_bytes.fetch_add(event.len() - record.value.len(), Ordering::Relaxed);
             Some(event)
         };
-        self.with_prev_kv[at].get_or_init(encode).clone()
+        self.with_prev_kv[index].get_or_init(encode).clone()
     }
 }
 
@@ -116,7 +126,7 @@ pub(super) fn encode_event(record: &Record, previous: Option<&Record>) -> Bytes 
 #[derive(Clone, Debug)]
 pub(super) struct FoundEvents {
     pub(super) events: EncodedEvents,
-    /// The events are complete up to this revision.
+    /// `events` contains all of the group's unsent events up to and including this revision.
     pub(super) end_revision: i64,
 }
 
@@ -129,7 +139,7 @@ struct EventEnd {
     revision: i64,
 }
 
-/// The events of a revision that is too large to be encoded at once.
+/// Describes the events of a revision that are together too large for the hub to encode.
 #[derive(Debug)]
 struct LargeRevision {
     filter: EventFilter,
@@ -145,12 +155,14 @@ pub(super) struct EncodedEvents {
     ends: Vec<EventEnd>,
     /// Number of distinct revisions in `ends`.
     revisions: usize,
-    /// Events that the receiver of the stream reads itself. If this is set, `bytes` is empty.
+    /// Set if the events are too large to encode here. `bytes` is then empty, and the task that
+    /// receives the stream's chunks reads the events from the store.
     deferred: Option<Arc<LargeRevision>>,
 }
 
 impl EncodedEvents {
-    /// Joins encoded events, each given with its revision. A single event is not copied.
+    /// Concatenates encoded events, each given with its revision. If there is only one event, its
+    /// buffer is shared instead of copied.
     pub(super) fn new(events: &[(i64, Bytes)]) -> Self {
         let mut ends = Vec::with_capacity(events.len());
         let mut size_bytes = 0;
@@ -172,7 +184,8 @@ impl EncodedEvents {
         Self { bytes, ends, revisions, deferred: None }
     }
 
-    /// A placeholder for `count` events that the receiver of the stream reads from the store.
+    /// A placeholder for `count` events that are too large to encode here. The task that receives
+    /// the stream's chunks reads them from the store with `filter`.
     pub(super) fn deferred(filter: EventFilter, count: usize) -> Self {
         if count == 0 {
             return Self::default();
@@ -180,7 +193,7 @@ impl EncodedEvents {
         Self { deferred: Some(Arc::new(LargeRevision { filter, count })), ..Self::default() }
     }
 
-    /// The events from this revision on. Their bytes are not copied.
+    /// Returns the events at or after `revision`. The result shares its bytes with `self`.
     pub(super) fn since(&self, revision: i64) -> Self {
         let first = self.ends.partition_point(|end| end.revision < revision);
         let (skipped, rest) = self.ends.split_at(first);
@@ -218,7 +231,8 @@ impl EncodedEvents {
         self.revisions
     }
 
-    /// An upper bound for the size of one watcher's responses, without their fragments' headers.
+    /// An upper bound for the total size of the responses that carry these events to one watcher.
+    /// The additional headers of a fragmented response are not counted.
     fn size_bytes(&self, layout: &Layout) -> usize {
         let responses = if layout.is_merged { 1 } else { self.revisions };
         responses * RESPONSE_OVERHEAD_BYTES + self.bytes.len()
@@ -233,15 +247,18 @@ fn count_revisions(ends: &[EventEnd]) -> usize {
 /// How the events of a watcher are divided into responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Layout {
-    /// The header of a merged response. Other responses name their own revision instead.
+    /// The response header. Its revision is used only if `is_merged` is set. Otherwise each
+    /// response gets the revision of its own events.
     pub(super) header: ResponseHeader,
-    /// Whether all revisions share one response.
+    /// True if the events of all revisions go into one response, false if each revision gets its
+    /// own response.
     pub(super) is_merged: bool,
-    /// Larger responses are split into fragments of at most this size, or of a single event.
+    /// If set, a response whose events exceed this size is split into fragments. A fragment exceeds
+    /// this size only if it consists of a single event.
     pub(super) fragment_bytes: Option<usize>,
 }
 
-/// The header of responses with events, with its encoding.
+/// Caches the encoding of the most recently used response header.
 #[derive(Debug)]
 pub(super) struct EncodedHeader {
     header: ResponseHeader,
@@ -255,8 +272,8 @@ impl EncodedHeader {
         encoded
     }
 
-    /// The encoding of `header` with this revision. It is computed again only if the header has
-    /// changed.
+    /// Returns the encoding of `header`, with its revision replaced by `revision`. Encodes again
+    /// only if the result differs from the cached header.
     fn get(&mut self, header: &ResponseHeader, revision: i64) -> &[u8] {
         let header = ResponseHeader { revision, ..*header };
         if self.header != header {
@@ -291,8 +308,9 @@ impl ChunkBuilder {
         self.size_bytes < CHUNK_BYTES
     }
 
-    /// Whether events may be added. One response with events is always accepted: otherwise control
-    /// responses could starve the events.
+    /// Whether events may be added. A chunk without events accepts them even when it is full.
+    /// Otherwise responses to create and cancel requests could fill every chunk, and no events
+    /// would be sent.
     pub(super) fn accepts_events(&self) -> bool {
         self.has_space() || !self.has_events
     }
@@ -306,7 +324,8 @@ impl ChunkBuilder {
         self.size_bytes > 4 * CHUNK_BYTES
     }
 
-    /// Allocates space for the responses to up to `watchers` watchers.
+    /// Reserves buffer space for sending `events` to `watchers` watchers, or to as many as fit into
+    /// the chunk. Reserves nothing for large events, because they are not copied into the buffer.
     pub(super) fn reserve(&mut self, events: &EncodedEvents, layout: &Layout, watchers: usize) {
         let watcher_bytes = events.size_bytes(layout);
         if events.bytes.len() < ZERO_COPY_BYTES_MIN {
@@ -315,8 +334,11 @@ impl ChunkBuilder {
         }
     }
 
-    /// Adds a watcher's events. Fragments are adjacent: the Go client loses events if another
-    /// response comes between them. Returns false, and adds nothing, if there is no space.
+    /// Adds the responses that carry `events` to one watcher. Returns false, and adds nothing, if
+    /// the chunk has no space.
+    ///
+    /// All fragments of a response are added together, because etcd's Go client loses events if
+    /// another response arrives between two fragments.
     pub(super) fn push_events(
         &mut self,
         encoded_header: &mut EncodedHeader,
@@ -335,19 +357,20 @@ impl ChunkBuilder {
             let filter = filter.clone();
             self.deferred =
                 Some(Box::new(DeferredEvents { header, watch_id, filter, fragment_bytes }));
-            // Deferred events come last in their chunk, so it is full.
+            // Deferred events must come last in their chunk, so mark the chunk as full.
             self.size_bytes += CHUNK_BYTES;
             return true;
         }
-        let mut push = |revision: i64, range: Range<usize>, more: bool| {
+        let mut push = |revision: i64, range: Range<usize>, has_more_fragments: bool| {
             let header = encoded_header.get(&header, revision);
-            self.push_event_response(header, watch_id, &events.bytes, range, more);
+            self.push_event_response(header, watch_id, &events.bytes, range, has_more_fragments);
         };
         if is_merged && fragment_bytes.is_none() {
             push(header.revision, 0..events.bytes.len(), false);
             return true;
         }
-        // The next response has the bytes `begin..end`. Its last event has `last_revision`.
+        // Split the events into responses. `begin..end` are the bytes collected for the next
+        // response, and `last_revision` is the revision of the last collected event.
         let mut begin = 0;
         let mut end = 0;
         let mut last_revision = 0;
@@ -357,7 +380,8 @@ impl ChunkBuilder {
                 push(last_revision, begin..end, false);
                 begin = end;
             } else if has_events && fragment_bytes.is_some_and(|max| event.offset - begin > max) {
-                // A fragment's header names the newest revision that is complete at its end.
+                // The event does not fit, so end the fragment before it. The fragment's header gets
+                // the newest revision whose events have all been sent with this fragment.
                 push(last_revision.min(event.revision - 1), begin..end, true);
                 begin = end;
             }
@@ -369,7 +393,8 @@ impl ChunkBuilder {
         true
     }
 
-    /// Counts the events that were added for a watched range with this prefix.
+    /// Records, for metrics, that `events` events were added for a watched range with this key
+    /// prefix.
     pub(super) fn count_events(&mut self, prefix: KeyPrefix, events: usize) {
         let events = u32::try_from(events).unwrap_or(u32::MAX);
         if let Some((last_prefix, count)) = self.events.last_mut()
@@ -381,19 +406,20 @@ impl ChunkBuilder {
         }
     }
 
-    /// Adds one response with the bytes `range` of `events`. `more` is true if another fragment
-    /// follows.
+    /// Adds one response, which consists of the encoded `header`, the watch id and `events[range]`.
     fn push_event_response(
         &mut self,
         header: &[u8],
         watch_id: i64,
         events: &Bytes,
         range: Range<usize>,
-        more: bool,
+        has_more_fragments: bool,
     ) {
         let id = watch_id.cast_unsigned();
+        // Protobuf omits fields with default values: an id of 0, and a `fragment` flag of false.
+        // Any other value takes one tag byte and a varint.
         let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id) };
-        let flag_bytes = if more { 2 } else { 0 };
+        let flag_bytes = if has_more_fragments { 2 } else { 0 };
         let length = header.len() + id_bytes + flag_bytes + range.len();
         write_prefix(length, &mut self.buffer);
         self.buffer.put_slice(header);
@@ -401,7 +427,7 @@ impl ChunkBuilder {
             self.buffer.put_u8(WATCH_ID_TAG);
             encode_varint(id, &mut self.buffer);
         }
-        if more {
+        if has_more_fragments {
             self.buffer.put_slice(&[FRAGMENT_TAG, 1]);
         }
         if range.len() < ZERO_COPY_BYTES_MIN {
@@ -424,7 +450,8 @@ impl ChunkBuilder {
         self.responses += 1;
     }
 
-    /// Adds the response that cancels a watcher instead of sending its events.
+    /// Adds a response that cancels a watcher. It takes the place of the watcher's events, so it
+    /// counts as events for [`Self::accepts_events`].
     pub(super) fn push_cancellation(&mut self, response: &WatchResponse) {
         self.push_response(response);
         self.has_events = true;
@@ -442,7 +469,7 @@ impl ChunkBuilder {
 
 /// Writes gRPC's prefix of an uncompressed message.
 fn write_prefix(length: usize, bytes: &mut BytesMut) {
-    bytes.put_u8(0);
+    bytes.put_u8(UNCOMPRESSED);
     bytes.put_u32(u32::try_from(length).expect("larger responses are not built"));
 }
 
@@ -466,7 +493,7 @@ mod tests {
         ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision: 77, raft_term: 3 }
     }
 
-    /// Adds the events in one response.
+    /// Adds all events to the chunk as one merged response.
     fn push(
         chunk: &mut ChunkBuilder,
         watch_id: i64,

@@ -18,7 +18,8 @@ use crate::framework::{Error, Mailbox, SendError};
 #[derive(Clone, Debug)]
 pub struct WatchHubHandle {
     shards: Arc<[Mailbox<HubMessage>]>,
-    next: Arc<AtomicU64>,
+    next_stream_id: Arc<AtomicU64>,
+    /// Identifies the client connection of the streams that this handle opens.
     connection: u64,
 }
 
@@ -26,11 +27,11 @@ impl WatchHubHandle {
     /// Creates a handle to the hub with these shards. Panics if there is no shard.
     pub fn new(shards: Vec<Mailbox<HubMessage>>) -> Self {
         assert!(!shards.is_empty(), "a hub has a shard");
-        Self { shards: shards.into(), next: Arc::new(AtomicU64::new(1)), connection: 0 }
+        Self { shards: shards.into(), next_stream_id: Arc::new(AtomicU64::new(1)), connection: 0 }
     }
 
-    /// A handle for the streams of one connection. These streams take consecutive turns, so that
-    /// their chunks share one write to the socket.
+    /// Returns a handle for the streams of one client connection. The hub serves these streams one
+    /// after another, so that their responses can share one write to the socket.
     pub fn for_connection(&self) -> Self {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
         Self { connection: CONNECTIONS.fetch_add(1, Relaxed), ..self.clone() }
@@ -44,7 +45,7 @@ impl WatchHubHandle {
         &self,
         client: Arc<str>,
     ) -> Result<(WatchStreamHandle, Receiver<Box<Chunk>>), Error> {
-        let stream = self.next.fetch_add(1, Relaxed);
+        let stream = self.next_stream_id.fetch_add(1, Relaxed);
         let hub = self.shards[(stream % self.shards.len() as u64) as usize].clone();
         let (chunks, receiver) = channel(STREAM_CAPACITY_CHUNKS);
         let connection = self.connection;
@@ -66,7 +67,8 @@ impl WatchHubHandle {
         Ok(lagging)
     }
 
-    /// The client and the number of watchers of each stream that has watchers.
+    /// Returns the client name and the number of watchers of each stream. Streams without watchers
+    /// are omitted.
     ///
     /// # Errors
     /// [`Error::Stopped`] when the hub has stopped.
@@ -74,7 +76,8 @@ impl WatchHubHandle {
         self.ask_shards(HubMessage::Count).await
     }
 
-    /// Sends a question to each shard, and joins their answers.
+    /// Sends the message that `question` builds to each shard, and concatenates the shards'
+    /// replies.
     async fn ask_shards<T>(
         &self,
         question: fn(oneshot::Sender<Vec<T>>) -> HubMessage,
@@ -97,9 +100,11 @@ pub struct WatchStreamHandle {
 }
 
 impl WatchStreamHandle {
-    /// Sends requests, which are handled in order. Waits while [`UNANSWERED_REQUESTS_MAX`]
-    /// earlier calls have no response, which lasts as long as the client does not read.
-    /// Returns false when the stream or the hub has ended.
+    /// Sends requests to the hub, which handles them in order. Returns false when the stream or the
+    /// hub has ended.
+    ///
+    /// If [`UNANSWERED_REQUESTS_MAX`] earlier calls are still unanswered, this call waits. So a
+    /// client that stops reading its responses cannot send further requests.
     pub async fn ask(&self, requests: Vec<StreamRequest>) -> bool {
         let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return false };
         let message = HubMessage::Requests { stream: self.stream, requests, permit };
@@ -111,7 +116,7 @@ impl Drop for WatchStreamHandle {
     fn drop(&mut self) {
         let close = HubMessage::Close { stream: self.stream };
         let Err(SendError::Full(close)) = self.hub.try_send(close) else { return };
-        // Drop cannot wait for room in the mailbox; a task can.
+        // The mailbox is full and `drop` cannot await, so a spawned task sends the message.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let hub = self.hub.clone();
             runtime.spawn(async move { hub.send(close).await });

@@ -11,27 +11,29 @@ use crate::mvcc::KeyRange;
 /// Maximum number of streams in a report.
 pub(super) const LAGGING_MAX: usize = 20;
 
-/// The watchers of one stream that have events to be sent.
+/// A report on those watchers of one stream that have unsent events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaggingWatchers {
     /// The name of the stream's client.
     pub client: Arc<str>,
     /// The keys of the slowest watcher.
     pub range: KeyRange,
-    /// Number of watchers.
+    /// Number of the stream's watchers that have unsent events.
     pub watchers: usize,
     /// Number of revisions that the slowest watcher is behind.
     pub revisions: i64,
-    /// Age of the oldest revision that the slowest watcher has not been sent.
+    /// Time since the hub received the oldest revision that it has not yet sent to the slowest
+    /// watcher.
     pub age: Duration,
-    /// True if the stream waits for its client or for the disk, false if it only waits for its
-    /// turn.
+    /// True if the stream waits for its client to read, or for a disk read. False if the stream
+    /// only waits while the hub serves other streams.
     pub is_blocked: bool,
 }
 
 impl HubCore {
-    /// The streams that are furthest behind. `describe` returns a stream's client, and the age of a
-    /// revision.
+    /// Reports the streams that are furthest behind, the slowest first. `describe(stream,
+    /// revision)` must return the name of the stream's client, and the time since the revision
+    /// arrived.
     pub(super) fn lagging(
         &self,
         describe: impl Fn(StreamId, i64) -> (Arc<str>, Duration),

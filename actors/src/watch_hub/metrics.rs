@@ -1,4 +1,4 @@
-//! The hub's metrics, under etcd's names where etcd has them.
+//! The hub's metrics. A metric that etcd also exports has the same name as in etcd.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -75,19 +75,22 @@ impl HubMetrics {
     }
 }
 
-/// A shard's contribution to the metrics. It is updated at every change, because counting on demand
-/// would visit all watchers. On drop, it is subtracted from the shared gauges.
+/// One shard's contribution to the gauges that all shards share. The counts are updated at every
+/// change, because counting on demand would have to visit all watchers. Dropping this struct
+/// subtracts the contribution from the gauges.
 #[derive(Debug)]
 pub(super) struct ShardMetrics {
     metrics: HubMetrics,
     streams: i64,
     watchers: i64,
+    /// Number of watchers that have unsent events. etcd calls them slow watchers.
     slow_watchers: i64,
-    /// Sum of the next revisions of all slow watchers.
+    /// Sum of the next revisions of all slow watchers. `publish` derives the total number of
+    /// pending revisions from this sum.
     next_revisions: i64,
     /// The latest revision.
     revision: i64,
-    /// Events sent since they were last published.
+    /// Number of events sent since the last call of `publish`.
     events: u64,
     /// The last published numbers of streams, watchers, slow watchers and pending revisions.
     published: [i64; 4],
@@ -123,24 +126,26 @@ impl ShardMetrics {
         self.revision = revision;
     }
 
-    /// Adds slow watchers whose next revision is `next`.
-    pub(super) fn add_slow(&mut self, watchers: usize, next: i64) {
+    /// Records that `watchers` watchers, which continue at `next_revision`, have become slow.
+    pub(super) fn add_slow(&mut self, watchers: usize, next_revision: i64) {
         self.slow_watchers += watchers as i64;
-        self.next_revisions += next * watchers as i64;
+        self.next_revisions += next_revision * watchers as i64;
     }
 
-    /// Removes slow watchers whose next revision is `next`.
-    pub(super) fn remove_slow(&mut self, watchers: usize, next: i64) {
+    /// Records that `watchers` watchers, which continue at `next_revision`, are no longer slow.
+    pub(super) fn remove_slow(&mut self, watchers: usize, next_revision: i64) {
         self.slow_watchers -= watchers as i64;
-        self.next_revisions -= next * watchers as i64;
+        self.next_revisions -= next_revision * watchers as i64;
     }
 
-    /// Changes the next revision of slow watchers.
+    /// Records that `watchers` slow watchers have advanced their next revision from `from` to `to`.
     pub(super) fn advance_slow(&mut self, watchers: usize, from: i64, to: i64) {
         self.next_revisions += (to - from) * watchers as i64;
     }
 
+    /// Applies the changes since the last call to the shared metrics.
     pub(super) fn publish(&mut self) {
+        // The sum of `revision + 1 - next_revision` over all slow watchers.
         let pending = self.slow_watchers * (self.revision + 1) - self.next_revisions;
         self.set_gauges([self.streams, self.watchers, self.slow_watchers, pending]);
         if self.events > 0 {
@@ -148,12 +153,14 @@ impl ShardMetrics {
         }
     }
 
+    /// Sets this shard's contribution to the gauges. `values` has the same order as `published`.
+    /// Other shards use the same gauges, so only the difference is added.
     fn set_gauges(&mut self, values: [i64; 4]) {
         let HubMetrics { streams, watchers, slow_watchers, pending_revisions, .. } = &self.metrics;
         let gauges = [streams, watchers, slow_watchers, pending_revisions];
-        for (at, gauge) in gauges.into_iter().enumerate() {
-            if values[at] != self.published[at] {
-                gauge.add(values[at] - self.published[at]);
+        for (index, gauge) in gauges.into_iter().enumerate() {
+            if values[index] != self.published[index] {
+                gauge.add(values[index] - self.published[index]);
             }
         }
         self.published = values;
@@ -169,37 +176,43 @@ impl Drop for ShardMetrics {
 /// Maximum number of entries in [`RevisionTimes`].
 const TIMES_MAX: usize = 4096;
 
-/// The arrival times of revisions. When the list is full, every second entry is removed, so old
-/// times are less exact.
+/// The times at which revisions arrived at the shard. When the list is full, every second entry is
+/// removed, so the times of old revisions become less exact.
 #[derive(Debug, Default)]
-pub(super) struct RevisionTimes(VecDeque<(i64, Instant)>);
+pub(super) struct RevisionTimes {
+    /// The last revision of each batch, and the time at which the batch arrived. Oldest first.
+    arrivals: VecDeque<(i64, Instant)>,
+}
 
 impl RevisionTimes {
     /// Records that all revisions up to `revision` have arrived.
     pub(super) fn record(&mut self, revision: i64, now: Instant) {
-        if self.0.back().is_some_and(|(last, _)| *last >= revision) {
+        if self.arrivals.back().is_some_and(|(last, _)| *last >= revision) {
             return;
         }
-        if self.0.len() == TIMES_MAX {
+        if self.arrivals.len() == TIMES_MAX {
+            // Keep every second entry, starting with the oldest.
             let mut keep = false;
-            self.0.retain(|_| {
+            self.arrivals.retain(|_| {
                 keep = !keep;
                 keep
             });
         }
-        self.0.push_back((revision, now));
+        self.arrivals.push_back((revision, now));
     }
 
-    /// Removes the entries that are not needed for `revision` and later revisions.
+    /// Removes the arrival times of all revisions before `revision`.
     pub(super) fn remove_before(&mut self, revision: i64) {
-        let unneeded = self.0.partition_point(|(recorded, _)| *recorded < revision);
-        self.0.drain(..unneeded);
+        let unneeded = self.arrivals.partition_point(|(recorded, _)| *recorded < revision);
+        self.arrivals.drain(..unneeded);
     }
 
-    /// The time since `revision` arrived, or since the oldest entry that is left.
+    /// The time since `revision` arrived, or zero if it has not arrived yet. If the entry for
+    /// `revision` was removed, the next newer entry is used.
     pub(super) fn age(&self, revision: i64, now: Instant) -> Duration {
-        let at = self.0.partition_point(|(recorded, _)| *recorded < revision);
-        self.0.get(at).map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(*since))
+        let at = self.arrivals.partition_point(|(recorded, _)| *recorded < revision);
+        let Some((_, arrival)) = self.arrivals.get(at) else { return Duration::ZERO };
+        now.saturating_duration_since(*arrival)
     }
 }
 
@@ -229,8 +242,8 @@ mod tests {
         for revision in 0..3 * TIMES_MAX as i64 {
             times.record(revision, begin);
         }
-        assert!(times.0.len() <= TIMES_MAX);
-        assert_eq!(times.0.front().map(|(revision, _)| *revision), Some(0));
+        assert!(times.arrivals.len() <= TIMES_MAX);
+        assert_eq!(times.arrivals.front().map(|(revision, _)| *revision), Some(0));
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! WatchHub: delivers every change to its watchers.
 //!
-//! The hub is sharded by stream. A shard owns its watch streams and their watchers. It receives
-//! batches of changes from Mvcc and requests from the gRPC services, and sends encoded responses,
-//! one chunk at a time, to the bounded channel of each stream. A shard never waits for a channel.
-//! Unlike etcd with its victim watchers, it queues no events for a full channel: for a blocked
-//! stream it keeps only each watcher's next revision.
+//! The hub is sharded by stream: each shard owns some of the watch streams and their watchers. A
+//! shard receives batches of changes from Mvcc, and requests from the gRPC services. It sends
+//! encoded responses to the bounded channel of each stream, in batches called *chunks*.
+//!
+//! A shard never waits for a channel. When a channel is full, etcd keeps the unsent events in its
+//! list of 'victim' watchers. A shard keeps only the next revision of each watcher, and reads the
+//! events when the channel has room again.
 //!
 //! ```text
 //!  stream ── watcher group ── watcher group   watchers of one stream with the same range,
@@ -18,18 +20,20 @@
 //! something to send, and room in their channel, take *turns*. Each turn sends one chunk.
 //!
 //! As in etcd, watchers are synced or unsynced. A synced group reads from the event log of its
-//! range. An unsynced group is too far behind for the event log, and reads a bounded part of the
-//! store in each turn. Each kind has its own run queue of streams, so that reading history does not
-//! delay synced watchers.
+//! range. An unsynced group needs events that the event log does not have, so it reads a bounded
+//! part of the store in each turn. Streams with synced groups and streams with unsynced groups wait
+//! in separate run queues, so that reading history does not delay synced watchers.
 //!
-//! Guarantees for each watcher: `created` comes first; events are ordered by revision, none is lost
-//! or sent twice, and the events of one revision are sent together. When a response is sent, all
-//! events up to the revision in its header have been sent. As in etcd, a response has one revision,
-//! unless its watcher reads history or has fallen far behind.
+//! Guarantees for each watcher: the `created` response comes first. Events are ordered by revision,
+//! no event is lost or sent twice, and the events of one revision are sent together. When a
+//! response is sent, all events up to the revision in its header have been sent. As in etcd, a
+//! response contains the events of only one revision, unless its watcher reads history or has
+//! fallen far behind.
 //!
-//! A stream buffers at most [`STREAM_CAPACITY_CHUNKS`] chunks, one read of events, and the
-//! responses to a bounded number of requests, however slow its client is. A chunk is larger than
-//! usual only if a single response is. The next chunk then waits until the channel is empty.
+//! However slow its client is, a stream buffers at most [`STREAM_CAPACITY_CHUNKS`] chunks, the
+//! result of one read of events, and the responses to a bounded number of requests. A chunk exceeds
+//! its usual size only if it contains an oversized response. After such a chunk, the shard sends
+//! nothing to the stream until the channel is empty.
 
 mod actor;
 mod core;
@@ -82,30 +86,35 @@ pub const STREAM_CAPACITY_CHUNKS: usize = 4;
 /// Maximum number of requests in one [`HubMessage::Requests`].
 pub const REQUEST_BATCH_MAX: usize = 64;
 
-/// Maximum number of [`HubMessage::Requests`] of a stream that are not answered yet.
+/// Maximum number of unanswered [`HubMessage::Requests`] messages per stream.
 pub const UNANSWERED_REQUESTS_MAX: usize = 8;
 
-/// gRPC's prefix of a message: the compression flag and the length.
+/// Size of the prefix that gRPC puts before each message: a compression flag (1 byte) and the
+/// message's length (4 bytes).
 const PREFIX_BYTES: usize = 5;
 
 /// Encoded responses of one stream, each with its gRPC prefix.
 #[derive(Clone, Debug, Default)]
 pub struct Chunk {
-    /// The encoded responses. A response may continue in the next part.
+    /// The encoded responses, in consecutive buffers. A response may span several buffers.
     pub parts: Vec<Bytes>,
     /// Number of responses.
     pub responses: u32,
-    /// Events that the receiver must read from the store, and send after the responses.
+    /// Events that were too large for the hub to encode. The receiver of this chunk must read them
+    /// from the store, and send them after the responses in `parts`.
     pub deferred: Option<Box<DeferredEvents>>,
-    /// Number of events, including deferred events, for each prefix of a watched range.
+    /// For metrics: the number of events in this chunk, including deferred events, grouped by the
+    /// key prefix of the watched range.
     pub events: EventCounts,
 }
 
-/// Numbers of events by prefix. Most chunks have one prefix.
+/// The number of events for each key prefix. Most chunks have only one prefix, which is stored
+/// inline.
 pub type EventCounts = SmallVec<[(KeyPrefix, u32); 1]>;
 
-/// A watcher's events that are too large for the hub to encode. The receiver of the stream reads
-/// them from the store while it sends them.
+/// Describes a watcher's events of one revision that together are too large for the hub to encode.
+/// The task that receives the stream's chunks reads these events from the store while it sends them
+/// to the client.
 #[derive(Clone, Debug)]
 pub struct DeferredEvents {
     /// The header of the response.
@@ -114,7 +123,7 @@ pub struct DeferredEvents {
     pub watch_id: i64,
     /// Selects the events in the store.
     pub filter: EventFilter,
-    /// The size of fragments, if the watcher accepts them.
+    /// The maximum size of a response fragment. `None` if the watcher did not set `fragment`.
     pub fragment_bytes: Option<usize>,
 }
 
@@ -124,8 +133,8 @@ impl Chunk {
         Self { parts, responses, ..Self::default() }
     }
 
-    /// Decodes the responses. Returns `None` if the parts are malformed. The hub never sends such a
-    /// chunk.
+    /// Decodes the responses. Returns `None` if `parts` is malformed, which is never the case for a
+    /// chunk from the hub.
     pub fn decode(&self) -> Option<Vec<WatchResponse>> {
         let mut bytes = Bytes::from(self.parts.concat());
         let mut responses = Vec::with_capacity(self.responses as usize);
@@ -151,14 +160,15 @@ impl Chunk {
 pub enum HubMessage {
     /// A batch of changes was applied.
     Events(EventBatch),
-    /// A snapshot replaced the store. The events up to its revision are read from the new view.
+    /// A snapshot replaced the store. The hub receives no events for the revisions that the
+    /// snapshot skipped, so watchers read these events from the new view.
     Replaced(Arc<View>),
     /// A stream was opened.
     Open {
         /// The new stream.
         stream: StreamId,
-        /// Channel for the stream's responses. Chunks are boxed because tokio allocates more slots
-        /// for a channel than its capacity, and there are many channels.
+        /// Channel for the stream's responses. Chunks are boxed to save memory: tokio allocates
+        /// more slots than a channel's capacity, and each stream has a channel.
         chunks: Sender<Box<Chunk>>,
         /// The client's name, for diagnostics.
         client: Arc<str>,
@@ -169,7 +179,8 @@ pub enum HubMessage {
     },
     /// Asks for the watchers that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatchers>>),
-    /// Asks for the client and the number of watchers of each stream that has watchers.
+    /// Asks for a list with the client name and the number of watchers of each stream. Streams
+    /// without watchers are omitted.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// Requests of a stream.
     Requests {
@@ -177,8 +188,8 @@ pub enum HubMessage {
         stream: StreamId,
         /// At most [`REQUEST_BATCH_MAX`] requests, in order.
         requests: Vec<StreamRequest>,
-        /// Released when the responses have been sent, which bounds the responses held for a
-        /// client that does not read them.
+        /// The hub releases this permit when it has sent the responses. This limits the responses
+        /// that pile up for a client that does not read them.
         permit: OwnedSemaphorePermit,
     },
     /// A stream was closed.
@@ -188,11 +199,12 @@ pub enum HubMessage {
     },
 }
 
-/// The revision in the header of a watcher's `created` response.
+/// Selects which revision the header of a watcher's `created` response contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CreatedRevision {
-    /// The newest revision up to which the watcher is known to have no event. Some clients resume
-    /// after this revision if the stream ends before the first event.
+    /// The newest revision up to which the watcher is known to have no events. If the stream ends
+    /// before the first event, some clients resume after the revision of the `created` response.
+    /// With this choice, these clients miss no events.
     #[default]
     BeforeFirstEvent,
     /// The store's newest revision, as in etcd.
@@ -200,12 +212,12 @@ pub enum CreatedRevision {
 }
 
 impl CreatedRevision {
-    /// Returns the header's revision. The watcher has no event before revision `next`, and `newest`
-    /// is the store's revision.
-    pub fn of(self, next: i64, newest: i64) -> i64 {
+    /// Returns the revision for the header of the `created` response. `next_event_revision` is the
+    /// earliest revision at which the watcher may have an event.
+    pub fn of(self, next_event_revision: i64, store_revision: i64) -> i64 {
         match self {
-            Self::BeforeFirstEvent => newest.min(next - 1),
-            Self::Newest => newest,
+            Self::BeforeFirstEvent => store_revision.min(next_event_revision - 1),
+            Self::Newest => store_revision,
         }
     }
 }

@@ -23,7 +23,7 @@ impl WatchOptions {
         }
     }
 
-    /// Whether the filters let an event pass.
+    /// Whether the `no_put` and `no_delete` filters accept an event. A tombstone is a delete event.
     pub(super) fn accepts(self, is_tombstone: bool) -> bool {
         if is_tombstone { !self.no_delete } else { !self.no_put }
     }

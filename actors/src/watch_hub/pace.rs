@@ -1,9 +1,12 @@
 //! Keeps a shard from running ahead of the threads that send its chunks.
 //!
-//! Each chunk wakes a task. With thousands of these tasks in a thread's queue, every step of any
-//! other request would wait for all their socket writes. So after each round of turns, a shard
-//! waits until the threads have taken its chunks. Events that arrive meanwhile are sent together,
-//! which takes fewer writes.
+//! Each chunk of responses wakes the task that writes it to a socket. If thousands of these tasks
+//! were queued on a thread, every other request on that thread would have to wait for all their
+//! socket writes, after each of its awaits.
+//!
+//! So a shard sends a limited number of chunks, called a *round*, and then waits until the threads
+//! have taken these chunks. Events that arrive during the wait are sent together, which takes fewer
+//! writes.
 
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -11,8 +14,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::runtime::Handle;
 
-/// The longest wait after a round. It keeps events flowing even when a thread is busy with
-/// requests.
+/// The longest time that a shard waits for the reader threads after a round of chunks. The limit
+/// keeps events flowing even when a thread is busy with requests.
 const WAIT_MAX: Duration = Duration::from_millis(3);
 
 /// The thread that reads a stream's chunks.
@@ -30,14 +33,17 @@ impl ReaderThread {
     }
 }
 
+/// Tracks which threads were sent chunks in the current round, so that the shard can wait for these
+/// threads.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Each thread, and whether it was sent chunks in this round.
+    /// All threads that read chunks of this shard. The flag is true if the thread was sent a chunk
+    /// in the current round.
     threads: Vec<(ReaderThread, bool)>,
 }
 
 impl Pace {
-    /// Adds a thread if it is new. Returns its number for [`Self::record_chunk`].
+    /// Adds a thread if it is new. Returns the thread's index, which [`Self::record_chunk`] takes.
     pub(super) fn register(&mut self, thread: ReaderThread) -> usize {
         if let Some(number) = self.threads.iter().position(|(known, _)| known.id == thread.id) {
             return number;
@@ -46,13 +52,17 @@ impl Pace {
         self.threads.len() - 1
     }
 
-    pub(super) fn record_chunk(&mut self, thread: usize) {
-        self.threads[thread].1 = true;
+    /// Records that the thread with this index was sent a chunk in the current round.
+    pub(super) fn record_chunk(&mut self, thread_index: usize) {
+        let (_, has_chunks) = &mut self.threads[thread_index];
+        *has_chunks = true;
     }
 
-    /// Ends a round. The future completes when the next round may begin.
+    /// Ends the current round of chunks. The future completes when the reader threads have taken
+    /// the chunks, or after [`WAIT_MAX`].
     pub(super) fn end_round(&mut self) -> impl Future<Output = ()> + use<> {
-        // Tasks run in order, so an empty marker task ends after the tasks that the chunks woke.
+        // Spawn an empty marker task on each thread that was sent chunks. A thread runs its tasks
+        // in order, so the marker finishes after the tasks that the chunks have woken.
         let mut markers = Vec::new();
         for (thread, has_chunks) in &mut self.threads {
             if *has_chunks {
@@ -64,7 +74,7 @@ impl Pace {
             if markers.is_empty() {
                 tokio::task::yield_now().await;
             } else {
-                // After a timeout, the next round begins all the same.
+                // Ignore a timeout: the next round begins in either case.
                 let _ = tokio::time::timeout(WAIT_MAX, join_all(markers)).await;
             }
         }

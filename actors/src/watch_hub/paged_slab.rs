@@ -1,21 +1,21 @@
-//! A slab in pages of a fixed size.
+//! A slab that stores its entries in pages of a fixed size.
 //!
-//! A single vector of a hundred thousand entries is copied whenever it grows, which stalls the
-//! shard, and the allocator keeps the memory of the old copy. Pages never move, and are freed when
-//! they are empty.
+//! An ordinary slab is one vector, which is copied whenever it grows. With a hundred thousand
+//! entries, the copying stalls the shard, and the allocator keeps the memory of the old vector.
+//! Pages avoid both problems: adding a page copies no entries, and an empty page is freed.
 
 use std::ops::{Index, IndexMut};
 
 use slab::Slab;
 
-/// Entries in a page.
-const PAGE: usize = 1024;
+/// Number of entries in a full page.
+const PAGE_ENTRIES: usize = 1024;
 
-/// Entries by slot. The slot of a removed entry is reused.
+/// Stores entries under integer keys, called slots. The slot of a removed entry is reused.
 #[derive(Debug)]
 pub(super) struct PagedSlab<T> {
     pages: Vec<Slab<T>>,
-    /// Indexes of the pages that are not full, each once.
+    /// Indexes of the pages that are not full, without duplicates.
     open: Vec<usize>,
     len: usize,
 }
@@ -30,28 +30,29 @@ impl<T> PagedSlab<T> {
         self.len == 0
     }
 
-    /// Inserts the entry that `make` returns for its slot; returns the slot.
+    /// Picks a free slot, stores `make(slot)` in it, and returns the slot.
     pub(super) fn insert_with(&mut self, make: impl FnOnce(u32) -> T) -> u32 {
         let page = self.open_page();
         let entries = &mut self.pages[page];
         let entry = entries.vacant_entry();
-        let slot = page * PAGE + entry.key();
+        let slot = page * PAGE_ENTRIES + entry.key();
         let slot = u32::try_from(slot).expect("memory ends before 2^32 entries");
         entry.insert(make(slot));
-        if entries.len() == PAGE {
+        if entries.len() == PAGE_ENTRIES {
             self.open.pop();
         }
         self.len += 1;
         slot
     }
 
-    /// Returns the last page that is not full, or a new one.
+    /// Returns the index of a page with room: the last page listed in `open`. Adds a page if all
+    /// pages are full.
     fn open_page(&mut self) -> usize {
         if let Some(page) = self.open.last() {
             return *page;
         }
         // The first page grows on demand, so that small slabs stay small.
-        let capacity = if self.pages.is_empty() { 0 } else { PAGE };
+        let capacity = if self.pages.is_empty() { 0 } else { PAGE_ENTRIES };
         self.pages.push(Slab::with_capacity(capacity));
         self.open.push(self.pages.len() - 1);
         self.pages.len() - 1
@@ -61,11 +62,12 @@ impl<T> PagedSlab<T> {
     pub(super) fn remove(&mut self, slot: u32) -> T {
         let Location { page, key } = Location::of(slot);
         let entries = &mut self.pages[page];
-        if entries.len() == PAGE {
+        if entries.len() == PAGE_ENTRIES {
             self.open.push(page);
         }
         let removed = entries.remove(key);
         if entries.is_empty() {
+            // Free the page's memory.
             *entries = Slab::new();
         }
         self.len -= 1;
@@ -84,9 +86,9 @@ impl<T> PagedSlab<T> {
 
     /// All slots and their entries, in the order of the slots.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        let pages = (0..).step_by(PAGE).zip(&self.pages);
-        pages.flat_map(|(first, entries)| {
-            entries.iter().map(move |(key, entry)| (first + key as u32, entry))
+        let pages = (0..).step_by(PAGE_ENTRIES).zip(&self.pages);
+        pages.flat_map(|(first_slot, entries)| {
+            entries.iter().map(move |(key, entry)| (first_slot + key as u32, entry))
         })
     }
 }
@@ -101,7 +103,7 @@ struct Location {
 
 impl Location {
     fn of(slot: u32) -> Self {
-        Self { page: slot as usize / PAGE, key: slot as usize % PAGE }
+        Self { page: slot as usize / PAGE_ENTRIES, key: slot as usize % PAGE_ENTRIES }
     }
 }
 
@@ -151,8 +153,9 @@ mod tests {
                 prop_assert_eq!(&all, &model.clone().into_iter().collect::<Vec<_>>());
                 prop_assert_eq!(slab.is_empty(), model.is_empty());
                 let last = model.last_key_value().map_or(0, |(slot, _)| *slot as usize);
-                prop_assert!(slab.pages.iter().all(|page| page.capacity() <= PAGE));
-                prop_assert!(slab.pages.iter().skip(last / PAGE + 1).all(|p| p.capacity() == 0));
+                prop_assert!(slab.pages.iter().all(|page| page.capacity() <= PAGE_ENTRIES));
+                let used_pages = last / PAGE_ENTRIES + 1;
+                prop_assert!(slab.pages.iter().skip(used_pages).all(|p| p.capacity() == 0));
             }
         }
     }
@@ -160,14 +163,14 @@ mod tests {
     #[test]
     fn slab_when_emptied_frees_its_pages_and_reuses_them() {
         let mut slab = PagedSlab::new();
-        let slots: Vec<u32> = (0..10 * PAGE).map(|_| slab.insert_with(|_| 0u8)).collect();
+        let slots: Vec<u32> = (0..10 * PAGE_ENTRIES).map(|_| slab.insert_with(|_| 0u8)).collect();
         assert_eq!((slab.pages.len(), slab.open.len()), (10, 0));
         for slot in slots {
             assert_eq!(slab.remove(slot), 0);
         }
         assert!(slab.pages.iter().all(|page| page.capacity() == 0));
-        let again: Vec<u32> = (0..10 * PAGE).map(|_| slab.insert_with(|_| 0)).collect();
-        assert!(again.iter().all(|slot| (*slot as usize) < 10 * PAGE));
+        let again: Vec<u32> = (0..10 * PAGE_ENTRIES).map(|_| slab.insert_with(|_| 0)).collect();
+        assert!(again.iter().all(|slot| (*slot as usize) < 10 * PAGE_ENTRIES));
         assert_eq!((slab.pages.len(), slab.open.len()), (10, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! The prefixes by which requests, events and stored bytes are counted.
+//! Key prefixes, by which the statistics on requests, events and stored bytes are grouped.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ const BYTES_MAX: usize = 62;
 /// Maximum number of separators in a prefix. A separator at the start of the key does not count.
 const SEPARATORS_MAX: usize = 3;
 
-/// The beginning of a key.
+/// The beginning of a key, used to group related keys in statistics.
 ///
 /// | key | prefix |
 /// |---|---|
@@ -26,10 +26,10 @@ impl KeyPrefix {
     /// The prefix of a key.
     pub fn of(key: &[u8]) -> Self {
         let key = &key[..key.len().min(BYTES_MAX)];
-        let is_text = |byte: &&u8| byte.is_ascii_graphic() && !byte.is_ascii_digit();
+        let is_printable_non_digit = |byte: &&u8| byte.is_ascii_graphic() && !byte.is_ascii_digit();
         let end = match separator_ends(key).take(SEPARATORS_MAX).last() {
             Some(end) => end,
-            None => key.iter().take_while(is_text).count(),
+            None => key.iter().take_while(is_printable_non_digit).count(),
         };
         Self::new(&key[..end])
     }
@@ -47,9 +47,12 @@ impl KeyPrefix {
         Some(Self::new(&shorter[..end]))
     }
 
-    /// Number of the prefix's ancestors, 3 at most.
+    /// Number of [`Self::parent`] steps from this prefix to the empty prefix. At most 3.
     pub fn depth(&self) -> usize {
-        separator_ends(self.as_bytes()).count().max(usize::from(self.length > 0))
+        let separators = separator_ends(self.as_bytes()).count();
+        // A prefix without a separator, such as `key`, still has the empty prefix as its parent.
+        let depth_min = usize::from(self.length > 0);
+        separators.max(depth_min)
     }
 
     /// The bytes of the prefix.

@@ -23,15 +23,19 @@ struct LookAhead<'a> {
 }
 
 impl LookAhead<'_> {
-    /// The revision at which a watcher starts: the requested revision, or a later revision if the
-    /// watcher has no event in between. A client that resumes from the `created` response thus
-    /// keeps ahead of compactions.
-    fn start(self, range: &KeyRange, options: WatchOptions, requested: i64) -> i64 {
+    /// Returns the revision at which a new watcher starts. A `requested` revision of 0 means the
+    /// store's next revision.
+    ///
+    /// Revisions without an event for this watcher are skipped. The `created` response can then
+    /// report a later revision, so a client that resumes from that response is less likely to hit a
+    /// compaction.
+    fn start_revision(self, range: &KeyRange, options: WatchOptions, requested: i64) -> i64 {
         let is_wanted = |record: &Record| options.accepts(record.is_tombstone());
         if requested == 0 {
             self.view.revision() + 1
         } else if requested < self.view.compact_revision() {
-            // The watcher is canceled in its first turn.
+            // The revision is compacted. The hub cancels the watcher when it first tries to read
+            // the watcher's events.
             requested
         } else {
             self.view.next_change(range, requested, self.records_max, is_wanted)
@@ -76,7 +80,8 @@ impl HubCore {
         }
     }
 
-    /// Creates a watcher. Without a start revision, it starts after the newest revision.
+    /// Creates a watcher on the stream in `slot`, and returns the `created` response, which may be
+    /// a refusal. Without a start revision, the watcher starts after the store's newest revision.
     fn create(
         &mut self,
         slot: u32,
@@ -99,7 +104,7 @@ impl HubCore {
         }
         let key = first_key(request);
         if let Err(error) = access.check_read(&key, &request.range_end) {
-            // Go's text for an error with a gRPC status.
+            // etcd's cancel reason is the text that grpc-go prints for a status error.
             return refused(&format!("rpc error: code = {:?} desc = {error}", error.code()));
         }
         let range = KeyRange::new(&key, &request.range_end);
@@ -120,12 +125,13 @@ impl HubCore {
         }
         let watcher = Watcher { id, had_events: false };
         let options = WatchOptions::new(request);
-        let start = look_ahead.start(&range, options, request.start_revision);
+        let start = look_ahead.start_revision(&range, options, request.start_revision);
         stream.latest_start = stream.latest_start.max(start);
         self.add_watcher(slot, &range, options, start, watcher);
         self.metrics.add_watchers(1);
-        // The response to a waiting progress request would also reach the new watcher, and must not
-        // make its client resume before `start`. So an older request is renewed.
+        // The response to a pending progress request also applies to the new watcher. If that
+        // response had a revision below `start - 1`, the client could later resume the watcher
+        // before `start`. So treat such a request as if it had arrived just now.
         let stream = &mut self.streams[slot];
         if stream.progress_requests.is_some_and(|requests| requests.first_revision < start - 1) {
             stream.progress_requests = None;
@@ -135,7 +141,8 @@ impl HubCore {
         WatchResponse { header, watch_id: id, ..created }
     }
 
-    /// Adds a watcher to a group whose next revision is `start`, or to a new group.
+    /// Adds a watcher that starts at revision `start` to the stream in `slot`. The watcher joins an
+    /// existing group with the same range, options and next revision, or else gets a new group.
     fn add_watcher(
         &mut self,
         slot: u32,
@@ -156,7 +163,8 @@ impl HubCore {
         }
         let start_key = StartKey { group: key, start_revision: start };
         if let Some(unstarted) = self.streams[slot].unstarted_groups.get(&start_key).copied() {
-            // The history is read from the store once for the whole group.
+            // Join a group that is about to read the same history, so that the store is read only
+            // once.
             self.join_group(slot, unstarted, watcher);
             self.metrics.add_slow(1, start);
             return;
@@ -174,11 +182,14 @@ impl HubCore {
         });
         let stream = &mut self.streams[slot];
         stream.watchers.insert(watcher.id, WatcherPosition { group: group_slot, index: 0 });
-        // A main group that starts in the future cannot accept synced watchers. Replace it.
+        // The new group becomes the main group if there is no main group yet, or if the main group
+        // starts at a future revision, because synced watchers cannot join such a group.
         if main.is_none_or(|main| self.groups[main].next_revision > revision + 1) {
             stream.main_groups.insert(key, group_slot);
         }
-        self.enqueue(group_slot, start, true);
+        // Events that predate the watcher are read from the store.
+        let is_unsynced = true;
+        self.enqueue(group_slot, start, is_unsynced);
         if self.groups[group_slot].is_queued {
             self.streams[slot].unstarted_groups.insert(start_key, group_slot);
         }
@@ -192,13 +203,14 @@ impl HubCore {
         watchers.push(watcher);
     }
 
-    /// Cancels a watcher. An unknown id has no response.
+    /// Cancels a watcher, and returns the response for the client. Returns `None` if the id is
+    /// unknown.
     fn cancel(&mut self, slot: u32, id: i64) -> Option<WatchResponse> {
         let stream = &mut self.streams[slot];
         let canceled = WatchResponse { watch_id: id, canceled: true, ..Default::default() };
         if stream.compacted_watchers.remove(&id) {
-            // Like the response that reported the compaction, this response names no revision,
-            // because the watcher has missed events.
+            // A compaction has already canceled this watcher, so it has missed events. The header
+            // has revision 0, like the header of the response that reported the compaction.
             return Some(WatchResponse { header: Some(self.header(0)), ..canceled });
         }
         let position = stream.watchers.remove(&id)?;
@@ -229,7 +241,9 @@ impl HubCore {
         if group.is_queued {
             self.metrics.remove_slow(1, group.next_revision);
         }
-        // The watchers that have the current delivery must stay in front of the others.
+        // During a delivery, the first `served` watchers of the group have already been sent the
+        // events. `swap_remove` would move an unserved watcher among them. So first swap the
+        // watcher to remove with the last served watcher, and count one served watcher fewer.
         if let Some(delivery) = &mut stream.delivery
             && delivery.group == group_slot
             && index < delivery.served
@@ -266,15 +280,17 @@ impl HubCore {
 
     /// Records a progress request that arrived when the store was at revision `newest`.
     ///
-    /// As in etcd, the request is dropped while a watcher of the stream starts in the future,
-    /// because Go's client resumes all watchers after the revision of a progress response.
+    /// As in etcd, the request is dropped while a watcher of the stream has a start revision in the
+    /// future. etcd's Go client resumes all watchers after the revision of a progress response, so
+    /// that watcher would resume too early.
     fn request_progress(&mut self, slot: u32, newest: i64) {
         let stream = &mut self.streams[slot];
         let revision = self.view.revision();
         let next_revision = newest.max(revision) + 1;
         if stream.latest_start > next_revision {
-            // The watcher with the latest start may be gone, so compute the bound again. A group's
-            // next revision equals its start revision until the store reaches that revision.
+            // `latest_start` is only an upper bound, because the watcher that set it may have been
+            // canceled. Recompute it from the groups: a group that starts in the future still has
+            // its start revision as `next_revision`.
             let starts =
                 stream.watchers.values().map(|position| self.groups[position.group].next_revision);
             stream.latest_start = starts.max().unwrap_or(0);
@@ -290,12 +306,14 @@ impl HubCore {
         if newest <= revision {
             self.schedule(slot);
         } else {
+            // Answer when the hub has received the events up to `newest`.
             self.deferred_progress.push(slot);
         }
     }
 }
 
-/// The key of a watch request. An empty key is the first possible key.
+/// The first key that a request watches. An empty key stands for the smallest possible key, a
+/// single zero byte.
 fn first_key(request: &WatchCreateRequest) -> Bytes {
     if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() }
 }

@@ -1,4 +1,5 @@
-//! The run queues of a shard: which stream takes the next turn.
+//! The run queues of a shard, which decide the order in which streams are served. Serving a stream
+//! once, with one chunk of responses, is called a *turn*.
 //!
 //! A synced watcher group reads from an event log in memory, which takes microseconds. An unsynced
 //! group reads from the store, which takes a hundred times as long. With a single queue, a thousand
@@ -10,22 +11,24 @@ use std::collections::VecDeque;
 
 use super::StreamId;
 
-/// Cost of a turn that reads from the store; an ordinary turn costs 1.
+/// Cost of a turn that reads events from the store, relative to a cost of 1 for any other turn. The
+/// costs determine how the shard's time is divided between the run queues.
 pub(super) const UNSYNCED_TURN_COST: usize = 16;
 
-/// While both queues have streams, synced turns may cost this many times as much as unsynced turns.
-/// So unsynced turns get an eighth of the time.
+/// While both queues have streams, the synced queue gets this many times as much of the shard's
+/// time as the unsynced queue. So the unsynced queue gets an eighth of the time.
 const SYNCED_WEIGHT: usize = 7;
 
-/// Credit at which an unsynced turn is due.
+/// When `RunQueues::credit` reaches this value, an unsynced stream is served next.
 const CREDIT_MAX: usize = UNSYNCED_TURN_COST * SYNCED_WEIGHT;
 
 /// Selects a run queue of the shard, or a queue of watcher groups in a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueKind {
-    /// Control responses, progress, and events from the event logs.
+    /// For responses to create, cancel and progress requests, and for events from the in-memory
+    /// event logs.
     Synced,
-    /// Events from the store.
+    /// For events that must be read from the store.
     Unsynced,
 }
 
@@ -53,7 +56,7 @@ struct Entry {
 struct RunQueue {
     streams: VecDeque<Entry>,
     /// The number of streams at the front that belong to the current pass.
-    in_pass: usize,
+    remaining_in_pass: usize,
 }
 
 impl RunQueue {
@@ -62,22 +65,24 @@ impl RunQueue {
     }
 
     fn pop(&mut self) -> Option<ScheduledStream> {
-        if self.in_pass == 0 {
+        if self.remaining_in_pass == 0 {
+            // Begin a new pass.
             self.streams.make_contiguous().sort_by_key(|entry| entry.connection);
-            self.in_pass = self.streams.len();
+            self.remaining_in_pass = self.streams.len();
         }
         let entry = self.streams.pop_front()?;
-        self.in_pass -= 1;
+        self.remaining_in_pass -= 1;
         Some(entry.stream)
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RunQueues {
-    /// By [`QueueKind`].
+    /// The synced and the unsynced queue, indexed by [`QueueKind`].
     queues: [RunQueue; 2],
-    /// Credit of the unsynced queue. Synced turns add their cost while unsynced streams wait.
-    /// Unsynced turns subtract their cost times [`SYNCED_WEIGHT`].
+    /// Decides when the unsynced queue is served. While unsynced streams wait, each synced turn
+    /// adds its cost. At [`CREDIT_MAX`], an unsynced stream gets a turn, which subtracts its cost
+    /// times [`SYNCED_WEIGHT`].
     credit: usize,
 }
 
@@ -86,7 +91,7 @@ impl RunQueues {
         self.queues[kind as usize].streams.push_back(Entry { connection, stream });
     }
 
-    /// Removes the stream that takes the next turn.
+    /// Removes and returns the stream to serve next, together with the kind of its queue.
     pub(super) fn pop(&mut self) -> Option<(QueueKind, ScheduledStream)> {
         let [synced, unsynced] = &self.queues;
         let kind = if unsynced.is_empty() {
@@ -103,7 +108,7 @@ impl RunQueues {
         Some((kind, stream))
     }
 
-    /// Accounts for the cost of a turn.
+    /// Updates the unsynced queue's credit after a turn of this kind and cost.
     pub(super) fn charge(&mut self, kind: QueueKind, cost: usize) {
         self.credit = match kind {
             QueueKind::Synced => (self.credit + cost).min(CREDIT_MAX),
@@ -128,7 +133,8 @@ mod tests {
         ScheduledStream { slot, id: slot.into() }
     }
 
-    /// Total cost per queue of the next `turns`, for streams that always have more to send.
+    /// Runs `turns` turns, and queues each stream again after its turn. Returns the total cost of
+    /// the synced turns and of the unsynced turns.
     fn costs(queues: &mut RunQueues, turns: usize, unsynced_cost: usize) -> [usize; 2] {
         let mut costs = [0; 2];
         for _ in 0..turns {

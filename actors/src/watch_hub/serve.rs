@@ -14,29 +14,34 @@ use super::stream::{Delivery, ProgressRequests, RequiredRoom, Watcher, WatcherPo
 use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::{NoWait, NotInMemory};
 
-/// Maximum number of groups that one turn visits. Only groups without matching events reach this
-/// limit: other groups fill the chunk first.
+/// Maximum number of watcher groups that the hub visits to fill one chunk. The limit is reached
+/// only if the groups have no matching events, because otherwise the chunk is full first.
 const STEPS_MAX: usize = 1024;
 
-/// In a shard with more streams than this, each channel holds only one chunk. That saves memory
-/// when the streams lag, and the other streams keep the network busy.
+/// If a shard has more streams than this, it sends a chunk only to an empty channel. That saves
+/// memory when the streams lag. It costs no throughput, because there are enough other streams to
+/// keep the network busy.
 const QUEUING_STREAMS_MAX: usize = 128;
 
-/// The next events of a watcher group.
+/// Cost of a turn that does not read from the store.
+const ORDINARY_TURN_COST: usize = 1;
+
+/// The result of trying to read the next events of a watcher group.
 enum NextEvents {
     /// The events were read.
     Found(FoundEvents),
-    /// The event log does not reach back far enough.
+    /// The event log cannot provide the events, so the group must read them from the store.
     NotLogged,
     /// The next revision is compacted.
     Compacted,
-    /// Some values are on disk only, and must be read on another thread.
+    /// The read needs the disk, or is too large for the hub's thread. It must run on another
+    /// thread.
     OnDisk(Box<StoreRead>),
 }
 
 impl HubCore {
-    /// Serves the next stream of the run queues. Returns the cost: 1 for an ordinary turn, more
-    /// if the store was read, 0 if no stream is scheduled.
+    /// Serves the next stream of the run queues. Returns the cost of this turn: 1 normally, more if
+    /// the store was read, and 0 if the run queues were empty.
     pub fn serve_next(&mut self, out: &mut impl Outbox) -> usize {
         let Some((kind, scheduled)) = self.run_queues.pop() else { return 0 };
         let cost = self.serve_stream(kind, scheduled, out);
@@ -44,6 +49,8 @@ impl HubCore {
         cost
     }
 
+    /// Sends one chunk to the stream, if the stream has something to send and its channel has room.
+    /// Returns the cost of the turn.
     fn serve_stream(
         &mut self,
         kind: QueueKind,
@@ -52,25 +59,25 @@ impl HubCore {
     ) -> usize {
         let ScheduledStream { slot, id } = scheduled;
         // The stream may have ended, and another stream may have taken its slot.
-        let Some(stream) = self.streams.get_mut(slot) else { return 1 };
+        let Some(stream) = self.streams.get_mut(slot) else { return ORDINARY_TURN_COST };
         if stream.id != id {
-            return 1;
+            return ORDINARY_TURN_COST;
         }
         stream.is_scheduled[kind as usize] = false;
         if stream.is_blocked || !stream.has_work(kind, self.view.revision()) {
-            return 1;
+            return ORDINARY_TURN_COST;
         }
         if !out.has_room(id, stream.required_room) {
             stream.is_blocked = true;
             out.await_room(id, stream.required_room);
-            return 1;
+            return ORDINARY_TURN_COST;
         }
         let mut chunk = mem::take(&mut stream.control_responses);
         if !chunk.is_empty() {
             out.answered(id);
         }
         let has_read_store = self.fill_chunk(slot, kind, &mut chunk, out);
-        let cost = if has_read_store { UNSYNCED_TURN_COST } else { 1 };
+        let cost = if has_read_store { UNSYNCED_TURN_COST } else { ORDINARY_TURN_COST };
         let must_drain = chunk.is_large() || self.stream_slots.len() > QUEUING_STREAMS_MAX;
         let stream = &mut self.streams[slot];
         stream.required_room = if must_drain { RequiredRoom::All } else { RequiredRoom::Any };
@@ -93,6 +100,7 @@ impl HubCore {
         let mut has_read_store = false;
         for _ in 0..STEPS_MAX {
             let stream = &self.streams[slot];
+            // Complete the current delivery before taking the next group from the queue.
             let delivering = stream.delivery.as_ref().map(|delivery| delivery.group);
             let next = delivering.or_else(|| stream.queue(kind).front().copied());
             let Some(group_slot) = next else { break };
@@ -141,7 +149,8 @@ impl HubCore {
         has_read_store
     }
 
-    /// Makes `found` the stream's current delivery, which no watcher of the group has yet.
+    /// Starts to deliver `found` to the watchers of a group. [`Self::deliver`] then adds the events
+    /// to chunks.
     fn start_delivery(&mut self, slot: u32, group_slot: u32, found: FoundEvents) {
         let FoundEvents { events, end_revision } = found;
         let is_merged = self.groups[group_slot].is_reading_history
@@ -151,19 +160,23 @@ impl HubCore {
     }
 
     /// Whether a group is so far behind that etcd would put several revisions into one response.
-    /// Merging earlier would break clients that look only at the first event of a response.
+    /// The hub must not merge revisions sooner than etcd does, because some clients look only at
+    /// the first event of a response.
     fn is_far_behind(&self, group_slot: u32) -> bool {
         let group = &self.groups[group_slot];
         let behind = self.view.revision() + 1 - group.next_revision;
         let mut revisions = usize::try_from(behind).unwrap_or(0);
-        // Only revisions with an event in the range cause a response.
+        // Only revisions with an event in the watched range need a response, so the number of
+        // logged events is another upper bound.
         if let Some(events) = self.ranges.get(group.range).logged_events(group.next_revision) {
             revisions = revisions.min(events);
         }
-        revisions.saturating_mul(group.watchers.len()) > self.settings.unmerged_responses_max
+        let pending_responses = revisions.saturating_mul(group.watchers.len());
+        pending_responses > self.settings.unmerged_responses_max
     }
 
-    /// Moves the front group of the synced queue to the back of the unsynced queue.
+    /// Marks the group at the front of the stream's synced queue as unsynced, and moves it to the
+    /// back of the unsynced queue.
     fn unsync_front(&mut self, slot: u32, group_slot: u32) {
         self.groups[group_slot].is_unsynced = true;
         let stream = &mut self.streams[slot];
@@ -180,6 +193,7 @@ impl HubCore {
                 if !is_injected(InjectedFault::WatchSkipsCompacted) {
                     return NextEvents::Compacted;
                 }
+                // Injected fault: skip the compacted events instead of canceling the watchers.
                 group.next_revision = self.compact_revision;
             }
             match self.read_store(slot, group_slot) {
@@ -207,8 +221,9 @@ impl HubCore {
         NextEvents::Found(found)
     }
 
-    /// Reads a group's next events from the store. If the read must run on another thread, it is
-    /// returned as the error.
+    /// Reads a group's next events from the store, or takes them from the cache of recent reads. If
+    /// the read needs the disk or would take too long, returns it as `Err`, so that the caller can
+    /// run it on another thread.
     fn read_store(&mut self, slot: u32, group_slot: u32) -> Result<FoundEvents, Box<StoreRead>> {
         let group = &self.groups[group_slot];
         let read = StoreRead {
@@ -219,7 +234,7 @@ impl HubCore {
             limits: self.settings.read_limits,
             response_bytes_max: self.settings.response_bytes_max,
         };
-        let from_disk = self.streams[slot].from_disk.take().filter(|found| read.gives(found));
+        let from_disk = self.streams[slot].from_disk.take().filter(|found| read.matches(found));
         if let Some(shared) = self.recent_reads.get(group.range, &read) {
             return Ok(shared);
         }
@@ -231,24 +246,28 @@ impl HubCore {
             },
         };
         let result = FoundEvents { events: found.events.clone(), end_revision: found.end_revision };
-        self.recent_reads.insert(group.range, &read, found, self.settings.log_bytes / 4);
+        let cache_bytes_max = self.settings.log_bytes / 4;
+        self.recent_reads.insert(group.range, &read, found, cache_bytes_max);
         Ok(result)
     }
 
     /// Adds the events of the current delivery to the chunk, for as many of the remaining watchers
     /// as fit. Returns whether all watchers of the group have the events now.
     fn deliver(&mut self, slot: u32, group_slot: u32, chunk: &mut ChunkBuilder) -> bool {
-        let newest = self.view.revision();
+        let store_revision = self.view.revision();
         let group = &mut self.groups[group_slot];
         let stream = &mut self.streams[slot];
         let Some(delivery) = &mut stream.delivery else { return true };
-        if let Some(last) = delivery.events.last_revision() {
+        if let Some(last_event_revision) = delivery.events.last_revision() {
             // Some clients resume after the header's revision. So the header must not name the
             // store's revision while older events are still to be sent.
-            let revision =
-                if delivery.end_revision < newest { last } else { delivery.end_revision };
+            let revision = if delivery.end_revision < store_revision {
+                last_event_revision
+            } else {
+                delivery.end_revision
+            };
             debug_assert!(
-                (last..=delivery.end_revision).contains(&revision),
+                (last_event_revision..=delivery.end_revision).contains(&revision),
                 "a header's revision is ahead of the events that were sent"
             );
             let layout = Layout {
@@ -257,8 +276,8 @@ impl HubCore {
                 fragment_bytes: group.options.fragment.then_some(self.settings.fragment_bytes),
             };
             stream.newest_sent = stream.newest_sent.max(revision);
-            let before = delivery.served;
-            let unserved = &mut group.watchers[before as usize..];
+            let served_before = delivery.served;
+            let unserved = &mut group.watchers[served_before as usize..];
             chunk.reserve(&delivery.events, &layout, unserved.len());
             for watcher in unserved {
                 let is_added = chunk.push_events(
@@ -273,7 +292,7 @@ impl HubCore {
                 watcher.had_events = true;
                 delivery.served += 1;
             }
-            let sent_events = (delivery.served - before) as usize * delivery.events.count();
+            let sent_events = (delivery.served - served_before) as usize * delivery.events.count();
             self.metrics.add_sent_events(sent_events);
             chunk.count_events(self.ranges.get(group.range).prefix(), sent_events);
             if (delivery.served as usize) < group.watchers.len() {
@@ -316,8 +335,9 @@ impl HubCore {
         self.merge_into_main(slot, group_slot);
     }
 
-    /// Merges a group that has caught up with the stream's main group for the same range and
-    /// options, if the main group has caught up too.
+    /// Called when a group has been sent all its events. Merges the group with the stream's main
+    /// group for the same range and options, provided that the main group has no unsent events
+    /// either.
     fn merge_into_main(&mut self, slot: u32, group_slot: u32) {
         let revision = self.view.revision();
         let group = &self.groups[group_slot];
@@ -329,7 +349,8 @@ impl HubCore {
         let key = group.key();
         let main = *stream.main_groups.entry(key).or_insert(group_slot);
         if self.groups[main].next_revision > revision + 1 {
-            // The main group starts in the future, so it cannot accept synced watchers. Replace it.
+            // The main group starts at a future revision, so synced watchers cannot join it. This
+            // group becomes the main group instead.
             stream.main_groups.insert(key, group_slot);
             return;
         }
@@ -350,11 +371,11 @@ impl HubCore {
         self.remove_empty_group(from);
     }
 
-    /// Cancels the watchers of the front group because their next revision is compacted. Stops when
-    /// the chunk is full.
+    /// Cancels the watchers of the group at the front of the stream's queue, because their next
+    /// revision is compacted. Stops when the chunk is full. The remaining watchers are canceled in
+    /// a later turn.
     fn cancel_front(&mut self, slot: u32, group_slot: u32, chunk: &mut ChunkBuilder) {
-        // As in etcd, the response to a compacted watcher has no reason and no revision in its
-        // header.
+        // As in etcd, the response has no `cancel_reason`, and the revision in its header is 0.
         let header = Some(self.header(0));
         let group = &mut self.groups[group_slot];
         let stream = &mut self.streams[slot];
@@ -381,9 +402,11 @@ impl HubCore {
         let revision = self.view.revision();
         let stream = &self.streams[slot];
         let Some(requests) = stream.progress_requests else { return };
-        let oldest_unsent = stream.queued_groups().map(|at| self.groups[at].next_revision).min();
+        let oldest_unsent =
+            stream.queued_groups().map(|group_slot| self.groups[group_slot].next_revision).min();
         let ignores_queued = is_injected(InjectedFault::ProgressAheadOfEvents);
-        let reached = match oldest_unsent {
+        // All watchers of the stream have been sent their events up to `sent_revision`.
+        let sent_revision = match oldest_unsent {
             Some(unsent) if !ignores_queued => unsent - 1,
             _ => revision,
         };
@@ -391,27 +414,33 @@ impl HubCore {
             self.streams[slot].progress_requests = None;
             return;
         }
-        let is_due = reached >= requests.first_revision.max(stream.newest_sent);
+        let is_due = sent_revision >= requests.first_revision.max(stream.newest_sent);
         if !is_due || !chunk.has_space() {
             return;
         }
         debug_assert!(
-            oldest_unsent.is_none_or(|unsent| reached < unsent),
+            oldest_unsent.is_none_or(|unsent| sent_revision < unsent),
             "progress is ahead of events"
         );
-        let header = Some(self.header(reached));
+        let header = Some(self.header(sent_revision));
         let response = WatchResponse { header, watch_id: NO_WATCHER, ..WatchResponse::default() };
         chunk.push_response(&response);
-        // The last request needs another response if the stream has not reached its revision.
-        let last = requests.last_revision;
-        self.streams[slot].progress_requests =
-            if reached < last { Some(ProgressRequests::at(last)) } else { None };
-        if revision < last {
+        // If the newest request arrived at a later revision than this response reports, that
+        // request needs another response.
+        let last_request_revision = requests.last_revision;
+        self.streams[slot].progress_requests = if sent_revision < last_request_revision {
+            Some(ProgressRequests::at(last_request_revision))
+        } else {
+            None
+        };
+        if revision < last_request_revision {
             self.deferred_progress.push(slot);
         }
     }
 
-    /// Continues a round of progress notifications, as far as the chunk has space.
+    /// Continues the current round of progress notifications until the chunk is full. A watcher
+    /// with `progress_notify` is notified if it is up to date, and has had no events since the last
+    /// round.
     fn send_notifications(&mut self, slot: u32, chunk: &mut ChunkBuilder) {
         let revision = self.view.revision();
         let header = Some(self.header(revision));
@@ -425,7 +454,8 @@ impl HubCore {
             let Some(position) = stream.watchers.get(id) else { continue };
             let group = &mut self.groups[position.group];
             let had_events = mem::take(&mut group.watchers[position.index as usize].had_events);
-            if !had_events && !group.is_queued && group.next_revision <= revision + 1 {
+            let starts_in_future = group.next_revision > revision + 1;
+            if !had_events && !group.is_queued && !starts_in_future {
                 let response = WatchResponse { header, watch_id: *id, ..WatchResponse::default() };
                 chunk.push_response(&response);
             }

@@ -27,7 +27,8 @@ pub(super) struct StoreEvents {
     pub(super) next_revision: i64,
     pub(super) options: WatchOptions,
     pub(super) events: EncodedEvents,
-    /// The events are complete up to this revision.
+    /// `events` contains all matching events from `next_revision` up to and including this
+    /// revision.
     pub(super) end_revision: i64,
     /// The store's compact revision when the read began.
     pub(super) compact_revision: i64,
@@ -35,12 +36,13 @@ pub(super) struct StoreEvents {
 
 impl StoreRead {
     /// Whether `events` come from a read with the same range, options and first revision.
-    pub(super) fn gives(&self, events: &StoreEvents) -> bool {
+    pub(super) fn matches(&self, events: &StoreEvents) -> bool {
         self.next_revision == events.next_revision
             && self.options == events.options
             && self.range == events.range
     }
 
+    /// Combines the events with the parameters of this read.
     fn result(&self, events: EncodedEvents, end_revision: i64) -> StoreEvents {
         let Self { next_revision, options, .. } = *self;
         StoreEvents {
@@ -53,9 +55,11 @@ impl StoreRead {
         }
     }
 
-    /// Leaves the events of a large revision to the receiver of the stream.
+    /// Returns a placeholder for the events of `revision`, which are too large to encode at once.
+    /// The task that receives the stream's chunks reads them from the store while it sends them.
     fn defer<W: WaitPolicy>(&self, revision: i64, wait: W) -> Result<StoreEvents, W::Miss> {
-        // Counting the events takes too long for the hub's thread.
+        // Counting the events takes too long for the hub's thread. With `NoWait` this call fails,
+        // and the read is repeated on another thread.
         wait.permission()?;
         let WatchOptions { prev_kv, no_put, no_delete, .. } = self.options;
         let filter =
@@ -81,16 +85,18 @@ impl StoreRead {
         let mut bytes = 0;
         let mut last_revision = 0;
         for record in &changes.records {
-            let main = record.revision.main;
-            // With `prev_kv`, events can be much larger than the records that were read.
-            if bytes >= limits.bytes && main != last_revision {
+            let revision = record.revision.main;
+            // Check the size limit again, because events with `prev_kv` can be much larger than the
+            // records that were read. Stop only between two revisions.
+            if bytes >= limits.bytes && revision != last_revision {
                 return found(&events, last_revision);
             }
             if bytes > COPIED_BYTES_MAX {
-                // Copying more takes too long for the hub's thread.
+                // Copying more takes too long for the hub's thread. With `NoWait` this call fails,
+                // and the read is repeated on another thread.
                 wait.permission()?;
             }
-            last_revision = main;
+            last_revision = revision;
             if options.accepts(record.is_tombstone()) {
                 let event = if options.prev_kv {
                     encode_event_with_prev_kv(record, view, wait)?
@@ -98,17 +104,19 @@ impl StoreRead {
                     encode_event(record, None)
                 };
                 bytes += event.len();
-                events.push((main, event));
+                events.push((revision, event));
             }
             if bytes > *response_bytes_max {
-                events.retain(|(revision, _)| *revision < main);
+                // Leave this revision to the next read, or defer it if no events precede it.
+                events.retain(|(event_revision, _)| *event_revision < revision);
                 if events.is_empty() {
-                    return self.defer(main, wait);
+                    return self.defer(revision, wait);
                 }
-                return found(&events, main - 1);
+                return found(&events, revision - 1);
             }
         }
         let is_synced = changes.next > view.revision();
+        // `skipped` is 0 unless a test injects the fault that skips one revision.
         let skipped = i64::from(is_synced && is_injected(InjectedFault::WatchSkipsAtSync));
         found(&events, changes.next - 1 + skipped)
     }

@@ -16,15 +16,15 @@ use super::store_read::StoreEvents;
 pub(super) enum RequiredRoom {
     /// At least one chunk fits.
     Any,
-    /// The channel is empty. Required after a chunk that was larger than usual, and in a shard with
-    /// many streams.
+    /// The channel must be empty. This is required after an oversized chunk, and always in a shard
+    /// with many streams, to limit the memory of queued chunks.
     All,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Watcher {
     pub(super) id: i64,
-    /// Events were sent since the last round of progress notifications.
+    /// Whether the watcher was sent events since the last round of progress notifications.
     pub(super) had_events: bool,
 }
 
@@ -38,17 +38,17 @@ pub(super) struct WatcherGroup {
     pub(super) options: WatchOptions,
     /// Index in the watched range's list of groups.
     pub(super) index_in_range: u32,
-    /// First revision that has not been sent. It is not updated while the group is not queued,
-    /// because such a group has been sent all its events. It may also be a start revision in the
-    /// future.
+    /// The first revision that has not been sent to the watchers, or their start revision if that
+    /// is in the future. While the group is not queued, it has no unsent events, and this field is
+    /// not updated. So the field may then be far behind the hub's revision.
     pub(super) next_revision: i64,
     /// The group has events to read and is in a queue of its stream.
     pub(super) is_queued: bool,
     /// The group is too far behind for the event log and reads from the store. Only set while the
     /// group is queued.
     pub(super) is_unsynced: bool,
-    /// The group's start revision was in the past, and the group has not caught up with the event
-    /// log yet.
+    /// Whether the group started at a past revision, and has not yet caught up with the event log.
+    /// Such a group gets the events of several revisions in one response.
     pub(super) is_reading_history: bool,
     /// Most groups have one watcher, which is stored inline.
     pub(super) watchers: SmallVec<[Watcher; 1]>,
@@ -62,7 +62,8 @@ pub(super) struct GroupKey {
     pub(super) options: WatchOptions,
 }
 
-/// Identifies a group that has not read from the store yet.
+/// Identifies an unsynced group that has not yet read any events, so that new watchers with the
+/// same start revision can find and join it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct StartKey {
     pub(super) group: GroupKey,
@@ -79,10 +80,12 @@ impl WatcherGroup {
         StartKey { group: self.key(), start_revision: self.next_revision }
     }
 
-    /// Whether the group has been sent all events up to the hub's `revision`, and continues at
+    /// Whether the group has no unsent events, and the next revision that it will be sent is
     /// `next_revision`.
-    pub(super) fn is_synced_at(&self, next_revision: i64, revision: i64) -> bool {
-        !self.is_queued && self.next_revision.max(revision + 1) == next_revision
+    pub(super) fn is_synced_at(&self, next_revision: i64, hub_revision: i64) -> bool {
+        // `self.next_revision` is not updated while the group is not queued. Such a group continues
+        // after `hub_revision`, unless it starts in the future.
+        !self.is_queued && self.next_revision.max(hub_revision + 1) == next_revision
     }
 
     /// Which queue of its stream holds the group while the group is queued.
@@ -98,11 +101,14 @@ pub(super) struct Delivery {
     /// Slot of the watcher group.
     pub(super) group: u32,
     pub(super) events: EncodedEvents,
-    /// The events are complete up to this revision.
+    /// `events` contains all of the group's events up to and including this revision that earlier
+    /// deliveries did not contain.
     pub(super) end_revision: i64,
-    /// Whether all revisions share one response.
+    /// True if the events of all revisions go into one response, false if each revision gets its
+    /// own response.
     pub(super) is_merged: bool,
-    /// Number of watchers that have the events; they are at the front of the group.
+    /// Number of watchers that have already been sent the events. They come first in the group's
+    /// list of watchers.
     pub(super) served: u32,
 }
 
@@ -118,9 +124,10 @@ pub(super) struct WatcherPosition {
 /// The progress requests of a stream that have no response yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ProgressRequests {
-    /// The store's revision at the first request. A response is due when the stream reaches it.
+    /// The store's revision when the oldest unanswered request arrived. A response is due once the
+    /// stream has been sent all events up to this revision.
     pub(super) first_revision: i64,
-    /// The store's revision at the last request.
+    /// The store's revision when the newest unanswered request arrived.
     pub(super) last_revision: i64,
 }
 
@@ -131,6 +138,7 @@ impl ProgressRequests {
     }
 }
 
+/// The hub's state for one watch stream.
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) id: StreamId,
@@ -139,31 +147,34 @@ pub(super) struct Stream {
     /// Ids of the watchers that were canceled by a compaction. A cancel request for such an id
     /// still gets a response.
     pub(super) compacted_watchers: BTreeSet<i64>,
-    /// For each range and options, the slot of the *main group*: other groups are merged with it
-    /// when they have caught up.
+    /// The slot of the *main group* for each combination of range and options. When another group
+    /// with the same combination has caught up, it is merged with the main group.
     pub(super) main_groups: HashMap<GroupKey, u32>,
-    /// The queued groups, by [`QueueKind`].
+    /// Slots of the groups that have unsent events, indexed by [`QueueKind`].
     queues: [VecDeque<u32>; 2],
     /// Slots of the unsynced groups that have not read from the store yet. New watchers with the
     /// same range, options and start revision join these groups.
     pub(super) unstarted_groups: HashMap<StartKey, u32>,
+    /// The events that are currently being sent to the watchers of one group.
     pub(super) delivery: Option<Delivery>,
-    /// The next events of an unsynced group, if they were read on another thread.
+    /// The result of a disk read that another thread has run for an unsynced group. It is kept
+    /// until the group's next turn.
     pub(super) from_disk: Option<Box<StoreEvents>>,
-    /// Responses to requests. They are sent before events.
+    /// Unsent responses to create and cancel requests. They are sent before events.
     pub(super) control_responses: ChunkBuilder,
     pub(super) progress_requests: Option<ProgressRequests>,
-    /// The newest revision in a response with events. No progress response may name an older
-    /// revision: Go's client would resume from there, and get the event twice.
+    /// The highest header revision of all responses with events so far. A progress response must
+    /// not report an older revision: etcd's Go client would resume from the older revision, and
+    /// receive events twice.
     pub(super) newest_sent: i64,
     /// An upper bound for the start revisions of the stream's watchers.
     pub(super) latest_start: i64,
     /// Watchers created with `progress_notify`.
     pub(super) notified_watchers: BTreeSet<i64>,
-    /// The watcher id at which the current round of progress notifications continues. `None`
-    /// between rounds.
+    /// Progress notifications are sent in periodic rounds, and a round may need several chunks.
+    /// This is the watcher id at which the current round continues, or `None` between rounds.
     pub(super) next_notified: Option<i64>,
-    /// Whether the stream is in the shard's run queues, by [`QueueKind`].
+    /// Whether the stream is in each of the shard's two run queues, indexed by [`QueueKind`].
     pub(super) is_scheduled: [bool; 2],
     /// The stream waits for room in its channel, or for events from the disk.
     pub(super) is_blocked: bool,
@@ -197,9 +208,12 @@ impl Stream {
         }
     }
 
-    /// Whether a turn of this kind has something to send while the hub is at `revision`. Control
-    /// responses and progress are sent in synced turns. While unsynced groups are queued, their
-    /// turns answer the progress requests instead.
+    /// Whether the stream has something to send in a turn of this `kind`, when the hub is at
+    /// `revision`.
+    ///
+    /// Control responses and progress responses count as work for a synced turn. The exception is a
+    /// progress request while unsynced groups are queued: one of the unsynced turns answers that
+    /// request.
     pub(super) fn has_work(&self, kind: QueueKind, revision: i64) -> bool {
         if !self.queue(kind).is_empty() {
             return true;
@@ -223,7 +237,8 @@ impl Stream {
         &mut self.queues[kind as usize]
     }
 
-    /// Notes that a group has started to read: new watchers can no longer join it.
+    /// Removes the group in `slot` from `unstarted_groups`. Once a group has started to read, new
+    /// watchers with its original start revision can no longer join it.
     pub(super) fn mark_started(&mut self, group: &WatcherGroup, slot: u32) {
         let start = group.start_key();
         if self.unstarted_groups.get(&start) == Some(&slot) {
@@ -239,7 +254,7 @@ impl Stream {
         self.queues.iter().flatten().copied()
     }
 
-    /// Returns the next id that no watcher has.
+    /// Returns a new watch id, and skips the ids that are in use on this stream.
     pub(super) fn allocate_id(&mut self) -> i64 {
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;

@@ -1,5 +1,6 @@
-//! Tests of [`HubCore`]. The property test compares it with a simple model: however much room
-//! its stream has, a watcher receives exactly the events it requested, in order.
+//! Tests of [`HubCore`]. The property test compares the hub with a simple model: a watcher must
+//! receive exactly the events that it requested, in order, regardless of how much room its stream's
+//! channel has.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -33,7 +34,7 @@ use crate::{ClusterId, LogIndex, MemberId, Term};
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;
 
-/// Channels with room for a given number of chunks each.
+/// Fake channels for the streams. The test sets how many chunks each channel has room for.
 #[derive(Default)]
 struct TestChannels {
     free: HashMap<StreamId, usize>,
@@ -81,11 +82,11 @@ struct World {
     metrics: HubMetrics,
     channels: TestChannels,
     history: Vec<Record>,
-    /// The changes that the store has applied, and the hub has not received.
+    /// Changes that the store has applied, but that the hub has not received yet.
     unpublished: Vec<Record>,
-    /// Maximum number of turns after each step.
+    /// Maximum number of turns that the hub runs after each step of a test.
     turns_max: usize,
-    /// The streams that steps refer to by index.
+    /// The open streams. A `Step` selects a stream by its index in this list.
     streams: Vec<StreamId>,
     disk: SimDisk,
 }
@@ -98,7 +99,8 @@ fn view(store: &Store) -> Arc<View> {
     Arc::new(store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default())))
 }
 
-/// Sends a store to another member as a snapshot, and returns the received store.
+/// Simulates sending a store to another member as a snapshot. Returns the store that the other
+/// member builds from the snapshot.
 fn send_and_receive(store: &Store) -> Store {
     let meta = StoreMeta {
         revision: store.revision(),
@@ -211,7 +213,7 @@ impl World {
         self.serve();
     }
 
-    /// Runs turns until no stream is scheduled, or up to the maximum.
+    /// Runs turns until no stream is scheduled, but at most `turns_max` turns.
     fn serve(&mut self) {
         for _ in 0..self.turns_max.min(100_000) {
             if self.hub.serve_next(&mut self.channels) > 0 {
@@ -236,7 +238,7 @@ impl World {
         }
     }
 
-    /// As [`World::serve`], without the maximum.
+    /// As [`World::serve`], but ignores `turns_max`.
     fn serve_all(&mut self) {
         let turns_max = std::mem::replace(&mut self.turns_max, usize::MAX);
         self.serve();
@@ -256,7 +258,8 @@ impl World {
         self.hub.handle_requests(stream, &[request], &newest, &mut self.channels);
     }
 
-    /// Installs a snapshot: the hub does not receive the events before it.
+    /// Compacts the store at revision `compact`, and installs it in the hub as a snapshot. The hub
+    /// never receives the unpublished events that the snapshot includes.
     fn install(&mut self, compact: i64) {
         self.newest();
         self.history.append(&mut self.unpublished);
@@ -281,7 +284,7 @@ impl World {
             stream,
             StreamRequest::Create(request.clone(), Access::unrestricted(), Default::default()),
         );
-        // Control responses are sent first, so one chunk suffices.
+        // The `created` response is sent before any events, so room for one chunk suffices.
         let free = self.channels.free.get(&stream).copied().unwrap_or(0);
         let before = self.channels.received.len();
         self.room(stream, 1);
@@ -343,13 +346,15 @@ enum Step {
     Delete(u8),
     Publish,
     Save,
-    /// Installs a snapshot, optionally compacted this far before its revision.
+    /// Installs a snapshot. With `Some(n)`, the store is first compacted `n` revisions before its
+    /// newest revision.
     Install(Option<u8>),
     Watch {
         stream: usize,
         from: u8,
         to: u8,
-        /// Start revision, as the number of revisions before the newest revision. `None`: no start.
+        /// The watcher starts this many revisions before the newest revision. With `None`, the
+        /// request has no start revision.
         back: Option<i8>,
         options: u8,
     },
@@ -369,7 +374,8 @@ enum Step {
     Reopen {
         stream: usize,
     },
-    /// Limits the turns after each further step. `None`: no limit.
+    /// Limits the number of turns that the hub runs after each later step. `None` removes the
+    /// limit.
     LimitTurns(Option<usize>),
 }
 
@@ -418,7 +424,8 @@ impl ActiveWatch {
     }
 }
 
-/// Sets the options of a request from four bits.
+/// Sets the options of a request from the low four bits of `options`. Bits 0 and 1 select a filter
+/// or `progress_notify`, bit 2 sets `prev_kv`, and bit 3 sets `fragment`.
 fn with_options(mut request: WatchCreateRequest, options: u8) -> WatchCreateRequest {
     request.filters = [vec![], vec![0], vec![1], vec![]][usize::from(options & 3)].clone();
     request.prev_kv = options & 4 > 0;
@@ -559,8 +566,8 @@ proptest! {
         }
         for ((stream, id), watch) in watches.clone() {
             let Some(compacted) = world.canceled_at(stream, id) else { continue };
-            // The watcher was behind the compact revision, and missed no event until it was
-            // canceled.
+            // A compaction canceled this watcher. Check that the watcher was behind the compact
+            // revision, and that it missed no event before the cancellation.
             let seen = world.events(stream, id);
             let wanted: Vec<i64> = world
                 .history
@@ -743,7 +750,8 @@ fn stream_with_many_watchers_does_not_delay_others() {
     world.put_value("k", 1000);
     let records = world.store.finish_batch();
     world.hub.handle_events(&EventBatch::new(view(&world.store), records));
-    // One turn each: most watchers of the first stream have not been served then.
+    // Give each stream one turn. The second stream gets its event, although most watchers of the
+    // first stream are still waiting.
     assert_eq!(
         [world.hub.serve_next(&mut world.channels), world.hub.serve_next(&mut world.channels)],
         [1, 1]
@@ -778,7 +786,7 @@ fn unsynced_watchers_do_not_delay_synced_ones() {
         world.room(stream, 1000);
     }
     for _ in 0..20 {
-        // Read history, and start to send it.
+        // Let the unsynced streams read some of their history, and start to send it.
         world.hub.serve_next(&mut world.channels);
     }
     world.put("z");
@@ -1090,7 +1098,8 @@ fn progress_is_sent_while_requests_keep_coming() {
     world.hub.open(0, 1);
     world.watch(1, &request("k", "", 0));
     world.room(1, 100);
-    // Each request is due at a revision that the hub has not reached yet.
+    // Each progress request arrives while the store is ahead of the hub, so the hub cannot answer
+    // it at once.
     for put in 2..20 {
         world.put("k");
         world.ask(1, StreamRequest::Progress);

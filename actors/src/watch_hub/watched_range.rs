@@ -16,26 +16,29 @@ use super::range_index::RangeIndex;
 use crate::mvcc::{KeyRange, Revision, View};
 use crate::prefix::KeyPrefix;
 
-/// Memory of a logged event besides its encodings.
+/// Memory that a logged event uses in addition to its encoded bytes.
 const EVENT_OVERHEAD_BYTES: usize = 96;
-/// The size limit of the logs, divided by this number, limits the length of
-/// `WatchedRanges::log_order`. That queue can still list events of dropped logs.
+/// `WatchedRanges::log_order` is limited to `log_bytes_max / BYTES_PER_LOGGED_EVENT` entries. The
+/// queue needs its own limit, because it can still list events of logs that were dropped, and
+/// `log_bytes` does not count these events.
 const BYTES_PER_LOGGED_EVENT: usize = 64;
 
-/// Maximum size of the events of one revision that are copied into a response. A stream keeps the
-/// response until its client reads it. Larger revisions are read from the store, in pieces.
+/// Maximum total size of the events of one revision that are copied from an event log into a
+/// response. The limit is needed because the response stays in memory until the client reads it.
+/// The events of a larger revision are read from the store instead, in pieces.
 const JOINED_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
 struct LoggedEvent {
-    /// A number that is unique in the shard.
+    /// A sequence number that identifies this event among all logged events of the shard.
     sequence: u64,
     revision: i64,
     is_tombstone: bool,
-    /// Set if a watcher group of the range reads events without `prev_kv`.
+    /// The event encoded without `prev_kv`. `None` if no watcher group of the range needs this
+    /// form.
     plain: Option<Bytes>,
-    /// Set if a watcher group of the range reads events with `prev_kv`, and the previous value was
-    /// in memory.
+    /// The event encoded with `prev_kv`. `None` if no watcher group of the range needs this form,
+    /// or if the previous value could not be copied; see [`EventBlock::with_prev_kv`].
     with_prev_kv: Option<Bytes>,
 }
 
@@ -46,7 +49,8 @@ impl LoggedEvent {
     }
 }
 
-/// Result of the last read from an event log. The next group usually makes the same read.
+/// The result of the last read from an event log. It is cached because the next watcher group
+/// usually needs the same events.
 #[derive(Debug)]
 struct CachedRead {
     options: WatchOptions,
@@ -63,7 +67,7 @@ struct EventId {
     sequence: u64,
 }
 
-/// A key range that is small in memory: there may be a million single keys.
+/// A form of [`KeyRange`] that takes less memory, because clients may watch a million single keys.
 #[derive(Debug)]
 enum BoxedRange {
     Key(Box<[u8]>),
@@ -99,6 +103,7 @@ impl BoxedRange {
     }
 }
 
+/// The latest events of a watched range, oldest first.
 #[derive(Debug)]
 struct EventLog {
     events: VecDeque<LoggedEvent>,
@@ -113,7 +118,7 @@ impl EventLog {
         &mut self,
         options: WatchOptions,
         next_revision: i64,
-        revision: i64,
+        hub_revision: i64,
     ) -> Option<FoundEvents> {
         if let Some(cached) = &self.cached
             && cached.options == options
@@ -128,7 +133,7 @@ impl EventLog {
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut last_revision = 0;
-        let mut end_revision = revision;
+        let mut end_revision = hub_revision;
         for event in self.events.range(begin..) {
             if bytes >= RESPONSE_EVENTS_BYTES && event.revision != last_revision {
                 end_revision = last_revision;
@@ -137,9 +142,12 @@ impl EventLog {
             last_revision = event.revision;
             if options.accepts(event.is_tombstone) {
                 let encoded = if options.prev_kv { &event.with_prev_kv } else { &event.plain };
+                // If the event was not logged in this form, the group must read from the store.
                 let encoded = encoded.as_ref()?;
                 bytes += encoded.len();
-                let continues_revision = events.last().is_some_and(|(at, _)| *at == event.revision);
+                let continues_revision = events
+                    .last()
+                    .is_some_and(|(previous_revision, _)| *previous_revision == event.revision);
                 if bytes > JOINED_BYTES_MAX && continues_revision {
                     return None;
                 }
@@ -173,7 +181,7 @@ pub(super) struct WatchedRange {
     range: BoxedRange,
     /// Slots of the watcher groups.
     pub(super) groups: SmallVec<[u32; 4]>,
-    /// Number of groups that are queued.
+    /// Number of groups that are queued at their streams because they have unsent events.
     queued_groups: u32,
     /// Number of groups with `prev_kv`.
     prev_kv_groups: u32,
@@ -190,18 +198,19 @@ impl WatchedRange {
         KeyPrefix::of(self.range.start())
     }
 
-    /// Reads as many events from `next_revision` on as fit into a chunk. If that reaches the end of
-    /// the log, the events are complete up to the hub's `revision`.
+    /// Reads about one chunk of events, starting at `next_revision`. If the read reaches the end of
+    /// the log, the result's `end_revision` is `hub_revision`.
     ///
-    /// Returns `None` if the group must read from the store: the log does not reach back to
-    /// `next_revision`, lacks the encoding for `options`, or has a revision that is too large.
+    /// Returns `None` if the caller must read from the store instead. That is the case if the log
+    /// does not reach back to `next_revision`, if an event was not logged in the form that
+    /// `options` needs, or if the events of one revision exceed [`JOINED_BYTES_MAX`].
     pub(super) fn read_log(
         &mut self,
         options: WatchOptions,
         next_revision: i64,
-        revision: i64,
+        hub_revision: i64,
     ) -> Option<FoundEvents> {
-        self.log.as_mut()?.read(options, next_revision, revision)
+        self.log.as_mut()?.read(options, next_revision, hub_revision)
     }
 
     /// Whether the event log is complete from `next_revision` on.
@@ -218,7 +227,8 @@ impl WatchedRange {
         Some(events.len() - events.partition_point(|event| event.revision < next_revision))
     }
 
-    /// Notes that a group was queued.
+    /// Records that one of the range's groups now has unsent events. The log is kept while there is
+    /// such a group.
     pub(super) fn group_queued(&mut self) {
         self.queued_groups += 1;
     }
@@ -282,7 +292,8 @@ impl WatchedRanges {
         slot
     }
 
-    /// Adds a watcher group to a range; returns its index there.
+    /// Adds a watcher group to the range in `slot`. Returns the group's index in the range's list
+    /// of groups.
     pub(super) fn add_group(&mut self, slot: u32, group: u32, options: WatchOptions) -> u32 {
         let range = self.get_mut(slot);
         range.prev_kv_groups += u32::from(options.prev_kv);
@@ -290,8 +301,9 @@ impl WatchedRanges {
         u32::try_from(range.groups.len() - 1).expect("there are fewer than 2^32 groups")
     }
 
-    /// Removes the watcher group at `index` of a range, and the range itself if that was its last
-    /// group. Returns the slot of the group that has moved to `index`.
+    /// Removes the watcher group at `index` from the range in `slot`, and removes the range if it
+    /// has no groups left. The range's last group moves to `index`. Returns the slot of the moved
+    /// group, if any, so that the caller can update its `index_in_range`.
     pub(super) fn remove_group(
         &mut self,
         slot: u32,
@@ -309,7 +321,8 @@ impl WatchedRanges {
         moved
     }
 
-    /// Notes that a group is no longer queued.
+    /// Records that a group of the range in `slot` is no longer queued. Drops the range's log if no
+    /// queued group is left to read it.
     pub(super) fn group_dequeued(&mut self, slot: u32) {
         let range = self.get_mut(slot);
         range.queued_groups -= 1;
@@ -318,25 +331,30 @@ impl WatchedRanges {
         }
     }
 
-    /// Appends a batch's events to the logs of the ranges that contain their keys; returns
-    /// the slots of these ranges. A range whose log cannot keep the whole batch loses that log.
+    /// Appends each event of a batch to the logs of the ranges that contain its key. Returns the
+    /// slots of these ranges.
+    ///
+    /// If the size limit trims one of this batch's events from a log, and the batch has another
+    /// event for that range, the whole log is dropped. The range's watchers then read from the
+    /// store.
     pub(super) fn append(&mut self, block: &EventBlock, view: &View) -> Vec<u32> {
         let mut changed = Vec::new();
         let mut suspended = Vec::new();
         let Some(first_record) = block.records.first() else { return changed };
-        let first = first_record.revision.main;
+        let first_revision = first_record.revision.main;
         let mut matching = std::mem::take(&mut self.matching);
-        for (at, record) in block.records.iter().enumerate() {
+        for (index, record) in block.records.iter().enumerate() {
             self.find_containing(&record.key, &mut matching);
             for slot in matching.drain(..) {
                 let log = self.get(slot).log.as_ref();
-                let is_batch_trimmed = log.is_some_and(|log| log.first_revision > first);
-                if is_batch_trimmed {
+                let has_lost_batch_event =
+                    log.is_some_and(|log| log.first_revision > first_revision);
+                if has_lost_batch_event {
                     self.suspend(slot);
                     suspended.push(slot);
                     continue;
                 }
-                let is_first_of_batch = self.append_event(slot, first, block, at, view);
+                let is_first_of_batch = self.append_event(slot, first_revision, block, index, view);
                 if is_first_of_batch {
                     changed.push(slot);
                 }
@@ -348,14 +366,15 @@ impl WatchedRanges {
         changed
     }
 
-    /// Handles events from `first_revision` on that are only in the view, and so cannot be logged.
-    /// Drops the logs of the ranges that contain their keys, and returns the slots of these ranges.
+    /// Handles a batch that was too large to include its records, so its events cannot be logged.
+    /// Finds the keys that changed in `view` from `first_revision` on, and drops the logs of the
+    /// ranges that contain these keys. Returns the slots of these ranges.
     pub(super) fn skip_logging(&mut self, view: &View, first_revision: i64) -> Vec<u32> {
         let mut changed = Vec::new();
         for record in view.keys_from(Revision::start_of(first_revision)) {
-            let known = changed.len();
+            let already_found = changed.len();
             self.find_containing(&record.key, &mut changed);
-            for slot in &changed[known..] {
+            for slot in &changed[already_found..] {
                 self.suspend(*slot);
             }
         }
@@ -369,8 +388,8 @@ impl WatchedRanges {
         self.index.for_each_containing(key, key_of, |slot| found.push(slot));
     }
 
-    /// Drops the log of a range, and takes the range out of the index, so that the other keys of a
-    /// large batch do not find it again.
+    /// Drops the log of a range, and takes the range out of the index until [`Self::resume`] puts
+    /// it back. This keeps the remaining keys of a large batch from matching the range again.
     fn suspend(&mut self, slot: u32) {
         self.drop_log(slot);
         let key_of = |slot: u32| self.ranges[slot].range.start();
@@ -390,24 +409,25 @@ impl WatchedRanges {
         self.next_sequence
     }
 
-    /// Drops the log of a range without queued groups.
+    /// Drops the log of the range in `slot` if none of the range's groups is queued to read it.
     pub(super) fn drop_log_if_unused(&mut self, slot: u32) {
         if self.get(slot).queued_groups == 0 {
             self.drop_log(slot);
         }
     }
 
-    /// Appends the event of the block's record `at` to the log of a range. `first` is the block's
-    /// first revision. Returns whether the log had no event of this block before.
+    /// Appends the event of `block.records[index]` to the log of the range in `slot`.
+    /// `first_revision` is the block's first revision. Returns whether this is the log's first
+    /// event from this block.
     fn append_event(
         &mut self,
         slot: u32,
-        first: i64,
+        first_revision: i64,
         block: &EventBlock,
-        at: usize,
+        index: usize,
         view: &View,
     ) -> bool {
-        let record = &block.records[at];
+        let record = &block.records[index];
         let range = &mut self.ranges[slot];
         let has_plain_groups = range.groups.len() > range.prev_kv_groups as usize;
         let has_prev_kv_groups = range.prev_kv_groups > 0;
@@ -415,17 +435,17 @@ impl WatchedRanges {
             sequence: self.next_sequence,
             revision: record.revision.main,
             is_tombstone: record.is_tombstone(),
-            plain: if has_plain_groups { Some(block.plain(at)) } else { None },
-            with_prev_kv: if has_prev_kv_groups { block.with_prev_kv(at, view) } else { None },
+            plain: if has_plain_groups { Some(block.plain(index)) } else { None },
+            with_prev_kv: if has_prev_kv_groups { block.with_prev_kv(index, view) } else { None },
         };
         self.next_sequence += 1;
         self.log_bytes += event.size_bytes();
         self.log_order.push_back(EventId { range: slot, sequence: event.sequence });
         let log = range.log.get_or_insert_with(|| {
             let events = VecDeque::with_capacity(1);
-            Box::new(EventLog { events, first_revision: first, cached: None })
+            Box::new(EventLog { events, first_revision, cached: None })
         });
-        let is_first = log.events.back().is_none_or(|last| last.revision < first);
+        let is_first = log.events.back().is_none_or(|last| last.revision < first_revision);
         log.events.push_back(event);
         is_first
     }
@@ -448,7 +468,8 @@ impl WatchedRanges {
     /// Drops the oldest events while the logs exceed their limits.
     fn trim_logs(&mut self) {
         while let Some(oldest) = self.log_order.front().copied() {
-            // The event is gone already if its log was dropped after all groups had read it.
+            // `log_order` may list an event whose log has been dropped since. Such an entry matches
+            // no log, and is just removed.
             if let Some(range) = self.ranges.get_mut(oldest.range)
                 && let Some(log) = &mut range.log
                 && log.events.front().is_some_and(|event| event.sequence == oldest.sequence)

@@ -70,7 +70,8 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// By how much the change increases the index of the v2 API, as in etcd.
+    /// The amount by which this change advances the index of the v2 API. The amounts match etcd,
+    /// which records membership changes in its v2 store.
     pub fn v2_changes(&self) -> u32 {
         if matches!(self, Self::Remove { .. }) { 2 } else { 1 }
     }
@@ -87,7 +88,7 @@ impl MemberChange {
 /// An alarm that a member has raised. Alarms sort by type, and then by member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
 pub struct Alarm {
-    /// The number of an [`AlarmType`].
+    /// The [`AlarmType`], as its protobuf number.
     pub kind: i32,
     /// The member that raised the alarm.
     pub member_id: MemberId,
@@ -108,20 +109,22 @@ pub struct ClusterState {
     pub auth: AuthState,
     /// The keys of the v2 API.
     pub v2: SeparatelyEncoded<Arc<V2Store>>,
-    /// The target of the downgrade in progress.
+    /// The target version of the downgrade in progress, if there is one.
     pub downgrade: SeparatelyEncoded<Option<EtcdVersion>>,
-    /// Learners whose `is_learner` flag was cleared by a `member update` of an older etcd. As in
-    /// etcd, they have no vote, cannot be promoted, and do not count against the limit of learners.
+    /// Members that are learners in raft, but are not listed as learners, because `member update`
+    /// in an older etcd release cleared their `is_learner` flag. As in etcd, they have no vote,
+    /// cannot be promoted, and do not count against the limit of learners.
     pub unlisted_learners: SeparatelyEncoded<BTreeSet<MemberId>>,
-    /// The rules for applying entries that depend on which etcd releases the peers run.
+    /// Rules for applying log entries. The rules depend on which etcd releases the peers run.
     pub peer_rules: SeparatelyEncoded<PeerRules>,
     /// Alarm types that are still listed, but no longer block writes; see
     /// [`PeerRules::is_beside_3_5`].
     pub lifted_alarms: SeparatelyEncoded<BTreeSet<i32>>,
 }
 
-/// A field of [`ClusterState`] that bincode skips. The state's encoding stores the field elsewhere:
-/// as marks (see `marks.rs`), or after the other fields.
+/// Wraps a field of [`ClusterState`] so that bincode skips it. `StoreMeta::to_bytes` stores such a
+/// field in another way: either as reserved ids in the set of removed members (see `marks.rs`), or
+/// after all other fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeparatelyEncoded<T>(pub T);
 
@@ -168,15 +171,15 @@ impl ClusterState {
         !member.is_learner && !self.unlisted_learners.0.contains(&member.id)
     }
 
-    /// Whether raft's configuration has exactly these members.
+    /// Whether the voters and learners in `raft` are exactly the members of this state.
     pub(crate) fn has_members_of(&self, raft: &ConfState) -> bool {
         let in_raft: BTreeSet<MemberId> =
             raft.voters.iter().chain(&raft.learners).copied().map(MemberId::new).collect();
         in_raft.iter().eq(self.members.keys())
     }
 
-    /// Records as unlisted learners the members that are learners in raft's configuration, but
-    /// whose `is_learner` flag is not set.
+    /// Recomputes [`Self::unlisted_learners`] from raft's configuration: they are the members that
+    /// are learners in `raft`, but whose `is_learner` flag is not set.
     pub(crate) fn follow_raft(&mut self, raft: &ConfState) {
         let is_unlisted =
             |id: &MemberId| self.members.get(id).is_some_and(|member| !member.is_learner);
@@ -184,7 +187,8 @@ impl ClusterState {
         self.unlisted_learners.0 = learners.filter(is_unlisted).collect();
     }
 
-    /// Clears a learner's `is_learner` flag without giving it a vote. Does nothing for other ids.
+    /// Clears a learner's `is_learner` flag without giving it a vote; see
+    /// [`Self::unlisted_learners`]. Does nothing if `id` is not a listed learner.
     pub(crate) fn unlist_learner(&mut self, id: MemberId) {
         if let Some(member) = self.members.get_mut(&id)
             && member.is_learner
@@ -194,7 +198,8 @@ impl ClusterState {
         }
     }
 
-    /// Whether all members have at least this version.
+    /// Whether the cluster version is `version` or newer. False while the cluster version is
+    /// unknown.
     pub fn is_at_least(&self, version: EtcdVersion) -> bool {
         self.minor_version() >= Some(version)
     }
@@ -214,13 +219,15 @@ impl ClusterState {
         self.has_alarm(alarm) && !self.lifted_alarms.0.contains(&(alarm as i32))
     }
 
-    /// Raises or disarms an alarm. Returns whether that was a change.
+    /// Raises or disarms an alarm. Returns whether the set of active alarms has changed.
     pub fn set_alarm(&mut self, alarm: Alarm, is_active: bool) -> bool {
         let is_changed =
             if is_active { self.alarms.insert(alarm) } else { self.alarms.remove(&alarm) };
-        let of_type = self.alarms.iter().filter(|active| active.kind == alarm.kind).count();
-        let is_first_or_last = is_changed && of_type == usize::from(is_active);
-        if is_first_or_last && self.peer_rules.0.is_beside_3_5 {
+        let alarms_of_type = self.alarms.iter().filter(|active| active.kind == alarm.kind).count();
+        let is_first_raised = is_changed && is_active && alarms_of_type == 1;
+        let is_last_disarmed = is_changed && !is_active && alarms_of_type == 0;
+        // In etcd 3.5, either event stops the alarms of all other types from blocking writes.
+        if (is_first_raised || is_last_disarmed) && self.peer_rules.0.is_beside_3_5 {
             let kinds = self.alarms.iter().map(|active| active.kind);
             self.lifted_alarms.0 = kinds.filter(|kind| *kind != alarm.kind).collect();
         }
@@ -240,15 +247,17 @@ impl ClusterState {
         self.members.values().filter(|member| self.has_vote(member))
     }
 
-    /// The store of the v2 API. Before the first v2 request, this is an empty store whose index
-    /// counts the changes of the members and the cluster version, as in etcd.
+    /// Returns the store of the v2 API. Before the first v2 request no store is kept, and this
+    /// function builds an empty one. As in etcd, the index of that empty store already counts the
+    /// changes of the members and of the cluster version.
     pub fn v2_store(&self) -> Arc<V2Store> {
         if self.v2.0.is_used() {
             return Arc::clone(&self.v2.0);
         }
         let starts = self.members.values().filter(|member| member.is_started()).count();
-        // A removed member caused up to four changes. Count all four, so that a removal never
-        // lowers the index.
+        // Each removed member may have advanced the index by up to four: one for its addition, one
+        // for its start, and two for its removal. Count all four, so that a removal never lowers
+        // the index.
         let members = self.members.len() + 4 * self.removed.len();
         Arc::new(V2Store::new(members as u64, starts as u64, self.version.is_some()))
     }
@@ -256,7 +265,7 @@ impl ClusterState {
     /// Carries out a request of the v2 API.
     ///
     /// # Errors
-    /// When the request was refused.
+    /// When the v2 store refuses the request. The error is the response for the client.
     pub fn apply_v2(&mut self, request: &V2Request) -> Result<Option<Arc<Event>>, V2Error> {
         if !self.v2.0.is_used() {
             self.v2.0 = self.v2_store();
@@ -267,8 +276,9 @@ impl ClusterState {
         Arc::make_mut(&mut self.v2.0).apply(request)
     }
 
-    /// Advances the index of the v2 API by changes of the members or the cluster version. Does
-    /// nothing while the v2 store is unused.
+    /// Advances the index of the v2 API by `changes`, after the members or the cluster version have
+    /// changed. Does nothing while the v2 store is unused: [`Self::v2_store`] then computes the
+    /// index.
     pub fn record_in_v2(&mut self, changes: u32) {
         if self.v2.0.is_used() {
             let store = Arc::make_mut(&mut self.v2.0);
@@ -281,9 +291,11 @@ impl ClusterState {
     /// Applies a membership change. A refused change has no effect.
     ///
     /// # Errors
-    /// [`Error::MemberNotFound`] (also for a removed member), [`Error::MemberExists`],
-    /// [`Error::PeerUrlExists`], [`Error::TooManyLearners`], [`Error::MemberNotLearner`],
-    /// [`Error::MemberNotEnoughStarted`] for the removal of the last voter.
+    /// [`Error::MemberNotFound`] if the member is unknown or was removed. For an addition or an
+    /// update, [`Error::PeerUrlExists`] if another member has one of the URLs. For an addition,
+    /// also [`Error::MemberExists`] or [`Error::TooManyLearners`]. For a promotion,
+    /// [`Error::MemberNotLearner`]. For the removal of the last voter,
+    /// [`Error::MemberNotEnoughStarted`].
     pub fn change(&mut self, change: &MemberChange) -> Result<(), Error> {
         if self.removed.contains(&change.member_id()) {
             return Err(Error::MemberNotFound);
@@ -318,9 +330,11 @@ impl ClusterState {
     /// As [`Self::change`].
     pub fn apply_change(&mut self, index: LogIndex, change: &MemberChange) -> Result<(), Error> {
         if index == LogIndex::new(1) {
-            // etcd's log begins with the additions of the initial members. A member that joins has
-            // so far known only a list of its peers, which these entries replace.
+            // A log that etcd created begins with one entry for each initial member. A joining
+            // member that replays this log has so far taken the membership from its peers. Discard
+            // that membership, so that the entries can rebuild it.
             self.members.clear();
+            // The v2 index counts one member: the member that this entry adds.
             self.v2.0 = Arc::new(V2Store::new(1, 0, false));
             return self.change(change);
         }
@@ -347,7 +361,7 @@ impl ClusterState {
         if !self.members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }
-        // Raft needs a voter.
+        // Refuse to remove the last voter, because raft needs at least one.
         if self.voters().all(|member| member.id == id) {
             return Err(Error::MemberNotEnoughStarted);
         }
@@ -368,7 +382,8 @@ impl ClusterState {
     /// the new voter.
     pub fn may_add_voter(&self) -> bool {
         let VoterCounts { voters, started } = self.voter_counts();
-        // A single member that was restored from a backup may add a second member.
+        // Exception: a cluster with one voter, as after a restore from a backup, may add a second
+        // voter. It could not grow otherwise.
         (voters == 1 && started == 1) || started >= quorum(voters + 1)
     }
 
@@ -399,7 +414,7 @@ struct VoterCounts {
     started: usize,
 }
 
-/// The majority of `voters` members.
+/// The smallest number of votes that is a majority of `voters`.
 pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -443,7 +458,7 @@ mod tests {
         MemberId::new(number)
     }
 
-    /// Members 1, 2, ... at `http://<id>`, all started.
+    /// A cluster of started voters with the ids 1 to `voters`. Each has the peer URL `http://<id>`.
     fn cluster(voters: u64) -> ClusterState {
         let member = |number: u64| MemberInfo {
             id: id(number),
@@ -518,7 +533,7 @@ mod tests {
         let mut state = cluster(1);
         assert!(state.may_add_voter() && !state.may_remove_voter(id(1)));
         state.change(&add(2, "http://2", false)).unwrap();
-        // 2 voters, 1 started: a third would need 2 of 3.
+        // Only 1 of the 2 voters has started. With a third voter, the quorum would be 2.
         assert!(
             !state.may_add_voter()
                 && state.may_remove_voter(id(2))

@@ -1,8 +1,10 @@
-//! Encodes and decodes whole local records with bincode. WAL headers and checkpoint parts do not
-//! use this module: they are read from the front of longer buffers, with their own size limits.
+//! Encodes and decodes castd's own records with bincode, where one record fills a whole buffer. WAL
+//! headers and the parts of a checkpoint do not use this module, because they are read from the
+//! front of longer buffers, and have their own size limits.
 //!
-//! A record is decoded only after its checksum was verified, always with a size limit (without a
-//! limit, bincode 2.0.1 aborts on a corrupt length), and never with trailing bytes.
+//! Callers verify a record's checksum before they decode it. Decoding always has a size limit,
+//! because without one bincode 2.0.1 aborts on a corrupt length. Bytes after the record are an
+//! error.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 
@@ -24,7 +26,7 @@ pub enum CodecError {
     /// A number is out of its field's range.
     #[error("a field is out of range")]
     OutOfRange,
-    /// Bytes follow the record.
+    /// This many unexpected bytes follow the record.
     #[error("{0} trailing bytes after the record")]
     TrailingBytes(usize),
     /// Another error of bincode.
@@ -60,6 +62,7 @@ pub fn read<T: bincode::Decode<()>>(bytes: &[u8]) -> Result<T, CodecError> {
     check_length(value, used, bytes)
 }
 
+/// Returns `value` if decoding it has used all of `bytes`.
 fn check_length<T>(value: T, used: usize, bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.len() - used {
         0 => Ok(value),

@@ -1,7 +1,8 @@
 //! Writes that bypass the page cache.
 //!
-//! The WAL and new block files must reach the disk at once. Through the page cache, the kernel
-//! would allocate, fill and free a page for each 4 KiB, and copy the data into that page.
+//! The WAL and new block files must reach the disk immediately, so caching their writes gains
+//! nothing. It only costs CPU time: for each 4 KiB, the kernel would allocate a page, copy the data
+//! into it, and free it again.
 
 use std::fs::File;
 use std::io;
@@ -17,9 +18,10 @@ const ALIGN_BYTES: usize = 4096;
 /// Maximum number of bytes that one system call writes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// After a large write has taken this long, the rest of the file goes through the page cache. On a
-/// slow disk, the number of disk requests matters more than CPU time. A direct write needs one
-/// request for about every 128 pages, because its pages are scattered in memory.
+/// If a large direct write takes longer than this, all later writes to the file go through the page
+/// cache. The reason is that on a slow disk, the number of disk requests matters more than CPU
+/// time, and direct writes need more requests: about one for every 128 pages, because the pages of
+/// the buffer are scattered in physical memory.
 const SLOW_WRITE: Duration = Duration::from_millis(20);
 /// Only writes above this size can count as slow.
 const LARGE_WRITE_BYTES: usize = 128 * ALIGN_BYTES;
@@ -38,6 +40,7 @@ impl AlignedBuffer {
     pub(crate) fn reset(&mut self, capacity: usize) {
         self.bytes.clear();
         self.bytes.reserve_exact(ALIGN_BYTES + capacity);
+        // The distance from the start of the allocation to the next aligned address.
         self.padding_bytes = self.bytes.as_ptr().addr().wrapping_neg() % ALIGN_BYTES;
         self.bytes.resize(self.padding_bytes, 0);
     }
@@ -61,7 +64,8 @@ impl Deref for AlignedBuffer {
 pub(crate) struct DirectWriter {
     /// Room for an aligned copy of the data.
     buffer: AlignedBuffer,
-    /// Whether direct writes are off for this file, because one was refused or slow.
+    /// Whether direct writes are disabled for this file, because the kernel refused a direct write
+    /// or because a direct write was slow.
     is_off: bool,
 }
 
@@ -80,7 +84,8 @@ impl DirectWriter {
         }
         let started = Instant::now();
         let written = self.write_in_parts(file, bytes, offset);
-        // Reads and other writes of the file need no alignment.
+        // Turn `O_DIRECT` off again, so that reads and other writes of this file need not be
+        // aligned.
         fcntl_setfl(file, OFlags::empty())?;
         // The kernel refuses the write if the disk's blocks are larger than `ALIGN_BYTES`.
         let is_refused =
@@ -102,6 +107,7 @@ impl DirectWriter {
         Ok(())
     }
 
+    /// Returns `bytes` if their address is aligned, and otherwise an aligned copy.
     fn aligned<'a>(&'a mut self, bytes: &'a [u8]) -> &'a [u8] {
         if bytes.as_ptr().addr().is_multiple_of(ALIGN_BYTES) {
             return bytes;

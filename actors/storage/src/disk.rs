@@ -1,9 +1,10 @@
-//! The file operations of the WAL and the checkpoints, as a trait: implemented here for the
-//! operating system, and in `sim` for a simulated disk that loses power.
+//! Traits for the file operations of the WAL and the checkpoints. This module implements them for
+//! real files. The module `sim` implements them for an in-memory disk that simulates power loss.
 //!
-//! Ordering rules that callers rely on and the simulated disk enforces: written data is durable
-//! after `sync_data` of its file; a created, renamed or removed name is durable after `sync_dir`.
-//! Before that, a power cut may keep or lose any part of these changes, sector by sector.
+//! Callers may rely only on these two rules, which the simulated disk enforces. Written data is
+//! durable after `sync_data` of its file. The creation, renaming or removal of a file is durable
+//! after `sync_dir` of its directory. Until then, a power loss may keep or lose any part of these
+//! changes, sector by sector.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,7 +15,7 @@ use crate::direct_io::DirectWriter;
 use crate::pinned;
 use crate::space::Space;
 
-/// Operations on file names.
+/// A file system: the operations that take a path.
 pub trait Disk: Send + Sync {
     /// Creates the directory and its parents.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
@@ -26,13 +27,13 @@ pub trait Disk: Send + Sync {
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.open(path)
     }
-    /// Renames a file within its directory, and replaces the file that has the new name.
+    /// Renames a file within its directory. If `to` exists, it is replaced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Lists the file names in a directory. Skips names that are not UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes all created, renamed and removed names in `dir` durable.
+    /// Makes all creations, renames and removals of files in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// The bytes that can still be written in `dir`; `None` if that is not known.
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
@@ -60,9 +61,9 @@ pub trait DiskFile: Send + Sync {
     fn reserve(&mut self, bytes: u64) -> io::Result<()>;
     /// Advises the system to drop the file's synced pages from the page cache.
     fn forget_cache(&self);
-    /// As [`Self::write_at`], and waits until the disk has the bytes. This does not make them
-    /// durable. Whole pages bypass the page cache, unless the file system refuses that or the disk
-    /// is slow.
+    /// Writes like [`Self::write_at`], and then waits until the bytes were sent to the disk. They
+    /// are still not durable before [`Self::sync_data`]. A write of whole pages bypasses the page
+    /// cache, unless the file system refuses direct I/O or the disk is slow.
     fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)
     }
@@ -70,13 +71,15 @@ pub trait DiskFile: Send + Sync {
     fn sync_data(&mut self) -> io::Result<()>;
 }
 
-/// The longest pause after a background write. A write that takes longer means that the disk has
-/// stalled.
+/// Upper limit of the pause in [`leave_disk_to_log`]. A write that took longer than this indicates
+/// a disk stall, which should not be followed by an equally long pause.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Pauses a background writer for as long as its write, which began at `started`, took. The WAL
-/// then gets half of the disk's time, and cannot write more than the background writer does. WAL
-/// commits that delay a background write also lengthen the pause.
+/// Pauses a background writer after a write, to leave the disk to the WAL. The pause lasts as long
+/// as the write took, measured from `started`.
+///
+/// The WAL thus gets half of the disk's time, so it cannot outpace the background writer. If WAL
+/// commits slow a background write down, the pause grows too.
 pub(crate) fn leave_disk_to_log(started: Instant) {
     std::thread::sleep(pause_after(started.elapsed()));
 }
@@ -87,7 +90,7 @@ fn pause_after(write_time: Duration) -> Duration {
 
 /// The operating system's files.
 pub struct RealDisk {
-    /// Skips all syncs. Only for data that may be lost.
+    /// Skips all syncs. Use this only if losing the data is acceptable.
     pub unsafe_no_fsync: bool,
 }
 
@@ -166,8 +169,9 @@ impl Disk for RealDisk {
     }
 }
 
-/// Ignores the errors of an optional system call that say nothing about the disk: the kernel or the
-/// file system lacks the call, a seccomp filter forbids the call, or the call was interrupted.
+/// Turns the error of an optional system call into `Ok` if the error does not indicate a disk
+/// problem. That is the case if the kernel or the file system lacks the call, a seccomp filter
+/// forbids it, or it was interrupted or would block.
 #[cfg(target_os = "linux")]
 fn ignore_unavailable(error: io::Error) -> io::Result<()> {
     use libc::{EACCES, EAGAIN, EINTR, EINVAL, ENOSYS, EOPNOTSUPP, EPERM};
@@ -189,7 +193,7 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn try_read(&self, offset: u64, length: usize) -> io::Result<Option<Vec<u8>>> {
         use std::os::fd::AsRawFd;
-        // The buffer is not zeroed, which would take almost as long as the read.
+        // Leave the buffer uninitialized, because zeroing it would take almost as long as the read.
         let mut bytes = Vec::<u8>::with_capacity(length);
         let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
         let file = self.file.as_raw_fd();
@@ -210,8 +214,8 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn read_ahead(&self, offset: u64, length: u64) {
         use rustix::fs::{Advice, fadvise};
-        // One call reads ahead no more than the disk's maximum request size, which may be as small
-        // as `STEP_BYTES`.
+        // The kernel limits each `fadvise` call to the disk's maximum request size, which may be as
+        // small as `STEP_BYTES`. So repeat the call for the rest of the range after each step.
         const STEP_BYTES: usize = 128 << 10;
         for skipped in (0..length).step_by(STEP_BYTES) {
             let rest = std::num::NonZeroU64::new(length - skipped);
@@ -258,7 +262,7 @@ impl DiskFile for RealFile {
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
         let offset = offset.cast_signed();
         let length = (bytes.len() as u64).cast_signed();
-        // SAFETY: a plain system call on a descriptor that `file` keeps open; no memory passes.
+        // SAFETY: `self.file` keeps the descriptor open, and the call takes no pointers.
         let result = unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, length, flags) };
         if result == 0 {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Converts data of format 1, which had its own encoding of log entries, and no users.
+//! Converts data from format 1, castd's first on-disk format. Format 1 had its own encoding of log
+//! entries instead of etcd's, and did not store users.
 //!
 //! | part | difference from format 2 |
 //! |---|---|
@@ -6,14 +7,14 @@
 //! | entry | a [`Request`], or a `ConfChange` with a [`Change`] |
 //! | checkpoint | its state is a [`Meta`] |
 //!
-//! Entries and state are converted while they are read. At its first start, a member continues the
-//! WAL in a new segment and writes a new checkpoint. Each of the two steps is one rename of a file,
-//! and each file names its own format, so the data opens after a crash at any point. Segments of
-//! format 1 are released like other segments, once a checkpoint covers them.
+//! Entries and state are converted while they are read. When a member first starts on such data, it
+//! starts a new WAL segment and writes a new checkpoint. Each of these two steps takes effect with
+//! one rename, and each file states its own format, so a crash at any point leaves readable data.
+//! WAL segments of format 1 are released like other segments, once a checkpoint covers them.
 //!
-//! A converted entry keeps its index and term, and depends on nothing but the old entry. So the
-//! logs of members that convert separately still match, and raft decides about entries that are not
-//! committed.
+//! A converted entry keeps its index and term, and depends only on the old entry. So the logs of
+//! the members still match, although each member converts its own log. Uncommitted entries are
+//! converted too, and raft later commits or replaces them as usual.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +36,9 @@ pub(crate) const VERSION: u32 = 1;
 /// The first byte of an encoded [`Meta`].
 pub(crate) const META_VERSION: u8 = 2;
 
-/// The proposer of all converted entries. It is not 0, which marks etcd's entries. Nor is it the id
-/// of a member: that member would mistake the entry for one of its pending proposals.
+/// The proposer id in all converted entries. It must not be 0, which marks entries that etcd has
+/// proposed. It must not be a member's id either, because that member would mistake the entry for
+/// one of its pending proposals.
 const PROPOSER: u64 = u64::MAX;
 
 /// Why an entry cannot be converted.
@@ -75,8 +77,9 @@ struct Request {
     op: Option<Op>,
 }
 
-/// Messages that have etcd's encoding stay encoded, so that no limit of the decoder applies to
-/// them.
+/// The operation of a [`Request`]. Most variants hold one of etcd's protobuf messages as raw bytes.
+/// These bytes are copied without decoding, so prost's limits, such as the nesting depth, do not
+/// apply.
 #[derive(prost::Oneof)]
 enum Op {
     #[prost(bytes = "bytes", tag = "10")]
@@ -123,9 +126,10 @@ struct PeerUrls {
     peer_urls: Vec<String>,
 }
 
-/// The context of a `ConfChange`, which describes the whole change.
+/// A membership change. Format 1 stored the whole change in the context of a `ConfChange`.
 #[derive(Message)]
 struct Change {
+    /// 0 adds a member, 1 promotes it, and 2 removes it.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -143,7 +147,7 @@ pub fn is_format1_meta(bytes: &[u8]) -> bool {
     bytes.first() == Some(&META_VERSION)
 }
 
-/// Converts the state of a checkpoint, without its first byte.
+/// Decodes the state of a format 1 checkpoint. `bytes` starts after the version byte.
 pub(crate) fn convert_meta(bytes: &[u8]) -> Result<StoreMeta, CodecError> {
     let meta: Meta = codec::read(bytes)?;
     let Meta { cluster_id, member_id, revision, compact_revision, leases, origin, .. } = meta;
@@ -152,9 +156,10 @@ pub(crate) fn convert_meta(bytes: &[u8]) -> Result<StoreMeta, CodecError> {
     Ok(StoreMeta { cluster_id, member_id, revision, compact_revision, leases, cluster, origin })
 }
 
-/// Converts the type and the data of an entry.
+/// Converts an entry of format 1 in place. Only its type and its data change.
 pub(crate) fn convert_entry(entry: &mut Entry) -> Result<(), ConversionError> {
     let (entry_type, data) = match EntryType::try_from(entry.entry_type) {
+        // An empty entry, such as the first entry of a new leader, stays empty.
         _ if entry.data.is_empty() => NO_EFFECT,
         Ok(EntryType::EntryNormal) => convert_request(entry)?,
         Ok(EntryType::EntryConfChange) => encode_change(&decode_change(&entry.data)?),
@@ -168,6 +173,7 @@ pub(crate) fn convert_entry(entry: &mut Entry) -> Result<(), ConversionError> {
 /// The type and the data of a converted entry.
 type Content = (EntryType, Vec<u8>);
 
+/// An empty entry, which changes nothing when it is applied.
 const NO_EFFECT: Content = (EntryType::EntryNormal, Vec::new());
 
 fn convert_request(entry: &Entry) -> Result<Content, ConversionError> {
@@ -175,7 +181,7 @@ fn convert_request(entry: &Entry) -> Result<Content, ConversionError> {
     if only_in_term != 0 && only_in_term != entry.term {
         return Ok(NO_EFFECT);
     }
-    // The operation's field number in `InternalRaftRequest`.
+    // `field` is the protobuf field number of the operation in `InternalRaftRequest`.
     let (field, message) = match op.ok_or(ConversionError::UnknownOperation)? {
         Op::Range(message) => (3, message),
         Op::Put(message) => (4, message),
@@ -198,6 +204,7 @@ fn convert_request(entry: &Entry) -> Result<Content, ConversionError> {
     };
     let header = Some(RequestHeader { id, proposer: PROPOSER, ..RequestHeader::default() });
     let mut data = InternalRaftRequest { header, op: None }.encode_to_vec();
+    // Append the operation as an already encoded field.
     prost::encoding::bytes::encode(field, &message, &mut data);
     Ok((EntryType::EntryNormal, data))
 }
@@ -217,7 +224,8 @@ fn decode_change(data: &[u8]) -> Result<MemberChange, ConversionError> {
 
 fn encode_change(change: &MemberChange) -> Content {
     if change.member_id() == MemberId::NONE {
-        // No member has this id, so the change was refused. In format 2 such a change is invalid.
+        // No member has the id 0, so this change was refused and had no effect. Format 2 cannot
+        // express it: there, such a change is an invalid entry.
         return NO_EFFECT;
     }
     (EntryType::EntryConfChange, conf_change(0, change).encode_to_vec())
@@ -238,7 +246,7 @@ mod tests {
 
     #[test]
     fn request_of_a_leader_has_an_effect_only_in_its_term() {
-        // In term 3, lease 7 has 9 seconds left.
+        // A lease checkpoint that is valid only in term 3: lease 7 has 9 seconds left.
         let data = b"\x20\x03\x82\x01\x06\x0a\x04\x08\x07\x10\x09";
         let (header, op) = decode_request(convert(3, data).unwrap()).unwrap();
         let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 9 }];

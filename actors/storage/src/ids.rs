@@ -1,12 +1,13 @@
 //! Ids of members and clusters, and positions in the raft log.
 //!
-//! raft-rs, protobuf and the files have plain numbers. `new` and `get` convert at these borders.
-//! bincode encodes each type exactly as its number.
+//! raft-rs, protobuf and the file formats use plain `u64` values. Convert from and to these values
+//! with `new` and `get`. bincode encodes each type exactly like a `u64`.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 
-/// Defines a type around a number. `$format` is the trait of `std::fmt` with which it is displayed.
+/// Defines a newtype around a `u64`. `$format` names the `std::fmt` trait, such as `LowerHex`, that
+/// the type's `Display` uses.
 macro_rules! number_type {
     ($(#[$doc:meta])* $name:ident, $format:ident) => {
         $(#[$doc])*
@@ -15,12 +16,12 @@ macro_rules! number_type {
         pub struct $name(u64);
 
         impl $name {
-            /// Takes the number from raft-rs, protobuf or a file.
+            /// Wraps a plain number, as it comes from raft-rs, protobuf or a file.
             pub const fn new(number: u64) -> Self {
                 Self(number)
             }
 
-            /// The number, for raft-rs, protobuf or a file.
+            /// Returns the plain number, to pass it to raft-rs, protobuf or a file.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -71,25 +72,26 @@ impl LogIndex {
     /// A position after every entry.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The number of entries after `earlier` up to this index, or 0 if `earlier` is later.
+    /// The number of entries after `earlier`, up to and including this index. Returns 0 if
+    /// `earlier` is greater than this index.
     pub const fn entries_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The index that many entries earlier, or [`Self::ZERO`] if the log is shorter.
+    /// Subtracts `entries` from the index, and stops at [`Self::ZERO`].
     #[must_use]
     pub const fn saturating_sub(self, entries: u64) -> Self {
         Self(self.0.saturating_sub(entries))
     }
 
-    /// The index that many entries later, or [`Self::MAX`].
+    /// Adds `entries` to the index, and stops at [`Self::MAX`].
     #[must_use]
     pub const fn saturating_add(self, entries: u64) -> Self {
         Self(self.0.saturating_add(entries))
     }
 }
 
-/// The index that many entries later.
+/// Moves the index forward by a number of entries.
 impl Add<u64> for LogIndex {
     type Output = Self;
 
@@ -104,7 +106,7 @@ impl AddAssign<u64> for LogIndex {
     }
 }
 
-/// The index that many entries earlier.
+/// Moves the index back by a number of entries.
 impl Sub<u64> for LogIndex {
     type Output = Self;
 
@@ -124,7 +126,8 @@ impl Term {
     }
 }
 
-/// Identifies an entry of the raft log. Two logs that have the same id are equal up to that entry.
+/// Identifies an entry of the raft log. If two logs have an entry with the same id, the logs are
+/// equal up to that entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
     /// The entry's position.

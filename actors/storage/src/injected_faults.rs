@@ -1,23 +1,23 @@
 //! Faults that tests inject to check that the simulator finds them.
 //!
-//! Without the feature `fault-injection`, [`is_injected`] is constantly false and the compiler
-//! removes the faults. With it, each thread can have one fault at a time.
+//! Without the feature `fault-injection`, [`is_injected`] always returns false, and the compiler
+//! removes the faulty code. With the feature, each thread can have one injected fault at a time.
 
 /// A plausible programming mistake. Each kind has occurred in comparable databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InjectedFault {
-    /// The WAL acknowledges a group before its fsync, and syncs the group together with the next
-    /// group.
+    /// The WAL acknowledges a group of writes before its fsync. The group is synced only later,
+    /// together with the next group.
     AcknowledgedBeforeSync,
     /// A follower acknowledges entries and grants votes before they are in the WAL.
     AnsweredBeforeWritten,
-    /// A hard state without entries, such as a vote, is not written.
+    /// A change of the hard state, such as a vote, is not written unless it comes with log entries.
     HardStateNotWritten,
-    /// All read indexes of a process use the same context.
+    /// All ReadIndex requests of a process use the same request context.
     ReadContextReused,
     /// A leader answers its own reads without confirming its leadership.
     ReadUnconfirmed,
-    /// A read does not wait until its index is applied.
+    /// A linearizable read does not wait until the member has applied its read index.
     ReadNotAwaited,
     /// When several batches are applied together, the first two operations are swapped.
     AppliedOutOfOrder,
@@ -25,7 +25,8 @@ pub enum InjectedFault {
     CheckpointAhead,
     /// An installed snapshot leaves the applied index unchanged.
     SnapshotWithoutIndex,
-    /// An installed snapshot writes no marker to the log that says where the log continues.
+    /// After a snapshot is installed, the WAL gets no marker that says at which index the log
+    /// continues.
     SnapshotWithoutMarker,
     /// A compaction drops a key's live version if that version was written at the compact revision.
     CompactionDropsLive,
@@ -35,7 +36,7 @@ pub enum InjectedFault {
     TombstoneFreedEarly,
     /// A compaction at the revision of a tombstone drops the tombstone, too.
     TombstoneCompacted,
-    /// A watcher that has caught up with the history misses a revision.
+    /// A watcher skips a revision at the moment when it catches up with the newest revision.
     WatchSkipsAtSync,
     /// A watcher that is behind the compact revision continues after that revision instead of being
     /// canceled.
@@ -44,7 +45,8 @@ pub enum InjectedFault {
     ProgressAheadOfEvents,
     /// Followers expire leases by their own clocks.
     LeaseEndedByFollower,
-    /// A new leader keeps the expiry times that it counted as a follower.
+    /// A new leader does not renew the leases, and keeps the expiry times that it computed as a
+    /// follower.
     LeaseNotRenewedByLeader,
     /// A keep-alive is answered without confirming this member's leadership.
     LeaseRenewedUnconfirmed,
@@ -56,8 +58,8 @@ pub enum InjectedFault {
     RemovedMemberInQuorum,
     /// The permissions of users stay the same when a role changes.
     PermissionsKept,
-    /// A forwarded write is reported as failed after each election, although the former leader
-    /// passes the write on.
+    /// After each election, a forwarded write is reported as failed, although the former leader
+    /// passes the write on, so that it can still be committed.
     FailedWritePassedOn,
 }
 
@@ -103,7 +105,8 @@ mod switch {
         static INJECTED: Cell<Option<InjectedFault>> = const { Cell::new(None) };
     }
 
-    /// Injects this fault, and no other, into the members that run on this thread.
+    /// Sets the fault of the members that run on this thread, replacing any earlier fault. `None`
+    /// removes the fault.
     pub fn inject_fault(fault: Option<InjectedFault>) {
         INJECTED.set(fault);
     }
@@ -117,7 +120,7 @@ mod switch {
 #[cfg(feature = "fault-injection")]
 pub use switch::{inject_fault, is_injected};
 
-/// Whether members have this fault: never in this build.
+/// Always false, because this build lacks the feature `fault-injection`.
 #[cfg(not(feature = "fault-injection"))]
 pub const fn is_injected(_: InjectedFault) -> bool {
     false

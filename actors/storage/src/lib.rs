@@ -12,14 +12,14 @@
 //! | [`block_file`] | the files that hold records, and the cache of their values |
 //! | [`checkpoint`] | checkpoints of the state on disk |
 //! | [`snapshot`] | the format in which members send their state to each other |
-//! | [`etcd`] | the files of etcd: backups, and data directories to and from which members migrate |
+//! | [`etcd`] | etcd's file formats, for backups and for migrating a member from or to etcd |
 //! | `format1` | the conversion of data in castd's first format |
 //! | [`disk`] | the file operations of the WAL and the checkpoints |
 //! | [`pinned`] | refuses file operations in a directory that was replaced after it was opened |
-//! | `sim` | a simulated disk that loses power (feature `sim`) |
+//! | `sim` | an in-memory disk that simulates power loss (feature `sim`) |
 //!
-//! Everything runs on the caller's thread: no mailboxes, channels or async functions. The crate
-//! `castd-actors` decides on which thread, and connects the parts.
+//! Everything runs on the caller's thread: this crate has no mailboxes, channels or async
+//! functions. The crate `castd-actors` chooses the thread for each part, and connects the parts.
 
 pub mod auth;
 pub mod block_file;

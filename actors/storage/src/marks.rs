@@ -1,16 +1,17 @@
-//! The parts of [`ClusterState`] for which format 3 has no field.
+//! Encodes the parts of [`ClusterState`] that have no field in version 3 of the `StoreMeta`
+//! encoding.
 //!
-//! Each is encoded as a *mark*: a removed member whose id is [`FIRST`] plus a number. A member that
-//! runs castd 0.1 must be able to install the snapshots of newer members, and the format has no
-//! other place for data that castd 0.1 ignores.
+//! These parts are stored as *marks*. A mark is a fake id in the set of removed members: [`FIRST`]
+//! plus a number from the table below. The reason is that castd 0.1 must be able to install the
+//! snapshots of newer members, and the encoding has no other place for data that castd 0.1 ignores.
 //!
 //! | number | meaning |
 //! |---|---|
-//! | 4 to 7 | a downgrade to this minor version |
+//! | 4 to 7 | a downgrade to etcd 3.4 to 3.7 is in progress |
 //! | 64 | [`PeerRules::checks_outer_ranges`] |
 //! | 65 | [`PeerRules::is_beside_3_5`] |
-//! | 96 + n | the alarms of type n are lifted |
-//! | 128 + n | the nth member is an unlisted learner. It is encoded as a learner |
+//! | 96 + n | alarm type n is in [`ClusterState::lifted_alarms`] |
+//! | 128 + n | the member at position n, in order of ids, is in [`ClusterState::unlisted_learners`]. It is encoded with `is_learner` set |
 
 use std::collections::BTreeSet;
 
@@ -18,11 +19,13 @@ use crate::cluster::ClusterState;
 use crate::mixed::PeerRules;
 use crate::{EtcdVersion, MemberId};
 
+/// The member id that stands for the mark with number 0.
 const FIRST: u64 = u64::from_be_bytes(*b"down\0\0\0\0");
 const CHECKS_OUTER_RANGES: u64 = 64;
 const BESIDE_3_5: u64 = 65;
 const LIFTED_ALARMS: u64 = 96;
 const UNLISTED_LEARNERS: u64 = 128;
+/// The numbers of all marks are below this.
 const END: u64 = 256;
 
 /// A copy of the state with its marks added; `None` if the state needs no marks.
@@ -60,10 +63,11 @@ pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
     Some(marked)
 }
 
-/// Replaces the marks by the state that they stand for.
+/// Removes the marks from `cluster.removed`, and sets the fields that the marks stand for.
 pub(crate) fn decode(cluster: &mut ClusterState) {
     let marks = cluster.removed.extract_if(mark(0)..mark(END), |_| true);
     let numbers: BTreeSet<u64> = marks.map(|id| id.get() - FIRST).collect();
+    // The mark of a downgrade has the lowest number. No other mark is a valid minor version.
     cluster.downgrade.0 = numbers.first().and_then(|first| EtcdVersion::from_minor(*first as u32));
     cluster.peer_rules.0 = PeerRules {
         checks_outer_ranges: numbers.contains(&CHECKS_OUTER_RANGES),
@@ -79,11 +83,12 @@ pub(crate) fn decode(cluster: &mut ClusterState) {
     }
 }
 
-/// The id of the removed member that stands for this number.
+/// The fake member id of the mark with this number.
 fn mark(number: u64) -> MemberId {
     MemberId::new(FIRST + number)
 }
 
+/// The alarm type that the mark with this number stands for.
 fn alarm_type(number: u64) -> i32 {
     (number - LIFTED_ALARMS) as i32
 }

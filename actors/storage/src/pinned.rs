@@ -1,8 +1,10 @@
 //! Refuses file operations in a directory that was replaced after the process opened it.
 //!
-//! Files are named by their paths, which a mount or a rename can redirect to the files of another
-//! member. So each operation on a name calls [`check`] first. Open files stay in their directory,
-//! and need no check.
+//! A mount or a rename can make the path of the data directory lead to the files of another member.
+//! To detect that, the process *pins* the directory: it keeps the directory open, and compares it
+//! with the directory that the path leads to now. Each operation that takes a path calls [`check`]
+//! first. Operations on open files need no check, because a mount or a rename does not redirect
+//! them.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +17,7 @@ use parking_lot::Mutex;
 /// The pinned directories. The list is global, because a mount affects the whole process.
 static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
 
-/// The path of a pinned directory leads to another directory.
+/// The error that the path of a pinned directory now leads to another directory.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0} is no longer the directory that this member has opened: a volume was mounted over it, or it was replaced"
@@ -29,6 +31,8 @@ struct OpenDir {
 }
 
 impl OpenDir {
+    /// Whether the path now leads to a directory other than the one that was opened.
+    ///
     /// # Errors
     /// When the path no longer exists.
     fn is_replaced(&self) -> io::Result<bool> {
@@ -40,7 +44,9 @@ impl OpenDir {
 
 /// A directory that stays pinned until this value is dropped.
 #[derive(Debug)]
-pub struct PinnedDir(Arc<OpenDir>);
+pub struct PinnedDir {
+    dir: Arc<OpenDir>,
+}
 
 impl PinnedDir {
     /// Pins the directory to which `path` leads now.
@@ -50,17 +56,17 @@ impl PinnedDir {
     pub fn open(path: &Path) -> io::Result<Self> {
         let dir = Arc::new(OpenDir { path: path.to_owned(), file: File::open(path)? });
         PINNED.lock().push(Arc::clone(&dir));
-        Ok(Self(dir))
+        Ok(Self { dir })
     }
 }
 
 impl Drop for PinnedDir {
     fn drop(&mut self) {
-        PINNED.lock().retain(|dir| !Arc::ptr_eq(dir, &self.0));
+        PINNED.lock().retain(|dir| !Arc::ptr_eq(dir, &self.dir));
     }
 }
 
-/// Checks the pinned directories that contain `path`.
+/// Checks that no pinned directory that contains `path` was replaced.
 ///
 /// # Errors
 /// When one of these directories no longer exists, or was replaced.
@@ -79,7 +85,8 @@ pub fn find_replaced() -> Option<DirReplaced> {
     Some(DirReplaced(dir.path.clone()))
 }
 
-/// Copies the list, so that the lock is not held during a system call on a stalled disk.
+/// Returns a copy of the list of pinned directories. With a copy, callers do not hold the lock
+/// during system calls, which may hang on a stalled disk.
 fn pinned_dirs() -> Vec<Arc<OpenDir>> {
     PINNED.lock().clone()
 }

@@ -25,7 +25,8 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// The lowest value. The first volume of a checkpoint begins here.
+    /// The lowest possible revision. A checkpoint uses it as the start of the revision range that
+    /// its first volume covers.
     pub const MIN: Self = Self { main: i64::MIN, sub: 0 };
     /// Before every change.
     pub const ZERO: Self = Self { main: 0, sub: 0 };

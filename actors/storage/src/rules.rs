@@ -1,21 +1,24 @@
 //! Requests that castd 0.1 applies differently from etcd.
 //!
-//! An entry keeps its meaning forever, and during an upgrade both old and new versions of castd
-//! apply it. So an entry of castd follows the rules of 0.1, an entry of etcd follows etcd's rules,
-//! and castd proposes only entries that have the same effect under both sets of rules.
+//! A raft log entry must have the same effect on every member and on every replay, and during an
+//! upgrade both old and new versions of castd apply it. Therefore:
+//! - An entry that castd has proposed is applied by the rules of castd 0.1.
+//! - An entry that etcd has proposed is applied by etcd's rules.
+//! - castd proposes only entries that have the same effect under both sets of rules.
 //!
 //! | request | etcd | castd 0.1 | proposed instead |
 //! |---|---|---|---|
-//! | negative revision in a transaction | refused below the compact revision | reads the newest revision | 0, or a revision that both refuse |
+//! | negative revision in a transaction | refused below the compact revision | reads the newest revision | revision 0, or a revision that both etcd and castd 0.1 refuse |
 //! | grant of a permission that is not the first with its key | adds a second permission | replaces the permission | a revocation, then the grant |
-//! | range in a transaction that ends before its key | permitted for some sets of permissions | permitted if its key is | the empty range at that key |
+//! | range in a transaction whose `range_end` sorts before its `key` | permitted for some sets of permissions | permitted if access to `key` is permitted | the empty range at that key |
 //! | transaction nested deeper than 100 protobuf messages | applied | stops the member | nothing: the request is refused |
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest};
 
-/// Stands for a negative revision that etcd refuses. For castd 0.1 it is a future revision.
+/// Replaces, in a proposal, a negative revision that etcd would refuse. castd 0.1 refuses this
+/// value too, as a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
 
 /// Maximum nesting depth of protobuf messages in an entry that castd 0.1 can decode.
@@ -31,15 +34,17 @@ pub enum Rules {
 }
 
 impl Rules {
-    /// The rules of the entry with this header.
+    /// The rules for the entry with this header. Only castd sets the header's `proposer`.
     pub fn of(header: &RequestHeader) -> Self {
         if header.proposer == 0 { Self::Etcd } else { Self::Castd }
     }
 
-    /// Translates a committed transaction for the store, which applies etcd's rules.
+    /// Adapts a committed transaction to the store, which always applies etcd's rules. In an entry
+    /// that castd has proposed, a negative revision means the newest revision, so it becomes 0.
     pub fn translate_txn(self, txn: &mut TxnRequest) {
         if self == Self::Castd {
             replace_revisions(txn, &|revision| match revision {
+                // Restore a negative revision, so that the client gets etcd's error.
                 REFUSED_REVISION => i64::MIN,
                 _ => revision.max(0),
             });
@@ -47,10 +52,12 @@ impl Rules {
     }
 }
 
-/// Prepares the transaction of a client for a proposal.
+/// Rewrites a client's transaction before it is proposed, so that it has the same effect under the
+/// rules of etcd and of castd 0.1.
 pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
     replace_revisions(txn, &|revision| {
-        if revision < compact_revision.min(0) {
+        let is_refused_negative_revision = revision < compact_revision.min(0);
+        if is_refused_negative_revision {
             REFUSED_REVISION
         } else {
             revision.clamp(0, REFUSED_REVISION - 1)
@@ -59,9 +66,12 @@ pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
     replace_inverted_ranges(txn);
 }
 
+/// Replaces each range whose `range_end` sorts before its `key` by the empty range at that key.
 fn replace_inverted_ranges(txn: &mut TxnRequest) {
     let replace = |key: &Bytes, end: &mut Bytes| {
-        if !matches!(end[..], [] | [0]) && *end < *key {
+        // An empty end selects a single key, and `\0` selects all keys from `key` on.
+        let is_special_end = matches!(end[..], [] | [0]);
+        if !is_special_end && *end < *key {
             end.clone_from(key);
         }
     };
@@ -88,13 +98,15 @@ pub fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(is_put)
 }
 
-/// Whether a branch has a put that satisfies `matches` and whose key an earlier open-ended deletion
-/// (`range_end` is `\0`) covers. The check for duplicate keys does not cover such deletions.
+/// Whether `ops` deletes a key with an open-ended deletion (`range_end` is `\0`), and later puts
+/// the same key. Only puts that satisfy `matches` count. etcd's check for duplicate keys misses
+/// this case.
 pub fn puts_deleted_key(ops: &[RequestOp], matches: fn(&PutRequest) -> bool) -> bool {
     find_deleted_put(ops, matches, &mut None)
 }
 
-/// `deleted_from` is the lowest start key of the open-ended deletions seen so far.
+/// The recursive part of [`puts_deleted_key`]. `deleted_from` is the lowest start key of the
+/// open-ended deletions seen so far.
 fn find_deleted_put<'a>(
     ops: &'a [RequestOp],
     matches: fn(&PutRequest) -> bool,
@@ -111,6 +123,8 @@ fn find_deleted_put<'a>(
                 return true;
             }
             Some(Request::RequestTxn(nested)) => {
+                // Only one branch runs, so neither branch sees the deletions of the other. Later
+                // operations may follow either branch.
                 let mut in_failure = *deleted_from;
                 if find_deleted_put(&nested.success, matches, deleted_from)
                     || find_deleted_put(&nested.failure, matches, &mut in_failure)
@@ -137,15 +151,19 @@ pub fn is_shallow(txn: &TxnRequest) -> bool {
     message_levels(txn) <= MESSAGE_LEVELS_MAX
 }
 
+/// The nesting depth of protobuf messages in `txn`, including `txn` itself.
 fn message_levels(txn: &TxnRequest) -> usize {
+    // The `RequestOp` is one level, and the request inside it is at least one more.
     let levels = |op: &RequestOp| match &op.request {
         Some(Request::RequestTxn(nested)) => 1 + message_levels(nested),
         _ => 2,
     };
     let deepest = txn.success.iter().chain(&txn.failure).map(levels).max();
+    // Without operations, only a comparison can add a level.
     1 + deepest.unwrap_or(usize::from(!txn.compare.is_empty()))
 }
 
+/// Applies `replace` to the revision of each range request, including those in nested transactions.
 fn replace_revisions(txn: &mut TxnRequest, replace: &impl Fn(i64) -> i64) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {

@@ -1,4 +1,4 @@
-//! The free space of a file system, as far as this process may use it.
+//! Measures how much free space of a file system this process may use.
 
 use std::io;
 use std::path::Path;
@@ -15,12 +15,13 @@ pub struct Space {
 }
 
 impl Space {
-    /// The space in `dir`; `None` if its file system reports no size.
+    /// The space of the file system that contains `dir`; `None` if the file system reports no size.
     ///
     /// # Errors
     /// When the directory cannot be examined.
     pub fn of(dir: &Path) -> io::Result<Option<Self>> {
         let stats = rustix::fs::statvfs(dir)?;
+        // `f_bfree` includes the blocks that are reserved for root, and `f_bavail` does not.
         let free = if may_use_reserve(dir) { stats.f_bfree } else { stats.f_bavail };
         let free_bytes = free.saturating_mul(stats.f_frsize);
         let size_bytes = stats.f_blocks.saturating_mul(stats.f_frsize);
@@ -30,17 +31,18 @@ impl Space {
     }
 }
 
-/// Whether this process may write to reserved blocks. ext2 to ext4 reserve blocks for root, but not
-/// for the root of a user namespace. On other file systems, no user can write to the blocks that
-/// are free but not available.
+/// Whether this process may write to the file system's reserved blocks. That is true only for the
+/// real root user on ext2, ext3 or ext4. The root user of a user namespace may not use them. On
+/// other file systems, no user may.
 #[cfg(target_os = "linux")]
 fn may_use_reserve(dir: &Path) -> bool {
     use std::sync::LazyLock;
     const EXT_MAGIC: rustix::fs::FsWord = 0xef53;
     static IS_ROOT: LazyLock<bool> = LazyLock::new(|| {
-        let is_mapped = |map: String| !map.split_whitespace().eq(["0", "0", "4294967295"]);
+        // Outside of a user namespace, `uid_map` maps all user ids to themselves.
+        let is_user_namespace = |map: String| !map.split_whitespace().eq(["0", "0", "4294967295"]);
         rustix::process::geteuid().is_root()
-            && !std::fs::read_to_string("/proc/self/uid_map").is_ok_and(is_mapped)
+            && !std::fs::read_to_string("/proc/self/uid_map").is_ok_and(is_user_namespace)
     });
     *IS_ROOT && rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == EXT_MAGIC)
 }

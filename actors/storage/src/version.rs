@@ -10,14 +10,15 @@ pub struct EtcdVersion(u32);
 impl EtcdVersion {
     /// The oldest supported version.
     pub const V3_4: Self = Self(4);
-    /// The first version whose log has membership attributes and cluster versions as v3 requests.
+    /// The first version that writes member attributes and the cluster version to the raft log as
+    /// v3 requests, instead of v2 requests.
     pub const V3_5: Self = Self(5);
-    /// The first version with a storage version.
+    /// The first version that records a storage version (the version of its data's schema).
     pub const V3_6: Self = Self(6);
     /// The newest supported version.
     pub const V3_7: Self = Self(7);
 
-    /// The supported version with this minor number.
+    /// Returns version 3.`minor`, or `None` if castd does not support that version.
     pub fn from_minor(minor: u32) -> Option<Self> {
         let version = Self(minor);
         (Self::V3_4..=Self::V3_7).contains(&version).then_some(version)
@@ -28,8 +29,8 @@ impl EtcdVersion {
         self.0
     }
 
-    /// The minimum of this version and a cluster version such as `3.7.0`. Returns this version if
-    /// the cluster version is not supported.
+    /// Returns the lower of `self` and `cluster_version`, which is a text such as `3.7.0`. Returns
+    /// `self` if `cluster_version` is not a supported version.
     pub fn limit(self, cluster_version: &str) -> Self {
         cluster_version.parse().map_or(self, |version: Self| version.min(self))
     }

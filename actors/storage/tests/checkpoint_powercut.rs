@@ -1,5 +1,5 @@
-//! The checkpoint store on a disk that loses power or gets full. Every checkpoint that was reported
-//! as durable must be complete after a power failure.
+//! Tests the checkpoint store with power failures and with a full disk. Every checkpoint that was
+//! reported as durable must be complete after a power failure.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -32,6 +32,7 @@ const PUTS_PER_INDEX: u64 = 100;
 const KEYS: u64 = 1000;
 const VALUE_BYTES: usize = 700;
 
+/// A pseudo-random value (xorshift) that depends only on `number`.
 fn value(number: u64) -> Bytes {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(VALUE_BYTES);
@@ -44,8 +45,9 @@ fn value(number: u64) -> Bytes {
     bytes.into()
 }
 
-/// Applies the entry at an index. The entry depends only on the index, so that parent and child
-/// process agree on the state. Each entry overwrites some keys, and most history is compacted.
+/// Applies a generated log entry for `index`. The entry depends only on the index, so that the
+/// parent and the child process compute the same state. Each entry overwrites some keys, and every
+/// fourth entry compacts most of the history.
 fn apply(store: &mut Store, index: u64) {
     for number in index * PUTS_PER_INDEX..(index + 1) * PUTS_PER_INDEX {
         let key = format!("key/{}", number % KEYS).into();
@@ -56,7 +58,7 @@ fn apply(store: &mut Store, index: u64) {
     store.finish_batch();
     if index.is_multiple_of(4) {
         let revision = store.revision() - 300;
-        // Fails at first, when there are fewer revisions.
+        // The result is ignored: the compaction fails as long as the store has too few revisions.
         let _ = store.compact(&CompactionRequest { revision, physical: false });
     }
 }
@@ -126,7 +128,8 @@ fn check(dir: &Path) -> u64 {
     index
 }
 
-/// Not a test: the child process that is running when the power fails.
+/// Not a real test. `checkpoints_survive_power_failures` runs this function in a child process,
+/// which writes checkpoints until the power is cut.
 #[test]
 #[ignore = "started by checkpoints_survive_power_failures"]
 fn write_checkpoints_until_power_fails() {
@@ -162,8 +165,8 @@ fn start_child(dir: &Path) -> Child {
         .expect("this program can start itself")
 }
 
-/// Waits for the given number of checkpoints and then for `delay`, and cuts the power. Returns the
-/// highest index that was reported as durable.
+/// Starts the child process, waits until it has written `checkpoints` checkpoints, waits for
+/// `delay`, and cuts the power. Returns the highest index that the child reported as durable.
 fn cut_power_while_writing(disk: &Disk, dir: &Path, checkpoints: usize, delay: Duration) -> u64 {
     let mut child = start_child(dir);
     let output = BufReader::new(child.stdout.take().expect("it is piped"));
@@ -173,7 +176,7 @@ fn cut_power_while_writing(disk: &Disk, dir: &Path, checkpoints: usize, delay: D
     let before: Vec<u64> = reports.by_ref().take(checkpoints).collect();
     assert_eq!(before.len(), checkpoints, "the child stopped early");
     let reader = std::thread::spawn(move || reports.max());
-    // Not a wait for a condition: the power must fail at a random time.
+    // This sleep only makes the power fail at a random time. It does not wait for any event.
     std::thread::sleep(delay);
     disk.cut_power().expect("the kernel cuts the power");
     child.kill().expect("the child is ours");

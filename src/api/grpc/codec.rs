@@ -1,4 +1,5 @@
-//! The codec of all calls: prost, with metrics of messages and bytes.
+//! The tonic codec for gRPC calls. It encodes and decodes with prost, and counts messages and bytes
+//! for the metrics.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -14,10 +15,11 @@ use crate::diagnostics::CallRecord;
 /// and most messages are short.
 const BUFFER_BYTES: usize = 1024;
 
-/// Ready messages of a stream are sent together up to about this size.
+/// tonic combines a stream's waiting messages into one chunk of the body, until the chunk reaches
+/// this size.
 const YIELD_BYTES: usize = 32 * 1024;
 
-/// Decodes `D` and encodes `E` for one call.
+/// The codec of one call. Decodes requests of type `D`, and encodes responses of type `E`.
 pub(super) struct CountingCodec<E, D> {
     record: Arc<CallRecord>,
     messages: PhantomData<fn(D) -> E>,
@@ -48,7 +50,7 @@ where
     }
 }
 
-/// One direction of a [`CountingCodec`].
+/// The encoder or the decoder of a [`CountingCodec`], for messages of type `M`.
 pub(super) struct Counting<M> {
     record: Arc<CallRecord>,
     /// Initial size of the buffer.
@@ -61,7 +63,8 @@ impl<M> Counting<M> {
         Self { record: Arc::clone(record), buffer_bytes: BUFFER_BYTES, message: PhantomData }
     }
 
-    /// For a stream that is idle most of the time. Allocates no buffer before the first message.
+    /// Like `new`, but allocates no buffer before the first message. This saves memory for streams
+    /// that are idle most of the time.
     pub(super) fn without_buffer(record: &Arc<CallRecord>) -> Self {
         Self { buffer_bytes: 0, ..Self::new(record) }
     }
@@ -72,7 +75,8 @@ impl<M: Message + 'static> Encoder for Counting<M> {
     type Error = Status;
 
     fn encode(&mut self, message: M, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        // prost writes numbers byte by byte, and each write to tonic's buffer is a function call.
+        // Encoding into a `Vec` and copying it is faster than encoding into tonic's buffer. prost
+        // writes numbers byte by byte, and each write to tonic's buffer costs a function call.
         let bytes = message.encode_to_vec();
         buffer.put_slice(&bytes);
         self.record.sent(bytes.len());

@@ -1,5 +1,6 @@
-//! Ends a call at its `grpc-timeout`. Not all clients cancel the call themselves, and a lock must
-//! not go to a client that has stopped waiting.
+//! Ends a call when its `grpc-timeout` expires. The server must do this, because not all clients
+//! cancel the call themselves. A `Lock` call, for example, must not acquire the lock after its
+//! client has stopped waiting.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -12,7 +13,8 @@ use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Drops `call`, or later the body of its response, when `timeout` has passed.
+/// Runs `call`, and ends it with `DeadlineExceeded` once `timeout` has passed. The deadline also
+/// applies while the response's body is streamed.
 pub(crate) async fn with_deadline(
     timeout: Option<Duration>,
     call: impl Future<Output = Response<Body>>,
@@ -30,6 +32,7 @@ pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
+/// A response body that ends with the status `DeadlineExceeded` when its deadline passes.
 struct DeadlineBody {
     body: Body,
     deadline: Pin<Box<Sleep>>,
@@ -46,6 +49,7 @@ impl http_body::Body for DeadlineBody {
         if self.deadline.as_mut().poll(context).is_pending() || self.is_end_stream() {
             return Pin::new(&mut self.body).poll_frame(context);
         }
+        // The deadline has passed: drop the rest of the body, and send the status as trailers.
         self.body = Body::empty();
         let mut trailers = HeaderMap::new();
         deadline_exceeded().add_header(&mut trailers)?;

@@ -1,4 +1,5 @@
-//! Streams whose responses are already encoded and framed. They are sent without a codec.
+//! Serves streams whose responses are already encoded as gRPC messages, each with its length
+//! prefix. These responses are sent without tonic's codec.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -30,23 +31,25 @@ thread_local! {
     static IS_FANNING_OUT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether watch responses were sent on this thread since the last [`end_fan_out`]. More responses
-/// are likely to follow, because many clients watch the same keys.
+/// Whether this thread has sent a watch response since the last [`end_fan_out`]. If so, more
+/// responses are likely to follow, because many clients watch the same keys. Connections then delay
+/// their flush, to send those responses together.
 pub(crate) fn is_fanning_out() -> bool {
     IS_FANNING_OUT.get()
 }
 
-/// Called when a watch response is sent.
+/// Notes that this thread is sending watch responses; see [`is_fanning_out`].
 pub(crate) fn begin_fan_out() {
     IS_FANNING_OUT.set(true);
 }
 
-/// Called when the thread has sent all responses that were ready.
+/// Notes that this thread has sent all responses that were ready; see [`is_fanning_out`].
 pub(crate) fn end_fan_out() {
     IS_FANNING_OUT.set(false);
 }
 
-/// Serves a call with a stream of requests and chunks of encoded responses.
+/// Serves a call whose handler, `function`, takes a stream of requests and returns chunks of
+/// already encoded responses.
 pub(super) async fn framed_stream<B, Req, S, F, Fut>(
     services: Arc<Services>,
     method: Method,
@@ -79,8 +82,8 @@ where
     }
 }
 
-/// Calls the handler. Drops the request's headers, which a stream would otherwise keep for as long
-/// as it is open.
+/// Admits and authorizes the call, and starts its handler. Takes `request` by value, so that its
+/// headers are freed instead of staying in memory for as long as the stream is open.
 async fn open<B, Req, S, F, Fut>(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -103,10 +106,11 @@ where
     function(call, requests.map_err(ServiceError::from).boxed()).await.map_err(Status::from)
 }
 
-/// A response body: the parts of each chunk, then trailers.
+/// A response body that sends each part of each [`Chunk`] as a data frame, and ends with the status
+/// in the trailers.
 pub(super) struct FramedBody<S> {
     responses: ResponseStream<S>,
-    /// The parts of the last chunk that are still to be sent.
+    /// The unsent parts of the current chunk.
     parts: vec::IntoIter<Bytes>,
     record: Arc<CallRecord>,
     /// Whether the trailers were sent.
@@ -132,6 +136,7 @@ impl<S> FramedBody<S> {
         }
     }
 
+    /// Marks the body as ended, and returns the trailers that carry `status`.
     fn end(&mut self, status: &Status) -> Result<Frame<Bytes>, Status> {
         self.has_ended = true;
         let mut trailers = HeaderMap::new();

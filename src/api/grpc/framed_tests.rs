@@ -16,7 +16,7 @@ use crate::services::Responses;
 /// Bytes that gRPC puts before each message: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// A body, its metrics, and a way to interrupt it.
+/// A `FramedBody` under test, with its metrics registry and a sender that interrupts the body.
 struct Fixture {
     body: FramedBody<Responses<Chunk>>,
     registry: Registry,
@@ -55,7 +55,8 @@ impl Fixture {
     }
 }
 
-/// The sum of a metric's counters, or only of the counters with this status code.
+/// Sums the counters of the metric `name`. If `code` is given, sums only the counters with that
+/// status code.
 fn sum(registry: &Registry, name: &str, code: Option<&str>) -> u64 {
     let families = registry.gather();
     let family = families.iter().find(|family| family.name() == name).expect("registered");

@@ -1,7 +1,8 @@
 //! Decompresses requests before tonic reads them. Responses are never compressed.
 //!
-//! tonic's own gzip would run on the network thread and outside the budget of [`Uploads`], where a
-//! request of 2 KiB could take 2 MiB and several milliseconds.
+//! tonic's own gzip support is not used. It would decompress on the network thread, and would
+//! bypass the memory budget of [`Uploads`]. A compressed request of 2 KiB can expand to 2 MiB, and
+//! take several milliseconds to decompress.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// The first byte of a compressed message. A client may leave some messages uncompressed.
 const COMPRESSED: u8 = 1;
 
-/// Limits the threads that decompress. That also limits the decompressed messages that the upload
-/// budget has not counted yet.
+/// Limits the number of threads that decompress at the same time. A message counts in the upload
+/// budget only after it is decompressed, so this also limits the memory used outside that budget.
 static THREADS: Semaphore = Semaphore::const_new(2);
 
 /// Whether the messages of a request may be compressed.
@@ -35,8 +36,9 @@ pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
     headers.get(&ENCODING).is_some_and(|encoding| encoding != "identity")
 }
 
-/// The same request without compression. A message may have `max_bytes` before and after
-/// decompression. The longest message is counted in `received`.
+/// Returns `request` with a body that decompresses each message. `max_bytes` limits a message's
+/// size both before and after decompression. The memory for the stream's longest message is charged
+/// to the `uploads` budget, and is held by `received`.
 ///
 /// # Errors
 /// `Unimplemented` for an encoding other than gzip.
@@ -68,7 +70,7 @@ pub(crate) fn decompress(
     }))
 }
 
-/// The messages of a request's body.
+/// Splits a request's body into messages, and decompresses them.
 struct Messages {
     body: Body,
     /// Bytes that were received, and not yet returned as a message.
@@ -76,7 +78,8 @@ struct Messages {
     max_bytes: usize,
     uploads: Uploads,
     received: Arc<Mutex<Received>>,
-    /// The size of the largest buffer so far. tonic keeps a buffer of this size for a stream.
+    /// Bytes charged to the upload budget so far: the size of the largest buffer or message. The
+    /// charge never shrinks, because tonic keeps a buffer of this size while the stream is open.
     counted_bytes: usize,
 }
 
@@ -84,11 +87,13 @@ impl Messages {
     /// The next message with its prefix, uncompressed.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(message) = self.receive().await? else { return Ok(None) };
-        if message[0] != COMPRESSED {
+        let compression_flag = message[0];
+        if compression_flag != COMPRESSED {
             return Ok(Some(message));
         }
         let max_bytes = self.max_bytes;
-        // The permit moves to the thread, which keeps running when the call is canceled.
+        // The blocking task owns the permit, because the task keeps running even if the call is
+        // canceled.
         let permit = THREADS.acquire().await.expect("the semaphore is never closed");
         let inflating = tokio::task::spawn_blocking(move || (inflate(&message, max_bytes), permit));
         let (message, _permit) =
@@ -101,8 +106,9 @@ impl Messages {
     /// The next message with its prefix, as the client has sent it.
     async fn receive(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(mut length) = self.buffer.get(1..PREFIX_BYTES) {
-                let length = length.get_u32() as usize;
+            // The prefix is a compression flag of one byte, followed by the message's length.
+            if let Some(mut length_field) = self.buffer.get(1..PREFIX_BYTES) {
+                let length = length_field.get_u32() as usize;
                 if length > self.max_bytes {
                     return Err(Status::resource_exhausted(too_large(length, self.max_bytes)));
                 }
@@ -123,6 +129,7 @@ impl Messages {
         }
     }
 
+    /// Raises this stream's charge to the upload budget to `bytes`, if the charge is lower.
     fn count(&mut self, bytes: usize) -> Result<(), ServiceError> {
         let more_bytes = bytes.saturating_sub(self.counted_bytes);
         self.counted_bytes += more_bytes;
@@ -133,6 +140,7 @@ impl Messages {
 /// Decompresses a message. Both `compressed` and the result begin with gRPC's message prefix.
 fn inflate(compressed: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     let mut message = vec![0; PREFIX_BYTES];
+    // Read one byte more than allowed, to detect a message that is too large.
     let length = MultiGzDecoder::new(&compressed[PREFIX_BYTES..])
         .take((max_bytes as u64).saturating_add(1))
         .read_to_end(&mut message)

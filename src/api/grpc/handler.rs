@@ -48,8 +48,9 @@ where
 {
     let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
     let mut grpc = grpc(&services, &recorder.record);
-    // The request counts in the upload budget until it is answered, long after tonic has dropped
-    // its body.
+    // `received` holds the request's share of the upload memory budget. It is owned here and not
+    // only by the body, because tonic drops the body early, while the request uses memory until it
+    // is answered.
     let received = Arc::default();
     let request = request
         .map(OneRequest::new)
@@ -65,18 +66,18 @@ where
     recorder.set_code(Code::Ok);
     recorder.record.enter(Stage::Send);
     let encoded = response.extensions_mut().remove::<EncodedResponse>();
-    if let Some(chunks) = encoded.and_then(|encoded| encoded.0.lock().take()) {
-        // A shutdown does not interrupt this response, because it completes all requests in
-        // progress. The call counts as cancelled until the last piece is sent, because the client
-        // can still abandon it.
+    if let Some(chunks) = encoded.and_then(|EncodedResponse(slot)| slot.lock().take()) {
+        // The handler has encoded the response itself, so its chunks replace tonic's body. The
+        // interruption is `pending()`, because a shutdown lets unary calls finish. The client can
+        // still abandon the call, so the call counts as cancelled until the last chunk is sent.
         recorder.set_code(Code::Cancelled);
         return response.map(|_| Body::new(FramedBody::new(chunks, pending().boxed(), recorder)));
     }
     response
 }
 
-/// The pieces of an encoded response, wrapped to be an HTTP extension. Extensions must be `Clone`
-/// and `Sync`.
+/// Carries the chunks of an already encoded response through tonic, as an HTTP extension. The
+/// `Arc<Mutex<..>>` is needed because extensions must be `Clone` and `Sync`.
 #[derive(Clone)]
 struct EncodedResponse(Arc<Mutex<Option<Responses<Chunk>>>>);
 
@@ -124,6 +125,7 @@ where
     with_go_status(grpc.streaming(StreamCall(handler), request).await)
 }
 
+/// Creates tonic's driver for one call, with castd's codec and limits on message sizes.
 fn grpc<E, D>(services: &Services, record: &Arc<CallRecord>) -> Grpc<CountingCodec<E, D>>
 where
     E: Message + 'static,
@@ -134,8 +136,8 @@ where
         .max_encoding_message_size(SEND_BYTES_MAX)
 }
 
-/// The status code in the headers of a response. A response with messages has its status in the
-/// trailers instead.
+/// The gRPC status code in the headers of a response. Returns `Ok` if the headers have no status,
+/// as in a response with messages, which has its status in the trailers.
 fn code_of(response: &Response<Body>) -> Code {
     match response.headers().get(&GRPC_STATUS) {
         Some(code) => Code::from_bytes(code.as_bytes()),
@@ -143,7 +145,8 @@ fn code_of(response: &Response<Body>) -> Code {
     }
 }
 
-/// As [`with_go_text`], for a response of tonic.
+/// Replaces tonic's error for an oversized message with the status that grpc-go sends; see
+/// [`with_go_text`]. Returns other responses unchanged.
 pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
     if code_of(&response) != Code::OutOfRange {
         return response;
@@ -157,13 +160,15 @@ pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
 /// A handler function and its context.
 struct Handler<F> {
     method: Method,
-    /// The function and the parts of its [`Call`]. The function is called once.
+    /// The handler function, and the values needed to build its [`Call`]. `None` once `admit` has
+    /// taken them, because the function is called only once.
     start: Option<(F, Arc<Services>, Arc<CallRecord>)>,
     /// `None` for a unary call, because [`unary`] itself records the end of the call.
     recorder: Option<CallRecorder>,
 }
 
 impl<F> Handler<F> {
+    /// Checks that this member may serve the request. Returns the call and its handler function.
     fn admit(&mut self, metadata: &MetadataMap) -> Result<(Call, F), Status> {
         let Some((function, services, record)) = self.start.take() else {
             return Err(Status::internal("castd: a handler was called twice"));
@@ -173,12 +178,14 @@ impl<F> Handler<F> {
     }
 }
 
+/// Adapts a [`Handler`] to tonic's trait for unary calls.
 struct UnaryCall<F>(Handler<F>);
 
 type IntoTonic<Resp> = fn(ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status>;
 
-/// Converts a handler's result for tonic. An encoded response travels as an extension of an empty
-/// message, which tonic never encodes.
+/// Converts a handler's result for tonic. tonic accepts only messages, so an already encoded
+/// response is attached as an extension to an empty placeholder message. [`unary`] then sends the
+/// encoded response instead of the placeholder.
 fn into_tonic<Resp: Default>(result: ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status> {
     match result? {
         Reply::Message(message) => Ok(tonic::Response::new(message)),
@@ -210,6 +217,8 @@ where
             Err(status) => return Either::Right(Box::pin(ready(Err(status)))),
         };
         let request = request.into_inner();
+        // These rules need no authorization before the handler runs, so the handler's future is
+        // returned directly, without a `Box`.
         if matches!(rule, Rule::Keys | Rule::Anyone) {
             if rule == Rule::Anyone {
                 call.record.enter(Stage::Handler);
@@ -225,12 +234,14 @@ where
     }
 }
 
+/// Adapts a [`Handler`] to tonic's traits for calls with a stream of responses.
 struct StreamCall<F>(Handler<F>);
 
 type TonicStream<Resp> = ResponseStream<Responses<Resp>>;
 type StreamFuture<Resp> = BoxFuture<'static, Result<tonic::Response<TonicStream<Resp>>, Status>>;
 
 impl<F> StreamCall<F> {
+    /// Admits and authorizes the call, and runs the handler to obtain the stream of responses.
     fn open<M, Resp, Fut>(&mut self, request: tonic::Request<M>) -> StreamFuture<Resp>
     where
         F: FnOnce(Call, M) -> Fut + Send + 'static,

@@ -10,7 +10,8 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::services::{Call, Responses, ServiceError, ServiceResult};
 
-/// tonic-health lacks the messages of `List`. Its request has no fields.
+/// The response of the `List` method, defined here because tonic-health lacks it. The request of
+/// `List` has no fields, so `()` stands for it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct HealthListResponse {
     #[prost(btree_map = "string, message", tag = "1")]

@@ -1,7 +1,8 @@
-//! Cuts the bytes of a response body into the DATA frames that grpc-go sends.
+//! Splits a response body into HTTP/2 DATA frames at the same boundaries as grpc-go.
 //!
-//! Each message begins a frame, and all its frames except the last are full. Some clients that use
-//! no gRPC library, such as eetcd and etcdex, read only one message from each frame.
+//! Each message starts in a new frame, and all frames of a message except the last have the full
+//! size. This matters because some clients that use no gRPC library, such as eetcd and etcdex, read
+//! only one message from each frame.
 
 use bytes::{Buf, Bytes};
 
@@ -13,9 +14,9 @@ const FRAME_BYTES: usize = 16 << 10;
 /// Receives a body in pieces of any size, and returns it as frames.
 #[derive(Debug, Default)]
 pub(super) struct MessageFrames {
-    /// The start of the next frame, if that frame began in an earlier piece.
+    /// The first bytes of the next frame, copied here if the frame spans several pieces.
     joined: Vec<u8>,
-    /// The rest of the last piece.
+    /// The unconsumed bytes of the most recently pushed piece.
     piece: Bytes,
     /// Number of bytes of the current message that are not returned yet, including its prefix.
     message_bytes: usize,
@@ -28,28 +29,31 @@ impl MessageFrames {
         self.piece = piece;
     }
 
-    /// Removes the next frame. Several frames of one message may be returned together, because h2
-    /// splits them again.
+    /// Removes and returns the next frame; `None` if more bytes are needed. The result may cover
+    /// several frames of one message, because the h2 crate splits it at the frame size anyway.
     pub(super) fn pop(&mut self) -> Option<Bytes> {
         if self.message_bytes == 0 {
-            let mut length = &self.peek(PREFIX_BYTES)?[1..];
-            self.message_bytes = PREFIX_BYTES + length.get_u32() as usize;
+            // A new message begins. Its length follows the one-byte compression flag.
+            let mut length_field = &self.peek(PREFIX_BYTES)?[1..];
+            self.message_bytes = PREFIX_BYTES + length_field.get_u32() as usize;
         }
         let first_frame_bytes = self.message_bytes.min(FRAME_BYTES);
+        // Wait for a complete frame. If the frame spans pieces, `peek` collects it in `joined`.
         self.peek(first_frame_bytes)?;
         let frames = if !self.joined.is_empty() {
             Bytes::from(std::mem::take(&mut self.joined))
         } else if self.piece.len() >= self.message_bytes {
             self.piece.split_to(self.message_bytes)
         } else {
-            self.piece.split_to(self.piece.len() / FRAME_BYTES * FRAME_BYTES)
+            let full_frames = self.piece.len() / FRAME_BYTES;
+            self.piece.split_to(full_frames * FRAME_BYTES)
         };
         self.message_bytes -= frames.len();
         Some(frames)
     }
 
-    /// The next `length` bytes, if they have arrived. Copies them only if they are in several
-    /// pieces.
+    /// The next `length` bytes, if they have arrived. If they span several pieces, they are
+    /// collected in `joined`. Otherwise nothing is copied.
     fn peek(&mut self, length: usize) -> Option<&[u8]> {
         if self.joined.is_empty() && self.piece.len() >= length {
             return Some(&self.piece[..length]);

@@ -18,15 +18,16 @@ static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// The first value of each header that [`admit`] reads.
 #[derive(Default)]
-struct Known<'a> {
+struct KnownHeaders<'a> {
     version: Option<&'a HeaderValue>,
     timeout: Option<&'a HeaderValue>,
     token: Option<&'a HeaderValue>,
     authorization: Option<&'a HeaderValue>,
 }
 
-impl<'a> Known<'a> {
-    /// A request has few headers, so one pass costs less than hashing each name.
+impl<'a> KnownHeaders<'a> {
+    /// Finds the known headers in one pass over all headers. A request has few headers, so this
+    /// costs less than a hash lookup for each known name.
     fn of(headers: &'a HeaderMap) -> Self {
         let mut known = Self::default();
         for (name, value) in headers {
@@ -42,7 +43,8 @@ impl<'a> Known<'a> {
         known
     }
 
-    /// The auth token.
+    /// The auth token from the `token` header, or else from `authorization`, without a `Bearer `
+    /// prefix.
     fn token(&self) -> Option<Secret> {
         let header = self.token.or(self.authorization)?;
         let text = String::from_utf8_lossy(header.as_bytes());
@@ -51,11 +53,15 @@ impl<'a> Known<'a> {
     }
 }
 
-/// Checks whether this member may serve a request.
+/// Checks whether this member may serve a request, and builds the request's [`Call`] from its
+/// headers.
 ///
 /// # Errors
-/// `NotSupportedForLearner`, `Quarantined`, `AwaitsMajority`, `InvalidClientApiVersion`,
-/// `NoLeader`.
+/// - `NotSupportedForLearner` if this member is a learner, and learners do not serve the method.
+/// - `Quarantined` or `AwaitsMajority` if the method uses keys, and this member's data is suspected
+///   to be corrupt.
+/// - `InvalidClientApiVersion` if the client's version header is not UTF-8.
+/// - `NoLeader` if the client requires a leader, and there is none.
 pub(super) fn admit(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -63,7 +69,8 @@ pub(super) fn admit(
 ) -> Result<Call, Error> {
     let method = record.method();
     let raft = services.actors.raft_status();
-    // raft's configuration can lag behind the member list, and the member list is authoritative.
+    // raft's `is_learner` alone is not enough, because raft's configuration can lag behind the
+    // member list. `refuses_as_learner` consults the member list, which is authoritative.
     let is_learner = raft.is_learner && services.actors.refuses_as_learner();
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
@@ -73,7 +80,7 @@ pub(super) fn admit(
     {
         return Err(error);
     }
-    let known = Known::of(headers);
+    let known = KnownHeaders::of(headers);
     let version = match known.version {
         Some(value) => {
             let text = std::str::from_utf8(value.as_bytes());
@@ -104,10 +111,11 @@ pub(super) fn admit(
     })
 }
 
-/// Chooses the revision that this client gets in `created` responses. etcd's C++ client ends a
-/// watch whose `created` response has a revision below the start revision.
+/// Chooses the revision to put in the header of this client's `created` watch responses. etcd's C++
+/// client gets the store's newest revision, because it ends a watch if that header's revision is
+/// below the watch's start revision.
 pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
-    // A program may put its own name before the library's name.
+    // The library's name is not always at the start, because a program may prepend its own name.
     let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
     if agent.is_some_and(|agent| agent.contains("grpc-c++/")) {
         CreatedRevision::Newest
@@ -116,8 +124,9 @@ pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
     }
 }
 
-/// Tells the client of a watch stream that it may resume after the revision of a `created`
-/// response. That is not safe with etcd, so `grpc-proxy` needs this header.
+/// Adds a response header if the client of a watch stream may safely resume after the revision of a
+/// `created` response. Resuming there is not safe with etcd, so `grpc-proxy` does so only if it
+/// sees this header.
 pub(crate) fn announce_created_revision(created: CreatedRevision, headers: &mut HeaderMap) {
     if created == CreatedRevision::BeforeFirstEvent {
         headers.insert(castd_proto::RESUMABLE_CREATED_KEY, HeaderValue::from_static("true"));

@@ -1,11 +1,12 @@
 //! etcd's gRPC API on tonic: an adapter between HTTP/2 requests and the
 //! [`services`](crate::services).
 //!
-//! Owns: request metadata, the codec, status codes, and the metrics of
-//! calls. Receives: HTTP/2 requests from the connections. Never does: decide what a request means.
+//! Owns: request metadata, the codec, status codes, and the metrics of calls. Receives: HTTP/2
+//! requests from the connections. Never does: decide what a request means.
 //!
-//! One function finds the handler by the request's path and calls tonic with castd's codec. The
-//! generated servers would repeat that for each service, with another allocation for each call.
+//! tonic's generated servers are not used. Instead, `serve` finds the handler by the request's
+//! path, and calls tonic with castd's codec. The generated servers would repeat this routing for
+//! each service, and would cost an extra allocation for each call.
 
 mod codec;
 mod deadline;
@@ -56,8 +57,9 @@ use crate::services::{
 use framed::framed_stream;
 use handler::{bidi_stream, server_stream, unary};
 
-/// Boxed, because hyper moves a request's future several times, and hyper's task keeps the future's
-/// memory while a stream is open.
+/// The future of a gRPC response. It is boxed for two reasons: hyper moves the future several
+/// times, and an unboxed future would occupy memory in hyper's task for as long as a stream is
+/// open.
 pub(crate) type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// Whether this is a gRPC request, of any method.
@@ -80,7 +82,8 @@ where
     if needs_deadline(method) || gzip::is_compressed(request.headers()) {
         return boxed(serve_wrapped(services, method, request.map(Body::new)));
     }
-    // The most frequent methods have futures of their own, which are smaller.
+    // The most frequent methods bypass `serve_other`, whose future is as large as the largest
+    // future of all methods.
     match method {
         Method::Put => boxed(unary(services, method, request, kv::put)),
         Method::Range => boxed(unary(services, method, request, kv::range)),
@@ -93,7 +96,8 @@ fn boxed(call: impl Future<Output = Response<Body>> + Send + 'static) -> Respons
     Box::pin(call.map(Ok))
 }
 
-/// Whether a call can last long. Other calls only wait for raft, and that wait has its own timeout.
+/// Whether calls of this method can take long, so that the client's timeout must be enforced. The
+/// remaining methods wait only for raft, and that wait has its own timeout.
 fn needs_deadline(method: Method) -> bool {
     use Method::{Authenticate, Campaign, Compact, Defragment, Hash, HashKv, Lock};
     method.kind() != Kind::Unary
@@ -116,6 +120,8 @@ async fn serve_wrapped(
     }
 }
 
+/// Calls the handler of `method`. Serves any method, including the frequent methods for which
+/// `serve` has a shortcut.
 async fn serve_other(
     services: Arc<Services>,
     method: Method,
@@ -189,8 +195,9 @@ async fn serve_other(
     }
 }
 
-/// `RangeStream` has one request, but its responses are already encoded and framed, like watch
-/// responses.
+/// The handler of `RangeStream`. Its responses are already encoded, like watch responses, so it is
+/// served by `framed_stream`. That function passes a stream of requests, from which this handler
+/// takes the call's only request.
 async fn range(
     call: Call,
     mut requests: Requests<RangeRequest>,

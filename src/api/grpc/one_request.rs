@@ -1,5 +1,5 @@
-//! Ends the body of a unary call after its request. grpc-go answers without waiting for the end of
-//! the stream, and tonic would wait.
+//! Ends the request body of a unary call as soon as its one message has arrived. Otherwise tonic
+//! would wait until the client ends the stream, whereas grpc-go answers at once.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,10 +9,11 @@ use http_body::{Body, Frame};
 
 use crate::services::PREFIX_BYTES;
 
-/// A body up to the frame that completes its first message.
+/// Wraps a request body, and ends it after the frame that completes the first message.
 pub(crate) struct OneRequest<B> {
     body: B,
-    /// The prefix of the message, as far as it has arrived.
+    /// The message's gRPC prefix (compression flag and length). Bytes that have not arrived yet are
+    /// zero.
     prefix: [u8; PREFIX_BYTES],
     received_bytes: usize,
 }
@@ -22,6 +23,7 @@ impl<B> OneRequest<B> {
         Self { body, prefix: [0; PREFIX_BYTES], received_bytes: 0 }
     }
 
+    /// Counts the received bytes, and saves any of them that belong to the prefix.
     fn record(&mut self, data: &[u8]) {
         for (slot, byte) in self.prefix.iter_mut().skip(self.received_bytes).zip(data) {
             *slot = *byte;
@@ -30,7 +32,7 @@ impl<B> OneRequest<B> {
     }
 
     fn is_complete(&self) -> bool {
-        let [_, length @ ..] = self.prefix;
+        let [_compression_flag, length @ ..] = self.prefix;
         self.received_bytes >= PREFIX_BYTES + u32::from_be_bytes(length) as usize
     }
 }

@@ -1,4 +1,4 @@
-//! Reports the end of a call, however it ends.
+//! Records the end of every call, whether the call succeeds, fails or is dropped.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use tonic::Code;
 use crate::diagnostics::{CallRecord, Observer};
 use crate::methods::Method;
 
-/// Starts the record of a call, and ends it with the call's status code when the recorder is
-/// dropped.
+/// A guard for a call's [`CallRecord`]. Dropping the guard records the end of the call, with the
+/// status code from `set_code`.
 pub(super) struct CallRecorder {
     pub(super) record: Arc<CallRecord>,
     code: Code,

@@ -1,4 +1,5 @@
-//! A stream of responses that ends when the member shuts down or has no leader.
+//! A stream of responses that can be ended from outside, for example when the member shuts down or
+//! has no leader.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,11 +12,13 @@ use tonic::{Code, Status};
 use super::recorder::CallRecorder;
 use crate::services::ServiceError;
 
-/// The responses of a handler, as tonic sends them.
+/// Wraps a handler's stream of responses: converts its errors to gRPC statuses, ends it on an
+/// interruption, and records how the call ended.
 pub(super) struct ResponseStream<S> {
-    /// `None` once the stream has ended, which frees its resources in the actor system.
+    /// The handler's stream. It is dropped as soon as the call ends, to free its resources in the
+    /// actors.
     responses: Option<S>,
-    /// Resolves when the stream must end.
+    /// Resolves when the stream must end early, with the error to send to the client.
     interruption: BoxFuture<'static, Error>,
     recorder: Option<CallRecorder>,
 }
@@ -56,7 +59,8 @@ impl<T, S: Stream<Item = Result<T, ServiceError>> + Unpin> Stream for ResponseSt
                 this.end(Code::Ok);
                 Poll::Ready(None)
             }
-            // Checked only while the stream is idle, to keep busy streams fast.
+            // The interruption is polled only while no response is ready, to keep busy streams
+            // fast.
             Poll::Pending => match this.interruption.as_mut().poll(context) {
                 Poll::Ready(error) => this.fail(error.into()),
                 Poll::Pending => Poll::Pending,

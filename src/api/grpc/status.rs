@@ -11,7 +11,7 @@ impl From<ServiceError> for Status {
     }
 }
 
-/// For errors of request streams.
+/// Converts the errors that tonic reports while it reads a stream of requests.
 impl From<Status> for ServiceError {
     fn from(status: Status) -> Self {
         let status = with_go_text(status);

@@ -1,12 +1,13 @@
-//! Counts the bytes of a large request while they arrive.
+//! Charges the bytes of a large request to the upload memory budget while they arrive.
 //!
-//! The streams of a connection share its flow control window, so a stream that waited for memory
-//! could block the streams that hold the memory. A request that gets no memory is therefore
-//! refused.
+//! A request that does not fit into the budget is refused instead of waiting. All streams of a
+//! connection share one flow control window. A waiting request could use up that window, and so
+//! block the requests that must finish to free the memory.
 //!
-//! tonic allocates a message's whole length when its first bytes arrive. The allocator reuses such
-//! large buffers late, so hundreds of requests that are refused halfway would exhaust the memory.
-//! Therefore a message waits in small blocks until it is complete.
+//! An incomplete message is collected in small blocks, and is passed to tonic only once it is
+//! complete. The reason is that tonic allocates a message's whole length when its first bytes
+//! arrive, and the allocator is slow to reuse such large buffers. Hundreds of requests that are
+//! refused halfway would exhaust the memory.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -33,7 +34,7 @@ const BLOCK_BYTES: usize = 32 << 10;
 const STALLED: &str =
     "castd: the client has stopped sending its request, and others need its memory";
 
-/// The first message of a body, while it arrives.
+/// Collects the first message of a body in small blocks, until the message is complete.
 #[derive(Default)]
 struct Blocks {
     blocks: VecDeque<Vec<u8>>,
@@ -57,27 +58,32 @@ impl Blocks {
     }
 }
 
-/// Whether tonic can decode or refuse a message. The message begins with `start`, and `bytes` of it
-/// have arrived.
-fn is_ready(start: &[u8], bytes: usize, length_max: usize) -> bool {
-    let Some(&[_, length @ ..]) = start.first_chunk::<PREFIX_BYTES>() else { return false };
+/// Whether a message can be passed to tonic: either the message is complete, or its prefix
+/// announces more than `length_max` bytes, so that tonic will refuse it. `start` is the beginning
+/// of the message, and `arrived_bytes` is the number of bytes received, including the prefix.
+fn is_ready(start: &[u8], arrived_bytes: usize, length_max: usize) -> bool {
+    let Some(&[_compression_flag, length @ ..]) = start.first_chunk::<PREFIX_BYTES>() else {
+        return false;
+    };
     let length = u32::from_be_bytes(length) as usize;
-    length > length_max || bytes - PREFIX_BYTES >= length
+    length > length_max || arrived_bytes - PREFIX_BYTES >= length
 }
 
-/// The body of a call with one request.
+/// Wraps the request body of a unary call. Charges its bytes to the upload budget, and holds the
+/// message back from tonic until the message is complete.
 pub(super) struct Upload<B> {
     body: B,
     services: Arc<Services>,
     received: Arc<Mutex<Received>>,
     held: Blocks,
-    /// Whether the first message is incomplete.
+    /// Whether data is still held back from tonic, because the first message is incomplete.
     is_holding: bool,
+    /// Whether the body ended in the middle of the first message.
     is_cut_short: bool,
     stall: Option<Stall>,
 }
 
-/// The wait for the rest of a large request.
+/// Times how long a client has sent nothing while its large request holds memory.
 struct Stall {
     timer: Pin<Box<Sleep>>,
     /// The value of [`Uploads::refusals`] when the wait began.
@@ -91,7 +97,8 @@ impl Stall {
         Self { timer: Box::pin(sleep(STALL_TIMEOUT)), refusals: uploads.refusals() }
     }
 
-    /// Ready when the client has stalled, and another request was refused meanwhile.
+    /// Ready once the client has sent nothing for `STALL_TIMEOUT`, and another request has been
+    /// refused for lack of memory since the wait began.
     fn poll_blocking_others(&mut self, uploads: &Uploads, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(context));
@@ -135,6 +142,8 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
                 return Poll::Ready(None);
             }
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
+                // No data is available. If this request holds budget memory, fail it once its
+                // client has stalled and other requests need that memory.
                 if !received.lock().is_counted() {
                     return Poll::Pending;
                 }
@@ -152,6 +161,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
             }
             let max = services.options.max_message_bytes();
             match data {
+                // The first frame is enough for tonic, and is passed on without a copy.
                 Some(data) if held.bytes == 0 && is_ready(data, data.len(), max) => {
                     *is_holding = false;
                 }

@@ -1,8 +1,8 @@
-//! Gives a response the form that grpc-go gives it on the wire: its headers, trailers and frames.
+//! Makes the headers, trailers and frames of a response look on the wire as they do from grpc-go.
 //!
 //! gRPC's libraries hide these details, but clients that speak HTTP/2 themselves rely on etcd's
-//! exact behaviour. Members and `grpc-proxy` pass every gRPC response to a client through this
-//! module.
+//! exact behaviour. Every gRPC response to a client passes through this module, both on members and
+//! in `grpc-proxy`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -27,14 +27,16 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 const LIBRARIES: [&str; 7] =
     ["grpc-go/", "tonic/", "grpc-java-", "grpc-c/", "grpc-c++/", "grpc-node-js/", "grpc-dotnet/"];
 
-/// The form of a response on the wire, which depends on the request.
+/// Describes how to send a response on the wire. The form depends on the request's client and
+/// method.
 pub(crate) struct WireForm {
-    /// Whether the client uses one of the [`LIBRARIES`]. They accept several messages in one frame,
-    /// which costs much less CPU time.
+    /// Whether the client uses one of the [`LIBRARIES`]. These libraries accept several messages in
+    /// one frame, and sending shared frames costs much less CPU time.
     is_library: bool,
-    /// Whether the headers are held back until the first response. Released programs wait for the
-    /// headers of a stream before any response. So headers are sent at once to libraries, and for
-    /// calls with a stream of requests.
+    /// Whether the response headers are held back until the first message, as grpc-go does. This is
+    /// false for clients that use one of the [`LIBRARIES`], and for calls with a stream of
+    /// requests, because already released castd programs wait for a stream's headers before any
+    /// message arrives.
     delays_headers: bool,
     /// The content type of the request, if it has a subtype such as `+proto`.
     content_type: Option<HeaderValue>,
@@ -77,8 +79,8 @@ fn is_library(user_agent: &HeaderValue) -> bool {
     products.any(|product| LIBRARIES.iter().any(|library| product.starts_with(library.as_bytes())))
 }
 
-/// Waits for the first frame of the body. If the stream ends without a response, its status moves
-/// from the trailers into the headers.
+/// Waits for the first frame of the body. If the stream ends without any message, moves the status
+/// from the trailers into the headers (gRPC's "Trailers-Only" response).
 async fn wait_for_first_response(response: &mut Response<WireBody>) {
     let WireBody { body, frames } = response.body_mut();
     let trailers = match body.frame().await {
@@ -96,8 +98,9 @@ async fn wait_for_first_response(response: &mut Response<WireBody>) {
     response.headers_mut().extend(trailers);
 }
 
-/// Re-encodes `grpc-message` as grpc-go does, if the headers have a status. grpc-go sends the field
-/// even if it is empty, and eetcd expects `grpc-status` followed by `grpc-message`.
+/// If the headers have a status, re-encodes `grpc-message` with grpc-go's escaping. Adds an empty
+/// `grpc-message` if it is missing, as grpc-go does, because the Erlang client eetcd expects that
+/// field after `grpc-status`.
 fn encode_status(headers: &mut HeaderMap) {
     if !headers.contains_key(Status::GRPC_STATUS) {
         return;
@@ -114,7 +117,8 @@ fn encode_status(headers: &mut HeaderMap) {
 /// The body of a response in its [`WireForm`].
 pub(crate) struct WireBody {
     body: Body,
-    /// `None` if messages may share frames.
+    /// Splits the body so that each message starts a new frame. `None` if messages may share
+    /// frames.
     frames: Option<Box<MessageFrames>>,
 }
 
@@ -147,7 +151,8 @@ impl http_body::Body for WireBody {
         }
     }
 
-    /// A gRPC body ends with trailers, which are read only after all frames were sent.
+    /// `frames` need not be checked: the inner body ends only with its trailers, and `poll_frame`
+    /// reads the trailers only after it has returned all buffered frames.
     fn is_end_stream(&self) -> bool {
         self.body.is_end_stream()
     }

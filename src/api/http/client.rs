@@ -23,9 +23,9 @@ use crate::services::Services;
 pub struct HttpOptions {
     /// The origins of web pages that may read responses, or `*`.
     pub cors_origins: Vec<String>,
-    /// The host names that requests without TLS may be addressed to, or `*`. A request for another
-    /// host may come from a web page whose own name was changed to this member's address (DNS
-    /// rebinding).
+    /// The host names that a request without TLS may be addressed to, or `*`. This protects against
+    /// DNS rebinding, in which a malicious web page points its own host name at this member's
+    /// address.
     pub host_whitelist: Vec<String>,
     /// Whether to serve the JSON gateway.
     pub enable_gateway: bool,
@@ -96,6 +96,7 @@ impl ClientHttp {
         response
     }
 
+    /// Returns an error response if the request's host is not in the whitelist.
     fn reject_host<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         // HTTP/2 has no `Host` header. The host is in the URI's authority.
@@ -114,12 +115,16 @@ impl ClientHttp {
         Some(go_error(StatusCode::MISDIRECTED_REQUEST, &text).map(Body::new))
     }
 
+    /// The CORS headers for a request from `origin`; empty if that origin is not allowed.
     fn cors_headers(&self, origin: Option<&HeaderValue>) -> HeaderMap {
         let is_allowed = |origin| is_listed(&self.options.cors_origins, origin);
-        let allowed = match origin {
-            _ if is_allowed("*") => HeaderValue::from_static("*"),
-            Some(origin) if origin.to_str().is_ok_and(is_allowed) => origin.clone(),
-            _ => return HeaderMap::new(),
+        let allowed = if is_allowed("*") {
+            HeaderValue::from_static("*")
+        } else {
+            match origin {
+                Some(origin) if origin.to_str().is_ok_and(is_allowed) => origin.clone(),
+                _ => return HeaderMap::new(),
+            }
         };
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
         let headers = HeaderValue::from_static("accept, content-type, authorization");
@@ -140,6 +145,7 @@ fn is_listed(list: &[String], name: &str) -> bool {
 fn hostname(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) if !name.contains(':') => name,
+        // An IPv6 address with a port, such as `[::1]:2379`.
         Some((name, _)) if name.ends_with(']') => name.trim_matches(['[', ']']),
         _ => host,
     }

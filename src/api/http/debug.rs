@@ -35,7 +35,8 @@ pub(super) async fn vars(State(http): State<HttpServices>, method: Method) -> Re
     ([(CONTENT_TYPE, json)], format_vars(&variables)).into_response()
 }
 
-/// Memory usage, under the names of Go's `MemStats` that apply.
+/// The process's memory usage as JSON. Uses the field names of Go's `runtime.MemStats`, for the few
+/// fields that have an equivalent in castd.
 fn memory(memory: Option<Memory>) -> Value {
     match memory {
         Some(Memory { resident, anonymous }) => {

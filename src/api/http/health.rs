@@ -45,6 +45,9 @@ pub(super) async fn health(
     }
 }
 
+/// Checks the member's health. If `serializable` is set, skips the checks that depend on other
+/// members or on the end of the startup.
+///
 /// # Errors
 /// The reason why the member is not healthy.
 async fn check(
@@ -60,7 +63,9 @@ async fn check(
             return Err(format!("ALARM {name}"));
         }
     }
-    // kubeadm's liveness probe is serializable, and a restart would not help.
+    // A quarantined member (one whose data differs from its peers') passes the serializable check.
+    // kubeadm uses that check as its liveness probe, so a failure would restart the member, and a
+    // restart does not repair the data.
     if !serializable && actors.quarantine().withholds_data() {
         return Err("QUARANTINED".to_owned());
     }

@@ -1,5 +1,5 @@
-//! `/members` on the peer listeners: the members of the cluster, for a member that joins it, and
-//! promotions that etcd forwards to its leader.
+//! `/members` on the peer listeners. A joining member reads the cluster's members here. etcd
+//! followers also forward learner promotions to the leader under this path.
 
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
@@ -15,8 +15,8 @@ use crate::config::CASTD_VERSION;
 use crate::methods::Rule;
 use crate::services::Call;
 
-/// The limit of learners. Before a joining member removes its old member entry, it checks that
-/// there is room for another learner.
+/// The response header with the cluster's maximum number of learners. A member that rejoins as a
+/// learner uses it to check that there is room, before it removes its old member entry.
 pub(crate) const MAX_LEARNERS_HEADER: HeaderName = HeaderName::from_static("x-castd-max-learners");
 
 #[derive(Serialize)]
@@ -48,8 +48,8 @@ pub(super) async fn members(State(http): State<HttpServices>, method: Method) ->
     ([(CONTENT_TYPE, JSON)], headers, body).into_response()
 }
 
-/// Promotes a learner for a follower that runs etcd. etcd leaves the check of the client's token to
-/// the leader.
+/// Handles a learner promotion that an etcd follower has forwarded to this leader. The client's
+/// token is checked here, because an etcd follower does not check it.
 pub(super) async fn promote(
     State(http): State<HttpServices>,
     Path(id): Path<u64>,

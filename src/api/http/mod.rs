@@ -1,8 +1,8 @@
-//! etcd's HTTP endpoints: health checks, versions, metrics, members and debug variables. The JSON
-//! [`gateway`](crate::api::json) is reached through them.
+//! etcd's HTTP endpoints: health checks, versions, metrics, members and debug variables. This
+//! module also routes requests to the JSON [`gateway`](crate::api::json).
 //!
-//! Owns: paths, and response texts, which are exactly etcd's because probes and scripts compare
-//! them. Reads everything from the [`Services`].
+//! Owns: the paths and the response texts. The texts match etcd's exactly, because probes and
+//! scripts compare them. Reads all data from the [`Services`].
 
 mod client;
 mod debug;
@@ -43,7 +43,8 @@ const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4
 pub(crate) fn is_open_ended(uri: &Uri) -> bool {
     let path = uri.path();
     super::json::is_open_ended(path)
-        || super::v2::is_v2_path(path) && uri.query().is_some()
+        // A v2 request with a query may be a watch (`?wait=true`).
+        || (super::v2::is_v2_path(path) && uri.query().is_some())
         || path.starts_with("/raft")
         || path.starts_with("/debug/pprof")
 }
@@ -56,7 +57,7 @@ pub struct HttpServices {
 }
 
 impl HttpServices {
-    /// `/metrics` shows `registry`.
+    /// Creates the handlers' state. `/metrics` serves the metrics in `registry`.
     pub fn new(services: Arc<Services>, registry: Registry) -> Self {
         Self { services, registry }
     }
@@ -93,6 +94,7 @@ impl HttpServices {
             .fallback(unknown_path)
     }
 
+    /// The routes for monitoring: `/metrics`, `/health`, `/livez` and `/readyz`.
     fn probes(&self) -> Router<Self> {
         let routes = Router::new()
             .route("/metrics", any(metrics))
@@ -112,7 +114,7 @@ async fn metrics(State(http): State<HttpServices>) -> Response {
     }
 }
 
-/// The error response for methods other than GET.
+/// Returns a 405 response unless `method` is GET.
 fn reject_other_than_get(method: &Method) -> Option<Response> {
     if method == Method::GET {
         return None;
@@ -125,7 +127,7 @@ fn reject_other_than_get(method: &Method) -> Option<Response> {
 /// The parameters of a query, in order.
 type Params = Vec<(String, String)>;
 
-/// All values of a query parameter that are not empty.
+/// All non-empty values of the query parameter `name`.
 fn values<'a>(params: &'a Params, name: &str) -> Vec<&'a str> {
     params
         .iter()

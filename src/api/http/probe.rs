@@ -31,6 +31,8 @@ impl Check {
         }
     }
 
+    /// Runs the check.
+    ///
     /// # Errors
     /// The reason why the check failed.
     async fn run(self, http: &HttpServices) -> Result<(), String> {
@@ -98,7 +100,8 @@ pub(super) fn routes(mut router: Router<HttpServices>) -> Router<HttpServices> {
     router
 }
 
-/// Runs one check of an endpoint, or all checks that are not excluded.
+/// Returns a handler that runs the check `only`. If `only` is `None`, the handler runs all checks
+/// of `endpoint`, except checks named in the query parameter `exclude`.
 fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRouter<HttpServices> {
     any(
         move |State(http): State<HttpServices>, method: Method, Query(params): Query<Params>| async move {
@@ -107,13 +110,15 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
             }
             let excluded = if only.is_none() { values(&params, "exclude") } else { Vec::new() };
             let verbose = params.iter().any(|(name, _)| name == "verbose");
-            // Read before the checks run, so that the checks see the result of the initial
-            // corruption check.
+            // Clients are accepted only after the corruption check at startup. Read this flag
+            // before the checks run: if it says that the startup is over, the checks below are sure
+            // to see the result of that corruption check.
             let is_starting =
                 endpoint.name == READYZ.name && !*http.services.accepts_clients.borrow();
             let mut results = Vec::new();
             for check in endpoint.checks {
-                if only.is_none_or(|only| only == *check) && !excluded.contains(&check.name()) {
+                let is_selected = only.is_none_or(|only| only == *check);
+                if is_selected && !excluded.contains(&check.name()) {
                     let result = check.run(&http).await;
                     let metrics = &http.services.metrics.services;
                     metrics.record_health_check(endpoint.name, check.name(), result.is_ok());
@@ -128,7 +133,8 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
     )
 }
 
-/// The response: `ok`, with the results of all checks if `verbose` is set or a check failed.
+/// Builds the response. If a check failed, the response is a 503 that lists all results. Otherwise
+/// it is `ok`, preceded by the results if `verbose` is set.
 fn report(endpoint: &str, results: &[(&str, Result<(), String>)], verbose: bool) -> Response {
     let lines: String = results.iter().map(|(name, result)| line(name, result)).collect();
     if results.iter().any(|(_, result)| result.is_err()) {

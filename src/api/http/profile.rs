@@ -12,10 +12,11 @@ use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use super::{Params, TEXT, go_error, values};
 use crate::diagnostics::profile::cpu_profile;
 
-/// The duration of a profile without `seconds`, as in Go.
+/// The duration of a profile if the request has no `seconds` parameter. The same default as in Go.
 const SECONDS_DEFAULT: u64 = 30;
 
-/// The profiler keeps its samples in a temporary file, which grows with the duration.
+/// The longest allowed profile. A limit is needed because the profiler keeps its samples in a
+/// temporary file, which grows with the duration.
 const SECONDS_MAX: u64 = 600;
 
 const ONLY_CPU: &str = "castd serves only the CPU profile: /debug/pprof/profile?seconds=30";
@@ -54,7 +55,8 @@ async fn profile(Query(params): Query<Params>, memory_limit_bytes: Option<u64>) 
     }
 }
 
-/// The header makes `go tool pprof` show the text.
+/// An error response with the header `x-go-pprof`, which makes `go tool pprof` show `text` to its
+/// user.
 fn error(status: StatusCode, text: &str) -> Response {
     ([("x-go-pprof", "1")], go_error(status, text)).into_response()
 }

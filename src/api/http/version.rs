@@ -21,13 +21,16 @@ pub(super) async fn version(State(http): State<HttpServices>, method: Method) ->
     respond(&http, &method, &http.services.options.version)
 }
 
-/// `/version` for peers. The leader derives the cluster version from the answer.
+/// `/version` for peers. The leader derives the cluster version from the members' answers. So this
+/// member may report a version below its own, to keep the cluster version from rising and locking
+/// out older etcd members; see `MonitorStatus::held_version`.
 pub(super) async fn peer_version(State(http): State<HttpServices>, method: Method) -> Response {
     let held = http.services.actors.held_version().map(|held| held.to_string());
     respond(&http, &method, held.as_ref().unwrap_or(&http.services.options.version))
 }
 
-/// `/downgrade/enabled`, which a joining etcd member requests.
+/// `/downgrade/enabled`: whether the cluster is being downgraded. An etcd member asks this when it
+/// joins.
 pub(super) async fn downgrade_enabled(State(http): State<HttpServices>) -> Response {
     let actors = &http.services.actors;
     if let Err(error) = actors.read_index().await {

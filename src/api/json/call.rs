@@ -26,17 +26,18 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Prefix of the headers that become metadata of the gRPC request.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The headers that become metadata without that prefix.
+/// The headers that become gRPC metadata even though they do not begin with [`METADATA_PREFIX`].
 const PASSED_ON: [&str; 3] = ["authorization", "traceparent", "tracestate"];
 
-/// How the responses of a call are delimited.
+/// How a client can tell where one response ends and the next begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Framing {
-    /// By their text alone, in HTTP/1.0 and HTTP/2.
+    /// Only the JSON text shows where a response ends. Used for HTTP/1.0 and HTTP/2.
     None,
-    /// By chunks of HTTP/1.1, or by the length of the body.
+    /// HTTP/1.1: each response of a stream is one chunk, and a single response has a
+    /// `Content-Length`.
     Chunks,
-    /// By frames of a WebSocket.
+    /// Each response is one WebSocket frame.
     Frames,
 }
 
@@ -48,12 +49,12 @@ pub(super) struct Responses {
 }
 
 impl Responses {
-    /// Starts a call. An empty body stands for a request without fields, except in a stream of
-    /// requests. Unless `framing` is [`Framing::None`], the first piece of each response has the
-    /// length of its text.
+    /// Starts a gRPC call with the requests in `values`. For a method with one request, an empty
+    /// body counts as a request with no fields set. Unless `framing` is [`Framing::None`], the
+    /// first piece of each response carries the total length of that response's JSON.
     ///
     /// # Errors
-    /// The error of the first request, or the call's status.
+    /// When the request or its timeout is invalid, or the call fails before its first response.
     pub(super) async fn start<B>(
         route: &Route,
         mut services: Arc<Services>,
@@ -76,6 +77,7 @@ impl Responses {
                 Some(value) => codec::parse(&value?, descriptor),
                 None => Ok(Bytes::new()),
             };
+            // A WebSocket stays open for the response, so only an HTTP body is read to its end.
             if framing != Framing::Frames {
                 values.discard_rest().await;
             }
@@ -98,7 +100,8 @@ impl Responses {
         Ok(Self { body, transcoder, deadline })
     }
 
-    /// Whether a response has begun and not ended. An error cannot be written as JSON then.
+    /// Whether only a part of the current response has been returned. An error cannot be written as
+    /// JSON in the middle of a response.
     pub(super) fn is_inside_message(&self) -> bool {
         self.transcoder.is_inside_message()
     }
@@ -106,7 +109,7 @@ impl Responses {
     /// The next piece of a response; `None` at the end.
     ///
     /// # Errors
-    /// The call's status, or the error of a request.
+    /// When the call fails, its deadline passes, or a request in its stream is invalid.
     pub(super) async fn next(&mut self) -> Option<Result<JsonPiece, Status>> {
         match until(self.deadline, self.receive()).await {
             Ok(received) => received.transpose(),
@@ -141,8 +144,8 @@ impl Responses {
     }
 }
 
-/// # Errors
-/// The status in headers or trailers, unless it is `Ok`.
+/// Returns the gRPC status in `headers` (or trailers) as an error, unless the status is `Ok` or
+/// missing.
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(status),
@@ -150,6 +153,8 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
+/// Runs `work` until `deadline`, if there is a deadline.
+///
 /// # Errors
 /// `DeadlineExceeded` when the deadline passes first.
 async fn until<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Result<T, Status> {
@@ -168,9 +173,11 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     Ok(Some(timeout))
 }
 
-/// Translates a stream of requests. The stream ends with its first error, and the service ends the
-/// call with that error. As in etcd, invalid JSON after a valid request in an HTTP body ends only
-/// the requests, not the call.
+/// Translates a stream of requests from JSON to protobuf. The stream ends after its first error,
+/// and the service then fails the call with that error.
+///
+/// There is one exception, as in etcd: in an HTTP body, invalid JSON after a valid request ends the
+/// stream of requests without an error, so the call continues.
 fn translate<B>(
     values: JsonValues<B>,
     descriptor: MessageDescriptor,
@@ -179,6 +186,7 @@ fn translate<B>(
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
+    // The state is `None` after an error. Its flag, `ignores_invalid`, starts as false.
     stream::unfold(Some((values, descriptor, false)), move |state| async move {
         let (mut values, descriptor, ignores_invalid) = state?;
         match values.next().await?.and_then(|value| codec::parse(&value, descriptor.clone())) {
@@ -199,8 +207,8 @@ where
     .boxed()
 }
 
-/// The metadata of a gRPC request: the token, the trace, and headers that begin with
-/// [`METADATA_PREFIX`].
+/// Selects the HTTP headers that become gRPC metadata: the auth token, the trace context, and
+/// headers that begin with [`METADATA_PREFIX`], which lose that prefix.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

@@ -1,8 +1,11 @@
 //! Writes one HTTP/1.1 chunk in several pieces.
 //!
-//! hyper makes a chunk of each frame of a body, but some clients take a chunk for a whole response.
-//! So the pieces of a long response bypass hyper. The body yields no frame meanwhile, and the
-//! socket sends each piece when hyper flushes it, which hyper does after all its earlier output.
+//! Some clients assume that each chunk is one whole response. But hyper turns each frame of a body
+//! into a separate chunk, so a long response that is produced in pieces would become many chunks.
+//!
+//! Therefore such pieces bypass hyper. The body hands each piece to a [`ChunkWriter`] instead of
+//! yielding a frame. The socket writes the piece when hyper next flushes the socket. hyper flushes
+//! only after it has written all its earlier output, so the bytes stay in order.
 
 use std::io;
 use std::pin::Pin;
@@ -16,17 +19,21 @@ use tokio::sync::oneshot;
 
 use super::transcode::JsonPiece;
 
-/// The unsent rest of a piece, and a sender that is dropped when the piece is sent.
+/// The bytes of a piece that are not sent yet, and a sender. Dropping the sender tells
+/// [`ChunkWriter::write`] that the piece is sent.
 type Unsent = (Bytes, oneshot::Sender<()>);
 
-/// Connects a response body with the socket of its connection. The server puts it into the
-/// extensions of each HTTP/1.1 request.
+/// Passes pieces from a response body directly to the connection's socket. The server adds a
+/// `ChunkWriter` to the extensions of each HTTP/1.1 request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkWriter(Arc<Mutex<Option<Unsent>>>);
 
 impl ChunkWriter {
-    /// Sends a piece of a chunk. Only a body that hyper polls may call this function.
+    /// Hands a piece of a chunk to the socket, and waits until it is sent. Call this only from a
+    /// response body that hyper is polling, because the piece is sent during hyper's next flush.
     pub(super) async fn write(&self, piece: JsonPiece) {
+        // A chunk is its length in hex, CRLF, the data, and CRLF. Only the first piece has
+        // `total_bytes`.
         let head = piece.total_bytes.map(|length| format!("{length:X}\r\n")).unwrap_or_default();
         let end: &[u8] = if piece.is_last { b"\r\n" } else { b"" };
         let bytes = [head.as_bytes(), &piece.text, end].concat();
@@ -36,7 +43,8 @@ impl ChunkWriter {
         let _ = sent.await;
     }
 
-    /// Writes the waiting piece to `socket`, if there is one. Must be called with each flush.
+    /// Writes the waiting piece, if any, to `socket`. The socket must call this each time it is
+    /// flushed.
     pub(crate) fn poll_send(
         &self,
         socket: &mut (impl AsyncWrite + Unpin),

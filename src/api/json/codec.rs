@@ -9,10 +9,10 @@ use tonic::Status;
 
 use super::request;
 
-/// Encodes a request as protobuf. Unknown fields are ignored.
+/// Parses a JSON request, and encodes it as protobuf. Unknown fields are ignored.
 ///
 /// # Errors
-/// `InvalidArgument` with the place of the error.
+/// `InvalidArgument` when the JSON is invalid. The message gives the position of the error.
 pub(super) fn parse(json: &[u8], descriptor: MessageDescriptor) -> Result<Bytes, Status> {
     let message = request::read(json, descriptor);
     let message = message.map_err(|error| Status::invalid_argument(format!("json: {error}")))?;
@@ -33,12 +33,15 @@ pub(super) fn write(message: Bytes, descriptor: MessageDescriptor) -> Result<Vec
     Ok(json)
 }
 
-/// Computes the length of the JSON that [`write`] returns for key-value pairs, events and similar
-/// messages, much faster than writing it. `None` for a message with any other kind of field.
+/// Computes the length of the JSON that [`write`] returns for `message`, much faster than writing
+/// the JSON. Supports only the field types of key-value pairs and events: `bytes`, `int64`, enums
+/// and nested messages. Returns `None` if the message contains any other field, or a repeated
+/// field.
 pub(super) fn text_bytes(mut message: &[u8], descriptor: &MessageDescriptor) -> Option<usize> {
     let quoted = |length: usize| length + 2;
     let digits = |number: u64| number.ilog10() as usize + 1;
-    // The opening brace. Each field ends with a comma or the closing brace.
+    // Start with the opening brace. The closing brace is counted with the last field, or here if
+    // there is no field.
     let mut length = 1 + usize::from(message.is_empty());
     while !message.is_empty() {
         let FieldHead { number, head_bytes, varint, content_bytes } = field_head(message)?;
@@ -47,26 +50,30 @@ pub(super) fn text_bytes(mut message: &[u8], descriptor: &MessageDescriptor) -> 
         let signed = varint.cast_signed();
         let value_bytes = match field.kind() {
             Kind::Message(inner) => text_bytes(content, &inner)?,
+            // The JSON omits a field with its default value. Leave this case to `write`.
             _ if varint == 0 => return None,
             Kind::Bytes => quoted(base64_bytes(content_bytes)),
             Kind::Int64 => quoted(usize::from(signed < 0) + digits(signed.unsigned_abs())),
             Kind::Enum(names) => quoted(names.get_value(signed.try_into().ok()?)?.name().len()),
             _ => return None,
         };
+        // The name, a colon, the value, and a comma or the closing brace.
         length += quoted(field.name().len()) + 1 + value_bytes + 1;
         message = rest;
     }
     Some(length)
 }
 
-/// The length of this many bytes in base64.
+/// The length of the padded base64 text that encodes `bytes` bytes.
 pub(super) fn base64_bytes(bytes: usize) -> usize {
     bytes.div_ceil(3) * 4
 }
 
 /// The beginning of an encoded field: its protobuf key, and the varint after the key.
 pub(super) struct FieldHead {
+    /// The protobuf field number.
     pub(super) number: u32,
+    /// The size of the key and the varint together.
     pub(super) head_bytes: usize,
     /// The length of a length-delimited field, or the value of a numeric field.
     varint: u64,

@@ -11,7 +11,7 @@ use crate::services::Services;
 /// version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ErrorFormat {
-    /// Whether to add the fields that etcd 3.6 has dropped.
+    /// Whether to add the error fields that etcd sent before version 3.6.
     has_legacy_fields: bool,
 }
 
@@ -23,6 +23,7 @@ struct ErrorBody<'a> {
     message: &'a str,
 }
 
+/// The extra fields of an error in etcd before version 3.6.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum LegacyFields<'a> {
@@ -36,12 +37,12 @@ impl ErrorFormat {
         Self { has_legacy_fields: version.is_some_and(|version| version < EtcdVersion::V3_6) }
     }
 
-    /// The error of a unary call.
+    /// Encodes the error of a unary call as JSON.
     pub(super) fn unary(self, status: &Status) -> Vec<u8> {
         self.encode(status, LegacyFields::Unary { error: status.message() })
     }
 
-    /// The error that ends a stream.
+    /// Encodes the error that ends a stream, as `{"error":{...}}`.
     pub(super) fn stream(self, status: &Status) -> Vec<u8> {
         let http = http_status(status.code());
         let legacy = LegacyFields::Stream {

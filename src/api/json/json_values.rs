@@ -11,13 +11,13 @@ use tonic::Status;
 const REST_BYTES_MAX: usize = 64 << 20;
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The JSON values of a body, one after the other, whether or not anything separates them.
+/// Reads consecutive JSON values from a body. Objects and arrays need no separator between them.
 pub(super) struct JsonValues<B> {
     body: Pin<Box<B>>,
     /// Bytes that were received, and not yet returned as a value.
     buffer: BytesMut,
     scan: Scan,
-    /// The longest value, in bytes.
+    /// The maximum size of one value, in bytes.
     max_bytes: usize,
 }
 
@@ -53,8 +53,9 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
         }
     }
 
-    /// Reads the rest of the body. Otherwise the connection could not be used again, and its client
-    /// might see an error instead of the response.
+    /// Reads and discards the rest of the body, up to a limit of size and time. If the body stayed
+    /// unread, the connection could not be reused, and the client might see an error instead of the
+    /// response.
     pub(super) async fn discard_rest(&mut self) {
         let discarding = async {
             let mut bytes = 0;
@@ -65,11 +66,12 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
                 }
             }
         };
-        // Some clients keep the body open.
+        // The timeout is needed because some clients never end the body.
         let _ = tokio::time::timeout(REST_TIMEOUT, discarding).await;
     }
 
-    /// Ignores the rest of the body, however long it takes.
+    /// Reads and discards the rest of the body. Unlike `discard_rest`, has no limit of size or
+    /// time.
     ///
     /// # Errors
     /// `Aborted` if the client has gone before the end of the body.
@@ -83,7 +85,8 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
         Ok(())
     }
 
-    /// Returns the bytes that remain at the end of the body as the last value.
+    /// Returns the bytes that remain at the end of the body as the last value; `None` if only
+    /// whitespace remains. An unfinished object or array is an error.
     fn last(&mut self) -> Option<Result<Bytes, Status>> {
         let start = self.buffer.iter().position(|byte| !byte.is_ascii_whitespace())?;
         self.buffer.advance(start);
@@ -107,28 +110,42 @@ struct Scan {
     /// Number of open objects and arrays.
     depth: usize,
     in_string: bool,
+    /// Whether the previous byte was a backslash that escapes the next byte of a string.
     is_escaped: bool,
     /// The value is neither an object nor an array, and ends at whitespace.
     is_scalar: bool,
 }
 
 impl Scan {
-    /// Finds the end of the first value in `bytes`, which must begin with the bytes of the previous
-    /// call.
+    /// Returns the offset after the first value in `bytes`; `None` if the value is incomplete. The
+    /// search resumes where the previous call stopped, so `bytes` must begin with the bytes that
+    /// were passed to that call.
     fn find_end(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(byte) = bytes.get(self.position) {
             self.position += 1;
+            if self.in_string {
+                if self.is_escaped {
+                    self.is_escaped = false;
+                } else if *byte == b'\\' {
+                    self.is_escaped = true;
+                } else if *byte == b'"' {
+                    self.in_string = false;
+                }
+                continue;
+            }
             match byte {
-                _ if self.is_escaped => self.is_escaped = false,
-                b'\\' if self.in_string => self.is_escaped = true,
-                b'"' => self.in_string = !self.in_string,
-                _ if self.in_string => {}
+                b'"' => self.in_string = true,
                 b'{' | b'[' => self.depth += 1,
                 b'}' | b']' if self.depth <= 1 => return Some(self.position),
                 b'}' | b']' => self.depth -= 1,
-                _ if self.depth > 0 => {}
-                byte if !byte.is_ascii_whitespace() => self.is_scalar = true,
-                _ if self.is_scalar => return Some(self.position - 1),
+                // Outside of objects and arrays, whitespace ends a scalar.
+                _ if self.depth == 0 => {
+                    if !byte.is_ascii_whitespace() {
+                        self.is_scalar = true;
+                    } else if self.is_scalar {
+                        return Some(self.position - 1);
+                    }
+                }
                 _ => {}
             }
         }

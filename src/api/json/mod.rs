@@ -53,8 +53,9 @@ pub(crate) async fn serve<B>(mut services: Arc<Services>, request: Request<B>) -
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    // As in etcd, only a token authenticates a client of the gateway. Over gRPC, a certificate with
-    // an empty common name is enough for the calls that need a login but no permission.
+    // As in etcd, only a token authenticates a client of the gateway, so the client certificate's
+    // common name is removed. Otherwise the gRPC layer would accept a certificate, even with an
+    // empty common name, for the calls that need a login but no permission.
     if services.common_name.is_some() {
         Arc::make_mut(&mut services).common_name = None;
     }
@@ -70,6 +71,7 @@ where
     }
     let errors = ErrorFormat::of(&services);
     let (head, body) = request.into_parts();
+    // Count the received bytes, so that `release_after` can detect a stalled body.
     let body_bytes = body.size_hint().exact();
     let received = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&received);
@@ -118,7 +120,8 @@ where
     }
 }
 
-/// The longest JSON value of a request. Base64 and escapes make JSON longer than protobuf.
+/// The maximum size of one JSON request. It is twice the limit for protobuf, because base64 and
+/// escapes make JSON longer.
 fn max_json_bytes(services: &Services) -> usize {
     services.options.max_message_bytes().saturating_mul(2)
 }
@@ -133,8 +136,8 @@ where
     response
 }
 
-/// The response of a unary call, in pieces. An error aborts the body, so that the client does not
-/// mistake a partial response for a complete response.
+/// Builds the HTTP response of a unary call whose JSON is produced in several pieces. An error
+/// aborts the body, so that the client does not mistake a partial response for a complete response.
 fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
     let total_bytes = first.total_bytes;
     let rest =
@@ -147,7 +150,8 @@ fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
     response
 }
 
-/// The responses of a stream, one on each line. With `chunks`, each line is one chunk.
+/// Builds the body of a stream, with one response on each line. If `chunks` is given (HTTP/1.1),
+/// each line is sent as exactly one chunk.
 fn lines(
     route: &'static Route,
     errors: ErrorFormat,
@@ -158,6 +162,8 @@ fn lines(
     let first = first.map(|piece| Ok(item(route, errors, Ok(piece))));
     let pieces = stream::iter(first).chain(items(route, errors, responses));
     StreamBody::new(pieces.map_ok(line).try_filter_map(move |piece| {
+        // hyper makes one chunk of each frame. So a line in one piece is sent as a frame, and a
+        // line in several pieces goes through the `ChunkWriter`.
         let is_whole_line = piece.is_first && piece.is_last;
         let chunks = if is_whole_line { None } else { chunks.clone() };
         async move {
@@ -168,8 +174,9 @@ fn lines(
     }))
 }
 
-/// The pieces of a call's responses, and of the error that ends the call. An error inside a
-/// response cannot be written, and must abort the connection.
+/// Streams the JSON pieces of a call's responses. An error that ends the call becomes a final JSON
+/// piece. But an error in the middle of a response cannot be written as JSON. It is returned as
+/// `Err`, and the caller must abort the connection.
 fn items(
     route: &'static Route,
     errors: ErrorFormat,
@@ -185,7 +192,8 @@ fn items(
     })
 }
 
-/// A piece of a response, or the error that ends the call.
+/// Formats a piece of a response, or the error that ends the call, for the client. In a stream,
+/// each response is wrapped in `{"result":...}`.
 fn item(route: &Route, errors: ErrorFormat, response: Result<JsonPiece, Status>) -> JsonPiece {
     match response {
         Ok(piece) if route.is_stream() => piece.enclosed(r#"{"result":"#, "}"),
@@ -195,6 +203,7 @@ fn item(route: &Route, errors: ErrorFormat, response: Result<JsonPiece, Status>)
     }
 }
 
+/// Appends a newline if `piece` is the last piece of its response.
 fn line(piece: JsonPiece) -> JsonPiece {
     piece.enclosed("", "\n")
 }

@@ -1,4 +1,5 @@
-//! The OpenAPI document of the gateway, written from the descriptors and their comments.
+//! The OpenAPI document of the gateway, generated from the protobuf descriptors and the comments in
+//! the `.proto` files.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -18,6 +19,7 @@ pub(super) fn document() -> Bytes {
     DOCUMENT.clone()
 }
 
+/// Builds the whole document.
 fn write() -> Value {
     let mut schemas = BTreeMap::new();
     let mut paths = Map::new();
@@ -60,6 +62,7 @@ fn write() -> Value {
     })
 }
 
+/// The OpenAPI operation that describes a route.
 fn operation(route: &Route) -> Value {
     let method = &route.method;
     let output = reference(&method.output());
@@ -104,7 +107,8 @@ fn add_schema(schemas: &mut BTreeMap<String, Value>, message: &MessageDescriptor
     if schemas.contains_key(message.full_name()) {
         return;
     }
-    // A placeholder ends the recursion, because operations of a transaction contain transactions.
+    // Insert a placeholder first, so that a recursive message does not cause endless recursion. For
+    // example, a transaction's operations can contain transactions.
     schemas.insert(message.full_name().to_owned(), Value::Null);
     let mut properties = Map::new();
     for field in message.fields() {
@@ -118,6 +122,7 @@ fn add_schema(schemas: &mut BTreeMap<String, Value>, message: &MessageDescriptor
     schemas.insert(message.full_name().to_owned(), schema);
 }
 
+/// The schema of one field of a message.
 fn property(field: &FieldDescriptor) -> Value {
     let item = match field.kind() {
         Kind::Message(message) => json!({ "allOf": [reference(&message)] }),
@@ -146,6 +151,7 @@ fn property(field: &FieldDescriptor) -> Value {
     property
 }
 
+/// Sets `comment` as the schema's description, unless the comment is empty.
 fn describe(schema: &mut Value, comment: String) {
     if !comment.is_empty() {
         schema["description"] = comment.into();

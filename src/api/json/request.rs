@@ -1,7 +1,7 @@
 //! Reads the messages of a request from JSON.
 //!
-//! prost-reflect's reader is not used, because it rounds numbers to `f64` and refuses several forms
-//! of [`scalars`] that etcd reads.
+//! prost-reflect's JSON reader is not used. It rounds numbers to `f64`, and it rejects several
+//! notations of scalar values that etcd accepts; see [`scalars`].
 
 use std::fmt;
 
@@ -12,8 +12,9 @@ use serde_json::value::RawValue;
 
 use super::scalars;
 
-/// serde_json reads 128 levels, too few for the deepest transaction. A message at this depth gets
-/// a parser of its own, with another 128 levels.
+/// One serde_json parser accepts 128 levels of nesting, which is too few for the deepest allowed
+/// transaction. So a message at this depth is read by a second parser, which accepts another 128
+/// levels.
 const SECOND_PARSER_DEPTH: usize = 50;
 
 /// Reads a message. Unknown fields are ignored.
@@ -60,7 +61,8 @@ impl<'de> Visitor<'de> for MessageReader {
     }
 }
 
-/// Reads `null`, a value or a list of values. `None` leaves the field unset.
+/// Reads a field's JSON: `null`, one value, or a list of values. For `null` the result is `None`,
+/// and the field stays unset.
 struct FieldReader<'a>(ValueReader<'a>);
 
 impl<'de> DeserializeSeed<'de> for FieldReader<'_> {
@@ -97,7 +99,8 @@ impl<'de> Visitor<'de> for FieldReader<'_> {
     }
 }
 
-/// Reads one value of a field. `None` stands for an unknown name of an enum value.
+/// Reads one value of a field. The result is `None` if the field is an enum, and the JSON names an
+/// unknown variant.
 #[derive(Clone, Copy)]
 struct ValueReader<'a> {
     field: &'a FieldDescriptor,
@@ -111,12 +114,15 @@ impl<'de> DeserializeSeed<'de> for ValueReader<'_> {
         let kind = self.field.kind();
         let name = self.field.name();
         let Kind::Message(descriptor) = kind else {
-            return scalars::read(<&RawValue>::deserialize(json)?.get(), &kind)
+            let raw = <&RawValue>::deserialize(json)?;
+            return scalars::read(raw.get(), &kind)
                 .map_err(|expected| Error::custom(format!("{name} must be {expected}")));
         };
         let reader = MessageReader { descriptor, depth: self.depth };
         let message = if self.depth == SECOND_PARSER_DEPTH {
-            <&RawValue>::deserialize(json)?.deserialize_map(reader).map_err(Error::custom)?
+            // Deserializing from the raw text starts a new parser, with a fresh nesting limit.
+            let raw = <&RawValue>::deserialize(json)?;
+            raw.deserialize_map(reader).map_err(Error::custom)?
         } else {
             json.deserialize_map(reader)?
         };

@@ -65,22 +65,24 @@ const PATHS: [(&str, Method); 51] = [
     ("/election/resign", Method::Resign),
 ];
 
-/// The prefixes of etcd 3.4 and later, and of 3.3.
+/// The accepted path prefixes: `/v3/` of etcd 3.4 and later, and the two older prefixes of etcd
+/// 3.3.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
 /// A path and its method.
 pub(super) struct Route {
-    /// Without the prefix `/v3`.
+    /// The HTTP path, without the prefix `/v3`.
     pub(super) path: &'static str,
     /// The path of the gRPC request.
     pub(super) grpc_path: PathAndQuery,
     pub(super) method: MethodDescriptor,
-    /// Whether the service may read a response in pieces while it is sent.
+    /// Whether a response can be so large that the service reads it from the store piece by piece
+    /// while sending it.
     pub(super) may_send_pieces: bool,
     is_open_ended: bool,
 }
 
-/// All routes. Created for the first request, because many members never get a JSON request.
+/// All routes. They are built on first use, because many members never get a JSON request.
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(FILE_DESCRIPTORS).expect("the build has encoded them");
     PATHS.iter().map(|(path, method)| Route::new(&pool, path, *method)).collect()
@@ -101,10 +103,11 @@ impl Route {
         }
     }
 
-    /// The route of a request.
+    /// Finds the route for a request's path.
     pub(super) fn find(path: &str) -> Option<&'static Self> {
         let path = normalized(path);
         let prefix = PREFIXES.iter().find(|prefix| path.starts_with(**prefix))?;
+        // Keep the prefix's trailing slash, because the paths of the routes begin with a slash.
         let rest = &path[prefix.len() - 1..];
         ROUTES.iter().find(|route| route.path == rest)
     }
@@ -115,7 +118,8 @@ impl Route {
     }
 }
 
-/// Whether the gateway serves this path, even if the response is an error.
+/// Whether this path has one of the gateway's prefixes. The gateway answers all such paths, and
+/// returns an error if a path has no route.
 pub(crate) fn is_gateway_path(path: &str) -> bool {
     let path = normalized(path);
     PREFIXES.iter().any(|prefix| path.starts_with(prefix))
@@ -126,8 +130,8 @@ pub(crate) fn is_open_ended(path: &str) -> bool {
     is_gateway_path(path) && Route::find(path).is_some_and(|route| route.is_open_ended)
 }
 
-/// The path without escapes and repeated slashes. Some clients append `/v3` to a URL that already
-/// ends in a slash.
+/// Decodes percent escapes, and collapses repeated slashes. Repeated slashes occur because some
+/// clients append `/v3` to a URL that already ends in a slash.
 fn normalized(path: &str) -> Cow<'_, str> {
     let path = percent_decode_str(path).decode_utf8_lossy();
     if !path.contains("//") {

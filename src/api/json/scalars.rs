@@ -1,4 +1,4 @@
-//! Reads numbers, bytes and enum values in every form that Go's `protojson` reads.
+//! Reads numbers, bytes and enum values from JSON, in every notation that Go's `protojson` accepts.
 
 use std::borrow::Cow;
 
@@ -13,12 +13,13 @@ const BASE64: GeneralPurposeConfig = GeneralPurposeConfig::new()
 static STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, BASE64);
 static URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, BASE64);
 
-/// Describes the valid values of a field.
+/// The error for an invalid value. Its text says what was expected, such as "a string".
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Expected(&'static str);
 
-/// Reads one well-formed JSON value. An unknown name of an enum value gives `None`.
+/// Converts `json`, the text of one well-formed JSON value, to a protobuf value of type `kind`.
+/// Returns `None` if `kind` is an enum, and `json` names an unknown variant.
 pub(super) fn read(json: &str, kind: &Kind) -> Result<Option<Value>, Expected> {
     let (value, expected) = match kind {
         Kind::Bool => (json.parse().ok().map(Value::Bool), "true or false"),
@@ -38,6 +39,7 @@ pub(super) fn read(json: &str, kind: &Kind) -> Result<Option<Value>, Expected> {
     value.map(Some).ok_or(Expected(expected))
 }
 
+/// The content of a JSON string, with its escapes decoded; `None` if `json` is not a string.
 fn string(json: &str) -> Option<Cow<'_, str>> {
     if json.contains('\\') {
         serde_json::from_str(json).ok().map(Cow::Owned)
@@ -46,28 +48,30 @@ fn string(json: &str) -> Option<Cow<'_, str>> {
     }
 }
 
+/// Decodes a JSON string that contains standard or URL-safe base64.
 fn bytes(json: &str) -> Option<Bytes> {
     let mut text = string(json)?;
-    // `base64` and MIME encoders wrap their lines. JSON has line breaks only as escapes.
+    // Remove line breaks, which the `base64` command and MIME encoders insert. A JSON string can
+    // contain line breaks only as escapes, and `string` returns `Cow::Owned` if there are escapes.
     if let Cow::Owned(unescaped) = &mut text {
         unescaped.retain(|character| !matches!(character, '\r' | '\n'));
     }
     STANDARD.decode(&*text).or_else(|_| URL_SAFE.decode(&*text)).ok().map(Bytes::from)
 }
 
-/// A number, with or without quotes.
+/// Reads an integer from a JSON number, or from a string that contains a number.
 fn integer<T: TryFrom<i128>>(json: &str) -> Option<T> {
     let text = string(json).unwrap_or(Cow::Borrowed(json));
     if text.trim() != text {
         return None;
     }
-    // Go reads the first token of a string, so that "5 s" is 5.
-    let token =
-        text.split(|it: char| !it.is_ascii_alphanumeric() && !"+-._".contains(it)).next()?;
+    // Go parses only the first token of the string, so "5 s" is read as 5.
+    let ends_token = |it: char| !it.is_ascii_alphanumeric() && !"+-._".contains(it);
+    let token = text.split(ends_token).next()?;
     whole_number(token)?.try_into().ok()
 }
 
-/// The exact value of a decimal number such as `1.5e3`; `None` unless it is whole.
+/// The exact value of a decimal number such as `1.5e3`; `None` if the value is not an integer.
 fn whole_number(text: &str) -> Option<i128> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
@@ -81,7 +85,10 @@ fn whole_number(text: &str) -> Option<i128> {
     if matches!(significant, "" | "+" | "-") {
         return Some(0);
     }
+    // The position of the decimal point in `digits`, after the exponent has moved it.
     let point = i64::from(exponent.parse::<i32>().ok()?) + whole.len() as i64;
-    let zeros = u32::try_from(point - significant.len() as i64).ok()?;
-    significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(zeros)?)
+    // Fails if a significant digit follows the point, which means that there is a fraction.
+    let trailing_zeros = u32::try_from(point - significant.len() as i64).ok()?;
+    let value = significant.parse::<i128>().ok()?;
+    value.checked_mul(10_i128.checked_pow(trailing_zeros)?)
 }

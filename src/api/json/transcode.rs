@@ -1,13 +1,14 @@
 //! Translates a stream of gRPC messages to JSON while they arrive.
 //!
-//! A short message is translated at once. A long message and its long fields are translated field
-//! by field, so that memory use does not depend on the message's size. This relies on how the
-//! member encodes: the elements of a repeated field follow each other, and no other field occurs
-//! twice.
+//! A short message is translated in one step. A long message and its long fields are translated
+//! field by field, so that memory use does not depend on the message's size. This relies on two
+//! properties of castd's protobuf encoding: the elements of a repeated field are adjacent, and a
+//! field that is not repeated occurs at most once.
 //!
-//! The length of a long message's JSON is measured in a first pass that keeps no text. If the
-//! member reads a message in pieces, it sends the message twice: the first copy, the *preview*, is
-//! only measured. Any other message is completely in memory, and is measured there.
+//! Some transports need the length of a message's JSON before its first byte. For a long message, a
+//! first pass *measures* that length and discards the text. If the service reads the message from
+//! the store in pieces, the service sends the message twice, and the first copy (the *preview*) is
+//! only measured. Any other message is completely in memory, so both passes read the same bytes.
 
 use std::collections::VecDeque;
 
@@ -20,13 +21,15 @@ use tonic::Status;
 use super::codec::{self, field_head};
 use crate::services::{PREFIX_BYTES, PREVIEW_MARK};
 
-/// Messages and fields up to this size are translated at once. A multiple of 3, for base64.
+/// Messages and fields up to this size are translated in one step. Longer `bytes` fields are
+/// encoded in parts of this size. It is a multiple of 3, so that base64 adds no padding between the
+/// parts.
 const SHORT_BYTES: usize = 24 << 10;
 
-/// The most bytes that the protobuf key and the length of a field take together.
+/// The maximum combined size of a field's protobuf key and length.
 const FIELD_HEAD_BYTES: usize = 15;
 
-/// Consecutive JSON text of one message.
+/// A part of one message's JSON text, or all of it.
 #[derive(Debug)]
 pub(super) struct JsonPiece {
     pub(super) text: Vec<u8>,
@@ -34,7 +37,8 @@ pub(super) struct JsonPiece {
     pub(super) is_first: bool,
     /// Whether the message ends with this piece.
     pub(super) is_last: bool,
-    /// In the first piece, the length of the whole text, if it is known.
+    /// The length of the message's whole JSON text. Set only in the first piece, and only if the
+    /// length is known.
     pub(super) total_bytes: Option<usize>,
 }
 
@@ -62,16 +66,19 @@ impl JsonPiece {
 #[derive(Debug)]
 pub(super) enum Output {
     Piece(JsonPiece),
-    /// A part of a preview was measured.
+    /// There is no text to send yet, because the input was only measured to find a message's JSON
+    /// length. Call `next` again.
     Measured,
     /// More bytes are needed.
     Incomplete,
 }
 
-/// Translated text. While a message is measured, most of its text is only counted.
+/// The JSON text produced for one piece.
 #[derive(Default)]
 struct Text {
     bytes: Vec<u8>,
+    /// The length of further text that was only counted and not produced. Used while a message is
+    /// measured.
     counted_bytes: usize,
 }
 
@@ -81,23 +88,26 @@ impl Text {
     }
 }
 
-/// A long value whose beginning is translated.
+/// A long message or `bytes` field whose translation has begun, but is not finished.
 struct OpenValue {
     /// The type of the value if it is a message; `None` if it is a `bytes` field.
     message: Option<MessageDescriptor>,
-    /// Size of the fields that have not begun yet.
+    /// Number of encoded bytes that remain. For a message, counts only the fields whose translation
+    /// has not begun.
     left_bytes: usize,
-    /// The field that began last.
+    /// The message's most recently started field.
     field: Option<FieldDescriptor>,
 }
 
 impl OpenValue {
+    /// Writes the value's opening brace or quote.
     fn open(message: Option<MessageDescriptor>, left_bytes: usize, text: &mut Vec<u8>) -> Self {
         text.push(if message.is_some() { b'{' } else { b'"' });
         Self { message, left_bytes, field: None }
     }
 
-    /// Writes the separator and the field name between the last value and a value of `field`.
+    /// Writes the JSON that precedes a value of `field`. For a further element of the same list,
+    /// that is only a comma. Otherwise, ends the previous field and writes the new field's name.
     fn begin_field(&mut self, field: &FieldDescriptor, text: &mut Vec<u8>) {
         if let Some(last) = self.field.replace(field.clone()) {
             if last == *field {
@@ -114,6 +124,7 @@ impl OpenValue {
         }
     }
 
+    /// Writes the value's closing brace or quote, after closing a list that is still open.
     fn close(&self, text: &mut Vec<u8>) {
         if self.field.as_ref().is_some_and(FieldDescriptor::is_list) {
             text.push(b']');
@@ -125,8 +136,9 @@ impl OpenValue {
 /// Received bytes that are not translated yet.
 #[derive(Clone, Default)]
 struct Input {
-    /// The next bytes. They are copied only where a value spans two buffers.
+    /// The next bytes to translate. Bytes are copied only when a value spans several buffers.
     front: Bytes,
+    /// The buffers that follow `front`.
     rest: VecDeque<Bytes>,
 }
 
@@ -135,6 +147,8 @@ impl Input {
         self.front.len() + self.rest.iter().map(Bytes::len).sum::<usize>()
     }
 
+    /// Returns the next `length` bytes without consuming them, and joins buffers if necessary.
+    /// `None` if fewer bytes have arrived.
     fn peek(&mut self, length: usize) -> Option<&[u8]> {
         while self.front.len() < length {
             let mut next = self.rest.pop_front()?;
@@ -165,11 +179,12 @@ pub(super) struct Transcoder {
     open: Vec<OpenValue>,
     /// Whether the first piece of each message must have [`JsonPiece::total_bytes`].
     needs_lengths: bool,
-    /// Whether the input is only measured.
+    /// Whether the input is translated only to find the length of its JSON, and the text is
+    /// discarded.
     is_measuring: bool,
     /// Length of the current message's text so far.
     text_bytes: usize,
-    /// The lengths of the texts of the next messages, as far as they are measured.
+    /// The measured JSON lengths of the current and the following messages, in order.
     lengths: VecDeque<usize>,
 }
 
@@ -191,7 +206,7 @@ impl Transcoder {
         self.input.rest.push_back(bytes);
     }
 
-    /// Whether a piece of a message was returned, and its last piece was not.
+    /// Whether some pieces of the current message have been returned, but not yet its last piece.
     pub(super) fn is_inside_message(&self) -> bool {
         !self.open.is_empty() && !self.is_measuring
     }
@@ -221,6 +236,7 @@ impl Transcoder {
             }
             return Ok(Output::Measured);
         }
+        // The measured length may already have been sent to the client, so the text must match it.
         let measured =
             if is_last { self.lengths.pop_front() } else { self.lengths.front().copied() };
         if let Some(measured) = measured {
@@ -244,18 +260,22 @@ impl Transcoder {
 
     /// Translates a short message, or opens a long one. Returns false if more bytes are needed.
     fn begin_message(&mut self, text: &mut Text) -> Result<bool, Status> {
+        // One mark begins a preview, which is only measured, and the next mark ends the preview.
         while self.input.peek(PREFIX_BYTES) == Some(&PREVIEW_MARK) {
             self.input.take(PREFIX_BYTES);
             self.is_measuring = !self.is_measuring;
         }
         let Some(prefix) = self.input.peek(PREFIX_BYTES) else { return Ok(false) };
+        // The message's length follows the one-byte compression flag.
         let length = (&prefix[1..]).get_u32() as usize;
         if length <= SHORT_BYTES {
             let Some(frame) = self.input.take(PREFIX_BYTES + length) else { return Ok(false) };
             text.bytes = codec::write(frame.slice(PREFIX_BYTES..), self.descriptor.clone())?;
             return Ok(true);
         }
-        if self.needs_lengths && !self.is_measuring && self.lengths.is_empty() {
+        // Without a preview, wait for the whole message, and measure it before translating it.
+        let must_measure = self.needs_lengths && !self.is_measuring && self.lengths.is_empty();
+        if must_measure {
             if self.input.len() < PREFIX_BYTES + length {
                 return Ok(false);
             }
@@ -266,7 +286,8 @@ impl Transcoder {
         Ok(true)
     }
 
-    /// Measures a message that is completely in the input.
+    /// Measures the JSON length of the next message, without consuming the input. The whole message
+    /// must have arrived. Returns a queue that contains only this length.
     fn measure_next_message(&self) -> Result<VecDeque<usize>, Status> {
         let input = self.input.clone();
         let mut copy =
@@ -288,6 +309,7 @@ impl Transcoder {
             self.open.pop();
             return Ok(true);
         }
+        // A value without a message type is a `bytes` field: encode its next part as base64.
         let Some(message) = value.message.clone() else {
             let Some(bytes) = self.input.take(value.left_bytes.min(SHORT_BYTES)) else {
                 return Ok(false);
@@ -322,7 +344,8 @@ impl Transcoder {
         {
             text.counted_bytes += length;
         } else {
-            // As a message of its own, the field is `{"name":value}` or `{"name":[value]}`.
+            // Translate the field as if it were a whole message, which gives `{"name":value}` or
+            // `{"name":[value]}`. Then cut out the value.
             let object = codec::write(encoded, message)?;
             let bracket_bytes = usize::from(field.is_list());
             let start = r#"{"":"#.len() + field.name().len() + bracket_bytes;

@@ -1,8 +1,9 @@
-//! WebSockets: each message from the client is a request, and each frame to the client is a
-//! response.
+//! The JSON gateway over WebSockets. Each message from the client is a request, and each frame to
+//! the client is a response.
 //!
-//! tungstenite reads the messages, and makes the control frames. It can write only a frame that is
-//! completely in memory, so this module writes all frames itself.
+//! The tungstenite crate parses the client's messages and encodes control frames (pong and close).
+//! This module writes all frames to the socket itself, because tungstenite can only write a frame
+//! that is completely in memory.
 
 use std::convert::Infallible;
 use std::io;
@@ -43,34 +44,40 @@ use super::transcode::JsonPiece;
 use super::{item, items, max_json_bytes, reject};
 use crate::services::Services;
 
-/// Small, because many WebSockets are idle.
+/// The size of the read buffer of each WebSocket. It is small, because many WebSockets are idle.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// The most bytes of control frames that wait for a client that does not read.
+/// The maximum total size of unsent control frames. They pile up if the client does not read.
 const CONTROL_BYTES_MAX: usize = 4 << 10;
 
-/// The most requests that wait to be read by a call.
+/// The maximum number of client requests that are queued until the call reads them.
 const REQUESTS_MAX: usize = 16;
 
-/// Serves a connection after it was upgraded to a WebSocket. The server puts an empty
-/// `WebSocketTask` into the extensions of each request, and runs the task when HTTP has ended.
+/// A slot for the task that serves a connection after its upgrade to a WebSocket.
+///
+/// The server puts the empty slot into the extensions of each request, and `accept` fills it. The
+/// server runs the task once it has finished serving HTTP on the connection.
 #[derive(Clone, Default)]
-pub(crate) struct WebSocketTask(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+pub(crate) struct WebSocketTask {
+    slot: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
+}
 
 impl WebSocketTask {
     /// Returns the task if the connection was upgraded.
     pub(crate) fn take(&self) -> Option<BoxFuture<'static, ()>> {
-        self.0.lock().take()
+        self.slot.lock().take()
     }
 }
 
 /// Whether the client wants a WebSocket.
 pub(super) fn is_upgrade<B>(request: &Request<B>) -> bool {
-    let has = |name, wanted: &str| {
+    let header_contains = |name, wanted: &str| {
         let values = request.headers().get_all(name).iter().filter_map(|v| v.to_str().ok());
         values.flat_map(|v| v.split(',')).any(|part| part.trim().eq_ignore_ascii_case(wanted))
     };
-    request.method() == Method::GET && has(CONNECTION, "upgrade") && has(UPGRADE, "websocket")
+    request.method() == Method::GET
+        && header_contains(CONNECTION, "upgrade")
+        && header_contains(UPGRADE, "websocket")
 }
 
 /// Accepts a WebSocket and starts a call on it.
@@ -97,7 +104,7 @@ pub(super) fn accept<B>(
             &Status::internal("castd: this connection cannot become a WebSocket"),
         );
     };
-    *task.0.lock() = Some(Box::pin(serve(upgrade, route, services, headers)));
+    *task.slot.lock() = Some(Box::pin(serve(upgrade, route, services, headers)));
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
@@ -111,14 +118,17 @@ pub(super) fn accept<B>(
     response
 }
 
-/// The headers with the token. Browsers cannot set the header `Authorization` for a WebSocket, so
-/// the token is in the subprotocol `Bearer, <token>` or in the cookie `token`.
+/// Builds the headers for the call: only `Authorization`, and only if the client sent a token.
+///
+/// Browsers cannot set `Authorization` for a WebSocket. So the client sends its token in the cookie
+/// `token`, or else in the subprotocol `Bearer, <token>`.
 fn call_headers(headers: &HeaderMap) -> HeaderMap {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let protocol = text(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.split_once("Bearer,"));
     let cookies = text(COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));
-    let cookie = cookies.filter_map(|cookie| cookie.trim().strip_prefix("token=")).next();
-    let token = cookie.or(protocol.map(|(_, token)| token.trim()));
+    let cookie_token = cookies.filter_map(|cookie| cookie.trim().strip_prefix("token=")).next();
+    let protocol_token = protocol.map(|(_, token)| token.trim());
+    let token = cookie_token.or(protocol_token);
     let mut with_token = HeaderMap::new();
     if let Some(token) = token
         && let Ok(value) = HeaderValue::try_from(format!("Bearer {token}"))
@@ -128,13 +138,15 @@ fn call_headers(headers: &HeaderMap) -> HeaderMap {
     with_token
 }
 
+/// Completes the upgrade, and runs one call of `route` on the WebSocket until either side closes
+/// it.
 async fn serve(
     upgrade: OnUpgrade,
     route: &'static Route,
     services: Arc<Services>,
     headers: HeaderMap,
 ) {
-    // Fails when the client has gone.
+    // The upgrade fails if the client has disconnected.
     let Ok(upgraded) = upgrade.await else { return };
     let max_bytes = max_json_bytes(&services);
     let config = WebSocketConfig::default()
@@ -144,33 +156,40 @@ async fn serve(
         .max_message_size(Some(max_bytes))
         .max_frame_size(Some(max_bytes));
     let (input, output) = tokio::io::split(TokioIo::new(upgraded));
+
+    // tungstenite reads from the real socket, but writes its control frames into a channel.
+    // `write_frames` takes them from the channel, and sends them between responses.
     let (control, control_frames) = mpsc::channel(1);
     let control =
         PollSender::new(control).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
     let socket = tokio::io::join(input, SinkWriter::new(CopyToBytes::new(control)));
     let mut socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+
+    // The call reads the client's messages as if they were the body of an HTTP request.
     let (messages, body) = mpsc::channel(REQUESTS_MAX);
     let body = ReceiverStream::new(body).map(|message| Ok::<_, Infallible>(Frame::data(message)));
     let values = JsonValues::new(StreamBody::new(body), max_bytes);
+
     let (end_call, call_ended) = oneshot::channel();
     let reading = async move {
         let close = tokio::select! {
             _ = call_ended => None,
             close = receive(&mut socket, messages) => close,
         };
-        // Fails when the client has gone.
+        // Closing fails only if the client has disconnected, so the error is ignored.
         let _ = match close {
             Some(close) => socket.send(Message::Close(Some(close))).await,
             None => SinkExt::close(&mut socket).await,
         };
-        // The writer ends after the last control frame.
+        // Dropping `socket` closes the channel of control frames. `write_frames` then writes the
+        // remaining control frames and returns, which ends the `select!` below.
         drop(socket);
         std::future::pending().await
     };
     let errors = ErrorFormat::of(&services);
     let starting = Responses::start(route, services, &headers, values, Framing::Frames);
-    let pieces = starting.map(|started| pieces(route, errors, started)).flatten_stream();
-    // Fails when the client has gone.
+    let pieces = starting.map(|started| response_pieces(route, errors, started)).flatten_stream();
+    // A write error means that the client has disconnected, so it is ignored.
     let _ = tokio::select! {
         written = write_frames(pieces, control_frames, end_call, output) => written,
         never = reading => never,
@@ -189,7 +208,7 @@ async fn receive(
             Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => {
                 // The newline marks the end of the message, even if the message is not valid JSON.
                 let line = [&message.into_data()[..], b"\n"].concat();
-                // Fails when the call needs no more messages.
+                // The send fails if the call needs no more messages. The message is then dropped.
                 let _ = messages.send(line.into()).await;
             }
             // tungstenite answers pings itself.
@@ -203,9 +222,9 @@ async fn receive(
     }
 }
 
-/// The pieces of a call's responses, and of its error. An error inside a response cannot be
-/// written.
-fn pieces(
+/// Streams the JSON pieces of a call's responses. If the call fails, its error becomes the last
+/// piece. An error in the middle of a response cannot be written as JSON, and is returned as `Err`.
+fn response_pieces(
     route: &'static Route,
     errors: ErrorFormat,
     started: Result<Responses, Status>,
@@ -216,8 +235,10 @@ fn pieces(
     }
 }
 
-/// Writes each response as one frame, and control frames between responses, until there are no more
-/// control frames. Notifies `end_call` after the last response.
+/// Writes each response as one WebSocket frame, and writes control frames between responses.
+/// Returns when the channel of control frames is closed.
+///
+/// After the last response, drops `end_call` to signal that the WebSocket should be closed.
 async fn write_frames(
     pieces: impl Stream<Item = Result<JsonPiece, Status>>,
     mut control_frames: mpsc::Receiver<Bytes>,
@@ -237,10 +258,11 @@ async fn write_frames(
             piece = pieces.next(), if end_call.is_some() => match piece {
                 Some(Ok(piece)) => {
                     is_inside_frame = !piece.is_last;
-                    output.write_all(&frame_head(&piece)?).await?;
+                    output.write_all(&frame_header_bytes(&piece)?).await?;
                     output.write_all(&piece.text).await?;
                 }
                 None if !is_inside_frame => end_call = None,
+                // The call ended in the middle of a frame, which cannot be completed.
                 None | Some(Err(_)) => return output.shutdown().await,
             },
         }
@@ -248,8 +270,9 @@ async fn write_frames(
     }
 }
 
-/// The header of the frame that begins with this piece. Empty for later pieces.
-fn frame_head(piece: &JsonPiece) -> io::Result<Vec<u8>> {
+/// Returns the WebSocket frame header if `piece` is the first piece of its response. For any later
+/// piece, returns no bytes.
+fn frame_header_bytes(piece: &JsonPiece) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     if let Some(length) = piece.total_bytes {
         let header = frame::FrameHeader { opcode: OpCode::Data(Data::Text), ..Default::default() };

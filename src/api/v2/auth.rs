@@ -1,5 +1,7 @@
-//! Users and roles of the v2 API, which are independent of v3's users and roles. They are JSON
-//! documents in the v2 store, beside the keys, so that each change has an index, as in etcd.
+//! Users and roles of the v2 API, which are independent of the users and roles of v3.
+//!
+//! As in etcd, they are JSON documents in the same store as the v2 keys. So each change of a user
+//! or a role advances the store's index.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +17,9 @@ use http::{HeaderValue, Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Call, empty, json, json_line, message};
+use super::{Call, empty, error_response, json, json_line};
 
+// The paths of the auth data in the v2 store. They are the same as in etcd.
 const DIRECTORIES: [&str; 3] = ["/2", "/2/users", "/2/roles"];
 const USERS: &str = "/2/users/";
 const ROLES: &str = "/2/roles/";
@@ -55,7 +58,7 @@ struct Permissions {
     kv: Patterns,
 }
 
-/// Keys, or prefixes that end in `*`.
+/// The keys that a role may read and write. Each pattern is a key, or a key prefix followed by `*`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Patterns {
@@ -74,7 +77,8 @@ impl Permissions {
         is_empty(&self.kv.read) && is_empty(&self.kv.write)
     }
 
-    /// Whether a key may be read or written. With `is_recursive`, this includes all keys below it.
+    /// Whether these permissions allow reading `key` (if `is_read`) or writing it (otherwise). With
+    /// `is_recursive`, all keys below `key` must be allowed too.
     fn allows(&self, key: &[u8], is_recursive: bool, is_read: bool) -> bool {
         let patterns = if is_read { &self.kv.read } else { &self.kv.write };
         patterns.iter().flatten().any(|pattern| match pattern.strip_suffix('*') {
@@ -84,7 +88,7 @@ impl Permissions {
     }
 }
 
-/// Why a request about users or roles failed.
+/// The HTTP status and the message of a failed request about users or roles.
 struct AuthError(StatusCode, String);
 
 impl AuthError {
@@ -104,18 +108,24 @@ impl From<Error> for AuthError {
 }
 
 pub(super) fn unauthorized() -> Response {
-    message(StatusCode::UNAUTHORIZED, "Insufficient credentials")
+    error_response(StatusCode::UNAUTHORIZED, "Insufficient credentials")
 }
 
-/// Reads a user or a role, and the index of its last modification; `None` if it does not exist.
-fn read<T: DeserializeOwned>(store: &V2Store, directory: &str, name: &str) -> Option<(T, u64)> {
+/// Reads the JSON document of a user or a role. Returns the document and the index of its last
+/// modification, or `None` if it does not exist.
+fn read_document<T: DeserializeOwned>(
+    store: &V2Store,
+    directory: &str,
+    name: &str,
+) -> Option<(T, u64)> {
     let path = format!("{directory}{name}");
     let node = store.get(path.as_bytes()).ok()?;
     Some((serde_json::from_slice(node.value()?).ok()?, node.modified()))
 }
 
+/// Reads a user and the index of its last modification. The user `root` always has the role `root`.
 fn user(store: &V2Store, name: &str) -> Option<(User, u64)> {
-    let (mut user, index): (User, u64) = read(store, USERS, name)?;
+    let (mut user, index): (User, u64) = read_document(store, USERS, name)?;
     if name == ROOT {
         let roles = user.roles.get_or_insert_default();
         if !roles.iter().any(|role| role == ROOT) {
@@ -126,15 +136,18 @@ fn user(store: &V2Store, name: &str) -> Option<(User, u64)> {
     Some((user, index))
 }
 
+/// Reads a role and the index of its last modification. The role `root` is built in and not stored,
+/// so its index is 0.
 fn role(store: &V2Store, name: &str) -> Option<(Role, u64)> {
     if name == ROOT {
         let role = name.to_owned();
         return Some((Role { role, permissions: Permissions::everything(), ..Role::default() }, 0));
     }
-    read(store, ROLES, name)
+    read_document(store, ROLES, name)
 }
 
-/// The names of all documents in a directory.
+/// Lists the names of the users or roles in `directory`. Skips names that begin with `_`, which are
+/// hidden in the v2 store.
 fn names(store: &V2Store, directory: &str) -> Vec<String> {
     let Ok(node) = store.get(directory.as_bytes()) else { return Vec::new() };
     let names = node.children().map(|(name, _)| name);
@@ -146,12 +159,12 @@ fn is_enabled(store: &V2Store) -> bool {
     store.get(ENABLED.as_bytes()).is_ok_and(|node| node.value() == Some(b"true"))
 }
 
-/// The user that the request authenticates, by password or by client certificate. `None` if the
-/// request has neither.
+/// Authenticates the request by its password or, without an `Authorization` header, by the common
+/// name of its client certificate. Returns `None` for an anonymous request.
 ///
 /// # Errors
-/// When the name or the password is wrong.
-async fn caller(call: &Call, store: &V2Store) -> Result<Option<User>, ()> {
+/// When the `Authorization` header is malformed, or has a wrong name or password.
+async fn authenticate(call: &Call, store: &V2Store) -> Result<Option<User>, ()> {
     let header = call.headers().get(AUTHORIZATION).filter(|header| !header.is_empty());
     let Some(header) = header else {
         let name = call.services.common_name.as_deref();
@@ -176,17 +189,19 @@ fn basic_credentials(header: &HeaderValue) -> Option<String> {
     String::from_utf8(decoded).ok()
 }
 
-/// Whether the caller has the role root, or v2 auth is disabled.
+/// Whether the caller may manage users, roles and members. This requires the role `root`, unless v2
+/// auth is disabled.
 pub(super) async fn is_admin(call: &Call) -> bool {
     let store = call.store();
     if !is_enabled(&store) {
         return true;
     }
-    let caller = caller(call, &store).await.ok().flatten();
+    let caller = authenticate(call, &store).await.ok().flatten();
     caller.is_some_and(|user| user.roles.iter().flatten().any(|role| role == ROOT))
 }
 
-/// Whether the caller may use a key, and all keys below it if `is_recursive`.
+/// Whether the caller may read `key` (if `is_read`) or write it (otherwise). With `is_recursive`,
+/// the caller needs the same permission for all keys below `key`.
 pub(super) async fn may_use_key(
     call: &Call,
     key: &[u8],
@@ -197,7 +212,7 @@ pub(super) async fn may_use_key(
     if !is_enabled(&store) {
         return true;
     }
-    let roles = match caller(call, &store).await {
+    let roles = match authenticate(call, &store).await {
         Ok(Some(user)) => user.roles.unwrap_or_default(),
         Ok(None) => vec![GUEST.to_owned()],
         Err(()) => return false,
@@ -209,18 +224,26 @@ pub(super) async fn may_use_key(
     })
 }
 
-/// Proposes a change of a user or a role. The first change also creates the auth directories and
-/// the `enabled` key.
-async fn change(call: &Call, request: V2Request) -> Result<Result<(), ErrorCode>, AuthError> {
+/// Proposes a request that changes a user or a role, or that enables or disables authentication.
+/// If the `enabled` key does not exist yet, first creates the auth directories and that key.
+///
+/// # Errors
+/// The outer error means that the cluster could not apply the request. The inner error means that
+/// the store refused it.
+async fn propose_change(
+    call: &Call,
+    request: V2Request,
+) -> Result<Result<(), ErrorCode>, AuthError> {
     if call.store().get(ENABLED.as_bytes()).is_err() {
+        // An empty `value` creates a directory.
         let create = |path: &str, value: &'static str| V2Request {
             prev_exist: Some(false),
             dir: value.is_empty(),
-            ..put(path, value)
+            ..put_request(path, value)
         };
-        let settings = DIRECTORIES.iter().map(|path| create(path, ""));
-        for request in settings.chain([create(ENABLED, "false")]) {
-            // Another request may have created the directory or key.
+        let directories = DIRECTORIES.iter().map(|path| create(path, ""));
+        for request in directories.chain([create(ENABLED, "false")]) {
+            // A refusal is ignored, because a concurrent request may have created the same path.
             let _ = call.propose(request).await?;
         }
     }
@@ -230,7 +253,7 @@ async fn change(call: &Call, request: V2Request) -> Result<Result<(), ErrorCode>
     }
 }
 
-fn put(path: &str, value: impl Into<bytes::Bytes>) -> V2Request {
+fn put_request(path: &str, value: impl Into<bytes::Bytes>) -> V2Request {
     V2Request {
         method: "PUT".to_owned(),
         path: path.to_owned().into(),
@@ -239,15 +262,18 @@ fn put(path: &str, value: impl Into<bytes::Bytes>) -> V2Request {
     }
 }
 
+/// Deletes the user or role `name` from `directory`. Fails like `propose_change`.
 async fn delete(
     call: &Call,
     directory: &str,
     name: &str,
 ) -> Result<Result<(), ErrorCode>, AuthError> {
-    let method = "DELETE".to_owned();
-    change(call, V2Request { method, ..put(&format!("{directory}{name}"), "") }).await
+    let path = format!("{directory}{name}");
+    let request = V2Request { method: "DELETE".to_owned(), ..put_request(&path, "") };
+    propose_change(call, request).await
 }
 
+/// Enables v2 auth. If the role `guest` is missing, creates it with all permissions, as etcd does.
 async fn enable(call: &Call) -> Result<(), AuthError> {
     let store = call.store();
     if is_enabled(&store) {
@@ -261,7 +287,7 @@ async fn enable(call: &Call) -> Result<(), AuthError> {
         let permissions = Permissions::everything();
         create_role(call, Role { role: GUEST.to_owned(), permissions, ..Role::default() }).await?;
     }
-    let _ = change(call, put(ENABLED, "true")).await?;
+    let _ = propose_change(call, put_request(ENABLED, "true")).await?;
     Ok(())
 }
 
@@ -269,28 +295,35 @@ async fn disable(call: &Call) -> Result<(), AuthError> {
     if !is_enabled(&call.store()) {
         return Err(AuthError::conflict("auth: already disabled".to_owned()));
     }
-    let _ = change(call, put(ENABLED, "false")).await?;
+    let _ = propose_change(call, put_request(ENABLED, "false")).await?;
     Ok(())
 }
 
+/// Turns an error into a response, and adds the header with the cluster ID.
 fn respond(call: &Call, result: Result<Response, AuthError>) -> Response {
-    call.identified(result.unwrap_or_else(|AuthError(status, text)| message(status, &text)))
+    let response = result.unwrap_or_else(|AuthError(status, text)| error_response(status, &text));
+    call.with_cluster_id(response)
 }
 
+/// Serves `/v2/auth/enable`. GET reports whether v2 auth is enabled, PUT enables it, and DELETE
+/// disables it.
 pub(super) async fn serve_enable(call: &Call) -> Response {
+    if call.parts.method != Method::GET && !is_admin(call).await {
+        return unauthorized();
+    }
     let result = match call.parts.method {
         Method::GET => {
             let enabled = is_enabled(&call.store());
             Ok(json_line(StatusCode::OK, &format!("{{\"enabled\":{enabled}}}")))
         }
-        _ if !is_admin(call).await => return unauthorized(),
         Method::PUT => enable(call).await.map(|()| empty()),
         _ => disable(call).await.map(|()| empty()),
     };
     respond(call, result)
 }
 
-/// The name of the user or role in the path; `None` if the name contains a slash.
+/// Returns the user name or role name that follows `directory` in the request path. Returns `None`
+/// if the name contains a slash.
 fn name_in_path(call: &Call, directory: &str) -> Option<String> {
     let name = call.path.get(directory.len()..).unwrap_or_default();
     let name = String::from_utf8_lossy(name).into_owned();
@@ -298,7 +331,7 @@ fn name_in_path(call: &Call, directory: &str) -> Option<String> {
 }
 
 /// Parses the first JSON document in the body, and ignores the rest.
-fn body<T: DeserializeOwned>(call: &Call) -> Result<T, AuthError> {
+fn parse_body<T: DeserializeOwned>(call: &Call) -> Result<T, AuthError> {
     let body = call.body.as_deref().unwrap_or_default();
     let mut documents = serde_json::Deserializer::from_slice(body).into_iter();
     let invalid = || AuthError::invalid("Invalid JSON in request body.");
@@ -307,7 +340,7 @@ fn body<T: DeserializeOwned>(call: &Call) -> Result<T, AuthError> {
 
 pub(super) async fn serve_users(call: &Call) -> Response {
     let Some(name) = name_in_path(call, "/v2/auth/users/") else {
-        return message(StatusCode::BAD_REQUEST, "Invalid path");
+        return error_response(StatusCode::BAD_REQUEST, "Invalid path");
     };
     if !is_admin(call).await {
         return unauthorized();
@@ -337,6 +370,7 @@ fn list_users(store: &V2Store) -> Response {
         Some(UserWithRoles { user: name, roles: roles.collect() })
     };
     let users: Vec<_> = names(store, USERS).into_iter().filter_map(with_roles).collect();
+    // Like etcd, write an empty list as `null`.
     let users = if users.is_empty() { "null".to_owned() } else { json::serialize(&users) };
     json_line(StatusCode::OK, &format!("{{\"users\":{users}}}"))
 }
@@ -360,14 +394,15 @@ fn get_user(store: &V2Store, name: &str) -> Result<Response, AuthError> {
     Ok(json_line(StatusCode::OK, &json::serialize(&user)))
 }
 
+/// Creates or updates a user, depending on the fields in the request body.
 async fn put_user(call: &Call, name: &str) -> Result<Response, AuthError> {
-    let given: User = body(call)?;
+    let given: User = parse_body(call)?;
     if given.user != name {
         return Err(AuthError::invalid("User JSON name does not match the name in the URL"));
     }
-    let has = |names: &Option<Vec<String>>| names.iter().any(|names| !names.is_empty());
-    let has_roles = has(&given.roles);
-    let has_changes = has(&given.grant) || has(&given.revoke);
+    let has_entries = |list: &Option<Vec<String>>| list.iter().any(|names| !names.is_empty());
+    let has_roles = has_entries(&given.roles);
+    let has_changes = has_entries(&given.grant) || has_entries(&given.revoke);
     let exists = user(&call.store(), name).is_some();
     if has_roles && has_changes {
         return Err(AuthError::invalid("User JSON contains both roles and grant/revoke"));
@@ -379,22 +414,25 @@ async fn put_user(call: &Call, name: &str) -> Result<Response, AuthError> {
     } else {
         (create_user(call, given).await?, StatusCode::CREATED)
     };
+    // The response must not reveal the password hash.
     let user = User { password: String::new(), ..user };
     Ok(json_line(status, &json::serialize(&user)))
 }
 
+/// Returns the bcrypt hash of `password` as text. `Passwords::hash` encodes the hash in base64, but
+/// the v2 store keeps it without that encoding.
 async fn hash(call: &Call, password: String) -> Result<String, AuthError> {
-    let hashed = call.services.options.passwords.hash(Secret::from(password)).await;
-    let hashed = hashed.map_err(|error| AuthError::invalid(&error.to_string()))?;
-    let hashed = BASE64_STANDARD.decode(hashed).ok().and_then(|hash| String::from_utf8(hash).ok());
-    hashed.ok_or(AuthError::invalid("auth: the password cannot be hashed"))
+    let result = call.services.options.passwords.hash(Secret::from(password)).await;
+    let encoded = result.map_err(|error| AuthError::invalid(&error.to_string()))?;
+    let text = BASE64_STANDARD.decode(encoded).ok().and_then(|hash| String::from_utf8(hash).ok());
+    text.ok_or(AuthError::invalid("auth: the password cannot be hashed"))
 }
 
 async fn create_user(call: &Call, given: User) -> Result<User, AuthError> {
     let name = given.user.clone();
-    let exists = || AuthError::conflict(format!("auth: User {name} already exists."));
+    let already_exists = || AuthError::conflict(format!("auth: User {name} already exists."));
     if user(&call.store(), &name).is_some() {
-        return Err(exists());
+        return Err(already_exists());
     }
     if given.password.is_empty() {
         let text = format!("auth: Cannot create user {name} with an empty password");
@@ -402,11 +440,15 @@ async fn create_user(call: &Call, given: User) -> Result<User, AuthError> {
     }
     let password = hash(call, given.password.clone()).await?;
     let document = json::serialize(&User { password, ..given.clone() });
-    let request = V2Request { prev_exist: Some(false), ..put(&format!("{USERS}{name}"), document) };
-    change(call, request).await?.map_err(|_| exists())?;
+    let request =
+        V2Request { prev_exist: Some(false), ..put_request(&format!("{USERS}{name}"), document) };
+    propose_change(call, request).await?.map_err(|_| already_exists())?;
+    // Read the user back, because reading adds the role `root` to the user `root`.
     Ok(user(&call.store(), &name).map_or(given, |(user, _)| user))
 }
 
+/// Applies the password, grants and revocations in `given` to the stored user. Retries if a
+/// concurrent request changes the user.
 async fn update_user(call: &Call, given: User) -> Result<User, AuthError> {
     let name = given.user;
     let password =
@@ -427,8 +469,8 @@ async fn update_user(call: &Call, given: User) -> Result<User, AuthError> {
             }
         }
         let roles: Vec<String> = roles.into_iter().collect();
-        let is_same = old.roles.iter().flatten().eq(&roles);
-        if is_same && password.is_none() {
+        let has_same_roles = old.roles.iter().flatten().eq(&roles);
+        if has_same_roles && password.is_none() {
             return Err(AuthError::invalid(
                 "auth: User not updated. Use grant/revoke/password to update the user.",
             ));
@@ -440,10 +482,10 @@ async fn update_user(call: &Call, given: User) -> Result<User, AuthError> {
             ..User::default()
         };
         let path = format!("{USERS}{name}");
-        let request = V2Request { prev_index: index, ..put(&path, json::serialize(&new)) };
-        match change(call, request).await? {
+        let request = V2Request { prev_index: index, ..put_request(&path, json::serialize(&new)) };
+        match propose_change(call, request).await? {
             Ok(()) => return Ok(user(&call.store(), &name).map_or(new, |(user, _)| user)),
-            // Another request has changed the user.
+            // A concurrent request has changed the user. Read it again and retry.
             Err(ErrorCode::CompareFailed) => {}
             Err(_) => return Err(missing_user(&name)),
         }
@@ -461,7 +503,7 @@ async fn delete_user(call: &Call, name: &str) -> Result<(), AuthError> {
 
 pub(super) async fn serve_roles(call: &Call) -> Response {
     let Some(name) = name_in_path(call, "/v2/auth/roles/") else {
-        return message(StatusCode::BAD_REQUEST, "Invalid path");
+        return error_response(StatusCode::BAD_REQUEST, "Invalid path");
     };
     if !is_admin(call).await {
         return unauthorized();
@@ -495,13 +537,15 @@ fn check_not_root(name: &str) -> Result<(), AuthError> {
     Ok(())
 }
 
+/// Updates a role if the request body grants or revokes permissions. Otherwise creates the role.
 async fn put_role(call: &Call, name: &str) -> Result<Response, AuthError> {
-    let given: Role = body(call)?;
+    let given: Role = parse_body(call)?;
     if given.role != name {
         return Err(AuthError::invalid("Role JSON name does not match the name in the URL"));
     }
-    let has = |change: &Option<Permissions>| change.iter().any(|change| !change.is_empty());
-    let (role, status) = if !has(&given.grant) && !has(&given.revoke) {
+    let has_entries = |field: &Option<Permissions>| field.iter().any(|change| !change.is_empty());
+    let has_changes = has_entries(&given.grant) || has_entries(&given.revoke);
+    let (role, status) = if !has_changes {
         (create_role(call, given).await?, StatusCode::CREATED)
     } else if !given.permissions.is_empty() {
         return Err(AuthError::invalid("Role JSON contains both permissions and grant/revoke"));
@@ -514,50 +558,55 @@ async fn put_role(call: &Call, name: &str) -> Result<Response, AuthError> {
 async fn create_role(call: &Call, given: Role) -> Result<Role, AuthError> {
     check_not_root(&given.role)?;
     let path = format!("{ROLES}{}", given.role);
-    let request = V2Request { prev_exist: Some(false), ..put(&path, json::serialize(&given)) };
+    let request =
+        V2Request { prev_exist: Some(false), ..put_request(&path, json::serialize(&given)) };
     let exists = |_| AuthError::conflict(format!("auth: Role {} already exists.", given.role));
-    change(call, request).await?.map_err(exists)?;
+    propose_change(call, request).await?.map_err(exists)?;
     Ok(given)
 }
 
+/// Applies the grants and revocations in `given` to the stored role. Retries if a concurrent
+/// request changes the role.
 async fn update_role(call: &Call, given: &Role) -> Result<Role, AuthError> {
     let name = &given.role;
     check_not_root(name)?;
     loop {
         let (old, index) = role(&call.store(), name).ok_or_else(|| missing_role(name))?;
+        // Computes the role's new patterns for one `kind` of access, read or write. `select` picks
+        // the list of patterns for that kind.
         let change_patterns = |kind: &str, select: fn(&Patterns) -> &Option<Vec<String>>| {
-            let of = |permissions: &Option<Permissions>| {
+            let patterns_in = |permissions: &Option<Permissions>| {
                 let permissions = permissions.clone().unwrap_or_default();
                 select(&permissions.kv).clone().unwrap_or_default()
             };
             let mut patterns: BTreeSet<String> =
                 select(&old.permissions.kv).iter().flatten().cloned().collect();
-            for pattern in of(&given.grant) {
+            for pattern in patterns_in(&given.grant) {
                 if !patterns.insert(pattern.clone()) {
                     let text = format!("auth: Granting duplicate {kind} permission {pattern}");
                     return Err(AuthError::conflict(text));
                 }
             }
-            let revoked = of(&given.revoke);
+            let revoked = patterns_in(&given.revoke);
             patterns.retain(|pattern| !revoked.contains(pattern));
             Ok(Some(patterns.into_iter().collect::<Vec<_>>()))
         };
         let read = change_patterns("read", |patterns| &patterns.read)?;
         let write = change_patterns("write", |patterns| &patterns.write)?;
-        let same = |old: &Option<Vec<String>>, new: &Option<Vec<String>>| {
+        let is_same = |old: &Option<Vec<String>>, new: &Option<Vec<String>>| {
             old.iter().flatten().eq(new.iter().flatten())
         };
-        if same(&old.permissions.kv.read, &read) && same(&old.permissions.kv.write, &write) {
+        if is_same(&old.permissions.kv.read, &read) && is_same(&old.permissions.kv.write, &write) {
             let text = "auth: Role not updated. Use grant/revoke to update the role.";
             return Err(AuthError::invalid(text));
         }
         let permissions = Permissions { kv: Patterns { read, write } };
         let new = Role { role: name.clone(), permissions, ..Role::default() };
         let path = format!("{ROLES}{name}");
-        let request = V2Request { prev_index: index, ..put(&path, json::serialize(&new)) };
-        match change(call, request).await? {
+        let request = V2Request { prev_index: index, ..put_request(&path, json::serialize(&new)) };
+        match propose_change(call, request).await? {
             Ok(()) => return Ok(new),
-            // Another request has changed the role.
+            // A concurrent request has changed the role. Read it again and retry.
             Err(ErrorCode::CompareFailed) => {}
             Err(_) => return Err(missing_role(name)),
         }

@@ -1,15 +1,15 @@
 //! Paths and forms, parsed as Go's HTTP server parses them.
 
-/// The parameters of a request, in order.
+/// The parameters of a request as (name, value) pairs, in the order in which the client sent them.
 pub(super) type Form = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The most parameters of a query or a body. The API has 16.
+/// The maximum number of parameters in a query or a body. The v2 API defines only 16 parameters.
 const PARAMETERS_MAX: usize = 100;
 
 /// Decodes percent escapes. In a query, also decodes `+` as a space.
 ///
 /// # Errors
-/// Go's error text, when an escape is invalid.
+/// When a percent escape is invalid. The message matches Go's.
 pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -17,8 +17,11 @@ pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
         rest = after;
         match byte {
             b'%' => {
-                let digit = |index: usize| Some(char::from(*after.get(index)?).to_digit(16)? as u8);
-                let Some((high, low)) = digit(0).zip(digit(1)) else {
+                let hex_digit_at = |index: usize| {
+                    let character = char::from(*after.get(index)?);
+                    Some(character.to_digit(16)? as u8)
+                };
+                let (Some(high), Some(low)) = (hex_digit_at(0), hex_digit_at(1)) else {
                     let escape = String::from_utf8_lossy(&after[..after.len().min(2)]);
                     return Err(format!("invalid URL escape \"%{escape}\""));
                 };
@@ -32,7 +35,7 @@ pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
     Ok(decoded)
 }
 
-/// Encodes a path for a URL.
+/// Percent-encodes a path for use in a URL.
 pub(super) fn escape_path(path: &[u8]) -> String {
     let escape = |byte: &u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(*byte).to_string(),
@@ -42,8 +45,8 @@ pub(super) fn escape_path(path: &[u8]) -> String {
     path.iter().map(escape).collect()
 }
 
-/// Removes empty elements and resolves `.` and `..`; `None` if the path is already clean. A
-/// trailing slash remains.
+/// Removes repeated slashes from `path`, and resolves `.` and `..`. A trailing slash is kept.
+/// Returns `None` if this changes nothing.
 pub(super) fn clean_path(path: &[u8]) -> Option<Vec<u8>> {
     let mut elements: Vec<&[u8]> = Vec::new();
     for element in path.split(|byte| *byte == b'/') {
@@ -65,7 +68,8 @@ pub(super) fn clean_path(path: &[u8]) -> Option<Vec<u8>> {
 /// Reads the parameters of a query or a body.
 ///
 /// # Errors
-/// Go's error text for the first invalid parameter.
+/// When there are too many parameters, or when a parameter is invalid. The message for an invalid
+/// parameter matches Go's.
 pub(super) fn parse(text: &[u8]) -> Result<Form, String> {
     let mut form = Form::new();
     for pair in text.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {

@@ -1,4 +1,4 @@
-//! JSON as etcd writes it for keys and events.
+//! Encodes v2 keys and events as JSON, in the same format as etcd.
 
 use std::fmt::Write as _;
 
@@ -6,9 +6,10 @@ use castd_actors::v2::{Action, Event, KEYS, NodeInfo, format_time};
 
 pub(super) use castd_common::go::to_json as serialize;
 
-const SECOND: i64 = 1_000_000_000;
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// A string with the escapes of Go. Invalid UTF-8 is replaced.
+/// Encodes `text` as a JSON string, and escapes the same characters as Go. Each byte that is not
+/// valid UTF-8 becomes U+FFFD.
 pub(super) fn quote(text: &[u8]) -> String {
     let mut json = String::with_capacity(text.len() + 2);
     json.push('"');
@@ -35,12 +36,14 @@ pub(super) fn quote(text: &[u8]) -> String {
     json
 }
 
-/// The path that clients see.
+/// Converts a path in the v2 store to the path that clients see, by removing the internal directory
+/// prefix `KEYS`.
 pub(super) fn client_path(path: &[u8]) -> &[u8] {
     path.strip_prefix(KEYS.as_bytes()).unwrap_or(path)
 }
 
-/// An event, or the result of a read, as a line of JSON. `now` is Unix time in nanoseconds.
+/// Formats an event, or the result of a read, as a line of JSON. `now` is the Unix time in
+/// nanoseconds, from which the remaining TTLs are computed.
 pub(super) fn line(
     action: &str,
     node: Option<&NodeInfo>,
@@ -50,7 +53,7 @@ pub(super) fn line(
     let mut json = format!("{{\"action\":\"{action}\"");
     for (name, node) in [("node", node), ("prevNode", previous)] {
         if let Some(info) = node {
-            let _ = write!(json, ",\"{name}\":{}", write_node(info, now));
+            let _ = write!(json, ",\"{name}\":{}", node_to_json(info, now));
         }
     }
     json + "}\n"
@@ -73,37 +76,40 @@ pub(super) fn action_name(action: Action) -> &'static str {
     }
 }
 
-fn write_node(node: &NodeInfo, now: i64) -> String {
+/// Formats a key or a directory, including its children, as a JSON object.
+fn node_to_json(node: &NodeInfo, now: i64) -> String {
     let path = client_path(&node.path);
     let is_root = path.is_empty();
-    let mut members = Vec::new();
+    let mut fields = Vec::new();
     if !is_root {
-        members.push(format!("\"key\":{}", quote(path)));
+        fields.push(format!("\"key\":{}", quote(path)));
     }
     if let Some(value) = &node.value {
-        members.push(format!("\"value\":{}", quote(value)));
+        fields.push(format!("\"value\":{}", quote(value)));
     }
     if node.is_directory {
-        members.push("\"dir\":true".to_owned());
+        fields.push("\"dir\":true".to_owned());
     }
     if node.expiration > 0 {
-        members.push(format!("\"expiration\":\"{}\"", format_time(node.expiration)));
-        let left = node.expiration - now;
-        let ttl = left / SECOND + i64::from(left % SECOND > 0);
+        fields.push(format!("\"expiration\":\"{}\"", format_time(node.expiration)));
+        let remaining_ns = node.expiration - now;
+        // The TTL is in seconds, rounded up.
+        let has_partial_second = remaining_ns % NANOS_PER_SECOND > 0;
+        let ttl = remaining_ns / NANOS_PER_SECOND + i64::from(has_partial_second);
         if ttl != 0 {
-            members.push(format!("\"ttl\":{ttl}"));
+            fields.push(format!("\"ttl\":{ttl}"));
         }
     }
     if !node.children.is_empty() {
         let children: Vec<String> =
-            node.children.iter().map(|child| write_node(child, now)).collect();
-        members.push(format!("\"nodes\":[{}]", children.join(",")));
+            node.children.iter().map(|child| node_to_json(child, now)).collect();
+        fields.push(format!("\"nodes\":[{}]", children.join(",")));
     }
     if !is_root {
-        members.push(format!("\"modifiedIndex\":{}", node.modified));
-        members.push(format!("\"createdIndex\":{}", node.created));
+        fields.push(format!("\"modifiedIndex\":{}", node.modified));
+        fields.push(format!("\"createdIndex\":{}", node.created));
     }
-    format!("{{{}}}", members.join(","))
+    format!("{{{}}}", fields.join(","))
 }
 
 #[cfg(test)]

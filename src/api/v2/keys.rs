@@ -1,4 +1,4 @@
-//! Keys: reads, writes and watches.
+//! `/v2/keys`: reads, writes and watches of v2 keys.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,21 +25,33 @@ const INDEX_HEADER: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX_HEADER: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM_HEADER: HeaderName = HeaderName::from_static("x-raft-term");
 
-/// The most levels of a path. Deeper directories would nest JSON, such as etcd's snapshots, beyond
-/// the limit of the JSON parser.
+/// The maximum depth of a key's path. Directories become nested JSON objects, for example in etcd's
+/// snapshots, and deeper nesting would exceed the JSON parser's limit.
 const LEVELS_MAX: usize = 60;
 
-/// The most bytes of keys and values, limited because each checkpoint contains the whole v2 store.
+/// The maximum total size of all v2 keys and values. The limit exists because each checkpoint
+/// contains the whole v2 store.
 const STORE_BYTES_MAX: usize = 256 << 20;
 
-/// Larger responses are written on a blocking thread.
+/// A response that may be larger than this size is encoded on a blocking thread.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// Why a request failed: etcd's error code, the cause, and the store's index if the request reached
-/// the store.
+// etcd's error codes for requests that are rejected before they reach the store.
+const UNAUTHORIZED: u16 = 110;
+const PREV_VALUE_REQUIRED: u16 = 201;
+const TTL_NOT_A_NUMBER: u16 = 202;
+const INDEX_NOT_A_NUMBER: u16 = 203;
+const INVALID_FIELD: u16 = 209;
+const INVALID_FORM: u16 = 210;
+const REFRESH_WITH_VALUE: u16 = 211;
+const REFRESH_WITHOUT_TTL: u16 = 212;
+
+/// The error of a failed request for a key.
 struct KeysError {
+    /// etcd's error code; see `describe`.
     code: u16,
     cause: Vec<u8>,
+    /// The index of the v2 store, or 0 if the request failed before it reached the store.
     index: u64,
 }
 
@@ -55,6 +67,7 @@ impl From<V2Error> for KeysError {
             ErrorCode::CompareFailed | ErrorCode::EventCleared | ErrorCode::RaftInternal => {
                 error.cause
             }
+            // For all other codes, the cause is a path in the store.
             _ => json::client_path(&error.cause).to_owned(),
         };
         Self { code: error.code as u16, cause, index: error.index }
@@ -63,11 +76,11 @@ impl From<V2Error> for KeysError {
 
 impl From<Error> for KeysError {
     fn from(error: Error) -> Self {
-        Self::new(300, error.to_string())
+        Self::new(ErrorCode::RaftInternal as u16, error.to_string())
     }
 }
 
-/// The status and the text of an error.
+/// Returns the HTTP status and the message for one of etcd's v2 error codes.
 fn describe(code: u16) -> (StatusCode, &'static str) {
     match code {
         100 => (StatusCode::NOT_FOUND, "Key not found"),
@@ -103,9 +116,10 @@ pub(super) async fn serve(call: &Call) -> Response {
             format!("{{\"errorCode\":{code},\"message\":\"{text}\"{cause},\"index\":{index}}}\n");
         (status, [(CONTENT_TYPE, JSON)], [(INDEX_HEADER, index.to_string())], body).into_response()
     });
-    call.identified(response)
+    call.with_cluster_id(response)
 }
 
+/// Checks the caller's permissions, and runs the request as a read, a watch or a write.
 async fn respond(call: &Call) -> Result<Response, KeysError> {
     if let Some(error) = call.services.actors.quarantine().error() {
         return Err(error.into());
@@ -113,10 +127,11 @@ async fn respond(call: &Call) -> Result<Response, KeysError> {
     let options = Options::read(call)?;
     let is_read = matches!(call.parts.method, Method::GET | Method::HEAD);
     if !auth::may_use_key(call, &options.requested, options.is_recursive, is_read).await {
-        return Err(KeysError::new(110, "Insufficient credentials"));
+        return Err(KeysError::new(UNAUTHORIZED, "Insufficient credentials"));
     }
     match call.parts.method {
         Method::HEAD => read(call, &options).await,
+        // As in etcd, `quorum=true` takes precedence over `wait=true`.
         Method::GET if options.is_watch && !options.is_quorum => watch(call, &options),
         Method::GET => read(call, &options).await,
         _ => write(call, &options).await,
@@ -137,16 +152,18 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     if options.is_recursive {
         counters.recursive.fetch_add(1, Relaxed);
     }
-    let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
+    // Return the error of a failed lookup only now, after the read has been counted.
     found?;
-    let bytes = store.bytes();
+    let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
+    // The size of the response is not known yet, so the size of the whole store stands in for it.
+    let may_be_large = store.bytes() > SMALL_BYTES;
     let index = store.index();
     let path = path.clone();
     let render = move || {
         let info = store.get(&path).map(|node| node.info(&path, levels)).unwrap_or_default();
         json::line("get", Some(&info), None, now())
     };
-    let body = off_thread_if(bytes > SMALL_BYTES, render).await;
+    let body = off_thread_if(may_be_large, render).await;
     Ok(success(&call.services, StatusCode::OK, index, term, body.into()))
 }
 
@@ -165,8 +182,8 @@ async fn off_thread_if<T: Send + 'static>(
 }
 
 async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
-    let bytes = call.store().bytes() + options.request.value.len();
-    if bytes > STORE_BYTES_MAX && call.parts.method != Method::DELETE {
+    let bytes_after_write = call.store().bytes() + options.request.value.len();
+    if bytes_after_write > STORE_BYTES_MAX && call.parts.method != Method::DELETE {
         return Err(Error::NoSpace.into());
     }
     let event = call.propose(options.request.clone()).await??;
@@ -183,16 +200,21 @@ async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
     Ok(success(&call.services, status, index, applied_term(call), body.into()))
 }
 
+/// Formats an event as a line of JSON. A large event is formatted on a blocking thread.
 async fn render(event: Arc<Event>) -> String {
     off_thread_if(event.bytes() > SMALL_BYTES, move || json::event_line(&event, now())).await
 }
 
-/// The applied raft term. ApplyLoop publishes the v2 store before the view, so a store that is read
-/// after this call has reached this term.
+/// Returns the Raft term of the last applied entry.
+///
+/// Call this before reading the v2 store. The ApplyLoop actor publishes the store before it
+/// publishes the term, so the store is then at least as new as the returned term.
 fn applied_term(call: &Call) -> Term {
     call.services.actors.view().applied_term()
 }
 
+/// Builds a successful response, with headers for the store's `index`, the Raft commit index and
+/// the Raft `term`.
 fn success(
     services: &Services,
     status: StatusCode,
@@ -215,13 +237,15 @@ fn success(
 struct Watch {
     services: Arc<Services>,
     store: watch::Receiver<Arc<V2Store>>,
+    /// Resolves when the member shuts down or is quarantined.
     stopped: BoxFuture<'static, Error>,
     path: Vec<u8>,
     is_recursive: bool,
     /// Whether the watch continues after the first event.
     is_stream: bool,
-    /// The first index whose events have not been checked.
-    next: u64,
+    /// The store index at which the next search for events starts.
+    next_index: u64,
+    /// Events that match the watch and have not been sent yet.
     events: VecDeque<Arc<Event>>,
     is_done: bool,
 }
@@ -232,33 +256,37 @@ impl Drop for Watch {
     }
 }
 
+/// Starts a watch, and returns a response whose body streams the events.
 fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let services = &call.services;
     let receiver = services.actors.v2_store();
     let term = applied_term(call);
     let store = call.store();
     let path = options.request.path.to_vec();
-    let mut next = store.index() + 1;
+    let mut next_index = store.index() + 1;
     let mut events = VecDeque::new();
-    if options.since > store.index() {
-        next = options.since;
-    } else if options.since > 0
-        && let Some(event) = store.event_since(options.since, &path, options.is_recursive)?
+    if options.wait_index > store.index() {
+        next_index = options.wait_index;
+    } else if options.wait_index > 0
+        && let Some(event) = store.event_since(options.wait_index, &path, options.is_recursive)?
     {
-        // A stream continues with the events after this event.
-        next = event.index() + 1;
+        // The history already has a matching event. It is sent first, and a streaming watch
+        // continues at the following index.
+        next_index = event.index() + 1;
         events.push_back(Arc::clone(event));
     }
     services.v2_reads.started_watches.fetch_add(1, Relaxed);
     services.v2_reads.watches.fetch_add(1, Relaxed);
+    let requires_leader = false;
+    let uses_keys = true;
     let watch = Watch {
         services: Arc::clone(services),
         store: receiver,
-        stopped: services.stream_interruption(false, true),
+        stopped: services.stream_interruption(requires_leader, uses_keys),
         path,
         is_recursive: options.is_recursive,
         is_stream: options.is_stream,
-        next,
+        next_index,
         events,
         is_done: false,
     };
@@ -267,8 +295,12 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
 }
 
 impl Watch {
-    /// The next event. The body ends when the member stops, or when unsent events have left the
-    /// store's history.
+    /// Waits for the next event, and returns it as a line of JSON.
+    ///
+    /// Returns `None`, which ends the response body, in these cases:
+    /// - The watch is not a stream, and has already sent its event.
+    /// - The member stops or is quarantined.
+    /// - The store has dropped events from its history that the watch has not seen yet.
     async fn next_line(mut self) -> Option<(Result<String, std::convert::Infallible>, Self)> {
         loop {
             if self.is_done {
@@ -290,18 +322,19 @@ impl Watch {
         }
     }
 
-    /// Finds the events since the last call. Returns false if some of them have left the store's
-    /// history.
+    /// Appends the matching events since the last call to `self.events`. Returns false if the store
+    /// has already dropped some of the unseen events from its history.
     fn look_for_events(&mut self) -> bool {
         let store = Arc::clone(&self.store.borrow_and_update());
-        if self.next <= store.forgotten() {
+        if self.next_index <= store.forgotten() {
             return false;
         }
-        for event in store.events(self.next) {
+        for event in store.events(self.next_index) {
+            // The count is 0 if the event does not match. As in etcd, it can be 2 for a deletion.
             let count = event.notifications(&self.path, self.is_recursive);
             self.events.extend((0..count).map(|_| Arc::clone(event)));
         }
-        self.next = self.next.max(store.index() + 1);
+        self.next_index = self.next_index.max(store.index() + 1);
         true
     }
 }
@@ -322,61 +355,70 @@ struct Options {
     is_quorum: bool,
     is_watch: bool,
     is_stream: bool,
-    /// The first index of a watch; 0 to start after the current index.
-    since: u64,
-    /// Whether the response to a write has no nodes.
+    /// The index at which a watch starts (`waitIndex`). With 0, it starts after the current index.
+    wait_index: u64,
+    /// Whether the response to a write omits `node` and `prevNode` (`noValueOnSuccess`).
     is_quiet: bool,
 }
 
 impl Options {
+    /// Parses and validates the parameters of a request.
     fn read(call: &Call) -> Result<Self, KeysError> {
-        let form = read_form(call).map_err(|error| KeysError::new(210, error))?;
-        let form = Fields(&form);
+        let form = read_form(call).map_err(|error| KeysError::new(INVALID_FORM, error))?;
+        let form = Fields { form: &form };
         let prev_index = form.index("prevIndex")?;
-        let since = form.index("waitIndex")?;
-        let is_recursive = form.switch("recursive")?;
-        // Nodes are always sorted.
-        form.switch("sorted")?;
-        let is_watch = form.switch("wait")?;
-        let dir = form.switch("dir")?;
-        let is_quorum = form.switch("quorum")?;
-        let is_stream = form.switch("stream")?;
+        let wait_index = form.index("waitIndex")?;
+        let is_recursive = form.bool("recursive")?;
+        // `sorted` is only validated. Its value is ignored, because results are always sorted.
+        form.bool("sorted")?;
+        let is_watch = form.bool("wait")?;
+        let dir = form.bool("dir")?;
+        let is_quorum = form.bool("quorum")?;
+        let is_stream = form.bool("stream")?;
         if is_watch && call.parts.method != Method::GET {
-            return Err(KeysError::new(209, "\"wait\" can only be used with GET requests"));
+            let cause = "\"wait\" can only be used with GET requests";
+            return Err(KeysError::new(INVALID_FIELD, cause));
         }
         let prev_value = form.get("prevValue");
         if prev_value == Some(b"") {
-            return Err(KeysError::new(201, "\"prevValue\" cannot be empty"));
+            return Err(KeysError::new(PREV_VALUE_REQUIRED, "\"prevValue\" cannot be empty"));
         }
-        let is_quiet = form.switch("noValueOnSuccess")?;
+        let is_quiet = form.bool("noValueOnSuccess")?;
         let ttl = match form.get("ttl").unwrap_or_default() {
             b"" => None,
-            text => Some(number(text).ok_or(KeysError::new(202, "invalid value for \"ttl\""))?),
+            text => {
+                let invalid = KeysError::new(TTL_NOT_A_NUMBER, "invalid value for \"ttl\"");
+                Some(number(text).ok_or(invalid)?)
+            }
         };
-        let optional = |name: &str| match form.get(name) {
+        let optional_bool = |name: &str| match form.get(name) {
             None => Ok(None),
             Some(text) => {
-                let invalid = || KeysError::new(209, format!("invalid value for {name}"));
+                let invalid = || KeysError::new(INVALID_FIELD, format!("invalid value for {name}"));
                 boolean(text).map(Some).ok_or_else(invalid)
             }
         };
-        let prev_exist = optional("prevExist")?;
-        let refresh = optional("refresh")?;
+        let prev_exist = optional_bool("prevExist")?;
+        let refresh = optional_bool("refresh")?;
         let value = form.get("value").unwrap_or_default();
         if refresh == Some(true) {
             if !value.is_empty() {
-                return Err(KeysError::new(211, "A value was provided on a refresh"));
+                let cause = "A value was provided on a refresh";
+                return Err(KeysError::new(REFRESH_WITH_VALUE, cause));
             }
             if ttl.is_none() {
-                return Err(KeysError::new(212, "No TTL value set"));
+                return Err(KeysError::new(REFRESH_WITHOUT_TTL, "No TTL value set"));
             }
         }
         let requested = call.path["/v2/keys".len()..].to_vec();
-        let path = [KEYS.as_bytes(), requested.strip_suffix(b"/").unwrap_or(&requested)].concat();
-        if path.iter().filter(|byte| **byte == b'/').count() > LEVELS_MAX {
-            return Err(KeysError::new(210, format!("castd: more than {LEVELS_MAX} directories")));
+        let without_trailing_slash = requested.strip_suffix(b"/").unwrap_or(&requested);
+        let path = [KEYS.as_bytes(), without_trailing_slash].concat();
+        let depth = path.iter().filter(|byte| **byte == b'/').count();
+        if depth > LEVELS_MAX {
+            let cause = format!("castd: more than {LEVELS_MAX} directories");
+            return Err(KeysError::new(INVALID_FORM, cause));
         }
-        // A TTL that is too large overflows, as in etcd.
+        // The expiration is a Unix time in nanoseconds. As in etcd, it wraps around for a huge TTL.
         let expire = |ttl: u64| now().wrapping_add((ttl as i64).wrapping_mul(1_000_000_000));
         let request = V2Request {
             method: call.parts.method.as_str().to_owned(),
@@ -398,13 +440,13 @@ impl Options {
             is_quorum,
             is_watch,
             is_stream,
-            since,
+            wait_index,
             is_quiet,
         })
     }
 }
 
-/// The parameters of body and query. The body's parameters come first.
+/// Collects the parameters from the request's body and from its query, in that order.
 fn read_form(call: &Call) -> Result<Form, String> {
     let content_type = call.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default();
@@ -419,22 +461,29 @@ fn read_form(call: &Call) -> Result<Form, String> {
     Ok(all)
 }
 
-struct Fields<'a>(&'a Form);
+/// Looks up the parameters of a request by name.
+struct Fields<'a> {
+    form: &'a Form,
+}
 
 impl Fields<'_> {
     /// The first value of a parameter.
     fn get(&self, name: &str) -> Option<&[u8]> {
-        self.0.iter().find(|(key, _)| key == name.as_bytes()).map(|(_, value)| &value[..])
+        let (_, value) = self.form.iter().find(|(key, _)| key == name.as_bytes())?;
+        Some(value.as_slice())
     }
 
-    fn switch(&self, name: &str) -> Result<bool, KeysError> {
-        let invalid = || KeysError::new(209, format!("invalid value for \"{name}\""));
+    /// Parses a boolean parameter. A missing parameter is false.
+    fn bool(&self, name: &str) -> Result<bool, KeysError> {
+        let invalid = || KeysError::new(INVALID_FIELD, format!("invalid value for \"{name}\""));
         let Some(text) = self.get(name) else { return Ok(false) };
         boolean(text).ok_or_else(invalid)
     }
 
+    /// Parses a parameter that holds a store index. A missing parameter is 0.
     fn index(&self, name: &str) -> Result<u64, KeysError> {
-        let invalid = || KeysError::new(203, format!("invalid value for \"{name}\""));
+        let invalid =
+            || KeysError::new(INDEX_NOT_A_NUMBER, format!("invalid value for \"{name}\""));
         let Some(text) = self.get(name) else { return Ok(0) };
         number(text).ok_or_else(invalid)
     }
@@ -444,6 +493,7 @@ fn boolean(text: &[u8]) -> Option<bool> {
     parse_bool(std::str::from_utf8(text).ok()?).ok()
 }
 
+/// Parses a decimal number. Unlike `str::parse`, rejects a leading `+`.
 fn number(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {

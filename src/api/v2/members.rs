@@ -1,4 +1,4 @@
-//! Members of the cluster.
+//! `/v2/members` and `/v2/machines`: list, add, update and remove the members of the cluster.
 
 use axum::response::{IntoResponse, Response};
 use castd_actors::{Error, MemberId, MemberInfo};
@@ -6,7 +6,7 @@ use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use super::{Call, auth, json_line, message};
+use super::{Call, auth, error_response, json_line};
 use crate::api::plain::go_error;
 use crate::config::Url;
 use crate::services::cluster::new_member_id;
@@ -37,6 +37,7 @@ struct Members<'a> {
     members: Vec<Member<'a>>,
 }
 
+/// The body of a request that adds or updates a member.
 #[derive(Deserialize)]
 struct Change {
     #[serde(default, rename = "peerURLs")]
@@ -44,9 +45,10 @@ struct Change {
 }
 
 pub(super) async fn serve(call: &Call) -> Response {
-    // With v3 auth, membership changes need v3's root user, who cannot log in to the v2 API.
-    let has_v3_users = call.services.actors.view().cluster().auth.is_enabled();
-    if call.parts.method != Method::GET && (has_v3_users || !auth::is_admin(call).await) {
+    // While v3 auth is enabled, only v3's root user may change the membership. That user cannot log
+    // in to the v2 API, so all changes are refused.
+    let is_v3_auth_enabled = call.services.actors.view().cluster().auth.is_enabled();
+    if call.parts.method != Method::GET && (is_v3_auth_enabled || !auth::is_admin(call).await) {
         return auth::unauthorized();
     }
     let id = call.path["/v2/members".len()..].strip_prefix(b"/").unwrap_or_default();
@@ -55,25 +57,27 @@ pub(super) async fn serve(call: &Call) -> Response {
         Method::GET => list(call, &id),
         Method::POST => add(call).await,
         _ if id.is_empty() => go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
-        _ => change(call, &id).await,
+        _ => remove_or_update(call, &id).await,
     };
-    call.identified(response)
+    call.with_cluster_id(response)
 }
 
-fn list(call: &Call, path: &str) -> Response {
+/// Serves a GET. `subpath` is the part of the path after `/v2/members/`: empty for all members, or
+/// `leader` for only the leader.
+fn list(call: &Call, subpath: &str) -> Response {
     let actors = &call.services.actors;
     let view = actors.view();
     let members = &view.cluster().members;
-    match path {
-        "" => to_line(
+    match subpath {
+        "" => json_response(
             StatusCode::OK,
             &Members { members: members.values().map(Member::from).collect() },
         ),
         "leader" => match members.get(&actors.raft_status().leader) {
-            Some(leader) => to_line(StatusCode::OK, &Member::from(leader)),
-            None => message(StatusCode::SERVICE_UNAVAILABLE, "During election"),
+            Some(leader) => json_response(StatusCode::OK, &Member::from(leader)),
+            None => error_response(StatusCode::SERVICE_UNAVAILABLE, "During election"),
         },
-        _ => message(StatusCode::NOT_FOUND, "Not found"),
+        _ => error_response(StatusCode::NOT_FOUND, "Not found"),
     }
 }
 
@@ -85,27 +89,30 @@ async fn add(call: &Call) -> Response {
     peer_urls.sort();
     let id = new_member_id(&peer_urls);
     let raft = call.services.actors.raft();
-    let adding = raft.add_member(id, peer_urls.clone(), false);
+    let is_learner = false;
+    let adding = raft.add_member(id, peer_urls.clone(), is_learner);
     match call.with_timeout(adding).await {
         Ok(()) => {
             let member = MemberInfo { id, peer_urls, ..MemberInfo::default() };
-            to_line(StatusCode::CREATED, &Member::from(&member))
+            json_response(StatusCode::CREATED, &Member::from(&member))
         }
         Err(error) => refused(error, &id.to_string()),
     }
 }
 
-async fn change(call: &Call, text: &str) -> Response {
-    let Ok(id) = u64::from_str_radix(text, 16).map(MemberId::new) else {
-        return message(StatusCode::NOT_FOUND, &format!("No such member: {text}"));
+/// Removes a member (DELETE), or updates its peer URLs (PUT). `hex_id` is the member ID from the
+/// request path.
+async fn remove_or_update(call: &Call, hex_id: &str) -> Response {
+    let Ok(id) = u64::from_str_radix(hex_id, 16).map(MemberId::new) else {
+        return error_response(StatusCode::NOT_FOUND, &format!("No such member: {hex_id}"));
     };
-    let name = id.to_string();
+    let id_text = id.to_string();
     let actors = &call.services.actors;
     let is_removed = actors.view().cluster().removed.contains(&id);
     let result = if call.parts.method == Method::DELETE {
         if is_removed {
-            let text = format!("Member permanently removed: {name}");
-            return message(StatusCode::GONE, &text);
+            let text = format!("Member permanently removed: {id_text}");
+            return error_response(StatusCode::GONE, &text);
         }
         call.with_timeout(actors.raft().remove_member(id)).await
     } else {
@@ -114,6 +121,7 @@ async fn change(call: &Call, text: &str) -> Response {
             Err(response) => return *response,
         };
         if is_removed {
+            // A removed ID cannot be used again. The client gets status 500 for this error.
             Err(Error::MemberExists)
         } else {
             call.with_timeout(actors.raft().update_member(id, peer_urls)).await
@@ -121,30 +129,37 @@ async fn change(call: &Call, text: &str) -> Response {
     };
     match result {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
-        Err(error) => refused(error, &name),
+        Err(error) => refused(error, &id_text),
     }
 }
 
+/// Builds the error response for a failed membership change.
 fn refused(error: Error, id: &str) -> Response {
     match error {
-        Error::PeerUrlExists => message(StatusCode::CONFLICT, "membership: peerURL exists"),
-        Error::MemberNotFound => message(StatusCode::NOT_FOUND, &format!("No such member: {id}")),
+        Error::PeerUrlExists => error_response(StatusCode::CONFLICT, "membership: peerURL exists"),
+        Error::MemberNotFound => {
+            error_response(StatusCode::NOT_FOUND, &format!("No such member: {id}"))
+        }
         error => {
             tracing::warn!(id, %error, "failed to change the members through the v2 API");
-            message(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
+            error_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
         }
     }
 }
 
-/// The URLs in the body.
+/// Parses the peer URLs in the JSON body of the request.
+///
+/// # Errors
+/// When the content type, the JSON or a URL is invalid, or when there is no URL. The error is the
+/// response to send.
 fn read_urls(call: &Call) -> Result<Vec<String>, Box<Response>> {
     let content_type = call.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = content_type.unwrap_or_default();
     if content_type.split(';').next() != Some("application/json") {
         let text = format!("Bad Content-Type {content_type}, accept application/json");
-        return Err(Box::new(message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text)));
+        return Err(Box::new(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text)));
     }
-    let invalid = |text: String| Box::new(message(StatusCode::BAD_REQUEST, &text));
+    let invalid = |text: String| Box::new(error_response(StatusCode::BAD_REQUEST, &text));
     let change: Change = match serde_json::from_slice(call.body.as_deref().unwrap_or_default()) {
         Ok(change) => change,
         Err(error) if error.is_eof() => {
@@ -160,11 +175,11 @@ fn read_urls(call: &Call) -> Result<Vec<String>, Box<Response>> {
     urls.collect::<Result<_, _>>().map_err(invalid)
 }
 
-fn to_line(status: StatusCode, value: &impl Serialize) -> Response {
+fn json_response(status: StatusCode, value: &impl Serialize) -> Response {
     json_line(status, &super::json::serialize(value))
 }
 
-/// The client URLs of all members.
+/// Serves `/v2/machines`, which lists the client URLs of all members.
 pub(super) fn machines(call: &Call) -> Response {
     let view = call.services.actors.view();
     let members = view.cluster().members.values();

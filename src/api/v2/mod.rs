@@ -1,8 +1,9 @@
 //! etcd's v2 API over HTTP, for `--enable-v2`: keys, members, statistics, and the v2 users and
 //! roles.
 //!
-//! Owns: paths, parameters, and response texts. Reads the keys that ApplyLoop publishes, and
-//! proposes changes. Users and roles are in the same store as the keys, as in etcd.
+//! This module parses paths and parameters, and formats the responses. Reads use the v2 store that
+//! the ApplyLoop actor publishes. Changes are proposed through Raft. As in etcd, users and roles
+//! are kept in the same store as the keys.
 
 mod auth;
 mod form;
@@ -32,10 +33,10 @@ use crate::services::Services;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The longest body, as in Go.
+/// The maximum size of a request body. Go's HTTP server has the same limit for forms.
 const BODY_BYTES_MAX: usize = 10 << 20;
 
-/// Whether a request is for this API.
+/// Whether a request path belongs to the v2 API.
 pub(crate) fn is_v2_path(path: &str) -> bool {
     path.strip_prefix("/v2").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -133,7 +134,8 @@ fn route(path: &[u8]) -> Route {
     }
 }
 
-/// The response for a path without a route: a redirect if it has empty elements or dots, as in Go.
+/// Responds to a path that has no route. As in Go, a path with repeated slashes, `.` or `..` is
+/// redirected to its normalized form. Any other path gets 404.
 pub(super) async fn unknown_path(parts: Parts) -> Response {
     if let Ok(path) = form::unescape(parts.uri.path().as_bytes(), false)
         && let Some(clean) = form::clean_path(&path)
@@ -143,7 +145,8 @@ pub(super) async fn unknown_path(parts: Parts) -> Response {
     not_found()
 }
 
-/// Redirects a client to the path without empty elements and dots.
+/// Redirects the client to the normalized path `clean`, and keeps the query. The response matches
+/// that of Go's `http.Redirect`.
 fn redirect(parts: &Parts, clean: &[u8]) -> Response {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let location = form::escape_path(clean) + &query;
@@ -160,7 +163,7 @@ fn redirect(parts: &Parts, clean: &[u8]) -> Response {
         let html = HeaderValue::from_static("text/html; charset=utf-8");
         response.headers_mut().insert(CONTENT_TYPE, html);
     }
-    // Cannot fail: the path is escaped, and the query was part of a valid URI.
+    // The conversion cannot fail, because the path is escaped and the query comes from a valid URI.
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(LOCATION, location);
     }
@@ -176,14 +179,15 @@ fn method_not_allowed(allowed: &[Method]) -> Response {
     response
 }
 
-/// An error of the members and the auth API.
-fn message(status: StatusCode, text: &str) -> Response {
+/// Builds an error response of the members API or the auth API, with the body `{"message":...}`.
+fn error_response(status: StatusCode, text: &str) -> Response {
     let body = format!("{{\"message\":{}}}", json::quote(text.as_bytes()));
     (status, [(CONTENT_TYPE, JSON)], body).into_response()
 }
 
 impl Call {
-    /// The newest v2 store.
+    /// Returns the current v2 store. Until the store is first used, the published store is only a
+    /// placeholder. In that case, returns an empty store that is built from the cluster state.
     fn store(&self) -> Arc<V2Store> {
         let actors = &self.services.actors;
         let published = Arc::clone(&actors.v2_store().borrow());
@@ -210,10 +214,11 @@ impl Call {
         }
     }
 
-    /// Limits `work` to etcd's request timeout.
+    /// Awaits `work` for at most etcd's request timeout plus one election timeout.
     ///
     /// # Errors
-    /// The error of `work`, or `Timeout`. A request that found no leader also gets `Timeout`.
+    /// `Timeout` if the time runs out, or if `work` found no leader to propose to. Otherwise the
+    /// error of `work`.
     async fn with_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -226,8 +231,8 @@ impl Call {
         }
     }
 
-    /// Adds the cluster's id to a response.
-    fn identified(&self, mut response: Response) -> Response {
+    /// Adds the header with the cluster ID to a response.
+    fn with_cluster_id(&self, mut response: Response) -> Response {
         let id = self.services.actors.identity().cluster_id.to_string();
         if let Ok(id) = HeaderValue::try_from(id) {
             response.headers_mut().insert(CLUSTER_ID_HEADER, id);
@@ -236,12 +241,12 @@ impl Call {
     }
 }
 
-/// A successful response of the members and the auth API.
+/// Builds a successful response of the members API or the auth API: `json` and a newline.
 fn json_line(status: StatusCode, json: &str) -> Response {
     (status, [(CONTENT_TYPE, JSON)], format!("{json}\n")).into_response()
 }
 
-/// A successful response of the auth API without a body.
+/// Builds a successful response of the auth API that has an empty body.
 fn empty() -> Response {
     ([(CONTENT_TYPE, JSON)], Body::empty()).into_response()
 }

@@ -1,4 +1,4 @@
-//! Statistics of this member, its followers and the store.
+//! `/v2/stats`: statistics about this member, its followers and the v2 store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,7 +11,7 @@ use prometheus::Registry;
 use prometheus::proto::{Histogram, Metric, MetricFamily};
 use serde::Serialize;
 
-use super::{Call, JSON, json, message};
+use super::{Call, JSON, error_response, json};
 use crate::config::GoDuration;
 
 fn respond(text: String) -> Response {
@@ -23,6 +23,7 @@ fn format_system_time(time: SystemTime) -> String {
     castd_actors::v2::format_time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
+/// Serves `/v2/stats/self`: this member's identity, its leader, and its counts of append messages.
 pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
     let services = &call.services;
     let actors = &services.actors;
@@ -31,10 +32,12 @@ pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
     let view = actors.view();
     let name = view.cluster().members.get(&id).map(|member| member.name.clone());
     let leader = raft.leader;
-    let known = *services.leader.borrow();
-    // The `LeaderMonitor` may not have noticed a new leader yet.
-    let since = if known.id == leader { known.since } else { SystemTime::now() };
-    let uptime = GoDuration::from(since.elapsed().unwrap_or_default()).to_string();
+    let observed_leader = *services.leader.borrow();
+    // `LeaderMonitor` records when the leader changes. If it has not noticed the current leader
+    // yet, the leader was elected just now.
+    let leader_since =
+        if observed_leader.id == leader { observed_leader.since } else { SystemTime::now() };
+    let uptime = GoDuration::from(leader_since.elapsed().unwrap_or_default()).to_string();
     let families = registry.gather();
     let count = |name| sum(&families, name);
     let state = if raft.is_leader { "StateLeader" } else { "StateFollower" };
@@ -44,12 +47,13 @@ pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
          \"recvAppendRequestCnt\":{},\"sendAppendRequestCnt\":{}}}",
         json::quote(name.unwrap_or_default().as_bytes()),
         format_system_time(services.started),
-        format_system_time(since),
+        format_system_time(leader_since),
         count("castd_peer_appends_received_total"),
         count("castd_peer_appends_sent_total"),
     ))
 }
 
+/// Returns all series of the metric called `name`.
 fn metrics<'a>(
     families: &'a [MetricFamily],
     name: &'static str,
@@ -58,30 +62,33 @@ fn metrics<'a>(
     named.flat_map(MetricFamily::get_metric)
 }
 
+/// Adds up all series of the counter called `name`.
 fn sum(families: &[MetricFamily], name: &'static str) -> u64 {
     metrics(families, name).map(|metric| metric.get_counter().get_value() as u64).sum()
 }
 
-/// The followers, with the round-trip times that this member has measured.
+/// Serves `/v2/stats/leader`: the round-trip times and failed sends that this member has measured
+/// for each follower. Only the leader answers.
 pub(super) fn of_leader(call: &Call, registry: &Registry) -> Response {
     let actors = &call.services.actors;
     if !actors.raft_status().is_leader {
-        return message(StatusCode::FORBIDDEN, "not current leader");
+        return error_response(StatusCode::FORBIDDEN, "not current leader");
     }
     let families = registry.gather();
-    let to = |metric: &Metric| {
+    // The label of these per-peer metrics is the ID of the peer.
+    let peer_id = |metric: &Metric| {
         metric.get_label().first().map(|label| label.value().to_owned()).unwrap_or_default()
     };
     let failures: BTreeMap<String, u64> =
         metrics(&families, "etcd_network_peer_sent_failures_total")
-            .map(|metric| (to(metric), metric.get_counter().get_value() as u64))
+            .map(|metric| (peer_id(metric), metric.get_counter().get_value() as u64))
             .collect();
     let followers = metrics(&families, "etcd_network_peer_round_trip_time_seconds").map(|metric| {
-        let id = to(metric);
+        let id = peer_id(metric);
         let histogram = metric.get_histogram();
         let fail = failures.get(&id).copied().unwrap_or_default();
         let counts = Counts { fail, success: histogram.get_sample_count() };
-        (id, Follower { latency: Latency::of(histogram), counts })
+        (id, Follower { latency: Latency::from_histogram(histogram), counts })
     });
     let leader = actors.identity().member_id.to_string();
     respond(json::serialize(&Leader { leader, followers: followers.collect() }))
@@ -118,29 +125,31 @@ struct Latency {
 }
 
 impl Latency {
-    fn of(histogram: &Histogram) -> Self {
+    /// Summarizes a histogram of round-trip times in seconds.
+    fn from_histogram(histogram: &Histogram) -> Self {
         let count = histogram.get_sample_count();
         let average = match count {
             0 => 0.0,
             count => histogram.get_sample_sum() / count as f64,
         };
-        let mut lower = 0.0;
-        let mut below = 0;
+        let mut lower_bound = 0.0;
+        let mut samples_below = 0;
         let mut minimum = None;
         let mut maximum = 0.0;
-        let mut squares = 0.0;
+        let mut sum_of_squares = 0.0;
         for bucket in histogram.get_bucket() {
-            let inside = bucket.cumulative_count() - below;
-            if inside > 0 {
-                minimum.get_or_insert(lower);
+            let samples_in_bucket = bucket.cumulative_count() - samples_below;
+            if samples_in_bucket > 0 {
+                minimum.get_or_insert(lower_bound);
                 maximum = bucket.upper_bound();
-                let distance: f64 = f64::midpoint(lower, maximum) - average;
-                squares += distance * distance * inside as f64;
+                // Assume that all samples lie at the midpoint of their bucket.
+                let distance: f64 = f64::midpoint(lower_bound, bucket.upper_bound()) - average;
+                sum_of_squares += distance * distance * samples_in_bucket as f64;
             }
-            lower = bucket.upper_bound();
-            below = bucket.cumulative_count();
+            lower_bound = bucket.upper_bound();
+            samples_below = bucket.cumulative_count();
         }
-        let deviation = if count == 0 { 0.0 } else { (squares / count as f64).sqrt() };
+        let deviation = if count == 0 { 0.0 } else { (sum_of_squares / count as f64).sqrt() };
         Self {
             current: average * 1000.0,
             average: average * 1000.0,
@@ -151,13 +160,14 @@ impl Latency {
     }
 }
 
+/// Serves `/v2/stats/store`: how many operations on the v2 store have succeeded and failed.
 pub(super) fn of_store(call: &Call) -> Response {
     let store = call.store();
     let counters = store.counters();
     let reads = &call.services.v2_reads;
     let succeeded = reads.succeeded.load(Relaxed);
     let failed = reads.failed.load(Relaxed);
-    let mut members = vec![format!("\"getsSuccess\":{succeeded},\"getsFail\":{failed}")];
+    let mut fields = vec![format!("\"getsSuccess\":{succeeded},\"getsFail\":{failed}")];
     for (name, counter) in [
         ("sets", counters.set),
         ("delete", counters.delete),
@@ -166,10 +176,10 @@ pub(super) fn of_store(call: &Call) -> Response {
         ("compareAndSwap", counters.compare_and_swap),
         ("compareAndDelete", counters.compare_and_delete),
     ] {
-        members.push(format!("\"{name}Success\":{}", counter.succeeded));
-        members.push(format!("\"{name}Fail\":{}", counter.failed));
+        fields.push(format!("\"{name}Success\":{}", counter.succeeded));
+        fields.push(format!("\"{name}Fail\":{}", counter.failed));
     }
     let watches = reads.watches.load(Relaxed);
-    members.push(format!("\"expireCount\":{},\"watchers\":{watches}", counters.expired));
-    respond(format!("{{{}}}", members.join(",")))
+    fields.push(format!("\"expireCount\":{},\"watchers\":{watches}", counters.expired));
+    respond(format!("{{{}}}", fields.join(",")))
 }

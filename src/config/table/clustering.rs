@@ -13,7 +13,8 @@ const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'sta
     Flag::new(Section::Clustering, name, kind, default, SINCE_3_4, help)
 }
 
-/// A setting of v3 discovery. In a file it is inside `discovery-config`, mostly in `client`.
+/// Defines a setting of v3 discovery. In a configuration file, these settings are in the object
+/// `discovery-config`, most of them in its nested object `client`.
 const fn discovery(
     name: &'static str,
     kind: Kind,

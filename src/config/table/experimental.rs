@@ -6,25 +6,28 @@ use crate::config::value::Kind;
 const IN_3_4_TO_3_6: Versions = versions(4, 6);
 const IN_3_5_AND_3_6: Versions = versions(5, 6);
 
+/// Defines a deprecated flag that the flag named `replacement` has replaced.
 const fn alias(
     name: &'static str,
     kind: Kind,
     default: &'static str,
     versions: Versions,
-    of: &'static str,
+    replacement: &'static str,
 ) -> Flag {
-    Flag::new(Section::Deprecated, name, kind, default, versions, "").support(Support::AliasOf(of))
+    Flag::new(Section::Deprecated, name, kind, default, versions, "")
+        .support(Support::AliasOf(replacement))
 }
 
+/// Defines a deprecated flag that the feature gate named `replacement` has replaced.
 const fn gate(
     name: &'static str,
     default: &'static str,
     versions: Versions,
-    of: &'static str,
+    replacement: &'static str,
 ) -> Flag {
     let kind = Kind::Bool;
     Flag::new(Section::Deprecated, name, kind, default, versions, "")
-        .support(Support::GateAlias(of))
+        .support(Support::GateAlias(replacement))
 }
 
 #[rustfmt::skip]

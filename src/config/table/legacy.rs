@@ -16,6 +16,7 @@ const fn flag(
     Flag::new(Section::Deprecated, name, kind, default, versions, help)
 }
 
+/// Defines a timing flag of etcd's v2 proxy, which castd does not have.
 const fn proxy(name: &'static str, default: &'static str) -> Flag {
     flag(
         name,
@@ -27,6 +28,7 @@ const fn proxy(name: &'static str, default: &'static str) -> Flag {
     .no_effect("there is no v2 proxy")
 }
 
+/// Defines an obsolete flag that etcd still accepts but ignores.
 const fn ignored(name: &'static str) -> Flag {
     Flag::new(Section::Hidden, name, Kind::Ignored, "", SINCE_3_4, "")
         .support(Support::Ignored)

@@ -7,10 +7,12 @@ const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'sta
     Flag::new(Section::Member, name, kind, default, SINCE_3_4, help)
 }
 
+/// Defines a flag that was added in etcd 3.5.
 const fn flag35(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag::new(Section::Member, name, kind, default, SINCE_3_5, help)
 }
 
+/// Defines a flag that was added in etcd 3.6.
 const fn flag36(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag::new(Section::Member, name, kind, default, SINCE_3_6, help)
 }

@@ -1,7 +1,7 @@
 //! The table of all settings of etcd 3.4 to 3.7 and of castd: names, types, defaults, and whether
 //! castd supports them.
 //!
-//! Flags, variables and the file are all parsed by this table.
+//! The parsers of flags, environment variables and the configuration file all use this table.
 
 mod clustering;
 mod experimental;
@@ -22,7 +22,8 @@ pub struct Flag {
     pub kind: Kind,
     /// The default, as on the command line.
     pub default: &'static str,
-    /// The releases of etcd that have this setting; 3.0 marks a setting that only castd has.
+    /// The etcd releases that have this setting. A setting that exists only in castd has the
+    /// placeholder range 3.0 to 3.0.
     pub versions: Versions,
     /// The section of the help text.
     pub section: Section,
@@ -41,20 +42,22 @@ pub enum Support {
     Works,
     /// Every value is accepted, because castd always behaves as the setting asks.
     AlwaysMet,
-    /// Every value is accepted, with a warning that it has no effect and this reason.
+    /// Every value is accepted, but has no effect. A warning says so, and gives the contained
+    /// reason.
     NoEffect(&'static str),
-    /// Only the default is accepted, for this reason.
+    /// Any value other than the default is refused. The string is the reason.
     NotYet(&'static str),
-    /// As [`Self::NotYet`] while the setting `flag` is changed too; otherwise it has no effect.
+    /// A changed value is refused if the other setting, `flag`, is changed too. Otherwise the value
+    /// is accepted and has no effect.
     RefusedWith {
-        /// The other setting, without which this setting has no effect in etcd either.
+        /// The name of the other setting. Without it, this setting has no effect in etcd either.
         flag: &'static str,
         /// Why the combination is refused.
         reason: &'static str,
     },
-    /// A deprecated name of this setting.
+    /// The setting is deprecated. The string names the setting that replaces it.
     AliasOf(&'static str),
-    /// A deprecated name of this feature gate.
+    /// The setting is deprecated. The string names the feature gate that replaces it.
     GateAlias(&'static str),
     /// Ignored, as in etcd.
     Ignored,
@@ -63,20 +66,21 @@ pub enum Support {
 /// A setting's key in a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKey {
-    /// The name of the flag.
+    /// The key is at the top level of the file, and has the same name as the flag.
     SameName,
-    /// Object and key.
+    /// The key is in a nested object. The fields are the object's path and the key.
     Inside(&'static str, &'static str),
-    /// Object and key of a setting that has no flag.
+    /// Like `Inside`, but the setting exists only in the file, and has no flag or variable. An
+    /// empty path means the top level.
     OnlyInside(&'static str, &'static str),
     /// The setting cannot be in a file.
     None,
 }
 
-/// A range of etcd releases, 3.`since` to 3.`until`.
+/// An inclusive range of etcd 3.x releases, given by their minor version numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
-    /// The first minor release; 4 includes all earlier releases.
+    /// The first minor version. The value 4 stands for etcd 3.4 or any earlier release.
     pub since: u8,
     /// The last minor release.
     pub until: u8,
@@ -109,11 +113,14 @@ pub enum Section {
     Hidden,
 }
 
+/// The minor version of etcd 3.7, the latest release that the table covers.
+const LATEST_MINOR_VERSION: u8 = 7;
+
 const fn versions(since: u8, until: u8) -> Versions {
     Versions { since, until }
 }
 
-/// A setting of castd alone.
+/// The placeholder range for a setting that exists only in castd.
 const CASTD: Versions = versions(0, 0);
 const SINCE_3_4: Versions = versions(4, 7);
 const SINCE_3_5: Versions = versions(5, 7);
@@ -149,20 +156,23 @@ impl Flag {
         Self { file, ..self }
     }
 
-    /// The environment variable: `ETCD_` and the name in capitals, with underscores for dashes.
+    /// The name of the setting's environment variable, such as `ETCD_DATA_DIR` for `data-dir`.
     pub fn env_variable(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
-    /// Whether an invalid value in a variable or a file is only a warning. This holds for settings
-    /// that later releases of etcd ignore, and that affect at most the log in castd.
+    /// Whether an invalid value in a variable or a file causes only a warning instead of an error.
+    ///
+    /// This is true for settings that newer etcd releases have removed, and so ignore. In castd,
+    /// such a setting must have no effect, or affect only logging.
     pub(crate) fn may_be_invalid(&self) -> bool {
         let has_no_effect = matches!(self.support, Support::NoEffect(_));
-        let is_removed = self.versions.until < 7;
+        let is_removed = self.versions.until < LATEST_MINOR_VERSION;
         (is_removed && has_no_effect) || ["debug", "log-output"].contains(&self.name)
     }
 
-    /// Whether the setting has a flag and a variable, and not only a key in a file.
+    /// Whether the setting can be given as a flag or a variable. Some settings exist only in the
+    /// configuration file.
     pub fn is_on_command_line(&self) -> bool {
         !matches!(self.file, FileKey::OnlyInside(..))
     }

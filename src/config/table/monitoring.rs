@@ -21,7 +21,7 @@ const fn logging(
     Flag::new(Section::Logging, name, kind, default, SINCE_3_4, help)
 }
 
-/// etcd's default.
+/// etcd's default value of `--log-rotation-config-json`.
 const ROTATION_DEFAULT: &str = concat!(
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "#,
     r#""localtime": false, "compress": false}"#

@@ -52,7 +52,7 @@ fn invalid_variables_are_rejected() {
             &[("ETCD_HEARTBEAT_INTERVAL", "b")],
             "invalid value \"b\" for ETCD_HEARTBEAT_INTERVAL: parse error",
         ),
-        // Only the last error, in alphabetical order of the flags, is reported.
+        // If several variables are invalid, only the alphabetically last one is reported.
         (
             &[("ETCD_HEARTBEAT_INTERVAL", "b"), ("ETCD_ELECTION_TIMEOUT", "c")],
             "invalid value \"b\" for ETCD_HEARTBEAT_INTERVAL: parse error",

@@ -209,7 +209,8 @@ fn deprecated_keys_are_accepted_with_default_values() {
 
 #[test]
 fn sample_files_of_etcd_are_accepted() {
-    // Every value that the etcd.conf.yml.sample of 3.4, 3.5, 3.6 or 3.7 sets.
+    // This file has every value that `etcd.conf.yml.sample` sets in any etcd release from 3.4 to
+    // 3.7.
     let config = expect_config(load_file(
         "name: 'default'\ndata-dir:\nwal-dir:\nsnapshot-count: 10000\nheartbeat-interval: 100\n\
          election-timeout: 1000\nquota-backend-bytes: 0\nmax-snapshots: 5\nmax-wals: 5\ncors:\n\

@@ -1,4 +1,5 @@
-//! Tests of the command line, the environment and the file, with the error texts of etcd.
+//! Tests of loading the configuration from the command line, the environment and a file. The
+//! expected error messages are etcd's.
 
 mod bootstrap;
 mod command_line;
@@ -53,7 +54,7 @@ fn expect_exit(outcome: Outcome) -> Exit {
     }
 }
 
-/// The logged error of a configuration that is rejected with exit code 1.
+/// Asserts that the configuration was rejected with exit code 1, and returns the logged error.
 #[track_caller]
 fn expect_error(outcome: Outcome) -> String {
     let exit = expect_exit(outcome);
@@ -67,13 +68,13 @@ fn field(line: &Notice, name: &str) -> String {
     found.unwrap_or_else(|| panic!("{line:?}")).1.as_str().unwrap_or("").to_owned()
 }
 
-/// The notice with that message.
+/// Returns the notice whose message is `message`. Panics if there is none.
 #[track_caller]
 fn notice<'a>(notices: &'a [Notice], message: &str) -> &'a Notice {
     notices.iter().find(|line| line.message == message).unwrap_or_else(|| panic!("{notices:?}"))
 }
 
-/// The messages at that level.
+/// Returns the messages of all notices with the log level `level`.
 fn messages(notices: &[Notice], level: Level) -> Vec<&str> {
     notices.iter().filter(|n| n.level == level).map(|n| n.message.as_str()).collect()
 }

@@ -3,10 +3,11 @@
 use crate::config::{FileKey, Versions, all_flags, find_flag};
 use std::collections::BTreeSet;
 
-/// The flags of the latest patch releases of etcd 3.4, 3.5, 3.6 and 3.7, with the first and the
-/// last minor release that has them. 4 includes all earlier releases.
+/// The flags of the latest patch releases of etcd 3.4 to 3.7. Each entry has the first minor
+/// version, the last minor version, and the flags that exist in that range. A first version of 4
+/// stands for etcd 3.4 or any earlier release.
 const FLAGS: &[(u8, u8, &[&str])] = &[
-    // castd's own.
+    // Flags that exist only in castd.
     (0, 0, &["auto-defrag-threshold-megabytes", "cores", "memory-budget", "serve-as-learner"]),
     (
         4,

@@ -39,7 +39,7 @@ fn yaml() -> impl Strategy<Value = String> {
     proptest::collection::vec(line, 0..6).prop_map(|lines| lines.concat())
 }
 
-/// Either a valid configuration, or an exit with output.
+/// Whether `outcome` is either a valid configuration, or an exit that prints or logs something.
 fn is_valid_outcome(outcome: Outcome) -> bool {
     match outcome {
         Outcome::Run(config) => config.heartbeat_ms * 5 <= config.election_ms,

@@ -7,7 +7,7 @@ use crate::config::{Discovery, Kind, Support, all_flags};
 use castd_client::Credentials;
 use std::time::Duration;
 
-/// A valid value of the flag that is not the default.
+/// Returns a valid value of type `kind` that differs from `default`.
 fn other_value(kind: Kind, default: &str) -> String {
     match kind {
         Kind::Bool => (default == "false").to_string(),

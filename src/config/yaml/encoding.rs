@@ -1,42 +1,55 @@
-//! The encodings of a file: UTF-8, and UTF-16 with a byte order mark.
+//! Decodes a YAML file, which must be UTF-8, or UTF-16 with a byte order mark.
 
 use super::error::{Position, Problem, YamlError};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// The text of a file, without a byte order mark.
+/// Decodes the bytes of a file into text. A leading byte order mark is dropped.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, YamlError> {
     match bytes {
         [0xff, 0xfe, ..] => collect(utf16(bytes, u16::from_le_bytes)),
         [0xfe, 0xff, ..] => collect(utf16(bytes, u16::from_be_bytes)),
-        _ => collect(bytes.utf8_chunks().flat_map(|chunk| {
-            chunk.valid().chars().map(Some).chain(chunk.invalid().iter().map(|_| None))
-        })),
+        _ => collect(utf8(bytes)),
     }
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> impl Iterator<Item = Option<char>> {
-    let (pairs, rest) = bytes.as_chunks();
-    let characters = char::decode_utf16(pairs.iter().copied().map(unit));
-    characters.map(Result::ok).chain(rest.iter().map(|_| None))
+/// Decodes UTF-8. Yields `None` for each invalid byte.
+fn utf8(bytes: &[u8]) -> impl Iterator<Item = Option<char>> {
+    bytes.utf8_chunks().flat_map(|chunk| {
+        let valid = chunk.valid().chars().map(Some);
+        let invalid = chunk.invalid().iter().map(|_| None);
+        valid.chain(invalid)
+    })
 }
 
-/// Checks and joins characters. `None` stands for invalid bytes.
+/// Decodes UTF-16 in the byte order of `to_code_unit`. Yields `None` for an unpaired surrogate, and
+/// for an odd byte at the end.
+fn utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> impl Iterator<Item = Option<char>> {
+    let (pairs, odd_byte) = bytes.as_chunks();
+    let characters = char::decode_utf16(pairs.iter().copied().map(to_code_unit));
+    characters.map(Result::ok).chain(odd_byte.iter().map(|_| None))
+}
+
+/// Joins decoded characters into a string, and rejects characters that are not allowed in the file.
+/// A `None` in `characters` stands for bytes that could not be decoded.
 fn collect(characters: impl Iterator<Item = Option<char>>) -> Result<String, YamlError> {
     let mut text = String::new();
     let mut position = Position { line: 1, column: 1 };
     for character in characters.skip_while(|character| *character == Some(BYTE_ORDER_MARK)) {
-        // UTF-32, and UTF-16 without a mark, appear as text with zeros.
+        // Zero characters indicate an unsupported encoding: UTF-32, or UTF-16 without a byte order
+        // mark.
         let character = match character {
             None | Some('\0') => return Err(Problem::Encoding.at(position)),
             Some(character) => character,
         };
         match character {
+            // CR LF is one line break, which was already counted at the CR.
             '\n' if text.ends_with('\r') => {}
             '\n' | '\r' | '\u{85}' | '\u{2028}' | '\u{2029}' => {
                 position = Position { line: position.line + 1, column: 1 };
             }
-            // Concatenating files leaves such a mark. The parser would count it as indentation.
+            // Concatenating files can leave a byte order mark at the start of a line. The parser
+            // would count the mark as indentation.
             BYTE_ORDER_MARK if position.column == 1 => {
                 return Err(Problem::LateByteOrderMark.at(position));
             }

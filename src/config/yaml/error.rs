@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A place in a file. Both numbers begin with 1.
+/// A position in a file. Lines and columns are counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     pub(super) line: u64,

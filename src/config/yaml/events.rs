@@ -1,5 +1,7 @@
-//! A safe interface to the parser of libyaml, from which etcd's parser descends. The serde
-//! libraries on top of libyaml hide tags and quotes, on which the meaning of a value depends.
+//! A safe interface to libyaml's event parser. etcd's YAML parser is a port of libyaml.
+//!
+//! The serde libraries on top of libyaml are not used, because they hide a value's tag and whether
+//! the value was quoted. Both affect the meaning of the value.
 
 use std::ffi::CStr;
 use std::marker::PhantomData;
@@ -21,6 +23,8 @@ pub(super) enum EventKind {
     Scalar {
         text: String,
         tag: Option<String>,
+        /// libyaml's `plain_implicit`: the type of the scalar is to be inferred from its text,
+        /// as for a value without quotes and without a tag.
         is_plain: bool,
     },
 }
@@ -32,7 +36,8 @@ pub(super) struct Event {
 }
 
 pub(super) struct Parser<'a> {
-    /// Owned. Not a `Box`, because the parser points to itself.
+    /// libyaml's parser, which this struct allocates and frees. It is a raw pointer instead of a
+    /// `Box`, because libyaml's parser holds a pointer to itself.
     raw: *mut sys::yaml_parser_t,
     text: PhantomData<&'a str>,
 }
@@ -40,7 +45,7 @@ pub(super) struct Parser<'a> {
 impl<'a> Parser<'a> {
     pub(super) fn new(text: &'a str) -> Self {
         let raw = Box::into_raw(Box::<sys::yaml_parser_t>::new_uninit()).cast();
-        // SAFETY: `raw` is allocated until the drop, and `text` is borrowed for as long.
+        // SAFETY: `raw` stays allocated, and `text` stays borrowed, until this `Parser` is dropped.
         unsafe {
             assert!(sys::yaml_parser_initialize(raw).ok, "it only allocates");
             sys::yaml_parser_set_input_string(raw, text.as_ptr(), text.len() as u64);
@@ -48,11 +53,13 @@ impl<'a> Parser<'a> {
         Self { raw, text: PhantomData }
     }
 
-    /// The next event; `StreamEnd` after the end and after an error.
+    /// Parses the next event. Once the input has ended or an error was returned, every further call
+    /// returns `StreamEnd`.
     pub(super) fn next_event(&mut self) -> Result<Event, YamlError> {
         let mut raw = MaybeUninit::<sys::yaml_event_t>::uninit();
-        // SAFETY: the parser is initialized. It either initializes the event, which is deleted
-        // after its last use, or sets `problem` to a static C string.
+        // SAFETY: the parser is initialized. On success, `yaml_parser_parse` initializes the event,
+        // which is deleted only after it was copied. On failure, `yaml_parser_parse` sets `problem`
+        // to a static C string.
         let event = unsafe {
             if !sys::yaml_parser_parse(self.raw, raw.as_mut_ptr()).ok {
                 let parser = &*self.raw;
@@ -65,6 +72,7 @@ impl<'a> Parser<'a> {
         };
         match event {
             Some(event) => Ok(event),
+            // Skip the event for the start of the stream.
             None => self.next_event(),
         }
     }
@@ -80,16 +88,18 @@ impl Drop for Parser<'_> {
     }
 }
 
+/// Converts libyaml's position, which counts from 0, to a position that counts from 1.
 fn position(mark: sys::yaml_mark_t) -> Position {
     Position { line: mark.line + 1, column: mark.column + 1 }
 }
 
-/// Returns `None` for the start of the stream.
+/// Copies libyaml's event into an owned [`Event`]. Returns `None` for the start of the stream.
 ///
 /// # Safety
-/// The event must come from the parser, and must not be deleted.
+/// `event` must come from the parser, and must not have been deleted yet.
 unsafe fn copy_event(event: &sys::yaml_event_t) -> Option<Event> {
-    // SAFETY: the type says which field of the union is set, and the event owns its strings.
+    // SAFETY: `event.type_` says which field of the union `event.data` is set. The strings are
+    // valid, because the event owns them.
     let (kind, anchor) = unsafe {
         match event.type_ {
             sys::YAML_STREAM_START_EVENT => return None,
@@ -118,9 +128,15 @@ unsafe fn copy_event(event: &sys::yaml_event_t) -> Option<Event> {
     Some(Event { kind, anchor, position: position(event.start_mark) })
 }
 
+/// Copies a C string. Returns `None` for a null pointer.
+///
 /// # Safety
 /// `text` must be null or a C string.
 unsafe fn copy_string(text: *const u8) -> Option<String> {
-    // SAFETY: promised by the caller.
-    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text.cast()) }.to_string_lossy().into_owned())
+    if text.is_null() {
+        return None;
+    }
+    // SAFETY: the caller guarantees that a non-null `text` is a C string.
+    let text = unsafe { CStr::from_ptr(text.cast()) };
+    Some(text.to_string_lossy().into_owned())
 }

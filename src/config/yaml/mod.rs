@@ -1,7 +1,8 @@
-//! Reads a YAML or JSON file into a tree, with the meaning that it has for etcd.
+//! Parses a YAML or JSON file into a tree, and interprets the values as etcd does.
 //!
-//! Aliases and merge keys are resolved. Of two equal keys the later key counts, even if it comes
-//! from a merge. Only the first document counts.
+//! Aliases (`*name`) and merge keys (`<<`) are resolved. If an object has the same key twice, the
+//! later value wins, even if that value comes from a merge. Only the first YAML document in the
+//! file is used.
 
 mod encoding;
 mod error;
@@ -16,14 +17,16 @@ pub(super) use error::{Position, YamlError};
 use events::{Event, EventKind, Parser};
 pub(super) use scalar::{Meaning, Scalar, parse_switch};
 
-/// Maximum nesting depth of lists and objects, which are read and dropped recursively.
+/// Maximum nesting depth of lists and objects. They are parsed and dropped recursively, so
+/// unlimited nesting could overflow the stack.
 const LEVELS_MAX: usize = 100;
 
-/// A value. Aliases share it, so they cannot make the tree grow exponentially.
+/// A value in the tree. An alias shares the node of its anchor instead of copying it, so aliases
+/// cannot make the tree grow exponentially.
 pub(super) struct Node {
     pub(super) content: Content,
     pub(super) position: Position,
-    /// The nesting depth of this value's content; 0 for a scalar.
+    /// Number of levels of values nested below this node; 0 for a scalar.
     height: usize,
 }
 
@@ -45,7 +48,8 @@ impl Node {
 pub(super) struct Document {
     /// `None` for an empty file.
     pub(super) root: Option<Rc<Node>>,
-    /// The start of a further document that is not empty.
+    /// The position of the first content after the first YAML document, if there is any. That
+    /// content is ignored.
     pub(super) ignored: Option<Position>,
 }
 
@@ -53,7 +57,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
     let text = encoding::decode(bytes)?;
     let mut reader = Reader { parser: Parser::new(&text), anchors: HashMap::new() };
     let root = reader.next_node(0)?;
-    // The end of the document.
+    // Skip the event that ends the first document.
     reader.parser.next_event()?;
     Ok(Document { root, ignored: reader.find_further_document()? })
 }
@@ -64,7 +68,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// The next value; `None` at the end of the enclosing list, object or document.
+    /// Parses the next value, including all values nested in it. Returns `None` at the end of the
+    /// enclosing list, object or document.
     fn next_node(&mut self, depth: usize) -> Result<Option<Rc<Node>>, YamlError> {
         let Event { kind, anchor, position } = self.parser.next_event()?;
         if depth > LEVELS_MAX {
@@ -97,7 +102,8 @@ impl Reader<'_> {
             }
         };
         let node = Rc::new(Node { content, position, height });
-        // Of several anchors with the same name the last counts, even if it is inside this value.
+        // If several anchors have the same name, the last one in the file wins. An anchor nested in
+        // this value is later in the file but was inserted first, so positions are compared.
         if let Some(name) = anchor
             && self.anchors.get(&name).is_none_or(|other| other.position < position)
         {
@@ -106,8 +112,11 @@ impl Reader<'_> {
         Ok(Some(node))
     }
 
+    /// Returns the position of the first content after the first document. Empty documents are
+    /// skipped.
     fn find_further_document(&mut self) -> Result<Option<Position>, YamlError> {
-        // A line with less indentation than the first line ends the document. etcd drops the rest.
+        // A line that is indented less than the first line ends the document early. etcd silently
+        // drops the remaining text, whereas castd reports an error.
         self.parser.next_event().map_err(|error| Problem::TrailingText.at(error.position))?;
         loop {
             match self.parser.next_event() {
@@ -123,6 +132,7 @@ impl Reader<'_> {
     }
 }
 
+/// Builds an object from nodes that alternate between key and value.
 fn build_object(keys_and_values: &[Rc<Node>]) -> Result<Object, YamlError> {
     let mut object = Object::new();
     for [key, value] in keys_and_values.as_chunks().0 {
@@ -137,8 +147,8 @@ fn build_object(keys_and_values: &[Rc<Node>]) -> Result<Object, YamlError> {
     Ok(object)
 }
 
-/// The keys that a merge adds. In a list of objects, the first object that has a key provides its
-/// value.
+/// Returns the entries that the merge key `<<` adds for `value`, which is an object or a list of
+/// objects. If several objects have the same key, the first object wins.
 fn merged(value: &Rc<Node>) -> Result<Object, YamlError> {
     let sources = match &value.content {
         Content::List(items) => items.as_slice(),

@@ -6,7 +6,7 @@ use castd_common::go;
 
 use super::error::Problem;
 
-/// What `!!` stands for in a tag.
+/// The prefix to which the parser expands `!!`, as in the tag `!!int`.
 const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
 /// A value that is neither a list nor an object.
@@ -15,6 +15,7 @@ pub(crate) struct Scalar {
     pub(crate) meaning: Meaning,
 }
 
+/// The type of a scalar, with the parsed value for booleans and numbers.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Meaning {
     Null,
@@ -27,6 +28,8 @@ pub(crate) enum Meaning {
 }
 
 impl Scalar {
+    /// Determines the meaning of `text` from its tag, such as `!!int`. Without a tag, the meaning
+    /// is inferred from the text if `is_plain`, and is a string otherwise.
     pub(super) fn new(text: String, tag: Option<&str>, is_plain: bool) -> Result<Self, Problem> {
         let Some(tag) = tag else {
             let meaning = if is_plain { infer(&text) } else { Meaning::Text };
@@ -54,7 +57,7 @@ impl Scalar {
     }
 }
 
-/// The meaning of a scalar without quotes and tag.
+/// Infers the meaning of a scalar from its text alone, as for a scalar without quotes or a tag.
 fn infer(text: &str) -> Meaning {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Meaning::Null,
@@ -68,7 +71,8 @@ fn infer(text: &str) -> Meaning {
     }
 }
 
-/// The booleans other than `true` and `false`.
+/// Parses YAML 1.1's alternative spellings of booleans, such as `yes` and `off`. Returns `None` for
+/// other text, including `true` and `false`.
 pub(crate) fn parse_switch(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "on" | "y" => Some(true),
@@ -77,14 +81,17 @@ pub(crate) fn parse_switch(text: &str) -> Option<bool> {
     }
 }
 
+/// Parses an integer in Go's syntax, or else a finite float. Underscores are ignored, but the text
+/// must not start with one.
 fn number(text: &str) -> Option<Meaning> {
     if text.starts_with('_') {
         return None;
     }
     let digits = text.replace('_', "");
     let signed = go::parse_int(&digits).map(i128::from);
-    match signed.or_else(|_| go::parse_uint(&digits).map(i128::from)) {
-        Ok(integer) => Some(Meaning::Integer(integer)),
-        Err(_) => digits.parse().ok().filter(|float: &f64| float.is_finite()).map(Meaning::Float),
+    if let Ok(integer) = signed.or_else(|_| go::parse_uint(&digits).map(i128::from)) {
+        return Some(Meaning::Integer(integer));
     }
+    let float: f64 = digits.parse().ok()?;
+    float.is_finite().then_some(Meaning::Float(float))
 }

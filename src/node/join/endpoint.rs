@@ -1,4 +1,4 @@
-//! The client API of the cluster, as a joining member calls it.
+//! Calls the cluster's client API on behalf of a joining member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use tonic::{Code, Status};
 use super::{Failure, JoinError, LOOKUP_TIMEOUT, endpoints};
 use crate::config::Config;
 
-/// Delay after which each IP address of an endpoint's host name is tried too. The first address may
-/// lead to a member without a quorum, such as this member. The host name is tried first, because a
-/// proxy may need it.
+/// An endpoint is first tried by its host name, because a proxy may need the name. After this
+/// delay, each IP address of the host is tried separately too, because the first address may lead
+/// to a member without a quorum, such as this member.
 const ADDRESSES_DELAY: Duration = Duration::from_millis(500);
 
 /// A client of one endpoint.
@@ -27,8 +27,9 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Asks all endpoints at once, since some may accept connections and not answer.
-    /// With `member_id`, only that member's answer counts.
+    /// Returns the first endpoint that answers a linearizable `MemberList`, and its response. All
+    /// endpoints are asked concurrently, because some may accept connections and never answer. If
+    /// `member_id` is set, answers of other members are ignored.
     pub(super) async fn first_with_quorum(
         config: &Config,
         member_id: Option<MemberId>,
@@ -36,13 +37,13 @@ impl Endpoint {
         let options = castd_ctl::client_options(&endpoints(config)?)
             .await
             .map_err(|it| JoinError::Client(it.text))?;
-        let names = options
+        let by_name = options
             .endpoints
             .iter()
             .map(|url| ClientOptions { endpoints: vec![url.clone()], ..options.clone() });
-        let lookups: FuturesUnordered<_> =
+        let by_address: FuturesUnordered<_> =
             options.endpoints.iter().map(|url| for_each_address(url, &options)).collect();
-        let candidates = stream::iter(names).chain(lookups.flat_map(stream::iter));
+        let candidates = stream::iter(by_name).chain(by_address.flat_map(stream::iter));
         let mut listings = candidates
             .map(|candidate| Self::list(config, candidate).boxed_local())
             .buffer_unordered(usize::MAX);
@@ -85,8 +86,9 @@ impl Endpoint {
     }
 }
 
-/// Client options for each IP address of the endpoint's host name. Empty if the lookup fails: the
-/// attempt with the host name reports that error.
+/// Waits for [`ADDRESSES_DELAY`], resolves the host name in `url`, and returns client options for
+/// each IP address. Returns no options if the lookup fails, because the attempt with the host name
+/// already reports that error.
 async fn for_each_address(url: &str, options: &ClientOptions) -> Vec<ClientOptions> {
     let authority = url.split_once("://").map_or(url, |(_scheme, rest)| rest).trim_end_matches('/');
     if url.starts_with("unix") || authority.parse::<SocketAddr>().is_ok() {
@@ -110,6 +112,7 @@ async fn for_each_address(url: &str, options: &ClientOptions) -> Vec<ClientOptio
 #[error("{}", describe(.0))]
 pub(super) struct CallError(Box<Status>);
 
+/// Formats the error of a call, with a hint if the caller lacks the role `root`.
 fn describe(status: &Status) -> String {
     let text = connect_error(status).map_or(status.message().to_owned(), |it| it.to_string());
     let needs_root =

@@ -1,4 +1,4 @@
-//! The state of a join in the data directory.
+//! The files in the data directory that record the progress of a join.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -17,8 +17,12 @@ use crate::node::data_dir::find_data_nearby;
 use crate::node::exchange::{FileError, exists, failed};
 use crate::node::owner::AsOwner;
 
-/// The file `member/joining`, which exists from the registration to the end of a join. It has the
-/// member's id in hexadecimal if the member is to vote, and the word `replica` otherwise.
+/// Whether the joining member is to become a voter, or to stay a learner that serves clients (a
+/// replica).
+///
+/// The intent is stored in the file `member/joining`, which exists from the member's registration
+/// until the join is complete. The file contains the member's id in hexadecimal for a voter, and
+/// the word `replica` for a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intent {
     Voter(MemberId),
@@ -37,7 +41,8 @@ impl Intent {
         }
     }
 
-    /// Reads the intent of the member `id`. Any other content is an error.
+    /// Reads the intent, or returns `None` if its file does not exist. Fails if the file contains
+    /// neither `id` nor `replica`.
     pub(super) fn read(config: &Config, id: MemberId) -> Result<Option<Self>, FileError> {
         let path = Self::path(config);
         if !exists(&path)? {
@@ -54,8 +59,8 @@ impl Intent {
         Err(failed("read", &path)(invalid))
     }
 
-    /// Writes the file. The write need not be atomic: after an interruption there is no checkpoint,
-    /// so the file is written again.
+    /// Writes the intent to its file. The write need not be atomic: the member has no checkpoint
+    /// yet, so after an interruption it registers again and rewrites the file.
     pub(super) fn write(self, config: &Config) -> Result<(), FileError> {
         let _owner = AsOwner::of(&config.snap_dir())?;
         let path = Self::path(config);
@@ -76,26 +81,27 @@ impl Intent {
     }
 }
 
-/// Whether a member without a log has the checkpoint of an unfinished join. Opening that checkpoint
-/// creates the log, or reports that the log is lost.
+/// Checks, for a member without a WAL, whether an unfinished join has left a checkpoint. If so, the
+/// caller opens that checkpoint, which either creates the WAL or reports that the WAL is lost.
 ///
 /// # Errors
-/// When there are files that may be a member's data, and that this member would not use.
+/// When there is no such checkpoint, but other files in or near the data directory may be a
+/// member's data. Joining would ignore that data.
 pub(in crate::node) fn has_data(
     config: &Config,
     values: Arc<ValueCache>,
 ) -> Result<bool, RunError> {
-    let mut dirs = Vec::from(wal_dirs(config));
+    let mut must_be_empty = Vec::from(wal_dirs(config));
     let snap_dir = config.snap_dir();
     if !exists(&Intent::path(config))? {
-        dirs.push(snap_dir);
+        must_be_empty.push(snap_dir);
     } else if has_files(&snap_dir)? {
         let _owner = AsOwner::of(&snap_dir)?;
         if has_checkpoint(&snap_dir, values)? {
             return Ok(true);
         }
     }
-    for dir in dirs.into_iter().chain(find_data_nearby(&config.data_dir)) {
+    for dir in must_be_empty.into_iter().chain(find_data_nearby(&config.data_dir)) {
         if has_files(&dir)? {
             return Err(JoinError::DataNearby(dir).into());
         }
@@ -103,7 +109,8 @@ pub(in crate::node) fn has_data(
     Ok(false)
 }
 
-/// Refuses a log or a volume that has appeared since [`has_data`] found no data.
+/// Fails if WAL files have appeared, or the data directory was replaced (for example by a mount),
+/// since [`has_data`] found no data.
 pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
     for dir in wal_dirs(config) {
         if has_files(&dir).map_err(Failure::step("look for data"))? {
@@ -121,6 +128,8 @@ fn wal_dirs(config: &Config) -> [PathBuf; 2] {
     [config.wal_dir(), config.member_dir().join("wal")]
 }
 
+/// Whether `dir` exists and contains anything other than `lost+found`. An unreadable entry counts
+/// as a file.
 fn has_files(dir: &Path) -> Result<bool, FileError> {
     let is_data =
         |entry: io::Result<fs::DirEntry>| !entry.is_ok_and(|it| it.file_name() == "lost+found");

@@ -1,10 +1,13 @@
-//! `castd join`: registers a member without data in a running cluster, and has it promoted.
+//! `castd join` adds a member without data to a running cluster as a learner, and then asks the
+//! cluster to promote it.
 //!
-//! Changes the cluster only through its client API. Never: founds a cluster, reuses an id, touches
-//! existing data, or removes a member that does not have this member's peer URLs.
+//! The join changes the cluster only through the client API. It never bootstraps a cluster, reuses
+//! a member id, or touches existing data. It removes a member only if that member has this member's
+//! peer URLs.
 //!
-//! All progress is in the member list and the data directory, so a restart continues. Before its
-//! first checkpoint a member has acknowledged nothing, so it simply registers again.
+//! All progress is recorded in the member list and in the data directory, so a join continues after
+//! a restart. A member that restarts before its first checkpoint has acknowledged no entries, so it
+//! simply registers again.
 
 mod endpoint;
 mod files;
@@ -26,8 +29,8 @@ use files::Intent;
 pub(super) use files::has_data;
 pub(super) use register::register;
 
-/// The pause between attempts. It exceeds a second, because a new member id is derived from the
-/// time in seconds.
+/// The pause between attempts. A new member id is derived from the time in seconds, so a pause of
+/// over a second gives each attempt a different id.
 const RETRY_PAUSE: Duration = Duration::from_millis(1100);
 
 /// Timeout of a DNS lookup. It allows for two unresponsive name servers, five seconds each.
@@ -35,7 +38,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
-/// Why a member does not join. Waiting would not help.
+/// A permanent reason why the member cannot join. These errors are not retried.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum JoinError {
@@ -81,7 +84,7 @@ pub enum JoinError {
     DirReplaced(DirReplaced),
 }
 
-/// Why an attempt has failed.
+/// Why an attempt to join has failed. Every variant except `Final` is retried.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
@@ -104,12 +107,14 @@ enum Failure {
 }
 
 impl Failure {
+    /// Returns a function for `map_err` that reports an error as a failure of `action`.
     fn step<E: ToString>(action: &'static str) -> impl Fn(E) -> Self {
         move |error| Self::Step { action, reason: error.to_string() }
     }
 }
 
-/// Refuses wrong flags at each start, and not only when the disk is lost.
+/// Checks the flags of `castd join`. This runs at every start, even if the member has data.
+/// Otherwise a wrong flag would show only once the disk is lost and the member has to join again.
 pub(super) fn check_flags(config: &Config) -> Result<(), JoinError> {
     match config.join {
         None => Ok(()),
@@ -118,6 +123,7 @@ pub(super) fn check_flags(config: &Config) -> Result<(), JoinError> {
     }
 }
 
+/// The cluster's comma-separated client URLs, from `--endpoints` or else `ETCDCTL_ENDPOINTS`.
 fn endpoints(config: &Config) -> Result<String, JoinError> {
     let flag = config.join.as_ref().and_then(|join| join.endpoints.clone());
     let text = flag.or_else(|| std::env::var("ETCDCTL_ENDPOINTS").ok());
@@ -139,18 +145,21 @@ pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
     }
 }
 
+/// Makes one attempt to complete the join: has this member promoted if it is to become a voter, and
+/// then removes the intent file.
 async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure> {
     let id = actors.identity().member_id;
     let Some(intent) = Intent::read(config, id).map_err(Failure::step("continue the join"))? else {
         return Ok(());
     };
     if intent == Intent::Voter(id) && !config.serve_as_learner {
-        // Catch up first: the leader would promote a learner that still lacks a tenth of the log.
+        // Catch up with the log first. The leader does not ensure that: it promotes a learner that
+        // has only 90 % of the log.
         actors.read_index().await.map_err(Failure::step("catch up"))?;
         if actors.is_learner() {
             if let Err(reason) = promote(config, id, None).await {
-                // With authentication, a follower that runs etcd may be unable to forward the
-                // request.
+                // Try again directly at the leader. With authentication enabled, a follower that
+                // runs etcd may be unable to forward the request.
                 let leader = actors.raft_status().leader;
                 if promote(config, id, Some(leader)).await.is_err() {
                     return Err(reason);
@@ -163,7 +172,8 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
     Intent::remove(config).map_err(Failure::step("finish the join"))
 }
 
-/// Requests the promotion of `id` from the member `asked_id`, or from any member.
+/// Asks the cluster to promote the learner `id`. The request goes to the member `asked_id`, or to
+/// any member if `asked_id` is `None`.
 async fn promote(config: &Config, id: MemberId, asked_id: Option<MemberId>) -> Result<(), Failure> {
     let (endpoint, _) = Endpoint::first_with_quorum(config, asked_id).await?;
     let response = endpoint.call(MemberPromoteRequest { id: id.get() }).await;

@@ -1,4 +1,5 @@
-//! The checks that a joining member makes at its peers' URLs before it changes the cluster.
+//! The checks that a joining member makes through the peer API of other members, before it changes
+//! the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,8 +44,8 @@ impl<'a> PeerChecks<'a> {
         Self { config, requests }
     }
 
-    /// The first of the clusters at `urls` that passes `is_wanted`. Otherwise returns all clusters
-    /// that have answered.
+    /// Asks all `urls` concurrently for their cluster, and returns the first cluster that passes
+    /// `is_wanted`. If none passes, the error holds all clusters that were reported.
     async fn find_cluster(
         self,
         urls: &BTreeSet<Url>,
@@ -63,7 +64,8 @@ impl<'a> PeerChecks<'a> {
         Err(others)
     }
 
-    /// Refuses peer URLs at which only other clusters answer.
+    /// Checks that `urls` lead to the cluster `cluster_id`. Fails only if some URL answers, and
+    /// every answer comes from another cluster.
     pub(super) async fn check_same_cluster(
         self,
         urls: &BTreeSet<Url>,
@@ -78,8 +80,8 @@ impl<'a> PeerChecks<'a> {
         }
     }
 
-    /// The `--initial-cluster` that starts this member, if a peer lists it as an added voter that
-    /// has never started.
+    /// Checks whether a peer lists this member as a voter that was added but has never started. If
+    /// so, returns the value of `--initial-cluster` with which this member can be started.
     pub(super) async fn initial_cluster_of_added_voter(
         self,
         urls: &BTreeSet<Url>,
@@ -103,8 +105,10 @@ impl<'a> PeerChecks<'a> {
         Some(pairs.join(","))
     }
 
-    /// The rules for adding a learner that satisfy both this member and the member `asked`. etcd
-    /// does not report its `--max-learners`.
+    /// Returns the rules for adding a learner through the member `asked`. The learner limit is the
+    /// lower of the limits of this member and of `asked`. etcd does not report its
+    /// `--max-learners`, so an etcd that supports the flag is assumed to have the same value as
+    /// this member.
     pub(super) async fn addition_rules(
         self,
         cluster_id: ClusterId,
@@ -130,8 +134,8 @@ impl<'a> PeerChecks<'a> {
         rules
     }
 
-    /// Requires that `needed` voters answer for the whole `duration`, and that this member can work
-    /// with them.
+    /// Checks that at least `needed` of the `voters` keep answering for the whole `duration`, and
+    /// that their programs and versions are compatible with this member.
     pub(super) async fn check_voters(
         self,
         cluster_id: ClusterId,
@@ -159,7 +163,7 @@ impl<'a> PeerChecks<'a> {
             .map_err(Failure::step("get a supported cluster version at the peer URLs"))
     }
 
-    /// Returns the voter once it has answered for `duration`.
+    /// Probes `voter` repeatedly for `duration`. Returns the voter if it has answered every probe.
     async fn observe(
         self,
         cluster_id: ClusterId,

@@ -1,6 +1,7 @@
-//! Replaces this member's old entry in the member list by a new learner.
+//! Adds this member to the cluster as a learner. If the member list has an old entry with this
+//! member's peer URLs, that entry is removed first.
 //!
-//! A removal cannot be undone, so it comes after every check that can be made before it.
+//! The removal cannot be undone, so all possible checks run before it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,13 +18,15 @@ use crate::config::{Config, Discovery, InitialCluster, Url};
 use crate::node::resolve::Addresses;
 use crate::node::{RunError, srv};
 
-/// How long the other voters must answer before a removal. A cluster accepts the addition that
-/// follows only if they have been connected for five seconds. Until then the old entry fails the
-/// cluster's health check.
+/// How long the other voters must keep answering before the old entry is removed. The cluster
+/// accepts the addition that follows only if these voters have been connected for five seconds. The
+/// addition cannot be tried before the removal, because the old entry would fail the cluster's
+/// health check.
 const STEADY_DURATION: Duration = Duration::from_secs(6);
 
-/// Tries until this member is a learner with a new id. After an unknown outcome, the next attempt
-/// reads the member list again.
+/// Adds this member to the cluster as a learner with a new id, and retries after temporary
+/// failures. Each attempt reads the member list again, so a retry is safe even if the outcome of
+/// the previous attempt is unknown.
 pub(in crate::node) async fn register(
     config: &Config,
     dialer: &Dialer,
@@ -47,21 +50,22 @@ pub(in crate::node) async fn register(
     }
 }
 
-/// The cluster, as an endpoint with a quorum lists it.
+/// The membership of the cluster, as reported by an endpoint that has a quorum.
 struct Listing {
     endpoint: Endpoint,
     cluster_id: ClusterId,
-    /// The entry with this member's peer URLs.
+    /// The existing entry with this member's peer URLs, which the join replaces.
     old_entry: Option<MemberInfo>,
     others: Vec<MemberInfo>,
     /// The number of learners that the cluster can still take.
     free_places: usize,
-    /// Whether the endpoint adds a member only while all voters run.
+    /// Whether the member at `endpoint` accepts an addition only while all voters are connected.
     needs_all_voters: bool,
 }
 
 impl Listing {
-    /// Lists the members, and checks that this member fits among them.
+    /// Fetches the member list. Checks that it is the intended cluster, that no other member
+    /// conflicts with this member, and that the cluster can take another learner.
     async fn read(config: &Config, checks: PeerChecks<'_>) -> Result<Self, Failure> {
         let known_peers = known_peers(config).await?;
         let listed = Endpoint::first_with_quorum(config, None).await;
@@ -95,21 +99,24 @@ impl Listing {
         Ok(Self { endpoint, cluster_id, old_entry, others, free_places, needs_all_voters })
     }
 
-    /// Requires that enough voters for an addition answer for the whole `duration`.
+    /// Checks that as many voters as an addition needs keep answering for the whole `duration`.
     async fn check_voters(
         &self,
         checks: PeerChecks<'_>,
         duration: Duration,
     ) -> Result<(), Failure> {
         let voters: Vec<&MemberInfo> = self.others.iter().filter(|it| !it.is_learner).collect();
-        // A failed addition does no harm unless an old entry is removed first, and etcd may run
-        // without `--strict-reconfig-check`. So only a replacement waits for all voters.
+        // Wait for all voters only if an old entry will be removed, because a refused addition is
+        // harmful only after that removal. Otherwise the addition is worth trying with a quorum:
+        // etcd accepts it if `--strict-reconfig-check` is off.
         let needs_all = self.needs_all_voters && self.old_entry.is_some();
         let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
         checks.check_voters(self.cluster_id, &voters, needed, duration).await
     }
 }
 
+/// Makes one attempt to join: runs the checks, removes this member's old entry if there is one, and
+/// adds this member as a learner.
 async fn attempt(
     config: &Config,
     checks: PeerChecks<'_>,
@@ -118,7 +125,7 @@ async fn attempt(
     if let Some(old_entry) = listing.old_entry.clone() {
         log_replacement(config, &old_entry);
         listing.check_voters(checks, STEADY_DURATION).await?;
-        // Another member may have begun to join meanwhile.
+        // Read the list again, because another member may have begun to join during the wait.
         listing = Listing::read(config, checks).await?;
     } else {
         listing.check_voters(checks, Duration::ZERO).await?;
@@ -157,8 +164,8 @@ async fn attempt(
     Ok((Identity { cluster_id, member_id }, ClusterState { members, ..ClusterState::default() }))
 }
 
-/// Logs how to start a voter that was added but has never run. If the quorum needs this voter, the
-/// client API is unavailable, and `castd join` cannot succeed.
+/// Logs the command that starts this member as a voter that was added but has never run. `castd
+/// join` cannot succeed if the quorum needs this voter, because the client API is then unavailable.
 fn log_start_command(members: &str) {
     tracing::warn!(
         "the peers list this member as a voter that has never started. Leave out 'join' and --endpoints, and start it \
@@ -178,8 +185,8 @@ fn log_replacement(config: &Config, old_entry: &MemberInfo) {
     }
 }
 
-/// If `--initial-cluster` names this member, its URLs there must match the advertised URLs, as in a
-/// bootstrap.
+/// If `--initial-cluster` lists this member, checks that the listed URLs match the advertised peer
+/// URLs. A bootstrap makes the same check.
 async fn check_own_urls(config: &Config) -> Result<(), JoinError> {
     if !config.initial_cluster.members().contains_key(&config.name) {
         return Ok(());
@@ -188,8 +195,9 @@ async fn check_own_urls(config: &Config) -> Result<(), JoinError> {
     config.check_bootstrap(&|url| addresses.of(url)).map_err(JoinError::OwnUrls)
 }
 
-/// Refuses the default peer URL, unless this member listens there, and another member is on this
-/// machine too.
+/// Fails if this member advertises only the default peer URL, on `localhost`, which other machines
+/// cannot reach. That URL is accepted if this member listens on `localhost` and another member has
+/// a loopback URL too.
 fn check_default_url(config: &Config, others: &[MemberInfo]) -> Result<(), JoinError> {
     if config.advertise_peer_urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL) {
         return Ok(());
@@ -203,7 +211,8 @@ fn check_default_url(config: &Config, others: &[MemberInfo]) -> Result<(), JoinE
     if is_reachable { Ok(()) } else { Err(JoinError::DefaultPeerUrl) }
 }
 
-/// The peer URLs of other members by which the cluster is recognised.
+/// Returns the peer URLs of the other members, from `--initial-cluster` or from SRV records. They
+/// are used to verify that the endpoints belong to the intended cluster.
 async fn known_peers(config: &Config) -> Result<BTreeSet<Url>, Failure> {
     let cluster: InitialCluster = match &config.discovery {
         Discovery::Static => config.initial_cluster.clone(),
@@ -221,8 +230,12 @@ async fn known_peers(config: &Config) -> Result<BTreeSet<Url>, Failure> {
     if urls.is_empty() { Err(JoinError::NoPeers.into()) } else { Ok(urls) }
 }
 
-/// The position of the entry with this member's peer URLs and name. An entry that has never started
-/// has no name.
+/// Returns the position of this member's old entry in `members`. That entry has this member's peer
+/// URLs, and either this member's name or no name, because a member that has never started is
+/// unnamed.
+///
+/// # Errors
+/// When an entry matches only in part, or when a voter would be replaced by a replica.
 fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<usize>, JoinError> {
     let own_urls = BTreeSet::from_iter(config.advertise_peer_urls.clone());
     let mut found = None;

@@ -1,4 +1,4 @@
-//! The metadata of a client's request that the proxy passes on.
+//! The gRPC metadata that the proxy copies from a client's request to its own requests to members.
 
 use castd_client::Client;
 use http::HeaderMap;
@@ -7,8 +7,8 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::api::grpc::requires_leader;
 
-/// A client's token and its `hasleader` flag. Only equal callers share watches, renewals and cached
-/// reads.
+/// A client's auth token and its `hasleader` flag. Two clients share watches, lease renewals and
+/// cached reads only if both values are equal.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Caller {
     token: Option<AsciiMetadataValue>,
@@ -22,9 +22,10 @@ impl Caller {
         Self { token, needs_leader: requires_leader(headers) }
     }
 
-    /// A client that sends this caller's metadata over the proxy's connection.
-    pub(super) fn client(&self, proxy: &Client) -> Client {
-        let client = proxy.with_token(self.token.clone());
+    /// Returns a copy of the proxy's etcd client that adds this caller's metadata to each request.
+    /// The copy uses the proxy's existing connection.
+    pub(super) fn client(&self, proxy_client: &Client) -> Client {
+        let client = proxy_client.with_token(self.token.clone());
         if self.needs_leader { client.require_leader() } else { client }
     }
 }

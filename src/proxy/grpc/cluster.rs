@@ -1,4 +1,5 @@
-//! The members that clients see: the proxies themselves, so that clients keep using them.
+//! Answers `MemberList` with the addresses of the proxies instead of the real members. Clients that
+//! update their endpoints from the member list then keep connecting through a proxy.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use tonic::Status;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How this proxy presents itself.
+/// The address that this proxy advertises to clients, and the settings for registering that address
+/// in the cluster.
 #[derive(Clone)]
 pub(super) struct Advertised {
     /// This proxy's address for clients.
@@ -18,11 +20,13 @@ pub(super) struct Advertised {
     /// The key prefix under which all proxies register their addresses; empty if they do not
     /// register.
     pub(super) prefix: String,
+    /// The TTL of the registration's lease, in seconds.
     pub(super) ttl: i64,
 }
 
 impl Advertised {
-    /// The proxies, as members of the cluster.
+    /// Builds the response to `MemberList`, which lists each registered proxy as a member. If
+    /// proxies do not register, it lists only this proxy.
     pub(super) async fn members(&self, client: &Client) -> Result<MemberListResponse, Status> {
         let member =
             |url: String| Member { name: hostname(), client_urls: vec![url], ..Member::default() };
@@ -31,18 +35,20 @@ impl Advertised {
             return Ok(MemberListResponse { members, ..MemberListResponse::default() });
         }
         let prefix = format!("{}/", self.prefix);
-        let found = client.call(RangeRequest {
+        let reading = client.call(RangeRequest {
             range_end: prefix_end(prefix.as_bytes()),
             key: prefix.clone().into(),
             ..RangeRequest::default()
         });
-        let found = found.await?;
+        let found = reading.await?;
+        // Each key is the prefix, followed by the address of a proxy.
         let urls = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]));
         let members = urls.map(|url| member(url.into_owned())).collect();
         Ok(MemberListResponse { header: found.header, members })
     }
 
-    /// Keeps this proxy registered, if it has a prefix.
+    /// Keeps this proxy's address registered in the cluster, and registers it again after a
+    /// failure. Does nothing if `prefix` is empty. Never returns.
     pub(super) async fn register(self, client: Client) {
         if self.prefix.is_empty() {
             return std::future::pending().await;
@@ -55,8 +61,8 @@ impl Advertised {
         }
     }
 
-    /// Registers this proxy, in etcd's format, and renews the registration's lease until it
-    /// expires.
+    /// Writes this proxy's address to a key with a lease, in the same format as etcd's proxy. Then
+    /// keeps the lease alive, and returns when the lease has expired or cannot be renewed.
     async fn register_once(&self, client: &Client) -> Result<(), Status> {
         let lease = client.call(LeaseGrantRequest { ttl: self.ttl, id: 0 }).await?.id;
         let metadata = serde_json::json!({ "name": hostname() }).to_string();
@@ -71,7 +77,8 @@ impl Advertised {
     }
 }
 
-/// Follows changes of the cluster's members, unless `interval` is zero.
+/// Periodically replaces the client's endpoints by the client URLs of the cluster's current
+/// members. Does nothing if `interval` is zero. Never returns.
 pub(super) async fn sync_endpoints(client: &Client, interval: Duration) {
     if interval.is_zero() {
         return std::future::pending().await;

@@ -1,4 +1,5 @@
-//! Reads and writes of keys: the namespace, and a cache for serializable reads.
+//! The proxy's KV service. It adds the `--namespace` prefix to keys, and caches the responses to
+//! serializable reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,12 +22,14 @@ use super::caller::Caller;
 use super::metrics::Metrics;
 use crate::error::ServiceError;
 
-/// Limits of the cache. Each write is compared with all cached responses.
+/// The maximum number of cached responses. It is small because each write has to be compared with
+/// all cached responses.
 const CACHE_RESPONSES: u64 = 2048;
+/// The maximum total size of the cached responses and their requests.
 const CACHE_BYTES: u64 = 64 << 20;
 
-/// How long a response stays in the cache. The cache makes a serializable read at most this much
-/// more stale.
+/// How long a cached response is used. A read that is answered from the cache is at most this much
+/// older than the answer of a member would be.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// Serves the KV service.
@@ -39,16 +42,18 @@ pub(super) struct Keys {
 
 struct ReadCache {
     /// Cached responses, keyed by caller and encoded range request.
-    responses: Cache<(Caller, Bytes), Arc<Cached>, Size>,
-    /// Number of finished writes. If the number changes during a read, the read may have missed a
-    /// write, and is not cached.
+    responses: Cache<(Caller, Bytes), Arc<Cached>, SizeWeighter>,
+    /// Number of writes through this proxy that have finished. If the number changes while a read
+    /// is in flight, the response may lack that write, and is not cached.
     writes: u64,
 }
 
+/// Weighs a cache entry by its size in bytes. Each entry has a minimum weight, so that at most
+/// [`CACHE_RESPONSES`] entries fit into the cache.
 #[derive(Clone)]
-struct Size;
+struct SizeWeighter;
 
-impl Weighter<(Caller, Bytes), Arc<Cached>> for Size {
+impl Weighter<(Caller, Bytes), Arc<Cached>> for SizeWeighter {
     fn weight(&self, (_, request): &(Caller, Bytes), cached: &Arc<Cached>) -> u64 {
         ((request.len() + cached.size_bytes) as u64).max(CACHE_BYTES / CACHE_RESPONSES)
     }
@@ -56,7 +61,8 @@ impl Weighter<(Caller, Bytes), Arc<Cached>> for Size {
 
 struct Cached {
     size_bytes: usize,
-    read: Instant,
+    /// When the request was sent to the member.
+    read_at: Instant,
     key: Bytes,
     range_end: Bytes,
     response: RangeResponse,
@@ -64,10 +70,11 @@ struct Cached {
 
 impl Keys {
     pub(super) fn new(client: Client, namespace: Namespace, metrics: Arc<Metrics>) -> Self {
-        let responses = Cache::with_weighter(CACHE_BYTES, Size);
+        let responses = Cache::with_weighter(CACHE_BYTES, SizeWeighter);
         Self { client, namespace, cache: Mutex::new(ReadCache { responses, writes: 0 }), metrics }
     }
 
+    /// Serves a range request. A serializable request may be answered from the cache.
     pub(super) async fn range(
         &self,
         caller: Caller,
@@ -78,25 +85,26 @@ impl Keys {
         if !request.serializable {
             return self.read(&caller, request).await;
         }
-        let entry = (caller, Bytes::from(request.encode_to_vec()));
-        let (cached, writes) = {
+        let cache_key = (caller, Bytes::from(request.encode_to_vec()));
+        let (cached, writes_before) = {
             let cache = self.cache.lock();
-            (cache.responses.get(&entry).cloned(), cache.writes)
+            (cache.responses.get(&cache_key).cloned(), cache.writes)
         };
-        if let Some(cached) = cached.filter(|cached| cached.read.elapsed() < CACHE_TIME) {
+        if let Some(cached) = cached.filter(|cached| cached.read_at.elapsed() < CACHE_TIME) {
             self.metrics.cache_hits.inc();
             return Ok(cached.response.clone());
         }
         self.metrics.cache_misses.inc();
-        let read = Instant::now();
+        let read_at = Instant::now();
         let key = request.key.clone();
         let range_end = request.range_end.clone();
-        let response = self.read(&entry.0, request).await?;
+        let (caller, _) = &cache_key;
+        let response = self.read(caller, request).await?;
         let size_bytes = response.encoded_len() + size_of_val(&response.kvs[..]);
-        let cached = Cached { size_bytes, read, key, range_end, response: response.clone() };
+        let cached = Cached { size_bytes, read_at, key, range_end, response: response.clone() };
         let mut cache = self.cache.lock();
-        if cache.writes == writes {
-            cache.responses.insert(entry, Arc::new(cached));
+        if cache.writes == writes_before {
+            cache.responses.insert(cache_key, Arc::new(cached));
         }
         Ok(response)
     }
@@ -121,7 +129,8 @@ impl Keys {
         self.namespace.add(&mut request.key);
         let key = request.key.clone();
         let response = caller.client(&self.client).call(request).await;
-        self.forget(&[(key, Bytes::new())]);
+        // Invalidate even after an error, because the write may have been applied anyway.
+        self.invalidate(&[(key, Bytes::new())]);
         let mut response = response?;
         if let Some(previous) = &mut response.prev_kv {
             self.namespace.strip(&mut previous.key);
@@ -138,7 +147,8 @@ impl Keys {
         self.namespace.add_to_range(&mut request.key, &mut request.range_end);
         let range = (request.key.clone(), request.range_end.clone());
         let response = caller.client(&self.client).call(request).await;
-        self.forget(&[range]);
+        // Invalidate even after an error, because the deletion may have been applied anyway.
+        self.invalidate(&[range]);
         let mut response = response?;
         for kv in &mut response.prev_kvs {
             self.namespace.strip(&mut kv.key);
@@ -152,24 +162,26 @@ impl Keys {
         mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         self.namespace.add_to_txn(&mut request);
-        let mut written = Vec::new();
-        add_written(&request, &mut written);
+        let mut stale_ranges = Vec::new();
+        collect_written_ranges(&request, &mut stale_ranges);
         let compared = request.compare.iter().map(|it| (it.key.clone(), it.range_end.clone()));
         let compared: Vec<(Bytes, Bytes)> = compared.collect();
         let response = caller.client(&self.client).call(request).await;
         if response.as_ref().is_ok_and(|response| !response.succeeded) {
-            // The client may have compared with a cached response, and reads again before its next
-            // attempt.
-            written.extend(compared);
+            // The comparison may have failed because the client took its expected values from a
+            // stale cached response. Invalidate the compared keys too, so that the client reads
+            // fresh values before it retries.
+            stale_ranges.extend(compared);
         }
-        self.forget(&written);
+        self.invalidate(&stale_ranges);
         let mut response = response?;
         self.namespace.strip_txn(&mut response);
         Ok(response)
     }
 
-    /// Removes responses that may contain these ranges, so that clients read their own writes.
-    fn forget(&self, written: &[(Bytes, Bytes)]) {
+    /// Removes the cached responses that overlap any of the `written` ranges, so that clients read
+    /// their own writes. Each range is a `(key, range_end)` pair.
+    fn invalidate(&self, written: &[(Bytes, Bytes)]) {
         if !written.is_empty() {
             let mut cache = self.cache.lock();
             cache.writes += 1;
@@ -181,31 +193,38 @@ impl Keys {
     }
 }
 
-fn add_written(txn: &TxnRequest, written: &mut Vec<(Bytes, Bytes)>) {
+/// Appends to `written` the `(key, range_end)` of each put and delete in `txn`, from both branches
+/// and from nested transactions.
+fn collect_written_ranges(txn: &TxnRequest, written: &mut Vec<(Bytes, Bytes)>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Op::RequestPut(put)) => written.push((put.key.clone(), Bytes::new())),
             Some(Op::RequestDeleteRange(delete)) => {
                 written.push((delete.key.clone(), delete.range_end.clone()));
             }
-            Some(Op::RequestTxn(txn)) => add_written(txn, written),
+            Some(Op::RequestTxn(txn)) => collect_written_ranges(txn, written),
             Some(Op::RequestRange(_)) | None => {}
         }
     }
 }
 
-/// Whether two ranges of requests have a key in common.
+/// Whether two `(key, range_end)` ranges have a key in common.
 fn overlap(a: (&Bytes, &Bytes), b: (&Bytes, &Bytes)) -> bool {
-    let ends_after = |(key, end): (&Bytes, &Bytes), other: &Bytes| match &end[..] {
-        b"" => key >= other,
+    // Whether a range extends up to `start` or beyond.
+    let reaches = |(key, end): (&Bytes, &Bytes), start: &Bytes| match &end[..] {
+        // The range is the single key `key`.
+        b"" => key >= start,
+        // The range has no upper limit.
         b"\0" => true,
-        end => end > &other[..],
+        end => end > &start[..],
     };
-    ends_after(a, b.0) && ends_after(b, a.0)
+    let (a_start, _) = a;
+    let (b_start, _) = b;
+    reaches(a, b_start) && reaches(b, a_start)
 }
 
-/// Refuses an empty key, as a member does. With the prefix of a namespace, the member would accept
-/// it.
+/// Refuses an empty key, as a member does. The proxy has to check this itself, because the member
+/// sees the key with the namespace prefix, which is not empty.
 fn require_key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() { Err(ServiceError::from(Error::EmptyKey).into()) } else { Ok(()) }
 }

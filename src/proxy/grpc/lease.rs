@@ -1,5 +1,6 @@
-//! Forwards lease renewals without delay, and merges them: the cluster gets few renewals of a
-//! lease, however many clients renew it.
+//! Forwards lease renewals to the cluster without delay. The response to a renewal is reused for a
+//! short time, so the cluster receives only a few renewals of a lease, however many clients renew
+//! that lease.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,22 +15,25 @@ use tonic::{Status, Streaming};
 
 use super::caller::Caller;
 
-/// The response to a renewal also answers later renewals, for the TTL divided by this number.
+/// The response to a renewal is reused for later renewals of the same lease, for a period of the
+/// lease's TTL divided by this number.
 const SHARED_TTL_DIVISOR: u32 = 10;
-/// The longest time for which a response is reused: the lease may be revoked without the proxy.
+/// The longest time for which a response is reused. It is short because a client may revoke the
+/// lease directly at a member, which the proxy does not notice.
 const SHARED_MAX: Duration = Duration::from_secs(1);
 
-/// All renewals are forgotten when there are more than this.
+/// When more than this number of responses are stored for reuse, all of them are dropped.
 const RENEWALS_MAX: usize = 10_000;
 
-/// The most requests in a batch. A batch has the requests of a client that arrived together, and
-/// uses one stream to a member.
+/// The maximum number of renewal requests in a batch. Requests that arrive together from one client
+/// form a batch, which is sent to a member on a single stream.
 const BATCH_MAX: usize = 256;
-/// The most unanswered batches of a client's stream.
+/// The maximum number of batches of one client's stream that are in flight at the same time.
 const BATCHES_MAX: usize = 128;
 
 type Answer = Result<LeaseKeepAliveResponse, Status>;
 
+/// A renewal that a member has answered.
 #[derive(Clone, Copy)]
 struct Renewal {
     sent: Instant,
@@ -37,6 +41,7 @@ struct Renewal {
 }
 
 impl Renewal {
+    /// Whether the response may still be reused.
     fn is_recent(&self) -> bool {
         let ttl = Duration::from_secs(self.response.ttl.max(0).unsigned_abs());
         self.sent.elapsed() < SHARED_MAX.min(ttl / SHARED_TTL_DIVISOR)
@@ -45,7 +50,7 @@ impl Renewal {
 
 pub(super) struct Leases {
     client: Client,
-    /// The last answered renewal of each lease.
+    /// The most recent answered renewal, by caller and lease id.
     renewals: Mutex<HashMap<(Caller, i64), Renewal>>,
 }
 
@@ -54,7 +59,8 @@ impl Leases {
         Arc::new(Self { client, renewals: Mutex::default() })
     }
 
-    /// Serves a client's stream of renewals. It answers in the order of the requests.
+    /// Serves a client's `LeaseKeepAlive` stream. The responses are in the same order as the
+    /// requests.
     pub(super) fn keep_alive(
         self: Arc<Self>,
         caller: Caller,
@@ -69,17 +75,21 @@ impl Leases {
             .boxed()
     }
 
-    /// Forgets all renewals, after a lease was revoked.
+    /// Drops all stored responses. Called after a lease was revoked, so that no stored response
+    /// reports the lease as alive.
     pub(super) fn forget(&self) {
         self.renewals.lock().clear();
     }
 
-    /// The answers to a batch, in order. The first error among them ends the client's stream.
+    /// Returns one answer for each request in `batch`, in the same order. Only leases without a
+    /// recent response are renewed at a member. An answer that is an error ends the client's
+    /// stream.
     async fn answer(
         self: Arc<Self>,
         caller: Caller,
         batch: Vec<Result<LeaseKeepAliveRequest, Status>>,
     ) -> Vec<Answer> {
+        // The response for each lease id in the batch; `None` while the response is missing.
         let mut responses = HashMap::new();
         let mut missing = Vec::new();
         for id in batch.iter().flatten().map(|request| request.id) {
@@ -92,19 +102,21 @@ impl Leases {
             }
         }
         let mut failure = Status::internal("castd: a member has not answered a renewal");
+        // A member's stream may fail after only some of its responses. Retry the other leases,
+        // until an attempt renews none of them.
         while !missing.is_empty() {
-            let count = missing.len();
+            let missing_before = missing.len();
             match self.renew(&caller, &missing).await {
                 Ok(renewed) => responses.extend(renewed.into_iter().map(|it| (it.id, Some(it)))),
                 Err(status) => failure = status,
             }
             missing.retain(|id| responses[id].is_none());
-            if missing.len() == count {
+            if missing.len() == missing_before {
                 break;
             }
         }
-        let response = |id: i64| responses[&id].ok_or_else(|| failure.clone());
-        batch.into_iter().map(|request| response(request?.id)).collect()
+        let answer_for = |id: i64| responses[&id].ok_or_else(|| failure.clone());
+        batch.into_iter().map(|request| answer_for(request?.id)).collect()
     }
 
     fn recent_response(&self, caller: &Caller, id: i64) -> Option<LeaseKeepAliveResponse> {
@@ -112,6 +124,7 @@ impl Leases {
         renewal.filter(Renewal::is_recent).map(|renewal| renewal.response)
     }
 
+    /// Renews the leases at a member, and stores the responses for reuse.
     async fn renew(
         &self,
         caller: &Caller,

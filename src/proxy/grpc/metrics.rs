@@ -1,10 +1,10 @@
-//! The proxy's own metrics, with etcd's names.
+//! The proxy's own metrics. They have the same names as in etcd's gRPC proxy.
 
 use prometheus::{IntCounter, IntGauge, Registry};
 
 use crate::metrics::ProcessCollector;
 
-/// Counts the requests and events that the proxy has cached or merged.
+/// Metrics of the proxy's read cache and of its shared watches.
 pub(super) struct Metrics {
     pub(super) registry: Registry,
     pub(super) cache_hits: IntGauge,

@@ -1,8 +1,9 @@
 //! `grpc-proxy start`: serves many clients with few requests to the cluster.
 //!
-//! Watches of the same keys are merged, and so are renewals of leases. Serializable reads are
-//! cached for a second. All other requests are forwarded as they are. Clients' tokens are passed
-//! on, and nothing is shared between clients with different tokens.
+//! Clients that watch the same keys share one watch of the cluster, and clients that renew the same
+//! lease share renewals. Serializable reads are cached for a second. All other requests are
+//! forwarded as they are. The proxy passes each client's auth token on to the member, and shares
+//! nothing between clients with different tokens.
 
 mod caller;
 mod cluster;
@@ -43,24 +44,29 @@ use serve::{Proxy, serve};
 use tls::acceptor;
 use watch::WatchHub;
 
-/// How long requests for keys, grants and revocations wait while no member can be reached.
+/// How long a KV, `LeaseGrant` or `LeaseRevoke` request waits for a connection while no member can
+/// be reached.
 const CONNECTION_WAIT: Duration = Duration::from_secs(5);
 
-/// Decompressed requests may have this many bytes together.
+/// The limit on the total memory of all requests that the proxy has decompressed.
 const UPLOAD_BUDGET_BYTES: u64 = 128 << 20;
 
-/// A quarter of a member's limit. Huffman coding can make forwarded headers almost four times as
-/// long, and the member would close the connection that all clients share.
+/// The maximum size of a request's headers, which is a quarter of what a member accepts. When the
+/// proxy forwards headers, Huffman coding can make them almost four times as long. If they then
+/// exceeded the member's limit, the member would close the proxy's connection, which all clients
+/// share.
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 
 pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     options.drop_empty_values();
     options.warn_about_ignored();
-    if options.resolver_prefix.is_empty() != (options.resolver_ttl < 1) {
+    let has_resolver_prefix = !options.resolver_prefix.is_empty();
+    let has_resolver_ttl = options.resolver_ttl > 0;
+    if has_resolver_prefix != has_resolver_ttl {
         let text = "--resolver-prefix and --resolver-ttl need each other";
         return Err(Failure::new(1, text));
     }
-    if !options.resolver_prefix.is_empty() && options.advertise_client_url.is_empty() {
+    if has_resolver_prefix && options.advertise_client_url.is_empty() {
         return Err(Failure::new(1, "invalid advertise-client-url \"\""));
     }
     let upstream = upstream(&options).await?;
@@ -111,9 +117,9 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         let proxy = Arc::clone(&proxy);
         move |socket| serve(Arc::clone(&proxy), builder.clone(), tls.clone(), socket)
     };
-    let metrics = metrics_listener(&options).await?;
+    let metrics_port = metrics_listener(&options).await?;
     let serve_metrics = async {
-        let Some((listener, tls)) = metrics else { return std::future::pending().await };
+        let Some((listener, tls)) = metrics_port else { return std::future::pending().await };
         accept(listener, serve_with(auto::Builder::new(TokioExecutor::new()).http1_only(), tls))
             .await;
     };
@@ -128,10 +134,11 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     }
 }
 
-/// How to connect to the members.
+/// Builds the options for the proxy's own connections to the members.
 async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
     let endpoints = options.servers.discover().await?;
-    // Members would treat the certificate's common name as the user of all clients.
+    // Refuse a certificate with a common name. Members would take that name as a user name, and
+    // every client of the proxy would act as that user.
     if let Some(path) = &options.cert {
         let certificate = Certificate::load(path)?;
         if !certificate.common_name.is_empty() {
@@ -158,7 +165,8 @@ async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
     })
 }
 
-/// Listens on `--metrics-addr`.
+/// Binds `--metrics-addr`, if that flag is set. Returns the listener, and a TLS acceptor if the URL
+/// is `https`.
 async fn metrics_listener(
     options: &Options,
 ) -> Result<Option<(TcpListener, Option<Arc<Acceptor>>)>, Failure> {

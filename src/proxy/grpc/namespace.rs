@@ -1,4 +1,4 @@
-//! How each method behaves with `--namespace`.
+//! Decides how each gRPC method is served when the proxy runs with `--namespace`.
 
 use std::sync::Arc;
 
@@ -16,9 +16,11 @@ use super::caller::Caller;
 use crate::api::grpc::Method;
 
 impl Proxy {
-    /// Serves the methods that the proxy would forward unchanged without `--namespace`. The match
-    /// has no catch-all arm, so that a new method does not compile until its keys are mapped to the
-    /// namespace.
+    /// Serves a request when `--namespace` is set and the proxy has no handler of its own for the
+    /// method. Without a namespace, such a request would be forwarded unchanged.
+    ///
+    /// The `match` deliberately has no catch-all arm. A newly added method therefore causes a
+    /// compile error until someone decides how the namespace applies to its keys.
     pub(super) async fn forward_in_namespace(
         self: Arc<Self>,
         method: Method,
@@ -31,12 +33,12 @@ impl Proxy {
             Method::Resign => self.relay::<ResignRequest>(caller, request).await,
             Method::Leader => self.relay::<LeaderRequest>(caller, request).await,
             Method::Observe => self.observe(caller, request).await,
-            // The report names keys outside the namespace.
+            // The response to `Activity` would reveal keys outside the namespace.
             Method::Activity => {
                 tonic::Status::unimplemented("Activity is not served with --namespace").into_http()
             }
-            // The proxy has its own handlers for these methods. Forwarded, they would leave the
-            // namespace.
+            // These methods should never get here, because the proxy has its own handlers for them.
+            // Forwarding them unchanged would give access to keys outside the namespace.
             Method::Put
             | Method::Range
             | Method::RangeStream
@@ -53,8 +55,8 @@ impl Proxy {
                 tonic::Status::internal(format!("castd: {} is not forwarded", method.name()))
                     .into_http()
             }
-            // As in etcd, these methods concern the whole cluster, also through a proxy with a
-            // namespace.
+            // These methods apply to the whole cluster. As in etcd, the namespace does not restrict
+            // them.
             Method::Compact
             | Method::LeaseLeases
             | Method::MemberAdd
@@ -92,6 +94,8 @@ impl Proxy {
         }
     }
 
+    /// Serves `Observe`. Adds the namespace prefix to the election's name, and strips it from the
+    /// leader key in each response.
     async fn observe(self: Arc<Self>, caller: Caller, request: Request<Body>) -> Response<Body> {
         let serve = service_fn(move |request: tonic::Request<LeaderRequest>| {
             let client = caller.client(&self.client);

@@ -123,7 +123,8 @@ pub(in crate::proxy) struct Options {
 }
 
 impl Options {
-    /// As in etcd, an empty value counts as not set.
+    /// Replaces empty paths and an empty `--metrics-addr` by `None`. As in etcd, a flag with an
+    /// empty value counts as not set.
     pub(super) fn drop_empty_values(&mut self) {
         self.metrics_addr.take_if(|url| url.is_empty());
         let Self { cert, cert_file, key_file, trusted_ca_file, client_crl_file, .. } = self;

@@ -1,5 +1,5 @@
-//! `--experimental-serializable-ordering`: no read returns a lower revision than an earlier read,
-//! even if the proxy has changed to a member that lags.
+//! Implements `--experimental-serializable-ordering`. With this flag, no read returns a lower
+//! revision than an earlier read, even after the proxy has switched to a member that lags behind.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -10,11 +10,13 @@ use tonic::Status;
 use super::caller::Caller;
 use super::keys::Keys;
 
-/// Orders the reads of all clients, if the flag is set.
+/// Keeps the revisions of successive reads from decreasing, across all clients. Has no effect
+/// unless `is_enabled` is true.
 pub(super) struct ReadOrder {
     pub(super) is_enabled: bool,
-    /// The highest revision returned. While it is 0, reads are linearizable: clients may have seen
-    /// any revision before the proxy started.
+    /// The highest revision that a read or transaction has returned so far; 0 before the first
+    /// response. While it is 0, all reads are made linearizable, because the proxy cannot know
+    /// which revisions its clients saw before it started.
     revision: AtomicI64,
 }
 
@@ -23,7 +25,8 @@ impl ReadOrder {
         Self { is_enabled, revision: AtomicI64::new(0) }
     }
 
-    /// Repeats a serializable read as a linearizable read if its revision is too low.
+    /// Serves a range request. If a serializable read returns a lower revision than an earlier read
+    /// did, it is repeated as a linearizable read.
     pub(super) async fn range(
         &self,
         keys: &Keys,
@@ -34,7 +37,9 @@ impl ReadOrder {
             return keys.range(caller, request).await;
         }
         let revision_min = self.revision.load(Ordering::Relaxed);
-        request.serializable &= revision_min > 0;
+        if revision_min == 0 {
+            request.serializable = false;
+        }
         loop {
             let response = keys.range(caller.clone(), request.clone()).await?;
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
@@ -46,8 +51,8 @@ impl ReadOrder {
         }
     }
 
-    /// Makes the reads of a transaction linearizable. A transaction is never repeated, because it
-    /// may write.
+    /// Serves a transaction, after making its reads linearizable. Unlike a range request, a
+    /// transaction cannot be repeated if its revision turns out too low, because it may write.
     pub(super) async fn txn(
         &self,
         keys: &Keys,

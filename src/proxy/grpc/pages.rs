@@ -38,13 +38,14 @@ fn page(status: StatusCode, text: String) -> Response<Body> {
     response
 }
 
-/// Whether the cluster can read with a quorum.
+/// Serves `/health`. The proxy is healthy if a linearizable read reaches the cluster.
 async fn health(proxy: &Proxy) -> Response<Body> {
     let read = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-    let refused = [Code::PermissionDenied, Code::InvalidArgument];
+    // The read has no credentials, so a cluster with authentication refuses it with one of these
+    // codes. That still shows that the read has reached the cluster.
+    let auth_errors = [Code::PermissionDenied, Code::InvalidArgument];
     match proxy.client.call(read).await {
-        // Without a user, the read is refused after it has reached the cluster.
-        Err(status) if !refused.contains(&status.code()) => {
+        Err(status) if !auth_errors.contains(&status.code()) => {
             let reason = serde_json::Value::from(format!("GET ERROR:{}", status.message()));
             let text = format!(r#"{{"health":"false","reason":{reason}}}"#);
             page(StatusCode::SERVICE_UNAVAILABLE, text)
@@ -53,7 +54,7 @@ async fn health(proxy: &Proxy) -> Response<Body> {
     }
 }
 
-/// The metrics of the first member that responds.
+/// Serves `/metrics` by fetching that page from the first member that responds.
 async fn cluster_metrics(proxy: &Proxy) -> Response<Body> {
     for endpoint in &proxy.upstream.endpoints {
         match fetch(endpoint, "/metrics", proxy.upstream.tls.as_deref()).await {

@@ -1,4 +1,5 @@
-//! Serves connections, and passes each request to its handler or to a member.
+//! Serves the connections of clients. Each request is either handled by the proxy itself or
+//! forwarded to a member.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -54,9 +55,10 @@ use crate::server::{HEADER_TIMEOUT, Transport, is_abandoned};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::services::uploads::Uploads;
 
-/// A connection pauses while more than this number of its requests wait for their tasks to start.
-/// The runtime has several queues, and could otherwise prefer a flooded connection to the tasks
-/// that it spawns.
+/// Each request runs in a task of its own. While more than this number of a connection's request
+/// tasks have not started yet, the connection yields instead of reading more requests. Tokio has
+/// several run queues, and could otherwise keep running a flooded connection while the tasks that
+/// the connection has spawned pile up.
 const UNSTARTED_REQUESTS_MAX: usize = 512;
 
 /// Serves requests. All connections share one `Proxy`.
@@ -65,7 +67,7 @@ pub(super) struct Proxy {
     /// The endpoints and TLS settings for fetching the members' HTTP pages.
     pub(super) upstream: ClientOptions,
     pub(super) metrics: Arc<Metrics>,
-    /// The routes of CPU profiles, with `--enable-pprof`.
+    /// The HTTP routes that serve CPU profiles; `None` without `--enable-pprof`.
     pub(super) profiles: Option<axum::Router>,
     pub(super) keys: Keys,
     pub(super) order: ReadOrder,
@@ -75,12 +77,13 @@ pub(super) struct Proxy {
     pub(super) namespace: Namespace,
     pub(super) advertised: Advertised,
     pub(super) max_request_bytes: usize,
-    /// The memory for decompressed requests.
+    /// The memory budget for decompressed requests.
     pub(super) uploads: Uploads,
     pub(super) silence: SilenceLimits,
     pub(super) keepalive_min_time: Duration,
 }
 
+/// Serves one connection of a client, after a TLS handshake if `tls` is set.
 pub(super) async fn serve(
     proxy: Arc<Proxy>,
     builder: auto::Builder<TokioExecutor>,
@@ -103,7 +106,8 @@ where
     let transport = Transport::default();
     let timeout = tokio::time::sleep(HEADER_TIMEOUT);
     let io = transport.wrap(socket, timeout, proxy.silence, proxy.keepalive_min_time);
-    // Each request holds a clone until its task starts.
+    // Counts the requests whose task has not started yet. Each such request holds a clone of this
+    // `Arc`, so the reference count is the counter.
     let unstarted = Arc::new(());
     let service = http_service(|request| {
         let proxy = Arc::clone(&proxy);
@@ -125,20 +129,21 @@ where
     });
     let mut connection = pin!(builder.serve_connection(io, service));
     let serving = poll_fn(|context| {
-        if Arc::strong_count(&unstarted) > UNSTARTED_REQUESTS_MAX
-            && pin!(tokio::task::yield_now()).poll(context).is_pending()
-        {
+        let is_flooded = Arc::strong_count(&unstarted) > UNSTARTED_REQUESTS_MAX;
+        // Polling `yield_now` once makes tokio wake this task again after other tasks have run.
+        if is_flooded && pin!(tokio::task::yield_now()).poll(context).is_pending() {
             return Poll::Pending;
         }
         connection.as_mut().poll(context)
     });
-    // Errors of a connection concern its client only.
+    // A connection error affects only this client, so it is ignored.
     let _ = serving.await;
 }
 
 impl Proxy {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        // The request counts in the upload budget until it is answered.
+        // `received` holds this request's share of the `uploads` budget. The share is released only
+        // after the request is answered.
         let received = Arc::default();
         let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
         match decompress(request.map(Body::new), max_bytes, &self.uploads, Arc::clone(&received)) {
@@ -230,10 +235,12 @@ impl Proxy {
             }
             Some(Method::Lock) => self.relay::<LockRequest>(caller, request).await,
             Some(Method::Campaign) => self.relay::<CampaignRequest>(caller, request).await,
+            // `is_everything` is false if `--namespace` is set.
             Some(method) if !self.namespace.is_everything() => {
                 self.forward_in_namespace(method, caller, request).await
             }
-            // A newer server may know the method, and its keys would not get the prefix.
+            // The proxy does not know this method, but a newer member might. Forwarding it could
+            // give access to keys outside the namespace.
             None if !self.namespace.is_everything() => {
                 Status::unimplemented(crate::methods::unknown(request.uri().path())).into_http()
             }
@@ -241,29 +248,31 @@ impl Proxy {
         }
     }
 
-    /// Serves a call with one request and one response.
-    pub(super) async fn unary<Q, A, F>(
+    /// Serves a unary call: decodes the request, passes it to `handler`, and encodes the response.
+    pub(super) async fn unary<Req, Resp, F>(
         self: Arc<Self>,
         request: Request<Body>,
-        handler: impl FnOnce(Arc<Self>, Q) -> F + Send + 'static,
+        handler: impl FnOnce(Arc<Self>, Req) -> F + Send + 'static,
     ) -> Response<Body>
     where
-        Q: Message + Default + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = Result<A, Status>> + Send + 'static,
+        Req: Message + Default + 'static,
+        Resp: Message + Default + 'static,
+        F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
-        let mut grpc = Grpc::new(ProstCodec::<A, Q>::default())
+        let mut grpc = Grpc::new(ProstCodec::<Resp, Req>::default())
             .max_decoding_message_size(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES)
             .max_encoding_message_size(usize::MAX);
+        // `service_fn` needs an `FnMut`, but `handler` can be called only once.
         let mut handler = Some(handler);
-        let serve = service_fn(move |request: tonic::Request<Q>| {
-            let mut called = None;
+        let serve = service_fn(move |request: tonic::Request<Req>| {
+            let mut responding = None;
             if let Some(handler) = handler.take() {
-                called = Some(handler(Arc::clone(&self), request.into_inner()));
+                responding = Some(handler(Arc::clone(&self), request.into_inner()));
             }
             async move {
-                let called = called.ok_or_else(|| Status::internal("a call was served twice"))?;
-                called.await.map(tonic::Response::new)
+                let responding =
+                    responding.ok_or_else(|| Status::internal("a call was served twice"))?;
+                responding.await.map(tonic::Response::new)
             }
         });
         with_go_status(grpc.unary(serve, request.map(OneRequest::new)).await)
@@ -276,7 +285,8 @@ impl Proxy {
         let created = created_revision(request.headers());
         let requests = Streaming::new_request(decoder, request.into_body(), None, limit);
         let responses = watch::serve(Arc::clone(&self.watches), caller, created, requests);
-        // The stream ends with an error, or because the client has gone.
+        // `responses` ends only after an error, or when the client has disconnected. So trailers
+        // are needed only for an error.
         let frames = responses.map(|chunk| match chunk {
             Ok(chunk) => Ok::<_, Status>(Frame::data(chunk)),
             Err(status) => {
@@ -291,8 +301,8 @@ impl Proxy {
         response
     }
 
-    /// Sends a request in the namespace. Unlike a forwarded request, it can be retried at another
-    /// member.
+    /// Decodes a unary request, applies the namespace to it, and sends it with the proxy's etcd
+    /// client. Unlike with [`Self::forward`], the request can be retried at another member.
     pub(super) async fn relay<R: Rpc + Default>(
         self: Arc<Self>,
         caller: Caller,
@@ -305,7 +315,7 @@ impl Proxy {
         .await
     }
 
-    /// Forwards a request and its response as they are.
+    /// Forwards a request to a member, and its response to the client, without decoding either.
     pub(super) async fn forward(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
         let mut channel = match caller.client(&self.client).member_channel().await {
             Ok(channel) => channel,

@@ -7,7 +7,8 @@ use castd_tls::{Acceptor, CipherSuites, KeyPairFiles, TlsOptions, Version, creat
 
 use super::options::Options;
 
-/// TLS for clients, if there is a certificate.
+/// Builds the TLS acceptor for connections from clients, which offers these ALPN `protocols`.
+/// Returns `None` if no certificate is configured and `--auto-tls` is off.
 pub(super) fn acceptor(
     options: &Options,
     protocols: &[&str],

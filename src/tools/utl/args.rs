@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line arguments of `castutl`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -131,7 +131,8 @@ pub(super) struct Export {
     pub(super) etcd_version: EtcdVersion,
 }
 
-/// Parses the command line. Otherwise prints help or an error, and returns the exit code.
+/// Parses the command line. If the arguments are invalid or ask for help, prints the error or the
+/// help, and returns the exit code as `Err`.
 pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
     cli::parse("castutl", args)
 }

@@ -1,9 +1,10 @@
-//! `backup` of etcd 3.4 and 3.5: copies a data directory, also while its member runs.
+//! The `backup` command, as in etcd 3.4 and 3.5. It copies a data directory, even while the member
+//! is running.
 //!
-//! A checkpoint's files never change, and the log only grows. So the files that exist at one moment
-//! are what a crash at that moment would leave. A copy is inconsistent if the member finishes a
-//! checkpoint or recycles a segment meanwhile. Opening the copy detects the inconsistency, and the
-//! copy is then repeated.
+//! A checkpoint's files never change, and the WAL is only appended to. So a copy of the files that
+//! exist at one moment looks like the data directory after a crash, from which a member can
+//! recover. However, the copy is inconsistent if the member finishes a checkpoint or recycles a WAL
+//! segment during the copying. The command detects that by opening the copy, and then copies again.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -41,14 +42,15 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     Ok(sync_parent(&member_dir)?)
 }
 
-/// Copies the member's files to a new data directory, and retries until the copy can be opened.
-/// Leaves nothing after a failure.
+/// Copies the member's files to a new data directory, and retries until the copy can be opened. If
+/// all attempts fail, removes the incomplete copy.
 pub(super) fn copy_consistently(
     source: &StoppedMember,
     data_dir: &Path,
     wal_dir: Option<&PathBuf>,
 ) -> Result<StoppedMember, Failure> {
-    // All files are open at once. If the limit stays too low, opening one of them fails.
+    // Raise the limit of open files, because all source files are held open at the same time. An
+    // error is ignored here: if the limit is too low, opening a file fails later.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 
@@ -56,7 +58,7 @@ pub(super) fn copy_consistently(
     let target = StoppedMember::new(data_dir, wal_dir);
     let mut attempts = 0;
     while let Err(error) = copy_member(source, &target) {
-        // Fails for a directory that was not created.
+        // Errors are ignored, because the failed attempt may not have created these directories.
         let _ = fs::remove_dir_all(&target.wal_dir);
         let _ = fs::remove_dir_all(data_dir);
         attempts += 1;
@@ -67,12 +69,15 @@ pub(super) fn copy_consistently(
     Ok(target)
 }
 
+/// Copies the checkpoint and the WAL once, and then opens the copy to check that it is consistent.
 fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Failure> {
-    // The checkpoint is opened first, so that the log reaches at least the checkpoint's index.
+    // Open the checkpoint's files before the WAL's files, so that the copied WAL reaches at least
+    // the checkpoint's index.
     let checkpoint = open_files(&source.snap_dir, &target.snap_dir)?;
     let mut log = open_files(&source.wal_dir, &target.wal_dir)?;
     log.retain(|(_, path)| path.extension().is_some_and(|extension| extension == "wal"));
-    // The log is copied first, as segments are overwritten when they are recycled.
+    // Copy the WAL before the checkpoint, because the member overwrites a WAL segment when it
+    // recycles the segment.
     for (mut file, path) in log.into_iter().chain(checkpoint) {
         let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         io::copy(&mut file, &mut copy)?;
@@ -82,8 +87,9 @@ fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Fai
     target.open(Duration::ZERO).map(drop)
 }
 
-/// Opens all files below `from`, which keeps them readable when the member removes them. Returns
-/// each with its path below `to`, and creates the directories there.
+/// Opens all files under `from`, recursively, so that they stay readable even if the member deletes
+/// them. Returns each open file with its destination path under `to`. Also creates the destination
+/// directories.
 fn open_files(from: &Path, to: &Path) -> io::Result<Vec<(File, PathBuf)>> {
     DirBuilder::new().recursive(true).mode(0o700).create(to)?;
     sync_parent(to)?;

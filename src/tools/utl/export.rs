@@ -1,4 +1,5 @@
-//! `export`: the files with which etcd continues as the same member.
+//! The `export` command. It converts a castd member's data to etcd's file format, so that etcd can
+//! take over as the same member.
 
 use std::fs;
 use std::path::Path;
@@ -19,8 +20,8 @@ use crate::node::{
     AsOwner, ExportError, InPlaceExport, exists, has_etcd_data, log_program_to_start,
 };
 
-/// The advised quota leaves this much room for writes, or a quarter of the database if that is
-/// more.
+/// The quota that `export` recommends for etcd is the database size plus room for new writes. That
+/// room is a quarter of the database size, but at least this many bytes.
 const ROOM_BYTES_MIN: u64 = 16 << 20;
 
 /// etcd's default of `--quota-backend-bytes`.
@@ -57,6 +58,7 @@ fn export_member(
     Ok(())
 }
 
+/// Writes etcd's files to the new data directory `output`.
 fn export_to(
     member: &StoppedMember,
     output: &Path,
@@ -70,7 +72,7 @@ fn export_to(
         return Err(Failure::new(1, format!("{} exists", output.display())));
     }
     let (_lock, opened) = member.open(timeout)?;
-    // An incomplete directory must not have the final name.
+    // Write under a temporary name, so that `output` never exists in an incomplete state.
     let partial = output.with_added_extension("partial");
     if exists(&partial)? {
         fs::remove_dir_all(&partial)?;
@@ -80,7 +82,7 @@ fn export_to(
     let written = write(opened, (&snap_dir, &wal_dir), version)
         .and_then(|()| Ok(sync_parent(&partial.join("member"))?));
     if let Err(error) = written {
-        // Fails if the directory was not created.
+        // An error is ignored, because the directory may not have been created.
         let _ = fs::remove_dir_all(&partial);
         return Err(error);
     }
@@ -117,7 +119,7 @@ fn export_in_place(
     exchange.run(|dirs| catch_block_file_failure(|| write(opened, dirs, version)))
 }
 
-/// Checks that etcd `version` can use the files of an earlier export.
+/// Checks that the files of an earlier export were not written for a newer etcd than `version`.
 fn check_version(member: &StoppedMember, version: EtcdVersion) -> Result<(), Failure> {
     let (_, cluster) = read_cluster(&member.snap_dir, &member.wal_dir)?;
     match cluster.minor_version() {
@@ -133,23 +135,25 @@ fn check_version(member: &StoppedMember, version: EtcdVersion) -> Result<(), Fai
     }
 }
 
-/// Writes the files for `version`, or for the cluster version if that is lower.
+/// Writes etcd's files to `dirs`, which are the snapshot directory and the WAL directory. The files
+/// are for etcd `version`, or for the cluster version if that is lower.
 fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(), Failure> {
     let identity = opened.identity;
     let (export, hard_state, entries) =
         opened.into_export().map_err(|reason| Failure::new(1, reason))?;
-    let mut current = export.meta().cluster.minor_version().unwrap_or(version);
-    let mut is_pending = false;
-    // The commit index on disk lags, so the member may have applied the entries after it.
+    let mut cluster_version = export.meta().cluster.minor_version().unwrap_or(version);
+    let mut has_v2_entry = false;
+    // `entries` come after the commit index on disk. That index lags, so the member may already
+    // have applied them. Their v2 requests and version changes therefore count too.
     for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
-        is_pending |= matches!(op, Op::V2(_));
+        has_v2_entry |= matches!(op, Op::V2(_));
         if let Op::ClusterVersionSet(set) = op {
-            current = set.ver.parse().unwrap_or(current);
+            cluster_version = set.ver.parse().unwrap_or(cluster_version);
         }
     }
 
-    let version = version.min(current);
-    let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
+    let version = version.min(cluster_version);
+    let is_v2_used = has_v2_entry || export.meta().cluster.v2.0.has_keys();
     if is_v2_used && version >= EtcdVersion::V3_6 {
         let text = "the v2 API was used, which etcd has only before 3.6: add --etcd-version 3.5, or copy its \
                     keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
@@ -159,9 +163,9 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
     if is_v2_used {
         tracing::warn!("the v2 API was used: etcd 3.6 and later refuse files that have its keys");
     }
-    if version < current {
+    if version < cluster_version {
         tracing::warn!(
-            { from = %current, to = %version },
+            { from = %cluster_version, to = %version },
             "lowering the cluster version: stop and export all members before etcd starts, or run \
              'castctl downgrade enable' before the export"
         );
@@ -178,8 +182,8 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
     Ok(())
 }
 
-/// Prints the quota that etcd needs. castd's `dbSize` can be half of etcd's, so castd's quota may
-/// be too small for etcd.
+/// Prints the `--quota-backend-bytes` that etcd needs. The quota that was configured for castd may
+/// be too small, because the same data can have twice the `dbSize` in etcd.
 fn print_quota(database_bytes: u64) {
     let quota = database_bytes + (database_bytes / 4).max(ROOM_BYTES_MIN);
     let default = if quota <= DEFAULT_QUOTA_BYTES { "is enough" } else { "is too small" };

@@ -1,8 +1,8 @@
-//! `castutl`, the counterpart of `etcdutl`: backups and data directories of members that do not
-//! run.
+//! `castutl`, the counterpart of `etcdutl`. It works on backups, and on the data directories of
+//! stopped members.
 //!
-//! Commands, flags, output and exit codes match etcdutl 3.7. `backup` is from 3.5; `export`,
-//! `lift-quarantine` and `snapshot save` are castd's own.
+//! Commands, flags, output and exit codes match etcdutl 3.7. The `backup` command comes from
+//! etcdutl 3.5. `export`, `lift-quarantine` and `snapshot save` exist only in castd.
 
 mod args;
 mod backup;
@@ -32,7 +32,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Runs a command with a log on standard error.
+/// Runs `command` with logging to standard error.
 pub(super) fn with_log(command: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
     let log = LogConfig {
         format: logging::Format::Console,

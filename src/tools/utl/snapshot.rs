@@ -1,4 +1,4 @@
-//! Commands for snapshots: files of `etcdctl snapshot save`, from castd or from etcd.
+//! Commands for snapshot files, which `etcdctl snapshot save` fetches from castd or from etcd.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -27,10 +27,11 @@ use serde_json::{Value, json};
 use crate::config::{self, Config, InitialCluster, Outcome};
 use crate::node::{RESTORING, exists, restored_cluster};
 
-/// A snapshot ends with a SHA-256 if its length is a multiple of this size plus the hash's length.
+/// The size of a database file is a multiple of this number. So a snapshot has a SHA-256 appended
+/// if its length, divided by this number, leaves the length of a SHA-256 as the remainder.
 const SECTOR_BYTES: u64 = 512;
 
-/// `snapshot status`.
+/// Runs `castutl snapshot status`.
 pub(super) fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
     let status = SnapshotStatus::read(filenames)?;
     let mut columns = status.columns(status.keys);
@@ -40,28 +41,29 @@ pub(super) fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failur
     format.print(&columns)
 }
 
-/// The figures of `snapshot status`.
+/// The values that `snapshot status` prints.
 pub(in crate::tools) struct SnapshotStatus {
     hash: u32,
     revision: i64,
-    /// Keys that exist at the last revision.
+    /// Number of keys that exist at the last revision.
     keys: usize,
-    /// Entries of all buckets: revisions, members, users and so on.
+    /// Number of entries in all bbolt buckets: revisions, members, users and so on.
     pub(in crate::tools) entries: usize,
     bytes: u64,
     version: String,
 }
 
 impl SnapshotStatus {
-    /// Reads and checks the whole file.
+    /// Reads and checks a whole snapshot file. `filenames` must contain exactly one path.
     pub(in crate::tools) fn read(filenames: &[PathBuf]) -> Result<Self, Failure> {
         let [path] = filenames else {
             return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
         };
         if let Err(error) = fs::metadata(path) {
-            let hint = if path.ends_with("snap/db")
-                && path.with_file_name("manifest").metadata().is_ok()
-            {
+            // etcd keeps its database in `snap/db`. castd has a `manifest` in that directory.
+            let is_in_castd_data_dir =
+                path.ends_with("snap/db") && path.with_file_name("manifest").metadata().is_ok();
+            let hint = if is_in_castd_data_dir {
                 "; castd has no such file: save one with 'castutl snapshot save --data-dir'"
             } else {
                 ""
@@ -107,7 +109,7 @@ impl SnapshotStatus {
         Ok(Self { hash, revision, keys: keys.len(), entries, bytes: database.bytes(), version })
     }
 
-    /// The columns that all versions print, with `count` as the number of keys.
+    /// The columns that both `castctl` and `castutl` print. `count` is the value for `TOTAL KEYS`.
     pub(in crate::tools) fn columns(&self, count: usize) -> Vec<Column> {
         let column = |title, field, json, value, text| Column { title, field, json, value, text };
         let Self { hash, revision, bytes, .. } = *self;
@@ -137,7 +139,7 @@ pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
     file.into_inner()?.sync_all()
 }
 
-/// `hashkv`.
+/// Runs `castutl hashkv`, which prints the hash of a snapshot's history up to `revision`.
 #[expect(clippy::disallowed_methods, reason = "a tool has no async tasks")]
 pub(super) fn hashkv(path: &Path, revision: i64, format: Format) -> Result<(), Failure> {
     let imported = read_with_progress(path, None)?;
@@ -169,7 +171,7 @@ fn read_with_progress(
     read_store(path, files, &|bytes| progress.add(bytes))
 }
 
-/// `snapshot restore`.
+/// Runs `snapshot restore`, which creates a new data directory from a snapshot.
 pub(in crate::tools) fn restore(options: &Restore) -> Result<(), Failure> {
     let [path] = &options.filenames[..] else {
         return Err(Failure::bad_arguments("snapshot restore requires exactly one argument"));
@@ -198,7 +200,7 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     let imported = std::thread::scope(|scope| {
         let checking = scope.spawn(|| check_hash(path, options.skip_hash_check));
         let imported = read_with_progress(path, Some(files));
-        // A wrong hash explains why the file cannot be read.
+        // Report a wrong hash before a read error, because the wrong hash explains the read error.
         checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         bump_revision(imported?, options.bump_revision)
     });
@@ -225,8 +227,9 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Raises the revision of the restored store by `amount` (`--bump-revision`).
 fn bump_revision(mut imported: ImportedStore, amount: u64) -> Result<ImportedStore, Failure> {
-    // The next write needs a revision, too.
+    // The result must stay below `i64::MAX`, because the next write needs a higher revision.
     if imported.store.revision().saturating_add_unsigned(amount) == i64::MAX {
         let text = format!("--bump-revision {amount} is too large: revisions end at {}", i64::MAX);
         return Err(Failure::bad_arguments(text));
@@ -237,7 +240,8 @@ fn bump_revision(mut imported: ImportedStore, amount: u64) -> Result<ImportedSto
     Ok(imported)
 }
 
-/// The new cluster, which the options describe like the flags of the server.
+/// Derives the identity and the membership of the restored cluster from `options`. The options are
+/// parsed by the server's own configuration code, because they mean the same as its flags.
 fn cluster(options: &Restore) -> Result<(Identity, ClusterState), Failure> {
     let initial_cluster =
         InitialCluster::parse(&options.initial_cluster).map_err(|error| Failure::new(1, error))?;
@@ -260,17 +264,20 @@ fn cluster(options: &Restore) -> Result<(Identity, ClusterState), Failure> {
             return Err(Failure::new(1, text.trim()));
         }
     };
-    // Undo the server's rule that derives a default `--initial-cluster` from `--name`.
+    // The server replaces a default `--initial-cluster` with a value derived from `--name`. A
+    // restore must use the option exactly as given.
     config.initial_cluster = initial_cluster;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(restored_cluster(&config)).map_err(|error| Failure::new(1, error))
 }
 
+/// Formats a JSON value as text, without quotes if the value is a string.
 fn text_of(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// Checks the SHA-256 at the end of the file.
+/// Checks the SHA-256 at the end of the file. If `skip` is set, only checks that the file can be
+/// opened.
 fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     let failed =
         |error: io::Error| Failure::new(1, format!("open {}: {}", path.display(), plain(&error)));
@@ -310,19 +317,24 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
 /// A marker file in a new `--wal-dir`. It exists until the restore is complete.
 const INCOMPLETE: &str = "restoring";
 
-/// The new data directory. Its directory `member` has a temporary name until all files are durable.
+/// The data directory that a restore creates. The `member` subdirectory is written under a
+/// temporary name, and is renamed once all files are durable.
 struct Target {
+    /// The final path of the `member` directory.
     member: PathBuf,
+    /// The temporary path of the `member` directory.
     restoring: PathBuf,
-    /// Where the log is written.
+    /// The directory to which the WAL is written.
     wal: PathBuf,
 }
 
 impl Target {
+    /// Removes the remains of an interrupted restore, and then checks that `data_dir` is empty or
+    /// absent, and that `wal_dir` is absent.
     fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Failure> {
         let restoring = data_dir.join(RESTORING);
-        // An interrupted restore leaves this directory behind. Only then may a WAL be removed:
-        // otherwise the WAL may belong to a member.
+        // If `restoring` exists, an earlier restore was interrupted. Only in that case may an
+        // existing WAL be removed. Any other WAL may belong to a real member.
         if exists(&restoring)? {
             match wal_dir {
                 Some(dir) if exists(&dir.join(INCOMPLETE))? => fs::remove_dir_all(dir)?,
@@ -330,9 +342,9 @@ impl Target {
                 Some(dir) => drop(fs::remove_dir(dir)),
                 None => {}
             }
-            // Removes the log's parent directories if they are empty.
-            let above = wal_dir.into_iter().flat_map(Path::ancestors);
-            for dir in above.take_while(|dir| dir.starts_with(data_dir)) {
+            // If the WAL directory is inside `data_dir`, also remove its empty parent directories.
+            let wal_ancestors = wal_dir.into_iter().flat_map(Path::ancestors);
+            for dir in wal_ancestors.take_while(|dir| dir.starts_with(data_dir)) {
                 let _ = fs::remove_dir(dir);
             }
             if exists(&restoring)? {
@@ -363,12 +375,14 @@ impl Target {
         Ok(Self { member, restoring, wal })
     }
 
+    /// Writes the member's files, and then gives the `member` directory its final name.
     fn create(&self, member: ImportedMember) -> Result<(), Failure> {
         fs::create_dir_all(&self.restoring)?;
         sync_parent(&self.restoring)?;
-        let incomplete =
-            (!self.wal.starts_with(&self.restoring)).then(|| self.wal.join(INCOMPLETE));
-        if let Some(file) = &incomplete {
+        // A separate WAL directory has no temporary name, so a file marks it as incomplete.
+        let is_wal_separate = !self.wal.starts_with(&self.restoring);
+        let marker = is_wal_separate.then(|| self.wal.join(INCOMPLETE));
+        if let Some(file) = &marker {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.wal)?;
             File::create(file)?;
             sync_parent(file)?;
@@ -379,7 +393,7 @@ impl Target {
         fs::rename(&self.restoring, &self.member)?;
         let mut finished = sync_parent(&self.member);
         if finished.is_ok()
-            && let Some(file) = incomplete
+            && let Some(file) = marker
         {
             finished = fs::remove_file(file);
         }
@@ -391,7 +405,8 @@ impl Target {
     }
 }
 
-/// The absolute path, with symbolic links resolved in the part that exists.
+/// Makes `path` absolute, and resolves symbolic links. Unlike `canonicalize`, this also works if
+/// the last components of the path do not exist yet.
 fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match path.canonicalize() {

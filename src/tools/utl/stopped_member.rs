@@ -1,4 +1,4 @@
-//! Commands for the data directory of a castd that does not run.
+//! Commands for the data directory of a stopped castd member.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -18,7 +18,7 @@ use crate::node::{AsOwner, DataDir, DataDirError, has_etcd_data};
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The data of a member that does not run.
+/// The paths of a stopped member's data.
 pub(in crate::tools) struct StoppedMember {
     pub(super) data_dir: PathBuf,
     member_dir: PathBuf,
@@ -34,7 +34,7 @@ impl StoppedMember {
         Self { snap_dir: member_dir.join("snap"), wal_dir, member_dir, data_dir }
     }
 
-    /// `defrag`.
+    /// Runs `defrag`, which frees the disk space of compacted revisions.
     pub(in crate::tools) fn defragment(&self, timeout: Duration) -> Result<(), Failure> {
         let started = Instant::now();
         let (_lock, mut opened) = self.open(timeout).map_err(|error| {
@@ -53,7 +53,8 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// `migrate`.
+    /// Runs `migrate`. castd's files never need a migration, so this only checks the `target`
+    /// version and the data directory.
     pub(super) fn migrate(&self, target: &str) -> Result<(), Failure> {
         let number = |text: &str| text.parse::<u32>().ok();
         let numbers = target.split_once('.').map(|(major, minor)| (number(major), number(minor)));
@@ -86,7 +87,7 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// `lift-quarantine`.
+    /// Runs `lift-quarantine`, which lets a quarantined member serve its data again.
     pub(super) fn lift_quarantine(&self, timeout: Duration) -> Result<(), Failure> {
         if !Quarantine::read(&self.snap_dir)?.withholds_data() {
             let text = format!("{} has no quarantined member", self.data_dir.display());
@@ -99,10 +100,12 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// `snapshot save`. If the member is running, the snapshot is made from a temporary copy of its
-    /// files, next to `path`.
+    /// Runs `snapshot save`, which writes a snapshot to `path`. If the member is running, its files
+    /// are first copied to a temporary directory next to `path`, and the snapshot is made from that
+    /// copy.
     pub(super) fn save(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
         self.check()?;
+        // Only a running member holds the lock on its data directory.
         if !matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_))) {
             return self.save_stopped(path, timeout);
         }
@@ -114,7 +117,8 @@ impl StoppedMember {
                 format!("cannot copy the files of the running member to {dir}: {reason}"),
             )
         };
-        // Removes the copy of an interrupted run. Fails if there is no such copy.
+        // Remove the copy that an interrupted run may have left. An error is ignored, because
+        // usually there is no such copy.
         let _ = fs::remove_dir_all(&copy_dir);
         DirBuilder::new()
             .mode(0o700)
@@ -132,7 +136,7 @@ impl StoppedMember {
         let export = opened.into_backup().map_err(|reason| Failure::new(1, reason))?;
         let part = path.with_added_extension("part");
         if let Err(error) = snapshot::write(&part, export).and_then(|()| fs::rename(&part, path)) {
-            // Fails if the file was not created.
+            // An error is ignored, because the file may not have been created.
             let _ = fs::remove_file(&part);
             return Err(Failure::new(1, format!("{}: {error}", path.display())));
         }
@@ -141,7 +145,7 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// Checks that the directories have data of castd.
+    /// Checks that the data directory and the WAL directory contain a castd member's data.
     pub(super) fn check(&self) -> Result<(), Failure> {
         if has_etcd_data(&self.snap_dir)? {
             let text = format!("{} belongs to etcd: use etcdutl", self.data_dir.display());
@@ -160,7 +164,7 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// Locks and opens the data. Waits while another process has locked it.
+    /// Locks the data directory as in [`Self::lock`], and opens the member's data.
     pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
         let lock = self.lock(timeout)?;
@@ -171,7 +175,8 @@ impl StoppedMember {
         Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
     }
 
-    /// Waits while another process has locked the data directory.
+    /// Locks the data directory. If another process holds the lock, retries until `timeout` has
+    /// passed. A `timeout` of zero means no time limit.
     pub(super) fn lock(&self, timeout: Duration) -> Result<DataDir, Failure> {
         let started = Instant::now();
         loop {

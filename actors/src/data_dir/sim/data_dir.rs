@@ -19,7 +19,8 @@ const SNAP_DIR: &str = "/member/snap";
 
 /// Opens or creates a member's data on a simulated disk, as
 /// [`data_dir::open`](crate::data_dir::open) does in real directories. `segment_bytes` is the size
-/// of the log's segments. Segments are prepared on the thread that writes the log.
+/// of the log's segments. Unlike on a real disk, no background thread preallocates segments. The
+/// thread that writes the log does that itself.
 ///
 /// # Errors
 /// As for [`data_dir::open`](crate::data_dir::open).
@@ -81,8 +82,8 @@ fn allocate_directly(pool: SegmentPool) -> Result<Box<dyn SegmentAllocator>, Wal
     Ok(Box::new(DirectPool(pool)))
 }
 
-/// A segment pool without a background thread. It handles errors like the background pool: if a
-/// segment could not be prepared, the log tries again when it needs the segment.
+/// A segment pool without a background thread. As in the pool with a background thread, a failure
+/// to preallocate a segment is not fatal. The log tries again when it needs the segment.
 struct DirectPool(SegmentPool);
 
 impl SegmentAllocator for DirectPool {

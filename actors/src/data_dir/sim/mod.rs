@@ -1,7 +1,8 @@
-//! A member's data on an in-memory disk that can lose power, for the cluster simulator.
+//! A member's data directory for the cluster simulator. The data is on an in-memory disk that
+//! simulates power loss.
 //!
-//! Production code does not use this module. Nothing in it depends on time, threads or addresses;
-//! a seed determines all random choices.
+//! Production code does not use this module. Nothing in it depends on time, threads or memory
+//! addresses; a seed determines all random choices.
 
 mod data_dir;
 

@@ -1,5 +1,6 @@
-//! A member's data on a disk that loses power, gets full and fails. After each start, all
-//! acknowledged entries are in the log, and the store matches its applied index.
+//! Tests of a member's data on a simulated disk that can lose power, fill up or fail. They check
+//! after each restart that the log has all acknowledged entries, and that the store has the
+//! expected content for its applied index.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ fn cluster() -> ClusterState {
     ClusterState { members, ..ClusterState::default() }
 }
 
-/// The entry at an index. It depends on the index only, and so does the state.
+/// The test entry for `index`. Its content depends only on the index, so the expected state of the
+/// store at any index can be recomputed.
 fn entry(index: u64) -> Entry {
     let data = vec![(index % 251) as u8; (index as usize * 379) % 1500];
     Entry { index, term: TERM.get(), data: data.into(), ..Entry::default() }
@@ -76,7 +78,7 @@ enum Step {
     Checkpoint {
         reclaim: Reclaim,
     },
-    /// Installs a snapshot, `ahead` indexes after the last entry.
+    /// Installs a snapshot whose index is the log's last index plus `ahead`.
     Install {
         ahead: u64,
     },
@@ -180,7 +182,8 @@ impl World {
         self.member = Some(member);
     }
 
-    /// Ends the process after an error.
+    /// Returns the value of `result`. An error ends the simulated process, and fails the test
+    /// unless a disk fault was injected.
     fn end_on_error<T, E: std::fmt::Debug>(&mut self, result: Result<T, E>) -> Option<T> {
         if let Err(error) = &result {
             assert!(self.may_fail, "{error:?}");
@@ -216,7 +219,8 @@ impl World {
                 self.member = None;
                 self.disk.kill();
                 self.disk.fail_after(operations);
-                // Ignore the result: the power fails in any case.
+                // The result does not matter, because the simulated power failure follows either
+                // way.
                 drop(self.try_open());
                 self.disk.crash(seed);
                 self.open();
@@ -347,7 +351,8 @@ fn interrupted_bootstrap_is_completed_at_the_next_start() {
 }
 
 /// A process that is killed while it writes a checkpoint may leave a manifest that is in the page
-/// cache only. Once a start has read that manifest, a power failure must not revert it.
+/// cache only. Once the restarted member has opened that checkpoint, a power failure must not bring
+/// back the previous checkpoint.
 #[test]
 fn checkpoint_that_was_opened_survives_a_power_failure() {
     let mut newer = 0;
@@ -417,7 +422,8 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
             open(&disk, SEGMENT_BYTES, IDENTITY, &InitialState::Bootstrap(cluster()), false);
         if position.starts_with("/member/snap/") {
             in_snap += 1;
-            // Values are read and checked when they are needed.
+            // Opening does not read the values, so hash the store to read them and verify their
+            // checksums.
             let read = || opened.map(|opened| hashes(&opened.store));
             let found = catch_unwind(AssertUnwindSafe(read));
             assert!(!matches!(found, Ok(Ok(_))), "{position}");
@@ -443,7 +449,7 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
     assert!(in_snap > 50 && in_wal > 50 && errors > 20, "{in_snap} {in_wal} {errors}");
 }
 
-/// If the disk fails, the start must not conclude that there is no log.
+/// A disk error at startup must be reported, and not be mistaken for a missing log.
 #[test]
 fn start_reports_disk_failure() {
     let disk = SimDisk::new();

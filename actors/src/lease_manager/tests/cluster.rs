@@ -1,5 +1,6 @@
-//! Random elections, pauses and delays in a cluster of three members: a renewed lease lives for
-//! its whole TTL from the time at which the keep-alive was sent, under any leader.
+//! A property test with random elections, pauses and delays in a cluster of three members. It
+//! checks that a renewed lease lives for its whole TTL, counted from when the keep-alive was sent,
+//! even if the leader changes.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +53,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A keep-alive as its client remembers it.
+/// The lease of a keep-alive, and the time at which the client sent it.
 struct SentKeepAlive {
     id: i64,
     sent_ms: u64,
@@ -82,14 +83,16 @@ struct Cluster {
     members: Vec<Member>,
     leader: usize,
     term: Term,
-    /// For each lease in the log, the time until which clients expect it to live.
+    /// For each lease that is granted and not revoked, the time until which clients expect it to
+    /// live.
     promised: BTreeMap<i64, u64>,
     next_lease: i64,
 }
 
 impl Cluster {
     fn new() -> Self {
-        // Small steps, so that other events happen between them.
+        // Schedule only one lease per `LeaseCore::step`, so that other events happen while a new
+        // leader is still scheduling.
         let settings =
             LeaseSettings { first_batch: 4, leases_per_step: 1, ..LeaseSettings::default() };
         let member = || Member {
@@ -117,7 +120,7 @@ impl Cluster {
         }
     }
 
-    /// Whether this member is the current leader and knows it.
+    /// Whether the member with index `at` is the current leader, and knows that it is.
     fn leads(&self, at: usize) -> bool {
         at == self.leader
             && self.members[at].known_leader == Leadership { leader: at, term: self.term }
@@ -166,7 +169,8 @@ impl Cluster {
         self.process_keep_alives(at);
     }
 
-    /// Checks that the leader's remaining times are not less than promised.
+    /// If the member `at` is the leader, checks that it reports at least as much remaining time for
+    /// each lease as the clients were promised.
     fn check_time_to_live(&mut self, at: usize) {
         if !self.leads(at) || self.members[at].is_paused {
             return;
@@ -188,8 +192,9 @@ impl Cluster {
     }
 
     fn process_keep_alives(&mut self, at: usize) {
-        // Eight rounds suffice for every sequence of actions. The remaining keep-alives wait for
-        // other members.
+        // Each round executes the actions that the queue requests. Eight rounds are enough for the
+        // longest chain of actions. Keep-alives that are still queued after that wait for other
+        // members.
         for _ in 0..8 {
             let role = self.role(at);
             let now = self.now;

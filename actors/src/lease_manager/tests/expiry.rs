@@ -90,8 +90,8 @@ fn leader_extends_leases_when_it_leads_in_later_term() {
     assert_eq!(core.time_to_live(1, 8_500).map(|left| left.ttl_s), Some(10));
 }
 
-/// The sizes of the next batches of revocations. During each batch, `others` other entries are
-/// committed. Every lease has `keys` keys.
+/// Runs six batches of revocations, and returns their sizes. `others` is the number of other
+/// entries that are committed during each batch, and `keys` the number of keys of each lease.
 fn batches(core: &mut LeaseCore, others: u64, keys: usize) -> [usize; 6] {
     std::array::from_fn(|_| {
         let due = core.take_expired(5_000);
@@ -208,7 +208,8 @@ fn reset_replaces_all_leases() {
     assert_eq!(core.take_expired(13_000), [1]);
 }
 
-/// A new leader that handles `step` leases in a step.
+/// Creates the core of a newly elected leader that schedules `step` leases in each
+/// `LeaseCore::step`.
 fn new_leader(leases: impl IntoIterator<Item = LeaseMeta>, step: usize) -> LeaseCore {
     let settings = LeaseSettings { leases_per_step: step, ..settings_without_pauses() };
     let mut core = LeaseCore::new(settings, leases, 0);

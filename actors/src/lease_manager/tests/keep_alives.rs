@@ -8,7 +8,8 @@ const FOLLOWER: Role = Role::Follower(MemberId::new(7));
 
 type Answers = Vec<(&'static str, Result<i64, Error>)>;
 
-/// A queue and its core. The leader's core has the lease 1, of ten seconds.
+/// The keep-alive queue and the `LeaseCore` of one member. The core starts with one lease, which
+/// has the id 1 and a TTL of ten seconds.
 struct Member {
     queue: KeepAliveQueue<&'static str>,
     core: LeaseCore,

@@ -1,4 +1,5 @@
-//! Tests of the state machines: expiry, the queue of keep-alives, and both in a cluster.
+//! Tests of `LeaseCore` and `KeepAliveQueue`: each on its own, and both together in a simulated
+//! cluster.
 
 mod cluster;
 mod expiry;
@@ -16,14 +17,15 @@ fn revoked(id: i64) -> LeaseChange {
     LeaseChange::Revoked { id, keys: 1 }
 }
 
-/// A leader of term 1.
+/// Creates the core of a leader in term 1, without leases.
 fn leader() -> LeaseCore {
     let mut core = LeaseCore::new(settings_without_pauses(), [], 0);
     core.set_leader_term(Some(Term::new(1)), 0);
     core
 }
 
-/// Settings for tests that advance the clock in large steps.
+/// Settings in which a jump of the clock never counts as a pause of the process. For tests that
+/// advance the clock in large steps.
 fn settings_without_pauses() -> LeaseSettings {
     LeaseSettings { stall_ms: u64::MAX, ..LeaseSettings::default() }
 }

@@ -13,6 +13,7 @@ use crate::peer_transport::settings::BackoffLimits;
 pub(super) struct Backoff {
     min: Duration,
     max: Duration,
+    /// The upper bound of the next delay.
     next: Duration,
     rng: SmallRng,
 }
@@ -22,11 +23,12 @@ impl Backoff {
         Self { min, max, next: min, rng: SmallRng::seed_from_u64(seed) }
     }
 
-    /// The delay before the next attempt: between half and all of the current step.
+    /// Returns the delay before the next attempt: a random time between 50 % and 100 % of an upper
+    /// bound. Each call doubles that bound, up to `max`.
     pub(super) fn delay(&mut self) -> Duration {
-        let step = self.next;
-        self.next = (step * 2).min(self.max);
-        step.mul_f64(self.rng.random_range(0.5..=1.0))
+        let upper_bound = self.next;
+        self.next = (upper_bound * 2).min(self.max);
+        upper_bound.mul_f64(self.rng.random_range(0.5..=1.0))
     }
 
     /// Resets the delay to the minimum, and sets a new maximum.

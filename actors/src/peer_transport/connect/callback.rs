@@ -1,12 +1,14 @@
-//! Callbacks: connections for a member that cannot dial its peer, while that peer can dial.
+//! If member B cannot dial member A, but A can dial B, then B asks A to open a connection for B's
+//! use. Such a connection is a *callback*.
 //!
 //! ```text
-//! A ── urgent stream ──▶ B     B cannot connect to A, and asks in a response for a callback
-//! A ── GET + upgrade ──▶ B     an ordinary connection, with all checks of certificates and ids
-//! A ◀── gRPC ─────────── B     the roles are swapped: A serves, and a lane of B calls
+//! A ── urgent stream ──▶ B     B asks for a callback, in a response on this stream
+//! A ── GET + upgrade ──▶ B     A opens a connection; certificates and ids are checked as usual
+//! A ◀── gRPC ─────────── B     on that connection, A is the gRPC server and B is the client
 //! ```
 //!
-//! Each lane of B gets its own connection, and uses it like a dialled connection.
+//! Each of B's lanes (urgent, bulk and snapshot) gets its own callback, and uses it like a
+//! connection that B has dialled.
 
 use std::io;
 
@@ -31,11 +33,11 @@ use crate::peer_transport::wire::{CALLBACK_HEADERS, CALLBACK_PATH};
 
 /// The placeholder URL of a connection that the peer has opened as a callback.
 pub(super) const URL: &str = "http://localhost";
-/// Maximum number of open callbacks to one peer. The peer's lanes need three, but dead connections
-/// stay open until they time out.
+/// Maximum number of open callbacks to one peer. The peer needs only three, one for each lane. The
+/// limit is higher because dead connections stay open until they time out.
 const CALLBACKS_MAX: usize = 12;
 
-/// Asks the link's peer for a connection.
+/// Asks the peer to open a connection to this member, and waits for that connection.
 pub(super) async fn request(
     context: &LinkContext,
     timeouts: Timeouts,
@@ -43,29 +45,37 @@ pub(super) async fn request(
     let (reply, socket) = oneshot::channel();
     let wanted = CallerEvent::CallbackWanted(reply).about(context.peer);
     context.transport.send(wanted).await.map_err(|_| LinkError::Closed)?;
-    // A connection that arrives after the timeout goes to the next waiting lane.
+    // If the peer's connection arrives after the timeout, PeerTransport gives it to the next lane
+    // that waits for a callback.
     match timeout(timeouts.answer, socket).await {
         Ok(Ok(socket)) => Ok(socket),
+        // The reply channel was dropped, because the peer has no open stream on which it could be
+        // asked.
         Ok(Err(_)) => Err(LinkError::NoMember),
         Err(_) => Err(LinkError::Timeout { url: URL.to_owned() }),
     }
 }
 
-/// The connections that a peer has asked for, because it cannot dial.
+/// The connections that this member has opened at the request of a peer that cannot dial this
+/// member.
 #[derive(Debug, Default)]
-pub(crate) struct Callbacks(JoinSet<()>);
+pub(crate) struct Callbacks {
+    /// One task for each connection.
+    tasks: JoinSet<()>,
+}
 
 impl Callbacks {
-    /// Opens a callback to the peer. `way` is the connection on which the peer's request arrived,
-    /// and provides the URL.
+    /// Opens a connection to the peer at its request. `way` describes the connection on which the
+    /// request arrived. The new connection goes to the same URL.
     pub(crate) fn open(&mut self, context: &LinkContext, way: &Way) {
-        while self.0.try_join_next().is_some() {}
+        // Remove the finished tasks, so that only open connections count against the limit.
+        while self.tasks.try_join_next().is_some() {}
         if let Way::Grpc(url) = way
-            && self.0.len() < CALLBACKS_MAX
+            && self.tasks.len() < CALLBACKS_MAX
         {
             let peer = context.peer.to_string();
             let calling = call_and_serve(context.clone(), url.clone());
-            self.0.spawn(async move {
+            self.tasks.spawn(async move {
                 if let Err(error) = calling.await {
                     tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to call peer back");
                 }
@@ -74,8 +84,10 @@ impl Callbacks {
     }
 }
 
-/// Calls the peer at `url` back, and serves its calls until it closes the connection.
+/// Opens a connection to the peer at `url`, and serves the peer's gRPC requests on it until the
+/// peer closes it.
 async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
+    // Without gRPC routes, this member has nothing to serve on a callback.
     let LinkContext { settings, call_metadata, grpc_routes: Some(routes), .. } = &context else {
         return Ok(());
     };
@@ -84,8 +96,8 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
     *request.headers_mut() = call_metadata.headers();
     request.headers_mut().extend(CALLBACK_HEADERS);
     let (ping_interval, silence_max) = called_timeouts(settings.keepalive_timeout);
-    // A long timeout delays nothing: the peer repeats its request, and each request starts a new
-    // attempt.
+    // A generous timeout does not delay the peer. If this attempt hangs, the peer repeats its
+    // request, and each request starts a new attempt.
     let timeouts = Timeouts::all(3 * settings.keepalive_timeout);
     let upgrading = settings.dialer.open_http(&url, timeouts).await?.upgrade(request);
     let socket = within(timeouts.answer, "response", upgrading).await?;
@@ -99,7 +111,7 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
         .keep_alive_interval(ping_interval)
         .keep_alive_timeout(PING_TIMEOUT)
         .serve_connection(socket, TowerToHyperService::new(routes.clone()));
-    // The peer logs why its connection has ended.
+    // The error is ignored here, because the peer logs why the connection has ended.
     let _ = serving.await;
     Ok(())
 }

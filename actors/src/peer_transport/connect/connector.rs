@@ -1,5 +1,5 @@
-//! Runs the connection attempts that [`Ways`] schedules. Each of the three lanes has a
-//! [`Connector`].
+//! Runs the attempts to connect to a peer. [`Ways`] decides which protocol and URL to try, and
+//! when. Each of a link's three lanes (urgent, bulk and snapshot) has its own [`Connector`].
 
 use std::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::peer_transport::messages::Notice;
 
 /// A connection that a [`Connector`] can open.
 pub(crate) trait Connection: Sized + Send + 'static {
-    /// What all attempts of a lane share.
+    /// Data that the lane passes to each of its connection attempts.
     type Shared: Clone + Send + 'static;
 
     /// Connects with the attempt's protocol and URL, and checks that the peer answers.
@@ -27,7 +27,8 @@ pub(crate) trait Connection: Sized + Send + 'static {
         attempt: &Attempt,
     ) -> impl Future<Output = Result<Self, LinkError>> + Send;
 
-    /// Whether the lane keeps trying preferred kinds of connection while it uses this connection.
+    /// Whether the lane should keep trying to open a better kind of connection while it uses this
+    /// connection. For example, gRPC is better than etcd's protocol.
     fn may_upgrade(&self) -> bool {
         false
     }
@@ -40,13 +41,16 @@ pub(crate) struct DialFailure {
     pub(crate) error: LinkError,
 }
 
+/// Opens connections to the peer for one lane, and retries until an attempt succeeds.
 pub(crate) struct Connector<C: Connection> {
     context: LinkContext,
     shared: C::Shared,
     ways: Ways,
+    /// A change means that the peer's URLs must be read again, and the backoff delay skipped.
     retries: watch::Receiver<()>,
     attempts: FuturesUnordered<BoxFuture<'static, (Attempt, Result<C, LinkError>)>>,
-    /// The last error that says why a URL does not work.
+    /// The last informative error from dialling one of the peer's URLs. It is reported in
+    /// [`DialFailure`].
     last_error: Option<LinkError>,
 }
 
@@ -56,12 +60,13 @@ impl<C: Connection> Connector<C> {
         let delays = context.settings.backoff;
         let ways = Ways::new(timeouts, delays, rand::random(), timer_now());
         let mut retries = context.retries.subscribe();
+        // Makes the first call of `next` read the peer's URLs.
         retries.mark_changed();
         Self { context, shared, ways, retries, attempts: FuturesUnordered::new(), last_error: None }
     }
 
-    /// Waits for a new connection. If the lane is connected, waits for a preferred kind of
-    /// connection. Cancel safe.
+    /// Waits for a new connection. If the lane already has a connection, waits for a better kind of
+    /// connection. After a [`DialFailure`], call this again to keep trying. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<(Way, C), DialFailure> {
         loop {
             let next_at = self.ways.next_at();
@@ -85,7 +90,8 @@ impl<C: Connection> Connector<C> {
         }
     }
 
-    /// Must be called when the connection in use has ended.
+    /// Records that the lane's current connection has ended. The lane must call this, so that the
+    /// connector starts new attempts.
     pub(crate) fn disconnected(&mut self, ending: Ending) {
         self.attempts.clear();
         self.last_error = None;
@@ -111,9 +117,13 @@ impl<C: Connection> Connector<C> {
         }));
     }
 
+    /// Records a failed attempt. Returns an error if [`Ways`] now concludes that the peer cannot be
+    /// dialled.
     fn record_failure(&mut self, attempt: &Attempt, error: LinkError) -> Result<(), DialFailure> {
         let outage = self.ways.failed(attempt, error.failure(), timer_now());
-        if attempt.way != Way::Callback && !matches!(error, LinkError::NoMember) {
+        // A failed callback says nothing about the peer's URLs, and `NoMember` gives no details.
+        let is_informative = attempt.way != Way::Callback && !matches!(error, LinkError::NoMember);
+        if is_informative {
             self.last_error = Some(error);
         }
         let Some(outage) = outage else { return Ok(()) };
@@ -122,8 +132,8 @@ impl<C: Connection> Connector<C> {
     }
 }
 
-/// Waits until `time`, or forever if it is `None`. A time in the past needs no timer, which would
-/// add up to a millisecond to a failover.
+/// Waits until `time`, or forever if it is `None`. Returns at once for a time in the past, because
+/// even an expired tokio timer can take a millisecond, which would delay a failover.
 async fn wait_until(time: Option<Instant>) {
     match time {
         Some(time) if time <= timer_now() => {}

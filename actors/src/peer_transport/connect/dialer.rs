@@ -35,15 +35,18 @@ impl std::fmt::Debug for dyn Socket {
 /// The timeouts of the steps of one attempt to connect.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// For the DNS lookup. A slower lookup continues in the background, and the next attempt uses
-    /// its result.
+    /// The timeout of the DNS lookup. A slower lookup continues in the background, and the next
+    /// attempt uses its result.
     pub(crate) lookup: Duration,
+    /// The timeout for opening the TCP connection or the Unix socket.
     pub(crate) connect: Duration,
-    /// For the TLS handshake, and again for the first response.
+    /// The timeout of the TLS handshake. The first response has a separate timeout of the same
+    /// length.
     pub(crate) answer: Duration,
 }
 
 impl Timeouts {
+    /// Uses `limit` as the timeout of each step.
     pub(crate) fn all(limit: Duration) -> Self {
         Self { lookup: limit, connect: limit, answer: limit }
     }
@@ -52,7 +55,7 @@ impl Timeouts {
 /// Connects to peer URLs.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
-    /// For `https` and `unixs` URLs.
+    /// The TLS connector for `https` and `unixs` URLs.
     pub tls: Option<Arc<Connector>>,
     /// The source address of TCP connections; `None` lets the system choose.
     pub local_address: Option<IpAddr>,
@@ -83,12 +86,14 @@ impl Dialer {
             ),
             _ => return Err(io::Error::other("it is not an http, https, unix or unixs URL")),
         };
-        if !scheme.ends_with('s') {
+        let uses_tls = matches!(scheme, "https" | "unixs");
+        if !uses_tls {
             return Ok(socket);
         }
-        let missing = || io::Error::other("this member has no TLS settings for peers");
-        let tls = self.tls.as_ref().ok_or_else(missing)?;
-        let host = authority(url).rsplit_once(':').map_or(authority(url), |(host, _)| host);
+        let no_tls_settings = || io::Error::other("this member has no TLS settings for peers");
+        let tls = self.tls.as_ref().ok_or_else(no_tls_settings)?;
+        let host_and_port = authority(url);
+        let host = host_and_port.rsplit_once(':').map_or(host_and_port, |(host, _port)| host);
         let handshake = tls.handshake(host, protocol, socket);
         Ok(Box::new(within(timeouts.answer, "TLS handshake", handshake).await?))
     }
@@ -107,6 +112,7 @@ impl Dialer {
         self.open_http(url, Timeouts { lookup: lookup_limit, ..Timeouts::all(limit) }).await
     }
 
+    /// Like [`Self::connect_http`], with a separate timeout for each step.
     pub(crate) async fn open_http(
         &self,
         url: &str,
@@ -126,28 +132,33 @@ pub(crate) async fn within<T>(
     what: &str,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"));
-    timeout(limit, step).await.map_err(late)?
+    let timed_out =
+        |_| io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"));
+    timeout(limit, step).await.map_err(timed_out)?
 }
 
 /// The `host:port` of a URL, or `localhost` for a Unix socket with an absolute path.
 fn authority(url: &str) -> &str {
-    url.split('/').nth(2).filter(|authority| !authority.is_empty()).unwrap_or("localhost")
+    // `scheme://authority/path` splits into `scheme:`, an empty part, the authority and the path.
+    let authority = url.split('/').nth(2);
+    authority.filter(|authority| !authority.is_empty()).unwrap_or("localhost")
 }
 
-/// The authority without the zone of an IPv6 address, which only has a meaning on this machine.
+/// The value of the `Host` header: the `host:port` of `url`, without the zone of an IPv6 address.
+/// For example, `[fe80::1%eth0]:2380` becomes `[fe80::1]:2380`. The zone names a local network
+/// interface, so it means nothing to the server.
 pub(super) fn host_header(url: &str) -> String {
     let authority = authority(url);
-    if let Some(zone) = authority.find('%')
-        && let Some(end) = authority.rfind(']')
-        && zone < end
+    if let Some(zone_start) = authority.find('%')
+        && let Some(zone_end) = authority.rfind(']')
+        && zone_start < zone_end
     {
-        return [&authority[..zone], &authority[end..]].concat();
+        return [&authority[..zone_start], &authority[zone_end..]].concat();
     }
     authority.to_owned()
 }
 
-/// An HTTP/1.1 connection. Dropping it closes the socket, also in the middle of a body.
+/// An HTTP/1.1 connection. Dropping it closes the socket, even while a body is being transferred.
 #[derive(Debug)]
 pub struct HttpConnection {
     host: HeaderValue,

@@ -11,31 +11,35 @@ pub(crate) enum LinkError {
     /// The URL is invalid or not supported.
     #[error("peer URL {url}: {reason}")]
     Url { url: String, reason: String },
-    /// The server is not a member, or is a castd release that does not support this kind of
-    /// connection.
+    /// The server at the peer URL is not a cluster member, or it runs a castd release that does not
+    /// support this kind of connection.
     #[error("no member answers at the peer URL")]
     NoMember,
-    /// There was no answer within the timeout.
+    /// The peer did not answer a request within the timeout.
     #[error("{url} does not answer")]
     Timeout { url: String },
     /// The DNS lookup, the TCP connection or the TLS handshake timed out.
     #[error("cannot connect to {url}: {reason}")]
     Silent { url: String, reason: String },
+    /// Opening the connection failed for a reason other than a timeout.
     #[error("cannot connect to {url}: {reason}")]
     Connect { url: String, reason: String },
     /// The other member refused the call.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// This member cannot work with the peer, which runs etcd.
+    /// The peer runs an etcd version with which this member cannot work.
     #[error("the peer runs etcd {version}: {refusal}")]
     Unsupported { version: String, refusal: Refusal },
     #[error("the peer closed the stream")]
     Closed,
-    /// The connection is open, but entries do not reach their receiver.
+    /// The connection is open, but log entries that are sent between two castd members do not
+    /// arrive. The link then counts as down until the next term, or until a large test message gets
+    /// through.
     #[error("entries do not arrive")]
     Stuck,
-    /// The connection is open, but proposals, or the entries of an etcd peer, do not reach their
-    /// receiver.
+    /// The connection is open, but proposals do not arrive, or log entries do not arrive and the
+    /// peer runs etcd. Unlike with [`Self::Stuck`], the link counts as down only long enough for an
+    /// election.
     #[error("messages do not arrive")]
     Stalled,
     /// The connection was lost, or the peer has answered with an error.
@@ -59,7 +63,7 @@ impl From<tonic::Status> for LinkError {
 }
 
 impl LinkError {
-    /// The error of a failed attempt to connect.
+    /// Converts the I/O error of a failed attempt to connect to `url`.
     pub(crate) fn connecting(url: &str, error: &io::Error) -> Self {
         let url = url.to_owned();
         let reason = reason(error);
@@ -69,7 +73,8 @@ impl LinkError {
         }
     }
 
-    /// The error of an HTTP/1.1 request that got no response.
+    /// Converts the error of an HTTP/1.1 request that got no response. Any error but a timeout is
+    /// taken to mean that the server is not a member.
     pub(crate) fn unanswered(url: &str, error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::TimedOut => Self::Timeout { url: url.to_owned() },
@@ -77,7 +82,8 @@ impl LinkError {
         }
     }
 
-    /// The kind of failure, if this error has ended an attempt to connect.
+    /// Classifies this error of a connection attempt. The class decides how the next attempts are
+    /// scheduled.
     pub(super) fn failure(&self) -> Failure {
         match self {
             Self::Timeout { .. } | Self::Silent { .. } | Self::Stuck | Self::Stalled => {
@@ -92,6 +98,7 @@ impl LinkError {
     }
 }
 
+/// The error's message, followed by the messages of its causes.
 pub(super) fn reason(error: &dyn std::error::Error) -> String {
     with_causes(error.to_string(), error)
 }
@@ -100,9 +107,9 @@ pub(super) fn reason(error: &dyn std::error::Error) -> String {
 fn with_causes(mut text: String, error: &dyn std::error::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
+        let cause_text = error.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
         }
         cause = error.source();
     }

@@ -17,16 +17,18 @@ use super::ways::{Attempt, Way};
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
 
-/// HTTP/2 receive windows. Small, because clients only receive answers: bulk data flows to the
-/// server, which sets its own windows.
+/// The size of the client's HTTP/2 receive windows. It can be small, because the client receives
+/// only responses. Entries and snapshots flow to the server, which sets its own windows.
 const WINDOW_BYTES: u32 = 1 << 20;
 
-/// Number of pings on an idle connection within its silence timeout. With frequent pings, the
-/// connection survives an outage that lasts for most of the timeout.
+/// How many pings an idle connection sends within the time after which a silent connection is
+/// closed. With frequent pings, the connection survives a network outage that lasts for most of
+/// that time.
 const PINGS_PER_TIMEOUT: u32 = 5;
 
-/// Opens the attempt's connection, and makes a first call, which shows that the peer answers. The
-/// connection is closed when nothing arrives for `silence_max`.
+/// Opens a gRPC connection as the [`Attempt`] describes, and runs `call` as the first request, to
+/// check that the peer answers. Returns the client and the response. The connection is later closed
+/// if nothing arrives on it for `silence_max`.
 pub(crate) async fn connect<R, F: Future<Output = Result<R, Status>>>(
     context: &LinkContext,
     Attempt { way, timeouts, .. }: &Attempt,
@@ -50,6 +52,7 @@ pub(crate) async fn connect<R, F: Future<Output = Result<R, Status>>>(
     result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.to_owned() }))
 }
 
+/// Starts a gRPC client on a socket that is already connected.
 async fn start_client(
     socket: Box<dyn Socket>,
     url: &str,
@@ -59,13 +62,15 @@ async fn start_client(
     let scheme = if url.starts_with("https:") { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{}", host_header(url)))
         .map_err(|error| LinkError::Url { url: url.to_owned(), reason: reason(&error) })?;
+    let ping_interval = settings.keepalive_timeout.min(silence_max) / PINGS_PER_TIMEOUT;
     let endpoint = endpoint
-        .http2_keep_alive_interval(settings.keepalive_timeout.min(silence_max) / PINGS_PER_TIMEOUT)
+        .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    // The channel gets only this one socket. Reconnecting is the job of the lane.
+    // The connector hands out the socket once, and fails when tonic tries to reconnect. This is
+    // intended, because the calling lane opens a new connection itself.
     let mut socket = Some(TokioIo::new(SilenceTimeout::after_first_bytes(socket, silence_max)));
     let connect = move |_: Uri| std::future::ready(socket.take().ok_or("the connection was lost"));
     let channel = endpoint

@@ -1,8 +1,11 @@
 //! Flow control windows and liveness checks of HTTP/2 connections.
 //!
-//! A connection is alive while bytes arrive on it, or while the peer drains its full send buffer.
-//! Pings only serve to make an idle peer send bytes. Their round trip cannot decide liveness: on a
-//! slow network, pings queue behind the data.
+//! A connection counts as alive while bytes arrive on it, or while blocked writes make progress,
+//! which shows that the peer is reading. Otherwise it is *silent*, and is closed after the *silence
+//! timeout*.
+//!
+//! Pings serve only to make an idle peer send some bytes. Their round-trip time is not used to
+//! judge liveness, because on a slow network pings queue behind the data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,32 +15,41 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Flow control window of a stream of entries or of a snapshot. TCP's default buffers allow less.
+/// The HTTP/2 flow control window of a stream that carries entries or a snapshot. It is larger than
+/// TCP's default buffers, so the window does not limit the throughput.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Maximum number of concurrent streams on a connection. A calling member opens fewer.
+/// Maximum number of concurrent streams that a member accepts on one connection. Peers open fewer
+/// streams than this.
 pub const STREAMS_MAX: u32 = 1024;
 
-/// Timeout of a ping between members. It matters only for a peer that keeps reading bytes, but
-/// never answers.
+/// Timeout of a ping between members. It is long because [`SilenceTimeout`] detects dead
+/// connections much earlier. This timeout only catches a peer that keeps reading bytes, but never
+/// answers.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The silence timeout is divided into this many ticks.
 const SILENT_TICKS_MAX: u32 = 10;
 
-/// Returns the ping interval and the silence timeout for the called member. `silence_max` is the
-/// silence timeout of its callers.
+/// Returns the ping interval and the silence timeout for the server side of a peer connection.
+/// `silence_max` is the silence timeout on the client side.
 ///
-/// The called member waits a second longer, so that the caller can first tell a stuck lane from a
-/// dead connection. The wait must be shorter than the request timeout: otherwise TCP could deliver
-/// proposals after an outage, when their requests have already failed.
+/// The server waits one second longer than the client. This gives the client time to find out
+/// whether the whole connection is dead or only its messages are stuck, before the server closes
+/// the connection.
+///
+/// The server's timeout must still be shorter than the request timeout. Otherwise TCP could deliver
+/// proposals after a network outage, when their clients have already received an error.
 pub fn called_timeouts(silence_max: Duration) -> (Duration, Duration) {
-    (silence_max * 4 / 5, silence_max + Duration::from_secs(1))
+    let ping_interval = silence_max * 4 / 5;
+    let server_silence_max = silence_max + Duration::from_secs(1);
+    (ping_interval, server_silence_max)
 }
 
 /// A socket that fails when it has made no progress for a while.
 ///
-/// Pending writes check the timeout too, because h2 stops reading when its socket is full.
+/// Blocked writes check the timeout too, not only reads. The h2 crate stops reading while it cannot
+/// write, so a check in reads alone would never run.
 #[derive(Debug)]
 pub struct SilenceTimeout<S> {
     socket: S,
@@ -46,11 +58,15 @@ pub struct SilenceTimeout<S> {
 
 #[derive(Debug)]
 enum State {
-    /// An accepted connection before its first bytes, which show whether it is HTTP/2 or HTTP/1.
+    /// An accepted connection that has received no bytes yet. Its first bytes show whether it is
+    /// HTTP/2 or HTTP/1, and so which timeout applies.
     Undecided(SilenceLimits),
-    /// A dialled connection before its first bytes, which start the timeout.
+    /// A dialled connection that has received no bytes yet. The timeout starts with the first
+    /// received bytes.
     Connecting(Duration),
+    /// The timeout is running.
     On(Box<Timer>),
+    /// The connection has no timeout.
     Off,
 }
 
@@ -59,24 +75,25 @@ enum State {
 pub struct SilenceLimits {
     /// The timeout of reads and blocked writes in HTTP/2.
     pub http2: Option<Duration>,
-    /// The timeout of blocked writes in HTTP/1. Reads have no timeout, because the receiver of a
-    /// stream in etcd's protocol never sends anything.
+    /// The timeout of blocked writes in HTTP/1. Reads have no timeout, because in etcd's protocol
+    /// the peer that opens a stream only receives on it, and sends nothing more.
     pub http1_write: Option<Duration>,
 }
 
-/// Measures silence in ticks instead of time. So a pause of this process, which sends no pings
-/// meanwhile, counts as only one tick.
+/// Measures silence by counting ticks, instead of reading the clock. If this process is paused, it
+/// sends no pings, so the peer's silence means nothing. Such a pause counts as only one tick.
 #[derive(Debug)]
 struct Timer {
     ticks: Interval,
     silent_ticks: u32,
+    /// Whether pending reads can time out. If false, only blocked writes can.
     limits_reads: bool,
-    /// Whether the last call of each kind of [`Output`] was pending.
+    /// Whether the last write, and the last flush, returned `Pending`. Indexed by [`Output`].
     is_blocked: [bool; 2],
 }
 
-/// Writes and flushes are tracked separately. A write that succeeds after a pending flush is not
-/// progress, because TLS may only have buffered the bytes.
+/// The kinds of call that send data. They are tracked separately, because a write that succeeds
+/// after a blocked flush does not show progress: TLS may only have buffered the bytes.
 #[derive(Clone, Copy)]
 enum Output {
     Write,
@@ -84,6 +101,8 @@ enum Output {
 }
 
 impl State {
+    /// Starts a silence timeout of `limit`. If `limits_reads` is false, only blocked writes can
+    /// time out.
     fn on(limit: Duration, limits_reads: bool) -> Self {
         let period = limit / SILENT_TICKS_MAX;
         let mut ticks = interval_at(Instant::now() + period, period);
@@ -93,6 +112,8 @@ impl State {
 }
 
 impl Timer {
+    /// Counts the ticks that have passed, and returns a timeout error once the connection has been
+    /// silent for too long.
     fn poll_elapsed(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while self.silent_ticks <= SILENT_TICKS_MAX {
             ready!(self.ticks.poll_tick(context));
@@ -104,6 +125,7 @@ impl Timer {
 }
 
 impl<S> SilenceTimeout<S> {
+    /// Wraps a connection. The timeout starts at once, and applies to reads and blocked writes.
     pub(crate) fn new(socket: S, limit: Duration) -> Self {
         Self { socket, state: State::on(limit, true) }
     }
@@ -148,15 +170,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for SilenceTimeout<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Self { socket, state } = self.get_mut();
-        let start = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         let result = Pin::new(socket).poll_read(context, buffer);
-        match (&mut *state, result.is_ready()) {
+        let has_read = result.is_ready();
+        match (&mut *state, has_read) {
             (State::On(timer), true) => timer.silent_ticks = 0,
             (State::On(timer), false) if timer.limits_reads => {
                 return timer.poll_elapsed(context).map(Err);
             }
             (State::Undecided(limits), true) => {
-                let is_http2 = buffer.filled()[start..].starts_with(b"PRI");
+                let received = &buffer.filled()[filled_before..];
+                // An HTTP/2 client begins with the preface `PRI * HTTP/2.0`.
+                let is_http2 = received.starts_with(b"PRI");
                 let limit = if is_http2 { limits.http2 } else { limits.http1_write };
                 *state = limit.map_or(State::Off, |limit| State::on(limit, is_http2));
             }
@@ -211,7 +236,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(2);
     const LIMITS: SilenceLimits = SilenceLimits { http2: Some(LIMIT), http1_write: Some(LIMIT) };
 
-    /// How long a connection lives after its client has trickled bytes and then stopped.
+    /// The client sends `first`, then a few single bytes with long gaps, and then nothing. Returns
+    /// the time from its last byte until the server times out; `None` if the server never does.
     async fn lifetime_in_silence(first: &[u8]) -> Option<Duration> {
         let (server, mut client) = tokio::io::duplex(64);
         let mut server = SilenceTimeout::accepted(server, LIMITS);

@@ -2,12 +2,12 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `ways` | the core, without I/O: which protocol and URL to try when, and with which timeouts |
-//! | `connector` | makes the attempts that the core asks for |
+//! | `ways` | decides, without I/O, which protocol and URL to try next, and with which timeouts |
+//! | `connector` | runs the connection attempts that `ways` schedules |
 //! | `dialer` | sockets, TLS and HTTP/1.1 |
 //! | `grpc` | gRPC on a socket |
-//! | `callback` | sockets that the peer opens |
-//! | `http2` | windows and liveness of HTTP/2 connections |
+//! | `callback` | connections that the peer opens at this member's request |
+//! | `http2` | flow-control windows and keep-alives of HTTP/2 connections |
 
 mod backoff;
 pub(super) mod callback;

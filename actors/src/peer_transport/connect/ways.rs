@@ -1,14 +1,15 @@
-//! Decides how a lane reaches its peer. It has no I/O and no clock.
+//! Decides which protocol and URL a lane tries next to connect to its peer. This module does no I/O
+//! and reads no clock.
 //!
 //! A *way* is a protocol together with a URL. The ways to a peer are, best first: gRPC at each URL,
 //! gRPC on a connection that the peer opens (a callback), and HTTP/1.1 at each URL.
 //!
 //! - A *round* tries the ways in order. The next attempt starts when the previous attempt has
-//!   failed, or has had no answer for a moment. The first connection wins.
-//! - While a lane is connected, further rounds try only the better ways.
-//! - A way that timed out gets a *patient* attempt, with a longer timeout each time. Attempts with
-//!   the usual timeouts continue beside it, because the patient attempt may wait on a dead
-//!   connection.
+//!   failed, or has had no answer for a moment. The first attempt that connects is used.
+//! - While a lane is connected, further rounds try only ways that are better than the current way.
+//! - A way that timed out gets a *patient* attempt: an attempt whose timeout is longer, and grows
+//!   after each further timeout. Attempts with the usual timeouts continue in parallel, because the
+//!   patient attempt may be waiting on a dead connection.
 //! - A way is *broken* if its connections open, but then fail. Broken ways are tried last.
 
 use std::collections::VecDeque;
@@ -20,25 +21,29 @@ use crate::peer_transport::settings::BackoffLimits;
 
 /// The last attempt of a round starts at most this long after the first attempt.
 const ROUND_SPREAD: Duration = Duration::from_millis(600);
-/// After a timeout, the next attempt gets this multiple of the usual timeout.
+/// After an attempt has timed out, the timeout of the next attempt is the usual timeout times this
+/// factor.
 const PATIENCE_MIN: u32 = 2;
-/// The multiple of the usual timeout doubles after each further timeout, up to this limit.
+/// The factor on the usual timeout doubles after each further timeout, up to this limit.
 const PATIENCE_MAX: u32 = 8;
-/// The longest delay between two rounds while a lane is connected.
+/// While a lane is connected, it keeps trying better ways to connect. This is the longest delay
+/// between two rounds of such attempts.
 const UPGRADE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// A way is broken when this many connections in a row have lasted for less than
-/// [`SHORT_CONNECTION`].
+/// A way (a protocol and URL) is marked as broken when this many of its connections in a row have
+/// each lasted less than [`SHORT_CONNECTION`].
 const SHORT_CONNECTIONS_MAX: u32 = 3;
 const SHORT_CONNECTION: Duration = Duration::from_secs(10);
-/// A connected lane does not return to a broken way for this long.
+/// After a way was marked as broken, a lane that has another connection does not try that way again
+/// for this long.
 const BROKEN_PERIOD: Duration = Duration::from_secs(30);
 
+/// One way to connect to a peer: a protocol, and the URL to dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
     Grpc(String),
     /// gRPC on a connection that the peer opens.
     Callback,
-    /// etcd's protocol.
+    /// etcd's protocol, over HTTP/1.1.
     Http1(String),
 }
 
@@ -60,18 +65,21 @@ impl Way {
     }
 }
 
+/// One attempt to connect to the peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) way: Way,
     pub(crate) timeouts: Timeouts,
+    /// Whether the attempt has longer timeouts than usual, because an earlier attempt timed out.
     is_patient: bool,
 }
 
 /// Why an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// The connection was refused or closed, or another program has answered.
+    /// The connection was refused or closed, or the server that answered is not a member.
     TurnedAway,
+    /// The attempt timed out.
     Silent,
     /// The peer has answered, but it refused this member, or this member refused the peer.
     Refused,
@@ -79,20 +87,22 @@ pub(crate) enum Failure {
     Removed,
 }
 
-/// The result of a round in which this member could not dial the peer.
+/// How the attempts failed when this member cannot dial the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outage {
-    /// Connections to a URL are refused or closed for all protocols, as happens after the peer's
-    /// process has exited.
+    /// At one of the peer's URLs, the connections of all protocols were refused or closed. This
+    /// happens after the peer's process has exited.
     TurnedAway,
+    /// The attempts failed for another reason, such as a timeout.
     Unanswered,
 }
 
 /// Why a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// The connection has carried a whole snapshot.
+    /// The connection is no longer needed, because its snapshot was sent completely.
     Finished,
+    /// The connection was closed, or has timed out.
     Closed,
     /// The connection's network path drops large packets. Another URL may use another path, but
     /// another protocol at the same URL would not help.
@@ -105,12 +115,16 @@ pub(crate) enum Ending {
 #[derive(Debug)]
 struct Candidate {
     way: Way,
+    /// Whether an attempt with the usual timeouts is running.
     has_usual_attempt: bool,
-    /// The start of the running attempt with a longer timeout, if there is one.
+    /// When the running patient attempt (an attempt with longer timeouts) started, if there is one.
     patient_since: Option<Instant>,
+    /// The next patient attempt multiplies the usual timeout by this factor.
     patience: u32,
     last_failure: Option<Failure>,
+    /// Number of connections in a row that lasted less than [`SHORT_CONNECTION`].
     short_connections: u32,
+    /// When this way was marked as broken; `None` if it is not broken.
     broken_at: Option<Instant>,
 }
 
@@ -127,10 +141,12 @@ impl Candidate {
         }
     }
 
-    /// Starts an attempt, unless a usual attempt is running, or a patient attempt has just started.
+    /// Starts an attempt on this way. If the last attempt timed out, and no patient attempt is
+    /// running, the new attempt is patient: it gets longer timeouts than `usual`. Returns `None` if
+    /// an attempt with the usual timeouts is running, or a patient attempt has only just started.
     fn start(&mut self, usual: Timeouts, now: Instant) -> Option<Attempt> {
-        let is_young = |since: Instant| now < since + usual.connect;
-        if self.has_usual_attempt || self.patient_since.is_some_and(is_young) {
+        let has_just_started = |since: Instant| now < since + usual.connect;
+        if self.has_usual_attempt || self.patient_since.is_some_and(has_just_started) {
             return None;
         }
         let way = self.way.clone();
@@ -147,8 +163,9 @@ impl Candidate {
 
 #[derive(Debug)]
 enum State {
-    /// The lane has no connection. Holds the way of the last connection, if that way is still
-    /// usable: its attempt starts without waiting for the better ways.
+    /// The lane has no connection. The field is the way that the last connection used, if that way
+    /// is still usable. The attempt on that way starts at once, without waiting for the attempts on
+    /// better ways.
     Connecting(Option<Way>),
     Connected {
         way: Way,
@@ -158,7 +175,7 @@ enum State {
     Removed,
 }
 
-/// The core; see the [module](self).
+/// Schedules the connection attempts of one lane; see the [module](self).
 #[derive(Debug)]
 pub(crate) struct Ways {
     timeouts: Timeouts,
@@ -169,12 +186,15 @@ pub(crate) struct Ways {
     state: State,
     /// The ways that this round has not tried yet.
     round: VecDeque<Way>,
+    /// The way of the attempt that was started last.
     last_started: Option<Way>,
+    /// When the next attempt is due.
     next_at: Instant,
 }
 
 impl Ways {
-    /// `delays` are the shortest and the longest delay between two rounds without a connection.
+    /// Creates the schedule for a lane without a connection. `delays` limits the backoff between
+    /// two rounds of attempts, and `seed` seeds the backoff's jitter.
     pub(crate) fn new(timeouts: Timeouts, delays: BackoffLimits, seed: u64, now: Instant) -> Self {
         Self {
             timeouts,
@@ -204,17 +224,19 @@ impl Ways {
         self.candidates.sort_by_key(|it| it.way.rank());
     }
 
-    /// If the lane has no connection, lets the next round start now.
+    /// Skips the backoff delay, so that the next round of attempts starts now. Does nothing if the
+    /// lane is connected, or is in the middle of a round.
     pub(crate) fn wake(&mut self, now: Instant) {
         if matches!(self.state, State::Connecting(_)) && self.round.is_empty() {
             self.next_at = self.next_at.min(now);
         }
     }
 
-    /// The time at which [`Self::next_attempt`] must be called.
+    /// The time at which [`Self::next_attempt`] must be called; `None` if no attempt is needed.
     pub(crate) fn next_at(&self) -> Option<Instant> {
         match &self.state {
             State::Connecting(_) => Some(self.next_at),
+            // Rank 0 is the best, so a way with a higher rank can still be improved on.
             State::Connected { way, may_upgrade: true, .. } if way.rank() > 0 => Some(self.next_at),
             State::Connected { .. } | State::Removed => None,
         }
@@ -228,6 +250,7 @@ impl Ways {
         }
         if self.round.is_empty() {
             let mut wanted: Vec<&Candidate> = self.wanted(now).collect();
+            // Broken ways go last, because `None` sorts before `Some`.
             wanted.sort_by_key(|it| it.broken_at);
             self.round = wanted.into_iter().map(|it| it.way.clone()).collect();
         }
@@ -245,19 +268,25 @@ impl Ways {
         attempt
     }
 
-    /// The delay before the next way of this round, or before the next round.
+    /// Returns the delay before the next attempt: a short gap within a round, or the backoff delay
+    /// between two rounds.
     fn delay(&mut self) -> Duration {
         if self.round.is_empty() {
             return self.backoff.delay();
         }
-        match &self.state {
-            State::Connecting(Some(last)) if self.round.contains(last) => Duration::ZERO,
-            _ => ROUND_SPREAD / (self.candidates.len() as u32 - 1).max(1),
+        // Advance without delay to the way of the last connection, which is likely to work again.
+        if let State::Connecting(Some(last_used)) = &self.state
+            && self.round.contains(last_used)
+        {
+            return Duration::ZERO;
         }
+        let gaps_per_round = (self.candidates.len() as u32 - 1).max(1);
+        ROUND_SPREAD / gaps_per_round
     }
 
-    /// The ways to try: all ways if the lane has no connection, and otherwise the better ways that
-    /// were not broken recently.
+    /// The ways that the next round should try. A lane without a connection tries all ways. A
+    /// connected lane tries only ways that are better than its current way and were not marked as
+    /// broken recently.
     fn wanted(&self, now: Instant) -> impl Iterator<Item = &Candidate> {
         self.candidates.iter().filter(move |it| match &self.state {
             State::Connected { way, .. } => {
@@ -268,8 +297,8 @@ impl Ways {
         })
     }
 
-    /// Records a failed attempt. Returns an outage once all protocols have failed at the attempt's
-    /// URL, unless another URL may still work.
+    /// Records a failed attempt. Returns an [`Outage`] if the failures so far show that the peer
+    /// cannot be dialled; see [`Self::outage`].
     pub(crate) fn failed(
         &mut self,
         attempt: &Attempt,
@@ -280,6 +309,7 @@ impl Ways {
             self.state = State::Removed;
             return Some(Outage::Unanswered);
         }
+        // If the newest attempt has failed, the round goes on to its next way without a delay.
         if self.last_started.as_ref() == Some(&attempt.way) && !self.round.is_empty() {
             self.next_at = now;
         }
@@ -294,23 +324,30 @@ impl Ways {
         self.outage(attempt.way.url()?, now)
     }
 
+    /// Decides, after an attempt at `url` has failed, whether the peer cannot be dialled. That is
+    /// the case if `url` refuses or closes the connections of all protocols, or if all ways that
+    /// dial a URL have failed.
     fn outage(&self, url: &str, now: Instant) -> Option<Outage> {
-        let is_dialled =
+        let has_dialled_connection =
             matches!(&self.state, State::Connected { way, .. } if *way != Way::Callback);
-        if is_dialled || self.round.iter().any(|way| way.url() == Some(url)) {
+        // There is no outage yet while this round has another protocol to try at `url`.
+        if has_dialled_connection || self.round.iter().any(|way| way.url() == Some(url)) {
             return None;
         }
-        let dialled = || self.wanted(now).filter(|it| it.way.url().is_some());
-        let mut at_url = dialled().filter(|it| it.way.url() == Some(url));
-        if at_url.all(|it| it.last_failure == Some(Failure::TurnedAway)) {
+        let ways_with_url = || self.wanted(now).filter(|it| it.way.url().is_some());
+        let mut ways_at_this_url = ways_with_url().filter(|it| it.way.url() == Some(url));
+        if ways_at_this_url.all(|it| it.last_failure == Some(Failure::TurnedAway)) {
             return Some(Outage::TurnedAway);
         }
-        dialled().all(|it| it.last_failure.is_some()).then_some(Outage::Unanswered)
+        let have_all_failed = ways_with_url().all(|it| it.last_failure.is_some());
+        have_all_failed.then_some(Outage::Unanswered)
     }
 
-    /// Records a connection. The caller must cancel the running attempts. `may_upgrade` is false if
-    /// the peer runs etcd, which supports no better way.
+    /// Records that the lane has connected by `way`. The caller must cancel the running attempts.
+    /// `may_upgrade` says whether to keep trying better ways. It is false if the peer runs etcd,
+    /// which supports only HTTP/1.1.
     pub(crate) fn connected(&mut self, way: Way, may_upgrade: bool, now: Instant) {
+        // Move `way` before the other ways of the same rank (`false` sorts first).
         self.candidates.sort_by_key(|it| (it.way.rank(), it.way != way));
         self.restart(State::Connected { way, since: now, may_upgrade }, UPGRADE_DELAY_MAX);
         self.next_at = now + self.backoff.delay();
@@ -323,6 +360,7 @@ impl Ways {
         let since = *since;
         let mut is_usable = matches!(ending, Ending::Finished | Ending::Closed);
         if ending == Ending::Stuck {
+            // Within each rank, move the stuck URL behind the other URLs (`true` sorts last).
             self.candidates.sort_by_key(|it| (it.way.rank(), it.way.url() == way.url()));
         } else if let Some(used) = self.candidate(&way) {
             let is_short = ending == Ending::Closed && now < since + SHORT_CONNECTION;
@@ -331,12 +369,14 @@ impl Ways {
             used.broken_at = (!is_usable).then_some(now);
         }
         self.restart(State::Connecting(is_usable.then_some(way)), self.delays.max);
-        // The delay counts from the start of the connection, so it has usually passed. Retrying at
-        // once matters: the attempt shows whether the peer, which may be the leader, has exited.
+        // The backoff delay counts from the time at which the connection was opened, so it has
+        // usually passed already, and the lane retries at once. A quick retry speeds up failover,
+        // because a refused attempt shows that the peer, which may be the leader, has exited.
         self.next_at = since + self.backoff.delay();
     }
 
-    /// Forgets the running attempts and the earlier failures. The caller must cancel the attempts.
+    /// Forgets the running attempts and the failures of earlier attempts, but remembers which ways
+    /// are broken. The caller must cancel the running attempts.
     pub(crate) fn cancel_attempts(&mut self) {
         self.round.clear();
         for candidate in &mut self.candidates {
@@ -348,6 +388,7 @@ impl Ways {
         }
     }
 
+    /// Enters `state`, forgets the running attempts, and resets the backoff to its shortest delay.
     fn restart(&mut self, state: State, delay_max: Duration) {
         self.cancel_attempts();
         self.state = state;

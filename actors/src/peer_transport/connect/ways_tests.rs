@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const USUAL: Timeouts =
     Timeouts { lookup: SECOND, connect: Duration::from_secs(2), answer: Duration::from_secs(5) };
 
-/// How the network treats the attempts of one way.
+/// The simulated outcome of all connection attempts on one [`Way`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Path {
     Connects {
@@ -17,7 +17,7 @@ enum Path {
     },
     Fails(Failure),
     Silent,
-    /// Each connection ends at once.
+    /// Each attempt connects, but the connection ends at once.
     Breaks,
 }
 
@@ -27,7 +27,7 @@ struct Running {
     failure: Option<Failure>,
 }
 
-/// A simulated lane. `paths` is in the order of [`all_ways`].
+/// A simulated lane. `paths[i]` is the outcome of attempts on the way `all_ways()[i]`.
 struct Lane {
     ways: Ways,
     paths: Vec<Path>,
@@ -132,8 +132,9 @@ fn any_path() -> impl Strategy<Value = Path> + Clone {
     prop_oneof![3 => any_failing_path(), 1 => delays.prop_map(|after_ms| Path::Connects { after_ms })]
 }
 
-/// Generates a lane's history. Each phase has its paths, its duration in milliseconds, and how its
-/// connection ends.
+/// Generates a lane's history as a list of phases. A phase is a tuple: the outcome for each of the
+/// five ways, the phase's duration in milliseconds, and how the connection ends after the phase
+/// (`None` if it stays open).
 fn any_past() -> impl Strategy<Value = Vec<([Path; 5], u32, Option<Ending>)>> {
     let endings = [Ending::Finished, Ending::Closed, Ending::Stuck, Ending::Broken];
     let paths = prop::array::uniform5(prop_oneof![5 => any_path(), 1 => Just(Path::Breaks)]);

@@ -1,4 +1,5 @@
-//! The link to another member: an actor with three lanes.
+//! The link to another member: an actor with three lanes (urgent, bulk and snapshot). Each lane is
+//! a queue with its own connection.
 //!
 //! The actor receives the member's URLs and [`Reconnect`]. Raft's messages bypass the actor:
 //! PeerTransport puts them directly into the queues of the lanes.
@@ -28,13 +29,13 @@ const QUESTION_QUEUE: usize = CALLS_MAX;
 #[derive(Debug)]
 pub(crate) struct LinkHandle {
     pub(crate) link_id: u64,
-    /// The member's peer URLs in the cluster.
+    /// The member's peer URLs, as recorded in the cluster's membership.
     pub(crate) urls: Vec<String>,
     /// The member's URLs before their last change.
     old_urls: Vec<String>,
     /// The URLs that the member announces in its calls.
     claimed_urls: Vec<String>,
-    /// Sends the URLs to the link. The link stops when this sender is dropped.
+    /// Sends the link the list of all URLs to dial. The link stops when this sender is dropped.
     dial_urls: watch::Sender<Vec<String>>,
     link: Addr<Link>,
     /// The streams of etcd's protocol that the member has opened.
@@ -48,20 +49,22 @@ pub(crate) struct LinkHandle {
 }
 
 impl LinkHandle {
-    /// Changes the member's URLs. Existing connections stay open, and the old URLs are still
-    /// tried: the member listens on them until it is restarted.
+    /// Changes the member's URLs. Existing connections stay open. The link keeps dialling the old
+    /// URLs too, because the member listens on the old URLs until it is restarted.
     pub(crate) fn set_urls(&mut self, urls: Vec<String>) {
         self.old_urls = std::mem::replace(&mut self.urls, urls);
         self.update_dial_urls();
     }
 
-    /// Adds the URLs that the member announces to the URLs that are dialled. A member that has
-    /// moved must be reachable before the cluster can record its new URLs.
+    /// Makes the link also dial the URLs that the member announces in its calls. This keeps a
+    /// member reachable that has moved to a new address which the cluster has not recorded yet.
     pub(crate) fn set_claimed_urls(&mut self, urls: Vec<String>) {
         self.claimed_urls = urls;
         self.update_dial_urls();
     }
 
+    /// Sends the link the URLs to dial: the current URLs first, then the announced and the old
+    /// URLs.
     fn update_dial_urls(&self) {
         let mut dial_urls = self.urls.clone();
         let others = self.claimed_urls.iter().chain(&self.old_urls);
@@ -71,7 +74,7 @@ impl LinkHandle {
         }
     }
 
-    /// Ends the delay before the next attempt to connect.
+    /// Makes the lanes without a connection skip their backoff delay and try again now.
     pub(crate) fn reconnect(&self) {
         // If the mailbox is full, it already holds a `Reconnect`.
         let _ = self.link.try_send(Reconnect);
@@ -83,7 +86,8 @@ impl LinkHandle {
     }
 }
 
-/// Starts a link on the current arbiter. `lane_urls` publishes the URLs that `context` reads.
+/// Starts a link on the current actix arbiter. `lane_urls` must be the publisher behind
+/// `context.dial_urls`; the link uses it to pass changed URLs to its lanes.
 pub(crate) fn start(
     context: LinkContext,
     lane_urls: Publisher<Vec<String>>,
@@ -123,7 +127,8 @@ pub(crate) fn start(
     }
 }
 
-/// What the link's actor passes to its lanes when it starts.
+/// The receiving ends of the link's queues, and the source of snapshots. The actor hands them to
+/// its lanes when it starts.
 struct LinkQueues {
     urgent: LaneReceiver,
     bulk: LaneReceiver,
@@ -132,8 +137,8 @@ struct LinkQueues {
     source: Arc<dyn SnapshotSource>,
 }
 
-/// The actor. It owns the tasks of the lanes, which stop with it. When a lane ends, the whole link
-/// stops, and PeerTransport starts a new link.
+/// The link's actor. It owns one task for each lane, and aborts these tasks when it stops. If one
+/// lane's task ends, the whole link stops, and PeerTransport starts a new link.
 struct Link {
     context: LinkContext,
     lane_urls: Publisher<Vec<String>>,
@@ -147,15 +152,15 @@ impl Actor for Link {
         let LinkQueues { urgent, bulk, snapshots, questions, source } =
             self.queues.take().expect("an actor starts once");
         let mut lanes = JoinSet::new();
-        let lane = |lane, queue, questions| {
+        let run_lane = |lane, queue, questions| {
             MessageLane::new(self.context.clone(), lane, queue, questions).run()
         };
-        lanes.spawn_local(lane(Lane::Urgent, urgent, Some(questions)));
-        lanes.spawn_local(lane(Lane::Bulk, bulk, None));
+        lanes.spawn_local(run_lane(Lane::Urgent, urgent, Some(questions)));
+        lanes.spawn_local(run_lane(Lane::Bulk, bulk, None));
         lanes.spawn_local(SnapshotLane::new(self.context.clone(), snapshots, source).run());
         // The future owns the JoinSet, so the lanes are aborted when the actor stops.
-        let ended = async move { lanes.join_next().await };
-        context.spawn(ended.into_actor(self).map(|result, link, context| {
+        let first_lane_ended = async move { lanes.join_next().await };
+        context.spawn(first_lane_ended.into_actor(self).map(|result, link, context| {
             if let Some(Err(error)) = result {
                 let peer = link.context.peer.to_string();
                 tracing::error!({ "remote-peer-id" = peer, %error }, "link to peer failed");

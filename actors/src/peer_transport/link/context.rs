@@ -1,4 +1,5 @@
-//! What a link and its lanes share.
+//! The state that a link shares with its lanes, and helpers for lost messages and for questions
+//! (requests to the peer).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -20,11 +21,12 @@ use crate::peer_transport::wire::CallMetadata;
 use crate::raft_node::RaftInbound;
 use crate::{MemberId, Term};
 
-/// Maximum number of questions in flight on a link. A follower forwards fewer batches of lease
-/// keep-alives within one request timeout, so slow batches cannot delay other questions.
+/// Maximum number of questions (requests to the peer) in flight on a link. The limit exceeds the
+/// number of lease keep-alive batches that a follower can forward within one request timeout. So
+/// even slow batches cannot use up the limit and delay other questions.
 pub(crate) const CALLS_MAX: usize = 768;
 
-/// What the lanes of a link share.
+/// The settings, mailboxes and metrics that all lanes of one link share.
 #[derive(Clone)]
 pub(crate) struct LinkContext {
     pub(crate) peer: MemberId,
@@ -39,22 +41,25 @@ pub(crate) struct LinkContext {
     /// The peer URLs that this member announces in its requests.
     pub(crate) own_urls: Vec<String>,
     pub(crate) metrics: LinkMetrics,
-    /// Counts received messages of etcd's protocol, which arrive on connections that the link
-    /// opens.
+    /// The metrics of all peers, which include the counters of received messages. The link needs
+    /// them because, in etcd's protocol, messages arrive on connections that the link opens.
     pub(crate) all_metrics: PeerMetrics,
     pub(crate) raft: Mailbox<RaftInbound>,
     pub(crate) view: Published<View>,
     pub(crate) status: Published<PeerStatus>,
     pub(crate) loss_reporter: LossReporter,
-    /// The snapshot lane asks PeerTransport here when it may send its next piece.
+    /// The mailbox of the snapshot rate limiter in PeerTransport. Before each piece of a snapshot,
+    /// the snapshot lane asks how long it must wait.
     pub(crate) snapshot_pace: Mailbox<PaceRequest>,
     pub(crate) transport: Mailbox<PeerMessage>,
     /// The latest term in which this member was the leader or followed a leader.
     pub(crate) term: Published<Term>,
-    /// Counts the periods of silence on the urgent lane's stream of etcd's protocol. If the bulk
-    /// lane is silent at the same time, the cause is an outage, and the bulk lane is not stuck.
+    /// How often the urgent lane's incoming stream has fallen silent; used only with etcd's
+    /// protocol. If this count rises while the bulk lane's stream is silent too, the whole network
+    /// path is out. The bulk lane is then not reported as stuck.
     pub(crate) outages: Arc<AtomicU64>,
-    /// The gRPC service for the connections that this member opens at the peer's request.
+    /// The gRPC service that this member serves on callbacks: connections that it opens because the
+    /// peer cannot dial this member.
     pub(crate) grpc_routes: Option<Routes>,
 }
 
@@ -83,20 +88,20 @@ impl LossReporter {
 
     /// Reports a lost message, unless a loss was reported within the last tick.
     pub(crate) fn report(&self) {
-        let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let now = timer_now() - self.start;
-        if ns(now) < self.next_ns.load(Relaxed) {
+        let as_nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let elapsed = timer_now() - self.start;
+        if as_nanos(elapsed) < self.next_ns.load(Relaxed) {
             return;
         }
-        // If raft's mailbox is full, the next loss is reported.
+        // If raft's mailbox is full, `next_ns` stays unchanged, so the next loss tries again.
         if self.raft.try_send(RaftInbound::Unreachable(self.peer)).is_ok() {
-            self.next_ns.store(ns(now + self.tick), Relaxed);
+            self.next_ns.store(as_nanos(elapsed + self.tick), Relaxed);
         }
     }
 }
 
-/// A question that waits for its answer. The asker always gets a reply: dropping the question
-/// replies with [`Error::Timeout`].
+/// A request to the peer that has not been answered yet. The asker always gets a reply: if this
+/// value is dropped without an answer, the reply is [`Error::Timeout`].
 #[derive(Debug)]
 pub(crate) struct PendingQuestion {
     pub(crate) question: Question,
@@ -115,12 +120,12 @@ impl PendingQuestion {
 
     pub(crate) fn answer(mut self, result: Result<Answer, AskError>) {
         if let Some(reply) = self.reply.take() {
-            // The receiver may be gone.
+            // Fails if the asker has stopped waiting.
             let _ = reply.send(result.map_err(AskError::into_error));
         }
     }
 
-    /// Fails a question that was not sent.
+    /// Tells the asker that the question was never sent to the peer.
     pub(crate) fn refuse(self) {
         self.answer(Err(AskError::NotSent));
     }
@@ -134,8 +139,8 @@ impl Drop for PendingQuestion {
     }
 }
 
-/// Waits for the next question. Never returns on the bulk lane, which has no questions, or after
-/// the link has closed the queue.
+/// Waits for the next question. Waits forever if the queue is closed, or if `questions` is `None`,
+/// as it is for the bulk lane.
 pub(super) async fn next_question(
     questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
 ) -> PendingQuestion {

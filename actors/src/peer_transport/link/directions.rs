@@ -1,26 +1,30 @@
-//! Which directions of a link work.
+//! Tracks whether this member can connect to a peer, and whether the peer can connect to this
+//! member. A link is *one-way* if only one of the two directions works.
 //!
-//! | this member dials | the peer dials | the peer is |
+//! | connection to the peer | connection from the peer | state of the peer |
 //! |---|---|---|
-//! | connected | connected | active |
-//! | connected | no | active; the link is one-way |
-//! | fails | connected | active, if it calls back or uses etcd's protocol; the link is one-way |
-//! | is refused or reset | no | gone: its process has probably exited, unless the link was one-way |
-//! | gets no answer | no | inactive |
+//! | open | open | active |
+//! | open | none | active; the link is one-way |
+//! | fails | open | active, if the peer calls back or uses etcd's protocol; the link is one-way |
+//! | refused or reset | none | gone (has probably exited), unless the link was one-way |
+//! | gets no answer | none | inactive |
 
 use std::time::{Duration, Instant};
 
-/// A link is reported as one-way after this time. While members connect, each link is one-way for a
-/// moment.
+/// A link is reported as one-way only after one direction has been blocked for this long. The delay
+/// is needed because two members never connect to each other at exactly the same time.
 const ONE_WAY_DELAY: Duration = Duration::from_secs(5);
 
 /// The last result of the urgent lane's attempts to connect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dialling {
+    /// No attempt has ended since the link started or lost its connection.
     #[default]
     Pending,
     Connected,
+    /// The connection was refused or reset.
     TurnedAway,
+    /// The attempt failed for another reason, such as a timeout.
     Unanswered,
 }
 
@@ -37,25 +41,33 @@ pub(crate) enum Blocked {
     FromPeer,
 }
 
+/// Tracks in which directions connections between this member and one peer can be opened.
 #[derive(Debug, Default)]
 pub(crate) struct Directions {
     pub(crate) dialling: Dialling,
-    /// Whether the peer has called since the urgent lane last lost its connection. An older stream
-    /// of the peer may be dead, although it is still open.
+    /// Whether the peer has sent a request since the urgent lane last lost its connection. Without
+    /// such a request, an open stream from the peer proves nothing, because the stream may be dead.
     pub(crate) has_called: bool,
-    /// The peer is active only because of its streams of etcd's protocol.
+    /// Whether the peer counts as active only because it has opened streams of etcd's protocol to
+    /// this member, while this member cannot dial the peer.
     pub(crate) relies_on_streams: bool,
-    /// Whether the peer opened the last working connection. If so, a refused connection does not
-    /// mean that the peer's process has exited.
+    /// Whether the last working connection was opened by the peer, not dialled by this member. If
+    /// so, the peer may always refuse this member's connections, so a refusal does not mean that
+    /// the peer's process has exited.
     pub(crate) is_one_way: bool,
+    /// The direction that is blocked now, and when it became blocked.
     blocked_since: Option<(Blocked, Instant)>,
+    /// The blocked direction that [`Self::check`] has returned last.
     reported: Option<Blocked>,
 }
 
 impl Directions {
-    /// Checks whether the link is one-way. `has_stream` is whether the peer has a stream open.
-    /// Returns `Some(Some(direction))` once a direction has been blocked for [`ONE_WAY_DELAY`],
-    /// `Some(None)` once that direction is no longer blocked, and `None` if nothing has changed.
+    /// Checks whether the link has become one-way, or has stopped being one-way. `has_stream` says
+    /// whether the peer has a stream open to this member. Returns:
+    ///
+    /// - `Some(Some(direction))` once `direction` has been blocked for [`ONE_WAY_DELAY`];
+    /// - `Some(None)` once that direction is no longer blocked;
+    /// - `None` if nothing has changed since the last call.
     pub(crate) fn check(&mut self, has_stream: bool, now: Instant) -> Option<Option<Blocked>> {
         let blocked = match (self.dialling, has_stream) {
             (Dialling::Connected, false) => Some(Blocked::FromPeer),

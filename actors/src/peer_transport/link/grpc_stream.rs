@@ -25,7 +25,7 @@ use crate::peer_transport::connect::grpc;
 use crate::peer_transport::connect::ways::{Attempt, Way};
 use crate::peer_transport::wire::{CallMetadata, StreamOption, from_answer_to};
 
-/// A stream that the other member has accepted.
+/// An open gRPC stream on which a lane sends raft messages to the peer.
 pub(super) struct GrpcStream {
     context: LinkContext,
     lane: Lane,
@@ -41,6 +41,7 @@ impl GrpcStream {
         lane: Lane,
         attempt: &Attempt,
     ) -> Result<Self, LinkError> {
+        // The peer can ask for callbacks only on an urgent stream that this member has dialled.
         let option = match (lane, &attempt.way) {
             (Lane::Urgent, Way::Callback) => None,
             (Lane::Urgent, _) => Some(StreamOption::CallsBack),
@@ -54,7 +55,8 @@ impl GrpcStream {
         let call = |mut client: PeerClient<Channel>| async move { client.deliver(request).await };
         let silence_max = context.settings.keepalive_timeout;
         let (client, answers) = grpc::connect(context, attempt, silence_max, call).await?;
-        // A proxy may answer with an error page, which tonic takes for the start of a stream.
+        // Check the content type, because tonic mistakes a proxy's error page for the start of a
+        // gRPC stream.
         let content_type = answers.metadata().get(CONTENT_TYPE.as_str());
         if !content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
             return Err(LinkError::NoMember);
@@ -64,8 +66,10 @@ impl GrpcStream {
         Ok(Self { context, lane, way, client, parcels, answers: answers.into_inner() })
     }
 
-    /// Sends [`PADDING`], and waits until the peer confirms it.
+    /// Tests whether large packets get through: sends [`PADDING`], and waits until the peer
+    /// confirms its arrival.
     pub(super) async fn send_padding(&mut self) -> Result<(), LinkError> {
+        // The peer echoes any `probe` other than 0 once it has received the parcel.
         let parcel = Parcel { probe: 1, padding: PADDING, ..Parcel::default() };
         self.parcels.send(parcel).await.map_err(|_| LinkError::Closed)?;
         loop {
@@ -89,7 +93,7 @@ impl GrpcStream {
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut stalls = StallDetector::default();
         let is_urgent = *lane == Lane::Urgent;
-        let mut carries_entries = false;
+        let mut last_parcel_had_entries = false;
         let mut ticks =
             interval(if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -97,7 +101,9 @@ impl GrpcStream {
             tokio::select! {
                 answer = answers.message() => match answer {
                     Ok(Some(Delivered { call_back: true, .. })) => callbacks.open(context, way),
+                    // A response without a probe is the peer's periodic report on this stream.
                     Ok(Some(Delivered { probe: 0, is_starved, .. })) => stalls.report(is_starved),
+                    // The peer has echoed a probe: its send time, in nanoseconds since `start`.
                     Ok(Some(Delivered { probe, .. })) => {
                         let took = start.elapsed().saturating_sub(Duration::from_nanos(probe));
                         context.metrics.observe_round_trip(took, &mut round_trip);
@@ -106,7 +112,7 @@ impl GrpcStream {
                     Err(status) => return status.into(),
                 },
                 sent = send_next(parcels, queue, context) => match sent {
-                    Ok(appends) => carries_entries = appends > 0,
+                    Ok(appends) => last_parcel_had_entries = appends > 0,
                     Err(_) => return close_reason(answers).await,
                 },
                 question = next_question(questions.as_deref_mut()), if calls.len() < CALLS_MAX => {
@@ -117,14 +123,18 @@ impl GrpcStream {
                 Some(()) = calls.next(), if !calls.is_empty() => {}
                 _ = ticks.tick() => {
                     match stalls.tick(context.settings.etcd.read_timeout) {
-                        Some(Stall::Stuck) if carries_entries => return LinkError::Stuck,
+                        // Blocked entries take the link down for longer than blocked proposals; see
+                        // `lane_states`.
+                        Some(Stall::Stuck) if last_parcel_had_entries => return LinkError::Stuck,
                         Some(Stall::Stuck) => return LinkError::Stalled,
                         Some(Stall::Outage) => return LinkError::Closed,
                         None => {}
                     }
                     let elapsed_ns = u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX);
+                    // The urgent lane sends a probe to measure the round trip. The bulk lane sends
+                    // an empty parcel (probe 0), so that the peer keeps receiving bytes.
                     let probe = if is_urgent { elapsed_ns.max(1) } else { 0 };
-                    // The probe is skipped while the stream is busy.
+                    // If the stream is busy, this parcel is skipped.
                     let _ = parcels.try_send(Parcel { probe, ..Parcel::default() });
                 }
             }
@@ -155,7 +165,8 @@ async fn send_next(
     Ok(appends)
 }
 
-/// Finds out why sending on the stream has failed. The gRPC status arrives with the responses.
+/// Finds out why sending on the stream has failed, by waiting briefly for a gRPC status on the
+/// response stream.
 async fn close_reason(answers: &mut Streaming<Delivered>) -> LinkError {
     let status_timeout = Duration::from_millis(100);
     match timeout(status_timeout, answers.message()).await {
@@ -164,6 +175,7 @@ async fn close_reason(answers: &mut Streaming<Delivered>) -> LinkError {
     }
 }
 
+/// Sends a question as a unary call, and passes the answer or the error to the asker.
 async fn ask(
     mut client: PeerClient<Channel>,
     metadata: CallMetadata,

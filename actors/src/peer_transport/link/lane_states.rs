@@ -1,17 +1,23 @@
-//! Whether a link carries entries.
+//! Decides whether a link is *down* because entries do not get through. A link that is down drops
+//! heartbeats too.
 //!
-//! A link that carries only heartbeats does harm: a leader that can commit nothing would stay
-//! leader, and a follower that gets no entries would start no election. So a link counts as *down*
-//! while its bulk lane cannot connect, or is *stuck*: connected, but its data does not arrive.
+//! A link that carried heartbeats but no entries would do harm: a leader that can commit nothing
+//! would stay leader, and a follower that gets no entries would start no election. So a link is
+//! down while its bulk lane cannot connect. It is also down if the bulk lane is connected, but the
+//! lane's data does not arrive. There are two such states, *stuck* and *stalled*, which differ in
+//! how long the link stays down.
 //!
-//! A stuck link is down only until the next term, because the next leader may have only small
-//! entries. If all network paths drop large packets, the cluster would otherwise lose all its links
-//! one by one.
+//! A link is *stuck* if entries between two castd members do not arrive. A stuck link is down until
+//! the next term. It is not down for longer, because the next leader may have only small entries,
+//! which still get through. Without this limit, a cluster whose network drops all large packets
+//! would lose all its links one by one.
 //!
-//! A *stalled* link is down only long enough for an election, which happens if a majority has the
-//! same fault. A link stalls if only a follower's proposals are stuck, since that follower still
-//! gets entries. A link also stalls if the entries of an etcd peer are stuck, since etcd has no
-//! route for testing whether large packets pass again.
+//! A *stalled* link is down only long enough for an election. The election happens if a majority of
+//! the members has the same fault. A link counts as stalled instead of stuck in two cases:
+//!
+//! - Only a follower's proposals do not arrive. That follower still gets entries.
+//! - The entries of a peer that runs etcd do not arrive. etcd has no route for testing whether
+//!   large packets get through again.
 //!
 //! A stuck or stalled link to a castd peer is up again as soon as a large test message has passed.
 
@@ -21,17 +27,19 @@ use super::queue::Lane;
 use crate::Term;
 use crate::peer_transport::messages::Protocol;
 
+/// The states of a link's urgent lane and bulk lane.
 #[derive(Debug)]
 pub(crate) struct LaneStates {
     urgent: Option<Protocol>,
     bulk: Option<Protocol>,
+    /// When either lane last connected or disconnected.
     changed_at: Instant,
     /// The term in which the bulk lane got stuck; `None` while the lane works.
     pub(crate) stuck_in_term: Option<Term>,
     pub(crate) last_stall: Option<LastStall>,
 }
 
-/// When the bulk lane last stalled.
+/// The term and the time of the bulk lane's last stall; see the [module](self).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastStall {
     pub(crate) term: Term,
@@ -57,10 +65,11 @@ impl LaneStates {
         self.changed_at = now;
     }
 
-    /// Whether the link is down in this term. `limit` is how long the bulk lane may take to
-    /// connect, and also how long a stall keeps the link down.
+    /// Whether the link is down in `term`, because entries do not get through. `limit` is how long
+    /// the bulk lane may take to connect, and also how long a stall keeps the link down.
     pub(crate) fn is_down(&self, term: Term, limit: Duration, now: Instant) -> bool {
-        // With etcd's protocol, entries can also use the urgent lane's connection.
+        // A missing bulk connection matters only with gRPC. With etcd's protocol, entries can also
+        // use the urgent lane's connection.
         let lacks_bulk_lane = self.urgent == Some(Protocol::Grpc) && self.bulk.is_none();
         let is_bulk_lane_overdue = lacks_bulk_lane && now >= self.changed_at + limit;
         let is_stuck = self.stuck_in_term.is_some_and(|stuck_in| stuck_in >= term);

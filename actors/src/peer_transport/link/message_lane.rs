@@ -23,11 +23,11 @@ use crate::peer_transport::rafthttp::Http1Connection;
 
 /// Minimum interval between log entries about failed connection attempts.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a lane that switches connections waits for the peer to receive the messages on the old
-/// connection.
+/// When a lane switches to a better connection, it waits this long for the peer to receive the
+/// messages that are still in flight on the old connection.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a lane has switched connections, it reads its old stream of etcd's protocol for this long.
-/// The peer writes to that stream until the peer has switched too.
+/// After a lane has switched from etcd's protocol to a better connection, it keeps reading the old
+/// stream for this long, because the peer writes to the old stream until the peer has switched too.
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
 
 enum LaneConnection {
@@ -83,21 +83,23 @@ impl LaneConnection {
     }
 }
 
-/// The task of a lane.
+/// The task that sends the queued raft messages of the urgent lane or the bulk lane.
 pub(super) struct MessageLane {
     context: LinkContext,
     lane: Lane,
     queue: LaneReceiver,
-    /// The urgent lane also sends the questions.
+    /// The queued questions (requests to the peer). `None` for the bulk lane, which sends no
+    /// questions.
     questions: Option<mpsc::Receiver<PendingQuestion>>,
     dialler: LaneDialler,
     callbacks: Callbacks,
     /// The tasks that still read old streams of etcd's protocol; see [`DRAIN_PERIOD`].
     draining: JoinSet<()>,
-    /// The term in which the bulk lane got stuck. Cleared when a large parcel has passed, or a new
-    /// term has begun.
+    /// The term in which the bulk lane got stuck: its entries stopped arriving. Cleared when a
+    /// large test parcel has arrived, or a new term has begun.
     stuck_in_term: Option<Term>,
-    /// The term in which the bulk lane stalled. Cleared at the next connection.
+    /// The term in which the bulk lane stalled: proposals, or the entries of an etcd peer, stopped
+    /// arriving. Unlike `stuck_in_term`, this is cleared as soon as the lane reconnects.
     stalled_in_term: Option<Term>,
 }
 
@@ -111,7 +113,7 @@ impl MessageLane {
         let dialler = LaneDialler {
             connector: Connector::new(context.clone(), (lane, Arc::default())),
             context: context.clone(),
-            reports: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
+            log_throttle: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
         };
         Self {
             context,
@@ -140,11 +142,12 @@ impl MessageLane {
         }
     }
 
-    /// Waits for a connection. After dialling has failed, the lane refuses questions. If the outage
-    /// lasts, the lane also drops its queued messages.
+    /// Waits for a connection. Once dialling has failed, queued questions fail at once instead of
+    /// waiting. If the outage lasts longer than half the keep-alive timeout, the queued raft
+    /// messages are dropped too.
     async fn connect(&mut self) -> (Way, LaneConnection) {
         // Queued messages are kept during a short outage.
-        let outdated_at = timer_now() + self.context.settings.keepalive_timeout / 2;
+        let drop_queued_at = timer_now() + self.context.settings.keepalive_timeout / 2;
         let mut has_failed = false;
         loop {
             tokio::select! {
@@ -154,21 +157,21 @@ impl MessageLane {
                 },
                 question = next_question(self.questions.as_mut()), if has_failed => question.refuse(),
             }
-            if timer_now() >= outdated_at {
+            if timer_now() >= drop_queued_at {
                 self.drop_queued();
             }
         }
     }
 
-    /// Sends until this connection breaks, or a preferred connection is open. Returns the preferred
-    /// connection.
+    /// Sends on `connection`, and meanwhile tries to open a better kind of connection. Returns the
+    /// better connection once it is open, or an error if `connection` breaks first.
     async fn use_connection(
         &mut self,
         way: &Way,
         mut connection: LaneConnection,
     ) -> Result<(Way, LaneConnection), LinkError> {
         self.connected(way, &connection).await;
-        self.check_repair(&mut connection).await?;
+        self.check_recovery(&mut connection).await?;
         let Self { context, queue, questions, dialler, callbacks, draining, .. } = self;
         let upgrading = async {
             loop {
@@ -183,6 +186,7 @@ impl MessageLane {
                     error = stream.run(queue, questions.as_mut(), callbacks) => return Err(error),
                     better = upgrading => better,
                 };
+                // Unless the peer confirms the old stream's end, messages may have been lost.
                 if timeout(FINISH_TIMEOUT, stream.finish()).await != Ok(true) {
                     context.loss_reporter.report();
                 }
@@ -198,8 +202,11 @@ impl MessageLane {
                     error = &mut sending => return Err(error),
                     better = upgrading => better,
                 };
+                // Remove finished tasks, and keep reading the old stream in the background.
                 while draining.try_join_next().is_some() {}
                 draining.spawn(async move { drop(timeout(DRAIN_PERIOD, receiving).await) });
+                // Let the POST request that is in flight finish. If it does not, messages may have
+                // been lost.
                 stop.notify_one();
                 if timeout(FINISH_TIMEOUT, sending).await.is_err() {
                     context.loss_reporter.report();
@@ -209,17 +216,21 @@ impl MessageLane {
         }
     }
 
-    /// If the lane is stuck, tests the new connection with a large parcel. The lane counts as
-    /// working again when the parcel has passed, or a new term has begun. A stalled lane makes this
-    /// test only once.
-    async fn check_repair(&mut self, connection: &mut LaneConnection) -> Result<(), LinkError> {
+    /// If the lane's data did not arrive on the previous connection, tests the new connection with
+    /// a large parcel. Reports the lane as recovered when the parcel has arrived, or a new term has
+    /// begun.
+    ///
+    /// A stuck lane repeats the test on each new connection until it recovers. A stalled lane is
+    /// tested only on its first new connection.
+    async fn check_recovery(&mut self, connection: &mut LaneConnection) -> Result<(), LinkError> {
         let stalled_in = self.stalled_in_term.take();
-        // etcd has no route for the test.
+        // A stalled lane to an etcd peer is not tested, because etcd has no route for the test.
         let stalled_in = if connection.program() == Program::Castd { stalled_in } else { None };
-        let Some(stuck_in) = self.stuck_in_term.or(stalled_in) else { return Ok(()) };
+        let Some(failed_term) = self.stuck_in_term.or(stalled_in) else { return Ok(()) };
         let mut term = self.context.term.subscribe();
         let mut result = Ok(());
-        if **term.borrow() <= stuck_in {
+        let is_same_term = **term.borrow() <= failed_term;
+        if is_same_term {
             let limit = self.context.settings.etcd.read_timeout;
             tokio::select! {
                 sent = timeout(limit, connection.send_padding()) => match sent {
@@ -227,20 +238,24 @@ impl MessageLane {
                     Err(_) if self.stuck_in_term.is_some() => return Err(LinkError::Stuck),
                     Err(_) => return Err(LinkError::Closed),
                 },
-                // The stuck padding blocks this connection, so the new term needs a new connection.
-                _ = term.wait_for(|term| **term > stuck_in) => result = Err(LinkError::Closed),
+                // A new term ends the test. The unfinished test parcel still blocks this
+                // connection, so the lane must open a new connection.
+                _ = term.wait_for(|term| **term > failed_term) => result = Err(LinkError::Closed),
             }
         }
         self.set_stuck(None).await;
         result
     }
 
+    /// Records the term in which the lane got stuck (`None` if it has recovered), and tells
+    /// PeerTransport.
     async fn set_stuck(&mut self, term: Option<Term>) {
         self.stuck_in_term = term;
         let LinkContext { peer, link_id, .. } = self.context;
         self.context.notify(Notice::Stuck { peer, link_id, term }).await;
     }
 
+    /// Tells PeerTransport that the lane has connected.
     async fn connected(&self, way: &Way, connection: &LaneConnection) {
         let LinkContext { peer, link_id, .. } = self.context;
         let lane = self.lane;
@@ -253,12 +268,14 @@ impl MessageLane {
         }
     }
 
-    /// Handles a broken connection. Messages in flight may be lost.
+    /// Handles a broken connection: tells PeerTransport, and tells raft that messages in flight may
+    /// have been lost.
     async fn disconnected(&mut self, error: &LinkError) {
         let LinkContext { peer, link_id, .. } = self.context;
         let lane = self.lane;
-        let is_stuck = matches!(error, LinkError::Stuck | LinkError::Stalled);
-        self.dialler.connector.disconnected(if is_stuck { Ending::Stuck } else { Ending::Closed });
+        let is_stuck_or_stalled = matches!(error, LinkError::Stuck | LinkError::Stalled);
+        let ending = if is_stuck_or_stalled { Ending::Stuck } else { Ending::Closed };
+        self.dialler.connector.disconnected(ending);
         self.context.loss_reporter.report();
         self.context.metrics.send_failures.inc();
         self.context.notify(Notice::LaneChanged { peer, link_id, lane, protocol: None }).await;
@@ -279,11 +296,12 @@ impl MessageLane {
             }
             _ => {}
         }
-        if is_stuck {
+        if is_stuck_or_stalled {
             self.drop_queued();
         }
     }
 
+    /// Drops all queued messages, counts them in the metrics, and reports the loss to raft.
     fn drop_queued(&mut self) {
         let messages = self.queue.clear() as u64;
         if messages == 0 {
@@ -305,7 +323,7 @@ struct LaneDialler {
     connector: Connector<LaneConnection>,
     context: LinkContext,
     /// Limits the log entries about failures. `None` in the bulk lane, which reports no failures.
-    reports: Option<Throttle>,
+    log_throttle: Option<Throttle>,
 }
 
 impl LaneDialler {
@@ -317,8 +335,9 @@ impl LaneDialler {
             Err(failure) => failure,
         };
         let LinkContext { peer, link_id, .. } = self.context;
-        let reports = self.reports.as_mut()?;
-        if reports.pass(timer_now()) {
+        // The bulk lane has no throttle, and returns here without reporting the failure.
+        let log_throttle = self.log_throttle.as_mut()?;
+        if log_throttle.pass(timer_now()) {
             let peer = peer.to_string();
             tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to connect to peer");
         }

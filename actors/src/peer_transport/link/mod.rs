@@ -4,10 +4,10 @@
 //! |---|---|
 //! | `actor` | owns the three lanes; PeerTransport has its handle |
 //! | `queue` | the lanes, and the queues of their messages |
-//! | `message_lane` | the urgent and the bulk lane, on any connection |
+//! | `message_lane` | runs the urgent lane and the bulk lane, with either protocol |
 //! | `grpc_stream` | a lane's connection over HTTP/2 |
 //! | `stall` | notices that a stream of entries is stuck |
-//! | `lane_states` | whether the link carries entries |
+//! | `lane_states` | decides whether the link is down because entries do not get through |
 //! | `directions` | which of the two members can connect to the other |
 
 pub(super) mod actor;

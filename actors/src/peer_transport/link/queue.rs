@@ -16,7 +16,7 @@ pub(crate) const URGENT_QUEUE: QueueLimits =
     QueueLimits { messages_max: 4096, bytes_max: 16 << 20 };
 /// The limits of the bulk lane's queue.
 pub(crate) const BULK_QUEUE: QueueLimits = QueueLimits { messages_max: 4096, bytes_max: 64 << 20 };
-/// A parcel, which is one batch of raft messages, takes no further message once it has this size.
+/// Once a parcel (one batch of raft messages) has reached this size, no further message is added.
 pub(crate) const PARCEL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of messages in a parcel.
 const PARCEL_MESSAGES_MAX: usize = 1024;
@@ -25,7 +25,8 @@ const PARCEL_MESSAGES_MAX: usize = 1024;
 /// urgent messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Heartbeats, elections, read indexes, and their responses: small, and useless when late.
+    /// Heartbeats, elections, read indexes, and their responses. These messages are small, and are
+    /// useless if they arrive late.
     Urgent,
     /// Entries and their acknowledgements.
     Bulk,
@@ -86,6 +87,7 @@ pub(crate) fn lane_queue(
     (sender, LaneReceiver { receiver, counts, request_timeout })
 }
 
+/// The counters that the sender and the receiver of a queue share.
 #[derive(Debug, Default)]
 struct Counts {
     queued_bytes: AtomicUsize,
@@ -101,15 +103,18 @@ struct Queued {
     proposal: Option<QueuedProposal>,
 }
 
-/// Tells whether a queued proposal is outdated.
+/// The data that the receiver needs to decide whether a queued proposal is outdated and must be
+/// dropped.
 #[derive(Clone, Copy, Debug)]
 struct QueuedProposal {
     queued_at: Instant,
-    /// The value of [`Counts::discards`] when the proposal was queued.
+    /// The value of [`Counts::discards`] when the proposal was queued. If that counter has changed
+    /// since, the proposal was discarded.
     discards: usize,
 }
 
-/// The only sender of a queue. So the free space can only grow between its check and its send.
+/// The sending end of a lane's queue. A queue has only one sender, so the free space cannot shrink
+/// between checking it and queueing a message.
 #[derive(Debug)]
 pub(crate) struct LaneSender {
     sender: mpsc::Sender<Queued>,
@@ -123,7 +128,7 @@ impl LaneSender {
         self.try_send_within(message, usize::MAX)
     }
 
-    /// Like [`Self::try_send`], but also keeps the queued bytes within `bytes_max`.
+    /// Like [`Self::try_send`], but with `bytes_max` as an additional limit on the queued bytes.
     pub(crate) fn try_send_within(
         &self,
         message: Message,
@@ -131,6 +136,7 @@ impl LaneSender {
     ) -> Result<(), SendError<()>> {
         let bytes = message.encoded_len();
         let queued_bytes = self.counts.queued_bytes.load(Relaxed);
+        // An empty queue accepts a message of any size.
         if queued_bytes > 0 && queued_bytes + bytes > self.bytes_max.min(bytes_max) {
             return Err(SendError::Full(()));
         }
@@ -154,7 +160,8 @@ impl LaneSender {
         self.counts.queued_bytes.load(Relaxed)
     }
 
-    /// Drops the proposals that are queued now.
+    /// Marks all currently queued proposals as discarded. The receiver drops them instead of
+    /// sending them.
     pub(crate) fn discard_proposals(&self) {
         self.counts.discards.fetch_add(1, Relaxed);
     }
@@ -173,7 +180,7 @@ pub(crate) struct LaneReceiver {
     request_timeout: Duration,
 }
 
-/// Messages for one parcel.
+/// Raft messages that are sent together, as one parcel.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) messages: Vec<Message>,
@@ -203,7 +210,8 @@ impl LaneReceiver {
         Some(batch)
     }
 
-    /// Adds a message to the batch, unless it is an outdated proposal.
+    /// Adds a dequeued message to the batch. A proposal is dropped instead if it has timed out or
+    /// was discarded.
     fn take(&self, Queued { message, bytes, proposal }: Queued, batch: &mut Batch) {
         self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
         let is_current = |proposal: QueuedProposal| {

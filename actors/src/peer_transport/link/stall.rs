@@ -2,29 +2,36 @@
 //! packets.
 //!
 //! The sender writes at least once in each [`REPORT_INTERVAL`]. At the same interval, the receiver
-//! reports whether it is *starved*: it has waited for bytes, and none arrived. A slow network does
-//! not starve the receiver, because some bytes arrive. A slow receiver is not starved, because it
-//! does not wait. A dead connection delivers no reports, and times out instead.
+//! reports whether it is *starved*, which means that it has waited for bytes and none arrived.
+//! Other problems do not cause such reports:
 //!
-//! After an outage, TCP delivers the delayed reports all at once, and may need seconds more to
-//! resume the other direction. So a stream is stuck only if the reports arrived without a gap: that
-//! shows that small packets pass while large packets do not.
+//! - On a slow network, some bytes still arrive.
+//! - A slow receiver is busy, so it does not wait for bytes.
+//! - A dead connection delivers no reports at all, and times out instead.
+//!
+//! After a network outage, TCP delivers the delayed reports all at once, but may need several more
+//! seconds to resume the sender's data. So a stream counts as stuck only if the reports arrived
+//! without a gap. Steady reports show that small packets get through while large packets do not.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
+/// How often the receiver of a stream of entries reports whether bytes are arriving.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The payload that tests whether large packets pass. A stuck link is up again once the payload has
-/// arrived. It is larger than a jumbo frame, and fits into TCP's initial window.
+/// The payload that tests whether large packets get through. A stuck link is up again once the
+/// payload has arrived. The payload is larger than a jumbo frame, but fits into TCP's initial
+/// congestion window.
 pub(crate) const PADDING: Bytes = Bytes::from_static(&[0; 12 << 10]);
 
-/// The number of consecutive starved reports that indicate a stall. Later reports may be missing,
-/// because h2 stops reading when it cannot answer a ping.
+/// A stall requires at least this many reports in a row in which the receiver says that no bytes
+/// arrived. Further reports are not required, because they may never be seen: the h2 crate stops
+/// reading from a connection on which it cannot answer a ping.
 const REPORTS_MIN: u32 = 4;
 
-/// The number of ticks without a report that indicate an outage.
+/// If two reports of the receiver are this many ticks apart, the network had an outage. One tick is
+/// one [`REPORT_INTERVAL`].
 const GAP_TICKS_MIN: u32 = 3;
 
 /// Why a stream has delivered no bytes for the whole read timeout.
@@ -36,9 +43,11 @@ pub(super) enum Stall {
     Outage,
 }
 
-/// Evaluates the receiver's reports. It counts ticks instead of time, so that a pause of the
-/// sending process, which writes nothing meanwhile, counts as only one tick. Each report of
-/// progress resets all counts.
+/// Decides from the receiver's reports whether a stream is stuck.
+///
+/// The detector counts calls of [`Self::tick`] instead of measuring time. If the sending process is
+/// paused, and so writes nothing, the whole pause counts as only one tick. A report that bytes have
+/// arrived resets all fields.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     starved_reports: u32,
@@ -48,6 +57,8 @@ pub(super) struct StallDetector {
 }
 
 impl StallDetector {
+    /// Records one report of the receiver. `is_starved` means that the receiver has waited for
+    /// bytes, and none arrived.
     pub(super) fn report(&mut self, is_starved: bool) {
         if is_starved {
             self.starved_reports += 1;
@@ -58,7 +69,8 @@ impl StallDetector {
         }
     }
 
-    /// Must be called once in each [`REPORT_INTERVAL`].
+    /// Counts one tick; must be called once in each [`REPORT_INTERVAL`]. Returns the cause if the
+    /// receiver has got no bytes for `limit`.
     pub(super) fn tick(&mut self, limit: Duration) -> Option<Stall> {
         self.ticks = self.ticks.saturating_add(1);
         let is_stalled =
@@ -76,8 +88,8 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(5);
 
-    /// The first tick at which the stream counts as stuck. `report` returns the receiver's report
-    /// before each tick, if there is one.
+    /// Returns the first tick at which the stream counts as stuck. `report(tick)` is the receiver's
+    /// `is_starved` report before that tick, or `None` if no report arrives.
     fn stuck_at(report: impl Fn(u32) -> Option<bool>) -> Option<u32> {
         let mut detector = StallDetector::default();
         for tick in 1..100 {

@@ -23,10 +23,11 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::link::queue::Batch;
 use crate::peer_transport::wire::PARCEL_PATH;
 
-/// The timeout of a post grows by one second for this many bytes of its body.
+/// The slowest transfer rate that a POST request tolerates. The request's timeout is extended by
+/// the time that its body takes at this rate.
 const SLOW_LINK_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The messages of a batch above this size are posted one by one, because a proxy's limit on bodies
-/// may be chosen for etcd's single messages.
+/// If a batch is larger than this, its messages are posted one by one. A proxy may limit the size
+/// of request bodies to what etcd needs, and etcd posts only one message per request.
 const PARCEL_BYTES_MAX: usize = 512 << 10;
 
 /// Sends requests to one URL, and keeps their connections for further requests.
@@ -44,8 +45,8 @@ impl Client {
         Self { context, url, program, idle: Mutex::default(), slots }
     }
 
-    /// Closes idle connections, and returns their borrowed file descriptors once these are no
-    /// longer needed.
+    /// Gives the borrowed file descriptors that are no longer needed back to the clients' pool, and
+    /// closes one idle connection for each of them.
     pub(super) fn close_unneeded(&self) {
         let descriptors = self.slots.take_unneeded(timer_now());
         let mut idle = self.idle.lock();
@@ -59,7 +60,8 @@ impl Client {
         self.fetch_now(request).await
     }
 
-    /// Posts raft messages in order. They bypass the limit on concurrent requests.
+    /// Posts raft messages in order. Unlike [`Self::fetch`], this does not wait for the limit on
+    /// concurrent requests.
     pub(super) async fn post(&self, Batch { messages, bytes }: Batch) -> Result<(), LinkError> {
         let parcel = |messages| Parcel { messages, ..Parcel::default() };
         if self.program == Program::Castd && bytes <= PARCEL_BYTES_MAX {
@@ -79,8 +81,8 @@ impl Client {
     }
 
     async fn post_body(&self, path: &str, body: Vec<u8>) -> Result<(), LinkError> {
-        let transfer = Duration::from_secs(body.len() as u64 / SLOW_LINK_BYTES_PER_SECOND);
-        let limit = self.context.settings.etcd.write_timeout + transfer;
+        let transfer_time = Duration::from_secs(body.len() as u64 / SLOW_LINK_BYTES_PER_SECOND);
+        let limit = self.context.settings.etcd.write_timeout + transfer_time;
         let response = timeout(limit, self.fetch_now(request(Method::POST, path, body))).await;
         let response = response.map_err(|_| LinkError::Timeout { url: self.url.clone() })??;
         if !response.status().is_success() {
@@ -89,6 +91,7 @@ impl Client {
         Ok(())
     }
 
+    /// Sends a request on an idle or a new connection, ignoring the limit on concurrent requests.
     async fn fetch_now(&self, mut request: Request<Body>) -> io::Result<Response<Bytes>> {
         add_headers(&mut request, &self.context);
         let mut connection = match self.take_idle() {
@@ -129,6 +132,7 @@ pub(in crate::peer_transport) async fn connect(
     };
     let probed = within(timeouts.answer, "response", probing).await;
     let (status, is_reusable) = probed.map_err(|error| LinkError::unanswered(url, &error))?;
+    // A server or a proxy may close the connection after its response.
     let connection = if is_reusable { connection } else { open().await? };
     Ok((connection, status))
 }
@@ -146,7 +150,8 @@ pub(in crate::peer_transport) async fn post_snapshot(
     let response = connection.fetch(request).await?;
     match response.status() {
         StatusCode::NO_CONTENT => Ok(()),
-        // A web server at a wrong URL may answer each request with a page.
+        // A member answers with 204. Another success status comes from some other web server, which
+        // may answer every request with a page.
         status if status.is_success() => Err(LinkError::NoMember),
         _ => Err(failure(&response)),
     }

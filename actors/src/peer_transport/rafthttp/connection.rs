@@ -32,21 +32,27 @@ use crate::peer_transport::link::stall::PADDING;
 /// Pause before a stream is requested again from a peer that does not know this member yet.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A connection, and the response body that is the stream. Dropping the connection ends the stream.
+/// An HTTP connection, and the response body on which the peer's raft messages arrive. Dropping the
+/// connection ends that body.
 type OpenStream = (HttpConnection, Incoming);
 
+/// A lane's connection in etcd's protocol: a stream of incoming raft messages, and a client for
+/// outgoing requests.
 pub(in crate::peer_transport) struct Http1Connection {
     client: Arc<Client>,
     kind: StreamKind,
-    /// `None` while the etcd peer does not know this member. Meanwhile both sides send their
-    /// messages as posts.
+    /// The stream of incoming raft messages. `None` if the peer runs etcd and does not know this
+    /// member yet. Until it does, both members send their messages as POST requests.
     stream: Option<OpenStream>,
 }
 
 impl Http1Connection {
-    /// Requests the lane's stream. The peer ends a stream when it gets another request for the same
-    /// stream. So concurrent attempts of a lane first probe their connections, and then hold `lock`
-    /// while they request the stream.
+    /// Connects to the peer, and requests the stream on which this lane receives raft messages.
+    ///
+    /// The peer ends a stream when it gets another request for the same stream, so concurrent
+    /// connection attempts of one lane could end each other's streams. To prevent this, each
+    /// attempt first checks its connection with a probe, and then holds `lock` while it requests
+    /// the stream.
     pub async fn open(
         context: &LinkContext,
         url: &str,
@@ -66,8 +72,8 @@ impl Http1Connection {
         self.client.program
     }
 
-    /// Sends [`PADDING`], and waits until the peer has echoed it. Does nothing if the peer runs
-    /// etcd, which has no such route.
+    /// Tests whether large packets get through: sends [`PADDING`], and waits until the peer has
+    /// echoed it. Does nothing if the peer runs etcd, which has no route for this test.
     pub async fn send_padding(&self) -> Result<(), LinkError> {
         match self.program() {
             Program::Castd => {
@@ -77,9 +83,10 @@ impl Http1Connection {
         }
     }
 
-    /// Passes the messages of the stream to raft until it breaks; returns the reason.
+    /// Passes the incoming messages to raft until the stream breaks, and returns the reason.
     pub fn receive(&mut self) -> impl Future<Output = LinkError> + Send + use<> {
         let receiving = receive(Arc::clone(&self.client), self.kind, self.stream.take());
+        // The `Ok` type is `Infallible`, so the result is always an error.
         receiving.map(|Err(error)| error)
     }
 
@@ -95,12 +102,14 @@ impl Http1Connection {
         tokio::select! {
             error = self.post_all(queue, stop) => error,
             never = self.ask_all(questions) => match never {},
+            // Only the urgent lane has questions, and only that lane measures the round trip.
             never = self.probe(), if has_questions => match never {},
         }
     }
 
-    /// Posts the lane's messages in order. The lane gets messages only while the peer has no stream
-    /// open.
+    /// Sends the lane's queued messages as POST requests, in order. Messages are put into this
+    /// queue only while the peer has no stream open; otherwise they are written to the peer's
+    /// stream.
     async fn post_all(&self, queue: &mut LaneReceiver, stop: &Notify) -> LinkError {
         let LinkContext { metrics, loss_reporter, .. } = &self.client.context;
         loop {
@@ -118,7 +127,8 @@ impl Http1Connection {
                     metrics.appends_sent.inc_by(appends);
                 }
                 Err(refused @ LinkError::Refused(_)) => return refused,
-                // A post also fails when etcd has only dropped a proposal, so keep the stream open.
+                // Do not end the connection. It may be healthy, because etcd also answers with an
+                // error when it merely drops a proposal.
                 Err(_) => {
                     metrics.send_failures.inc();
                     loss_reporter.report();
@@ -127,6 +137,7 @@ impl Http1Connection {
         }
     }
 
+    /// Sends the queued questions concurrently. Never returns.
     async fn ask_all(&self, queue: Option<&mut mpsc::Receiver<PendingQuestion>>) -> Infallible {
         if let Some(queue) = queue {
             stream::poll_fn(|context| queue.poll_recv(context))
@@ -136,7 +147,7 @@ impl Http1Connection {
         std::future::pending().await
     }
 
-    /// Measures the round-trip time, and closes connections that are no longer needed.
+    /// Periodically measures the round-trip time, and closes connections that are no longer needed.
     async fn probe(&self) -> Infallible {
         let LinkContext { settings, metrics, .. } = &self.client.context;
         let mut round_trip = Duration::ZERO;
@@ -152,6 +163,8 @@ impl Http1Connection {
     }
 }
 
+/// Passes the peer's messages to raft until the stream breaks. If `stream` is `None`, first
+/// requests the stream repeatedly until the peer grants it.
 async fn receive(
     client: Arc<Client>,
     kind: StreamKind,
@@ -168,8 +181,9 @@ async fn receive(
         let connection = connecting.map_err(|error| LinkError::connecting(url, &error))?;
         let (new_program, new_stream) =
             request_stream(connection, context, url, kind, settings.timeouts()).await?;
-        // etcd also answers 404 while it shuts down. If it restarts between two requests, neither
-        // request fails, and only its version shows that it was upgraded.
+        // etcd answers 404 not only to an unknown member, but also while it shuts down. If etcd is
+        // upgraded and restarted between two requests of this loop, neither request fails. Only the
+        // changed version then shows that the lane must reconnect.
         if new_program != *program {
             return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
         }
@@ -177,7 +191,9 @@ async fn receive(
     };
     let metrics = all_metrics.caller(*peer);
     let intake = Intake { peer: *peer, program: *program, settings, raft, status, metrics };
-    let silent = |is_outage: bool| match (program, kind, is_outage) {
+    // If only the stream of entries is silent, the path probably drops large packets. If the urgent
+    // lane's stream is silent too, the cause is a network outage.
+    let silence_error = |is_outage: bool| match (program, kind, is_outage) {
         (Program::Castd, StreamKind::MsgApp, false) => LinkError::Stuck,
         (Program::Etcd(_), StreamKind::MsgApp, false) => LinkError::Stalled,
         _ => LinkError::Timeout { url: url.clone() },
@@ -185,19 +201,22 @@ async fn receive(
     let mut body = body.into_data_stream();
     let mut decoder = FrameDecoder::new(kind);
     loop {
-        // The peer writes to each stream at least three times within the read timeout.
-        let half = settings.etcd.read_timeout / 2;
+        // The peer writes to each stream at least three times within the read timeout, so half a
+        // timeout of silence is already abnormal. The wait is split into two halves so that the
+        // urgent lane can record an outage before the bulk lane's timeout ends.
+        let half_timeout = settings.etcd.read_timeout / 2;
         let outages_before = outages.load(Relaxed);
-        let mut next = timeout(half, body.next()).await;
+        let mut next = timeout(half_timeout, body.next()).await;
         if next.is_err() {
             if kind == StreamKind::Message {
                 outages.fetch_add(1, Relaxed);
             }
-            next = timeout(half, body.next()).await;
+            next = timeout(half_timeout, body.next()).await;
         }
-        let next = next.map_err(|_| silent(outages.load(Relaxed) > outages_before))?;
+        let next = next.map_err(|_| silence_error(outages.load(Relaxed) > outages_before))?;
         let piece = next.ok_or(LinkError::Closed)?;
         decoder.push(&piece.map_err(io::Error::other)?);
+        // Decode all complete messages, and stop at the first error.
         match std::iter::from_fn(|| decoder.next_message().transpose()).collect() {
             Ok(messages) => intake.pass_to_raft(messages).await,
             Err(error) => {
@@ -208,6 +227,8 @@ async fn receive(
     }
 }
 
+/// Requests a stream of raft messages from the peer. Returns the program that the peer runs, and
+/// the stream. The stream is `None` if the peer runs etcd and does not know this member yet.
 async fn request_stream(
     mut connection: HttpConnection,
     context: &LinkContext,
@@ -222,7 +243,8 @@ async fn request_stream(
     let response = within(timeouts.answer, "response", connection.send(request)).await;
     let response = response.map_err(|error| LinkError::unanswered(url, &error))?;
     let version = text(response.headers(), VERSION).to_owned();
-    // Earlier releases of castd answer without etcd's version header.
+    // Without etcd's version header, the server is not a member, or is an earlier release of castd
+    // that cannot serve this stream.
     if version.is_empty() {
         return Err(LinkError::NoMember);
     }

@@ -26,8 +26,9 @@ pub(in crate::peer_transport) struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    /// Passes the valid messages to raft. Drops them if raft's mailbox stays full for too long,
-    /// because the peer closes a stream that is not read.
+    /// Passes the valid messages to raft, and counts the other messages as failures. If raft's
+    /// mailbox stays full for too long, the valid messages are dropped too. Waiting longer would
+    /// stop this member from reading the stream, and the peer would then close the stream.
     pub async fn pass_to_raft(&self, mut messages: Vec<Message>) {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         self.metrics.received_bytes.inc_by(bytes as u64);
@@ -56,9 +57,11 @@ impl Intake<'_> {
         }
     }
 
-    /// Translates a message for raft-rs. Returns false if raft must not see it.
+    /// Adapts a message from etcd in place, so that raft-rs understands it. Returns false if the
+    /// message is invalid and must be dropped.
     fn translate(&self, release: EtcdRelease, message: &mut Message) -> bool {
-        // etcd uses the protobuf numbers of these two fields for other fields.
+        // Clear these two fields, because etcd uses their protobuf field numbers for other
+        // purposes.
         message.request_snapshot = 0;
         message.deprecated_priority = 0;
         let limit = max_learners(release.version, self.settings.max_learners);
@@ -66,11 +69,13 @@ impl Intake<'_> {
             record_max_learners(entry, limit);
         }
         let own_id = self.settings.identity.member_id;
-        // A follower forwards proposals and read requests with the id of their original sender.
+        // When a follower forwards a proposal or a read request, `from` remains the id of the
+        // original sender. So `from` need not be the peer for these two message types.
         match message.msg_type() {
             MessageType::MsgPropose => {
-                // If a castd member made this proposal, its `log_term` was meant for the etcd
-                // member that forwarded the proposal.
+                // castd puts the term of the intended leader into a proposal's `log_term`. If a
+                // castd member made this proposal, the intended leader was the etcd member that has
+                // now forwarded it, so that term must not be checked here.
                 message.from = self.peer.get();
                 message.log_term = 0;
                 message.reject = false;

@@ -1,13 +1,14 @@
 //! etcd's peer protocol. It is used with members that run etcd, and between castd members if HTTP/2
 //! does not get through.
 //!
-//! It is HTTP/1.1 on the peer port. The *receiver* of raft messages dials: it requests two streams,
-//! and the endless bodies of the responses carry the messages. A member posts its messages while
-//! the receiver has no stream open.
+//! The protocol is HTTP/1.1 on the peer port. The *receiver* of raft messages opens the
+//! connections. It sends two GET requests, and the endless response bodies (the *streams*) carry
+//! the messages. While the receiver has no stream open, the sender sends its messages as POST
+//! requests.
 //!
-//! A castd member identifies itself: its requests have the metadata of a gRPC call, and its
-//! responses have castd's version. Two castd members use only the streams of etcd's protocol. Their
-//! posts, questions and snapshots have castd's own routes and bodies.
+//! A castd member shows that it runs castd: its requests carry the same metadata as its gRPC calls,
+//! and its responses carry castd's version. Between two castd members, only the streams follow
+//! etcd's protocol. Posted messages, questions and snapshots use castd's own routes and bodies.
 //!
 //! | module | job |
 //! |---|---|
@@ -15,7 +16,7 @@
 //! | `streams` | writes the streams that the peer has dialled |
 //! | `intake` | passes the peer's messages to raft |
 //! | `client` | requests to the peer, on a limited number of connections |
-//! | `questions` | leases, promotions and hashes as requests and responses |
+//! | `questions` | requests about leases, learner promotions and hashes |
 //! | `protocol` | headers, and reasons to refuse a peer |
 //!
 //! The routes that etcd calls are in `serve`.

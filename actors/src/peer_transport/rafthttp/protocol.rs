@@ -23,9 +23,9 @@ pub const PEER_URLS: &str = "x-peerurls";
 
 pub const PROBING_PATH: &str = "/raft/probing";
 
-/// The response text that refuses a post from a removed member.
+/// The body of the error response to a POST request from a removed member.
 pub const REMOVED_TEXT: &str = "cannot process message from removed member";
-/// The response text that refuses a stream request that is addressed to another member.
+/// The body of the error response to a stream request that is addressed to another member.
 pub const WRONG_MEMBER_TEXT: &str = "to field mismatch";
 
 /// The value of a header; empty if it is missing or not text.
@@ -73,14 +73,17 @@ pub fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
     }
 }
 
-/// Checks the headers of a request or response of the member `peer`.
+/// Checks the headers of a request or response from `peer`, a member that runs etcd. Returns the
+/// peer's etcd release, or the reason to refuse the peer.
 pub fn check_peer(
     peer: MemberId,
     headers: &HeaderMap,
     settings: &PeerSettings,
     cluster: &ClusterState,
 ) -> Result<EtcdRelease, Refusal> {
-    // Only the cluster's initial members have a name before they first publish their client URLs.
+    // Recognizes an initial member of the cluster (a founder) that is starting for the first time:
+    // it has a name, but has not published client URLs yet. A member that is added later gets its
+    // name and its client URLs at the same time.
     let is_new_founder = |member: &MemberInfo| member.is_started() && member.client_urls.is_empty();
     if cluster_id(headers) != settings.identity.cluster_id {
         Err(Refusal::ClusterMismatch)

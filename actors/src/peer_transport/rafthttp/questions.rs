@@ -29,8 +29,9 @@ use crate::peer_transport::wire::{ASK_PATH, from_answer_to};
 /// The timeout of a hash request. It is long, because etcd reads its whole database.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The errors that members recognise by status and text. The follower that gets `lease not found`
-/// tells its client that the lease has ended.
+/// The HTTP status and body with which etcd's peer protocol reports each error. Members recognise
+/// an error by this status and text, so both must match etcd's. For example, a follower that gets
+/// `lease not found` from the leader tells its client that the lease has ended.
 const ERRORS: [(Error, StatusCode, &str); 9] = [
     (Error::LeaseNotFound, StatusCode::NOT_FOUND, "lease not found"),
     (Error::NotLeader, StatusCode::BAD_REQUEST, "not a primary lessor"),
@@ -77,7 +78,7 @@ pub fn peer_error(error: Error) -> (StatusCode, String) {
     }
 }
 
-/// The body of a successful response, or the peer's error.
+/// Returns the body of a successful response. Otherwise, decodes the peer's error from the body.
 fn body_of(response: Response<Bytes>) -> Result<Bytes, AskError> {
     if response.status() == StatusCode::OK {
         return Ok(response.into_body());
@@ -90,6 +91,7 @@ fn body_of(response: Response<Bytes>) -> Result<Bytes, AskError> {
     if let Some(error) = Error::from_text(line) {
         return Err(AskError::Peer(error));
     }
+    // The errors of etcd's `auth` package have this prefix.
     if text.contains("auth: ") {
         return Err(AskError::Peer(Error::PermissionDenied));
     }
@@ -104,7 +106,9 @@ pub fn hash_request(revision: i64) -> Request<Body> {
 /// Reads the response to [`hash_request`].
 ///
 /// # Errors
-/// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Timeout`] for any other failure.
+/// [`Error::Compacted`] if the peer has compacted the revision, and [`Error::FutureRevision`] if
+/// the peer has not reached it. Other known errors of the peer are passed on too. Any other failure
+/// becomes [`Error::Timeout`].
 pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
     parse_hash(response).map_err(AskError::into_error)
 }
@@ -146,6 +150,7 @@ async fn ask_castd(client: &Client, question: &Question) -> Result<Answer, AskEr
     from_answer_to(question, answer)
 }
 
+/// Answers a question with requests to the matching route of a peer that runs etcd.
 async fn ask_etcd(
     client: &Client,
     release: EtcdRelease,
@@ -169,6 +174,7 @@ async fn ask_etcd(
                 A::Promote(promote(client, learner_id, pending.token.as_ref()).await?)
             }
             Q::HashKv(hash) => A::HashKv(hash_kv(client, hash.revision).await?),
+            // No request is needed, because the peer's release is known from its response headers.
             Q::Info(_) => A::Info(answer::Info {
                 version: release.to_string(),
                 cluster_version: release.version.to_string(),
@@ -188,7 +194,8 @@ async fn fetch(client: &Client, request: Request<Body>) -> Result<Response<Bytes
     client.fetch(request).await.map_err(|error| AskError::Connection(error.into()))
 }
 
-/// Posts a request about a lease; `None` if the lease does not exist.
+/// Posts a request about a lease, and decodes the response. Returns `None` if the lease does not
+/// exist.
 async fn post_lease<R: Message + Default>(
     client: &Client,
     path: &str,
@@ -202,6 +209,7 @@ async fn post_lease<R: Message + Default>(
     }
 }
 
+/// Renews a lease. Returns its new TTL in seconds, or 0 if the lease does not exist.
 async fn keep_alive(client: &Client, id: i64) -> Result<i64, AskError> {
     let renewed = post_lease(client, "/leases", LeaseKeepAliveRequest { id }).await?;
     Ok(renewed.map_or(0, |renewed: LeaseKeepAliveResponse| renewed.ttl))
@@ -234,7 +242,7 @@ async fn promote(
     id: MemberId,
     token: Option<&Secret>,
 ) -> Result<answer::Promote, AskError> {
-    // Unlike the headers, this path has the id in decimal.
+    // etcd expects the member id in decimal here, although its headers have ids in hexadecimal.
     let mut request = request(Method::POST, &format!("/members/promote/{}", id.get()), ());
     if let Some(token) = token
         && let Ok(value) = token.reveal().parse()
@@ -245,13 +253,15 @@ async fn promote(
     Ok(answer::Promote {})
 }
 
-/// Asks for the peer's hash. Fails with [`Error::FutureRevision`] only after the peer has applied
-/// all committed entries.
+/// Asks for the peer's hash up to `revision`. If the peer has not reached that revision, waits
+/// until the peer has applied all committed entries, and asks again. So [`Error::FutureRevision`]
+/// does not mean that the peer merely lags.
 async fn hash_kv(client: &Client, revision: i64) -> Result<answer::HashKv, AskError> {
     match parse_hash(fetch(client, hash_request(revision)).await?) {
         Err(AskError::Peer(Error::FutureRevision)) => {
-            // Wait until the peer has caught up. This is the only peer route on which etcd does a
-            // linearizable read.
+            // This request only serves to wait until the peer has caught up; its result is not
+            // used. `/downgrade/enabled` is the only peer route on which etcd does a linearizable
+            // read.
             body_of(fetch(client, request(Method::GET, "/downgrade/enabled", ())).await?)?;
             parse_hash(fetch(client, hash_request(revision)).await?)
         }

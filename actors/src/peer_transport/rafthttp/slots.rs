@@ -1,8 +1,9 @@
 //! Limits the concurrent requests to one member that runs etcd.
 //!
-//! etcd renews one lease for each request, and each request takes a connection. The few reserved
-//! file descriptors would renew too few leases in a round trip, so further requests borrow
-//! descriptors that clients do not use.
+//! etcd renews only one lease per request, and each concurrent request needs its own connection.
+//! Only a few file descriptors are reserved for these connections, which would allow too few
+//! renewals per round trip. So further requests borrow unused descriptors from the pool for client
+//! connections.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,12 +17,16 @@ use crate::peer_transport::EtcdLimits;
 /// Maximum number of concurrent requests, including requests on borrowed descriptors.
 const REQUESTS_MAX: usize = 512;
 
-/// Borrowed descriptors are returned when the reserved descriptors have sufficed for this long.
+/// Borrowed file descriptors are returned to the clients' pool once no request has needed them for
+/// this long.
 const RETURN_AFTER: Duration = Duration::from_secs(60);
 
+/// Limits the concurrent requests to one member. There is one slot for each reserved or borrowed
+/// file descriptor.
 pub(super) struct RequestSlots {
     free: Semaphore,
     reserved: usize,
+    /// The pool of file descriptors for client connections, from which descriptors are borrowed.
     lender: Option<Arc<Semaphore>>,
     borrowed: Mutex<Borrowed>,
 }
@@ -45,19 +50,20 @@ impl RequestSlots {
         self.free.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// Borrows a descriptor if all slots are in use. Clients keep at least as many free descriptors
-    /// as are borrowed.
+    /// If all slots are in use, adds a slot by borrowing a file descriptor from the clients' pool.
+    /// Borrows only if the pool then still has at least as many free descriptors as are borrowed.
     fn borrow_if_needed(&self) {
         let mut borrowed = self.borrowed.lock();
-        let free = self.free.available_permits();
-        let count = borrowed.descriptors.len();
-        if free <= count {
+        let free_slots = self.free.available_permits();
+        let borrowed_count = borrowed.descriptors.len();
+        let are_reserved_slots_used_up = free_slots <= borrowed_count;
+        if are_reserved_slots_used_up {
             borrowed.last_needed = timer_now();
         }
-        if free == 0
-            && self.reserved + count < REQUESTS_MAX
+        if free_slots == 0
+            && self.reserved + borrowed_count < REQUESTS_MAX
             && let Some(lender) = &self.lender
-            && lender.available_permits() > count + 1
+            && lender.available_permits() > borrowed_count + 1
             && let Ok(descriptor) = Arc::clone(lender).try_acquire_owned()
         {
             borrowed.descriptors.push(descriptor);
@@ -65,9 +71,13 @@ impl RequestSlots {
         }
     }
 
-    /// Takes idle borrowed descriptors, to return them. If none was needed for [`RETURN_AFTER`],
-    /// takes all. Otherwise keeps as many as the clients have free. The caller must close one
-    /// connection for each descriptor before it drops the descriptors.
+    /// Removes the borrowed file descriptors that should go back to the clients' pool, and returns
+    /// them. Descriptors that a request is using are never removed.
+    ///
+    /// If no borrowed descriptor was needed for [`RETURN_AFTER`], all of them go back. Otherwise
+    /// the borrowed descriptors are reduced to the number of free descriptors in the clients' pool.
+    /// The caller must close one connection for each returned descriptor before it drops the
+    /// descriptors.
     pub(super) fn take_unneeded(&self, now: Instant) -> Vec<OwnedSemaphorePermit> {
         let mut borrowed = self.borrowed.lock();
         let is_needed = now < borrowed.last_needed + RETURN_AFTER;
@@ -75,7 +85,9 @@ impl RequestSlots {
             Some(lender) if is_needed => lender.available_permits(),
             _ => 0,
         };
-        let count = self.free.forget_permits(borrowed.descriptors.len().saturating_sub(kept));
+        let surplus = borrowed.descriptors.len().saturating_sub(kept);
+        // Only free slots can be removed, so `count` may be less than `surplus`.
+        let count = self.free.forget_permits(surplus);
         borrowed.descriptors.drain(..count).collect()
     }
 }

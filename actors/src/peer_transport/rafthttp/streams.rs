@@ -1,4 +1,5 @@
-//! Writes the streams that a peer has dialled.
+//! Sends raft messages in etcd's protocol. The peer requests a stream with GET, and this member
+//! writes the messages into the endless response body.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,8 +20,11 @@ use crate::peer_transport::settings::PeerSettings;
 /// An idle stream gets a heartbeat at this interval. etcd closes a stream after 5 seconds of
 /// silence.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1500);
-/// Frames are written in pieces, so that the write timeout does not depend on their size.
+/// Encoded messages are written in pieces of at most this size. The write timeout applies to each
+/// piece, so a large message does not time out just because it is large.
 const PIECE_BYTES: usize = 256 << 10;
+/// The largest header in front of an encoded message: a type byte and an 8-byte length.
+const FRAME_HEADER_BYTES_MAX: usize = 9;
 
 /// The queues of the streams to one peer. A stream ends when its queue is dropped.
 #[derive(Debug, Default)]
@@ -30,7 +34,8 @@ pub(in crate::peer_transport) struct OutgoingStreams {
 }
 
 impl OutgoingStreams {
-    /// Starts to write a stream. It replaces the previous stream of its kind.
+    /// Starts a task that writes queued messages to `body`, the stream that the peer has requested.
+    /// The new stream replaces any previous stream of the same kind.
     pub fn attach(
         &mut self,
         program: Program,
@@ -46,9 +51,11 @@ impl OutgoingStreams {
         tokio::spawn(write(kind, queue, body, metrics, settings.etcd.write_timeout));
     }
 
-    /// The queue of the open stream that carries this type of message.
+    /// Returns the queue of the open stream that should carry this type of message. Bulk messages
+    /// prefer the `msgapp` stream, and fall back to the `message` stream.
     pub fn queue_for(&self, message: MessageType) -> Option<&LaneSender> {
         let open = |kind| self.queues.get(&kind).filter(|queue| !queue.is_closed());
+        // etcd expects only `MsgAppend` on the `msgapp` stream; castd accepts all bulk messages.
         let is_bulk = match self.program {
             Some(Program::Castd) => Lane::of(message) == Some(Lane::Bulk),
             _ => message == MessageType::MsgAppend,
@@ -59,24 +66,29 @@ impl OutgoingStreams {
         open(StreamKind::Message)
     }
 
-    /// Whether the `message` stream is open, which can carry all types of messages.
+    /// Whether the peer has opened the `message` stream. That stream can carry all types of
+    /// messages.
     pub fn is_open(&self) -> bool {
         self.queue_for(MessageType::MsgHeartbeat).is_some()
     }
 
-    /// The program that has opened the last stream.
+    /// The program (castd or etcd) that the peer ran when it last opened a stream.
     pub fn program(&self) -> Option<Program> {
         self.program
     }
 
     /// Closes all streams if the peer has switched from etcd to castd, or from castd to etcd.
     pub fn keep_only(&mut self, program: Program) {
-        if (self.program == Some(Program::Castd)) != (program == Program::Castd) {
+        let was_castd = self.program == Some(Program::Castd);
+        let is_castd = program == Program::Castd;
+        if was_castd != is_castd {
             self.queues.clear();
         }
     }
 }
 
+/// Writes the queued messages to the response body, and a heartbeat when the queue is idle. Returns
+/// when the queue or the body is closed, or a write times out.
 async fn write(
     kind: StreamKind,
     mut queue: LaneReceiver,
@@ -90,7 +102,7 @@ async fn write(
             biased;
             batch = queue.recv() => {
                 let Some(batch) = batch else { return };
-                frames.reserve(batch.bytes + 9 * batch.messages.len());
+                frames.reserve(batch.bytes + FRAME_HEADER_BYTES_MAX * batch.messages.len());
                 for message in &batch.messages {
                     kind.encode(message, &mut frames);
                 }

@@ -7,23 +7,30 @@ use axum::body::Body;
 use axum::extract::Request;
 use futures::{StreamExt, stream};
 
-/// Bytes have arrived, and the receiver has not asked for more.
+/// State of [`Arrivals`]: bytes have arrived, and the receiver is not waiting for more yet.
 const BUSY: u8 = 0;
-/// The receiver began to wait after the last check.
+/// State of [`Arrivals`]: the receiver began to wait for bytes after the last call of
+/// [`Arrivals::check_starved`].
 const WAITING: u8 = 1;
-/// The receiver was already waiting at the last check.
+/// State of [`Arrivals`]: the receiver was already waiting for bytes at the last call of
+/// [`Arrivals::check_starved`].
 const STARVED: u8 = 2;
 
-/// Tracks the arrival of a request body's bytes, for the request's handler. Tracking whole parcels
-/// would be too coarse: on a slow network, one parcel takes many seconds.
+/// Lets a request's handler check whether bytes of the request body are still arriving. Tracking
+/// whole parcels (batches of raft messages) would be too coarse, because one parcel can take many
+/// seconds on a slow network.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Arrivals(Arc<AtomicU8>);
+pub(super) struct Arrivals {
+    /// One of [`BUSY`], [`WAITING`] and [`STARVED`].
+    state: Arc<AtomicU8>,
+}
 
 impl Arrivals {
-    /// Watches the body of a request, and adds the [`Arrivals`] to its extensions.
+    /// Wraps the request's body so that arriving bytes are tracked. The handler finds the
+    /// [`Arrivals`] in the request's extensions.
     pub(super) fn watch(mut request: Request) -> Request {
-        let Self(state) = Self::default();
-        request.extensions_mut().insert(Self(Arc::clone(&state)));
+        let Self { state } = Self::default();
+        request.extensions_mut().insert(Self { state: Arc::clone(&state) });
         request.map(|body| {
             let mut pieces = body.into_data_stream();
             Body::from_stream(stream::poll_fn(move |context| {
@@ -31,6 +38,7 @@ impl Arrivals {
                 if next.is_ready() {
                     state.store(BUSY, Relaxed);
                 } else {
+                    // Turns `BUSY` into `WAITING`, and leaves `STARVED` unchanged.
                     state.fetch_max(WAITING, Relaxed);
                 }
                 next
@@ -40,6 +48,8 @@ impl Arrivals {
 
     /// Whether the receiver has been waiting since the last call, and no byte has arrived.
     pub(super) fn check_starved(&self) -> bool {
-        self.0.compare_exchange(WAITING, STARVED, Relaxed, Relaxed) == Err(STARVED)
+        // The first call during a wait only changes `WAITING` to `STARVED`. A later call that finds
+        // `STARVED` knows that no byte has arrived in between.
+        self.state.compare_exchange(WAITING, STARVED, Relaxed, Relaxed) == Err(STARVED)
     }
 }

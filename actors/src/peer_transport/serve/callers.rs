@@ -1,5 +1,5 @@
-//! The gRPC streams that castd peers have opened to this member, and the callbacks that this member
-//! has requested on these streams.
+//! Tracks the gRPC streams that castd peers have opened to this member. On such a stream, this
+//! member can ask the peer for a callback: a further connection that the peer opens.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,23 +13,28 @@ use crate::peer_transport::messages::{CallerEvent, CallerStream};
 struct Caller {
     /// The peer's open streams, oldest first.
     streams: Vec<CallerStream>,
-    /// The lanes that wait for a callback.
+    /// The reply channels of the lanes that wait for the peer to open a connection (a callback),
+    /// oldest first.
     waiting: VecDeque<oneshot::Sender<Box<dyn Socket>>>,
 }
 
 /// The members with an open stream, by id.
 #[derive(Debug, Default)]
-pub(crate) struct Callers(BTreeMap<MemberId, Caller>);
+pub(crate) struct Callers {
+    by_id: BTreeMap<MemberId, Caller>,
+}
 
 impl Callers {
     pub(crate) fn handle(&mut self, peer: MemberId, event: CallerEvent) {
-        let caller = self.0.entry(peer).or_default();
+        let caller = self.by_id.entry(peer).or_default();
         caller.waiting.retain(|lane| !lane.is_closed());
         match event {
             CallerEvent::Opened(stream) => caller.streams.push(stream),
+            // `remove_closed` below forgets the stream.
             CallerEvent::Closed => {}
             CallerEvent::CallbackWanted(lane) => {
-                // An older stream may be dead without being closed yet.
+                // Ask on the newest stream, because an older stream may be dead although it is
+                // still open.
                 let newest = caller.streams.iter().rfind(|stream| stream.calls_back);
                 if let Some(stream) = newest
                     && stream.requests.try_send(()).is_ok()
@@ -38,7 +43,7 @@ impl Callers {
                 }
             }
             CallerEvent::CalledBack(socket) => {
-                // A connection that no lane has asked for is closed.
+                // If no lane is waiting, `socket` is dropped, which closes the connection.
                 if let Some(lane) = caller.waiting.pop_front() {
                     let _ = lane.send(socket);
                 }
@@ -49,14 +54,14 @@ impl Callers {
 
     /// Forgets the streams that have ended.
     pub(crate) fn remove_closed(&mut self) {
-        self.0.retain(|_, caller| {
+        self.by_id.retain(|_, caller| {
             caller.streams.retain(|stream| !stream.requests.is_closed());
             !caller.streams.is_empty()
         });
     }
 
     pub(crate) fn has_stream(&self, peer: MemberId) -> bool {
-        let Some(caller) = self.0.get(&peer) else { return false };
+        let Some(caller) = self.by_id.get(&peer) else { return false };
         caller.streams.iter().any(|stream| !stream.requests.is_closed())
     }
 }

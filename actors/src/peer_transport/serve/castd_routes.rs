@@ -1,5 +1,5 @@
-//! The HTTP/1.1 routes that only castd calls: callbacks, and the calls of the gRPC service where
-//! HTTP/2 does not get through.
+//! The HTTP/1.1 routes that only castd members use. One route accepts callbacks. The other routes
+//! replace the gRPC calls when HTTP/2 does not get through.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -43,7 +43,8 @@ impl PeerService {
         self.inner.check_call(&MetadataMap::from_headers(headers.clone())).map_err(failure)
     }
 
-    /// Checks a request, reports the call, and reads its body.
+    /// Checks the caller, notifies PeerTransport of the call, and decodes the request body. Returns
+    /// the caller's id and the decoded body.
     async fn read_call<M: Message + Default>(
         &self,
         headers: HeaderMap,
@@ -68,6 +69,7 @@ pub(super) fn bad_request(error: impl std::fmt::Display) -> Failure {
     (StatusCode::BAD_REQUEST, format!("{error}\n"))
 }
 
+/// Converts a gRPC status into an HTTP error response.
 #[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
 fn failure(status: Status) -> Failure {
     match Refusal::of(&status) {
@@ -76,7 +78,8 @@ fn failure(status: Status) -> Failure {
     }
 }
 
-/// Passes the connection of a callback to PeerTransport.
+/// Accepts a callback: a connection that the peer has opened at this member's request. Upgrades the
+/// connection, and passes it to PeerTransport.
 async fn accept_callback(
     State(service): State<PeerService>,
     request: Request,
@@ -91,8 +94,8 @@ async fn accept_callback(
     Ok((StatusCode::SWITCHING_PROTOCOLS, CALLBACK_HEADERS))
 }
 
-/// Passes a parcel's messages to raft. The response echoes the parcel's padding, so that the
-/// padding tests both directions.
+/// Passes a parcel's messages to raft. A parcel may have padding, which tests whether large packets
+/// get through. The response echoes the padding, so that the test covers both directions.
 async fn parcel(
     State(service): State<PeerService>,
     headers: HeaderMap,
@@ -113,6 +116,7 @@ async fn ask(
     Ok(service.answer(from, question).await.encode_to_vec())
 }
 
+/// Accepts one numbered part of a snapshot from a castd member.
 async fn snapshot_part(
     State(service): State<PeerService>,
     Path(number): Path<u64>,

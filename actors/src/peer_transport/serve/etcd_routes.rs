@@ -44,8 +44,8 @@ use crate::v2::format_time;
 /// Tells nginx to pass on each piece of a stream at once.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 
-/// The start of etcd's user agent. Nothing else identifies a hash request from every release of
-/// etcd.
+/// The prefix of the `User-Agent` header that etcd sends. This header is the only way to recognise
+/// a hash request from etcd that works for all etcd releases.
 const ETCD_USER_AGENT: &str = "Go-http-client/";
 
 impl PeerService {
@@ -65,8 +65,9 @@ impl PeerService {
         routes.with_state(self.clone())
     }
 
-    /// Checks the caller of a raft route. A removed member gets `removed_status`, which makes etcd
-    /// shut down.
+    /// Checks a caller that runs etcd, and returns its id and release. A caller that was removed
+    /// from the cluster is refused with `removed_status`. That must be the status that makes etcd
+    /// shut down when it gets the status on this route.
     fn check_etcd(
         &self,
         headers: &HeaderMap,
@@ -94,11 +95,13 @@ impl PeerService {
         ([(CLUSTER_ID, cluster_id), (VERSION, settings.version.clone())], result).into_response()
     }
 
+    /// Answers a question that has arrived on one of etcd's routes.
     async fn answer_etcd(
         &self,
         question: question::Question,
     ) -> Result<Option<answer::Answer>, Failure> {
-        // These requests do not name their sender.
+        // The sender is `MemberId::NONE`, because etcd's requests on these routes do not name their
+        // sender.
         let answer = self
             .inner
             .edges
@@ -108,11 +111,13 @@ impl PeerService {
     }
 }
 
+/// Serves a peer's request for a stream. PeerTransport writes raft messages for the peer into the
+/// endless response body.
 async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> Response {
     let is_castd = headers.contains_key(CASTD_VERSION_HEADER);
     if is_castd && !has_call_metadata(&headers) {
         // The caller is an earlier release of castd. If the response had etcd's headers, the caller
-        // would take this member for etcd.
+        // would conclude that this member runs etcd.
         return StatusCode::NOT_FOUND.into_response();
     }
     let opening = async {
@@ -133,10 +138,11 @@ async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> R
         service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
         Ok(([UNBUFFERED], Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>))))
     };
-    let announcement = is_castd.then_some([(CASTD_VERSION_HEADER, env!("CARGO_PKG_VERSION"))]);
-    (announcement, service.respond(opening.await)).into_response()
+    let castd_header = is_castd.then_some([(CASTD_VERSION_HEADER, env!("CARGO_PKG_VERSION"))]);
+    (castd_header, service.respond(opening.await)).into_response()
 }
 
+/// Receives one raft message that an etcd peer has posted, and passes it to raft.
 async fn message(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
     let Inner { settings, edges, metrics, .. } = &*service.inner;
     let receiving = async {
@@ -154,8 +160,8 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
     service.respond(receiving.await)
 }
 
-/// Receives a snapshot, and responds only after installing it: etcd keeps its log for this member
-/// until the response.
+/// Receives a snapshot from etcd. The response is sent only after the snapshot is installed,
+/// because etcd keeps the log entries that this member needs next only until it gets the response.
 async fn snapshot(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
     let installing = async {
         let (from, _) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
@@ -166,6 +172,7 @@ async fn snapshot(State(service): State<PeerService>, headers: HeaderMap, body: 
     service.respond(installing.await)
 }
 
+/// Answers etcd's health probe, which includes this member's current time.
 async fn probing() -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     json!({ "OK": true, "Now": format_time(i64::try_from(now).unwrap_or(i64::MAX)) }).to_string()
@@ -195,7 +202,8 @@ async fn time_to_live(State(service): State<PeerService>, body: Bytes) -> Result
     else {
         return Err(peer_error(Error::LeaseNotFound));
     };
-    // etcd fills in the header, which must exist.
+    // The etcd member that asked writes its own values into the header, so the header must be
+    // present, even if empty.
     let header = Some(ResponseHeader::default());
     let time_to_live = Some(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys });
     Ok(LeaseInternalResponse { time_to_live }.encode_to_vec())
@@ -212,6 +220,8 @@ async fn hash_kv(
     }
     let request: Value = serde_json::from_slice(&body).map_err(bad_request)?;
     let revision = request["revision"].as_i64().unwrap_or_default();
+    // etcd exits at startup if a single peer's hash differs, whereas castd compares the hashes of
+    // all members and follows the majority. `counts_votes` marks a caller of the second kind.
     let counts_votes = !protocol::text(&headers, "user-agent").starts_with(ETCD_USER_AGENT);
     let question = question::Question::HashKv(question::HashKv { revision, counts_votes });
     let Some(answer::Answer::HashKv(found)) = service.answer_etcd(question).await? else {

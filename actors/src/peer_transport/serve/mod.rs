@@ -2,10 +2,10 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `service` | the gRPC service, and the checks of all calls of castd |
+//! | `service` | the gRPC service, and the checks on every call from a castd member |
 //! | `castd_routes` | the same calls over HTTP/1.1, and callbacks |
 //! | `etcd_routes` | the routes of etcd's protocol |
-//! | `arrivals` | whether bytes arrive on a stream |
+//! | `arrivals` | detects that bytes have stopped arriving on a stream |
 //! | `callers` | the open streams of each member |
 
 mod arrivals;

@@ -39,10 +39,11 @@ use crate::peer_transport::wire::{
 use crate::raft_node::{RaftInbound, SnapshotHold};
 use crate::{ClusterId, EtcdVersion, MemberId, Term};
 
-/// Maximum number of queued callback requests on a stream: one for each lane.
+/// Maximum number of requests for a callback (a connection that the peer opens to this member) that
+/// can be queued on one stream. Each of the three lanes needs one request.
 const CALLBACK_REQUESTS_MAX: usize = 3;
 
-/// Answers the questions of other members.
+/// Answers questions: requests from other members, such as lease renewals.
 pub trait QuestionHandler: Send + Sync + 'static {
     /// Answers a question of the member `from`. [`PeerService`] answers `Info` itself.
     ///
@@ -50,7 +51,8 @@ pub trait QuestionHandler: Send + Sync + 'static {
     /// Any error. The asking member receives the same error.
     fn answer(&self, from: MemberId, question: Question) -> BoxFuture<'_, Result<Answer, Error>>;
 
-    /// The version to report to peers, if it is lower than this member's.
+    /// A lower version that is reported to peers instead of this member's real version, so that the
+    /// leader does not raise the cluster version. `None` reports the real version.
     fn held_version(&self) -> Option<EtcdVersion> {
         None
     }
@@ -63,7 +65,8 @@ pub struct ServiceEdges {
     pub raft: Mailbox<RaftInbound>,
     /// PeerTransport's mailbox, for notices of calls.
     pub transport: Mailbox<PeerMessage>,
-    /// The latest view, for the members and the applied index.
+    /// The latest view of the store, from which the service reads the membership and the applied
+    /// index.
     pub view: Published<View>,
     /// Tells which links are down. Messages that arrive on such a link in etcd's protocol are
     /// dropped.
@@ -99,7 +102,7 @@ impl std::fmt::Debug for PeerService {
 type DeliveredStream = Pin<Box<dyn Stream<Item = Result<Delivered, Status>> + Send>>;
 
 impl PeerService {
-    /// The service of the member in `settings`.
+    /// Creates the service for the member whose ids are in `settings`.
     pub fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
         let snapshot = Semaphore::new(1);
         let snapshot_term = watch::Sender::new(Term::ZERO);
@@ -115,8 +118,8 @@ impl PeerService {
             .max_encoding_message_size(FRAME_BYTES_MAX)
     }
 
-    /// [`Self::server`] as routes. They also track arriving bytes, so that a caller learns when its
-    /// stream is stuck.
+    /// Returns [`Self::server`] as routes. The routes also track whether the bytes of each request
+    /// keep arriving, so that the service can tell a caller that its stream is stuck.
     pub fn grpc_routes(&self) -> Routes {
         let routes = Routes::new(self.server()).into_axum_router();
         routes.layer(MapRequestLayer::new(Arrivals::watch)).with_state(()).into()
@@ -148,6 +151,7 @@ impl Inner {
         }
     }
 
+    /// Reports the refused call to PeerTransport, and returns the status for the caller.
     fn refuse(&self, from: MemberId, cluster_id: ClusterId, refusal: Refusal) -> Status {
         self.notify(Notice::CallRefused { from, cluster_id, refusal });
         refusal.status()
@@ -171,7 +175,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Waits until raft has taken the valid messages of a parcel.
+    /// Passes the valid messages of a parcel to raft, and counts the invalid messages as failures.
+    /// Waits while raft's mailbox is full.
     pub(super) async fn pass_to_raft(
         &self,
         from: MemberId,
@@ -195,7 +200,7 @@ impl Inner {
     }
 }
 
-/// An incoming stream of parcels.
+/// An incoming gRPC stream of parcels (batches of raft messages) from one member.
 struct IncomingParcels {
     service: Arc<Inner>,
     parcels: Streaming<Parcel>,
@@ -204,7 +209,9 @@ struct IncomingParcels {
 }
 
 impl IncomingParcels {
-    /// Passes messages to raft until a parcel has a probe. Returns the response to that probe.
+    /// Passes the incoming messages to raft until a parcel has a probe: a number other than 0 that
+    /// the caller wants echoed. Returns the echo, and `self` for the next call. Returns `None` when
+    /// the stream ends.
     async fn next(mut self) -> Result<Option<(Delivered, Self)>, Status> {
         loop {
             let parcel = match self.parcels.message().await {
@@ -228,10 +235,14 @@ impl IncomingParcels {
 struct Responses {
     from: MemberId,
     transport: Mailbox<PeerMessage>,
-    /// The answers to probes. Polling this stream also passes the incoming messages to raft.
+    /// The echoes of the caller's probes. Polling this stream also passes the caller's messages to
+    /// raft.
     answers: DeliveredStream,
+    /// Each item is a request that the caller should open a callback connection.
     callbacks: mpsc::Receiver<()>,
-    signs_of_life: Option<Interval>,
+    /// The timer for the periodic reports on whether the caller's bytes arrive. Only the bulk
+    /// lane's stream gets these reports.
+    report_timer: Option<Interval>,
     arrivals: Arrivals,
 }
 
@@ -243,7 +254,7 @@ impl Stream for Responses {
             let request = Delivered { probe: 0, call_back: true, is_starved: false };
             return Poll::Ready(Some(Ok(request)));
         }
-        if let Some(ticks) = &mut self.signs_of_life
+        if let Some(ticks) = &mut self.report_timer
             && ticks.poll_tick(context).is_ready()
         {
             let is_starved = self.arrivals.check_starved();
@@ -257,7 +268,7 @@ impl Drop for Responses {
     fn drop(&mut self) {
         self.callbacks.close();
         // The event is lost if PeerTransport's mailbox is full. PeerTransport then notices the
-        // closed stream after its next attempt to connect.
+        // closed stream later, after the next attempt to connect to this peer.
         let _ = self.transport.try_send(CallerEvent::Closed.about(self.from));
     }
 }
@@ -286,14 +297,14 @@ impl Peer for PeerService {
         let calls_back = option == Some(StreamOption::CallsBack);
         let stream = CallerStream { requests, calls_back, key_budget };
         transport.send(CallerEvent::Opened(stream).about(from)).await.map_err(|_| stopped())?;
-        let mut signs_of_life = None;
+        let mut report_timer = None;
         if option == Some(StreamOption::Bulk) {
             let mut ticks = interval(REPORT_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            signs_of_life = Some(ticks);
+            report_timer = Some(ticks);
         }
         let answers = Box::pin(stream::try_unfold(incoming, IncomingParcels::next));
-        let responses = Responses { from, transport, answers, callbacks, signs_of_life, arrivals };
+        let responses = Responses { from, transport, answers, callbacks, report_timer, arrivals };
         Ok(Response::new(Box::pin(responses)))
     }
 
@@ -319,9 +330,11 @@ fn stopped() -> Status {
 }
 
 impl PeerService {
-    /// Receives a snapshot, and waits until it is installed or raft has rejected it. Snapshots are
-    /// received one at a time, since each is a complete state in memory. A snapshot of a newer term
-    /// aborts this transfer, because the old leader may be dead.
+    /// Receives a snapshot, and waits until it is installed or raft has rejected it.
+    ///
+    /// Snapshots are received one at a time, because each snapshot holds a complete copy of the
+    /// state in memory. If a snapshot of a newer term arrives meanwhile, this transfer is aborted,
+    /// because its sender may be a dead leader that would block the newer snapshot.
     pub(super) async fn receive_snapshot(
         &self,
         from: MemberId,
@@ -346,7 +359,8 @@ impl PeerService {
         let inbound = RaftInbound::Snapshot { message, state, hold };
         self.inner.edges.raft.send(inbound).await.map_err(|_| stopped())?;
         guard.arrived();
-        // Waits until the hold is dropped. Nothing is ever sent, so the result is always an error.
+        // `hold` is dropped when the snapshot is installed or rejected, which ends this wait. No
+        // value is ever sent on the channel, so the result is always an error.
         let _ = released.await;
         self.inner.metrics.snapshot_save_seconds.observe(started.elapsed().as_secs_f64());
         Ok(())

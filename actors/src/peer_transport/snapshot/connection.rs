@@ -1,5 +1,5 @@
-//! The connections of the snapshot lane. Each connection is checked with a small request first, so
-//! that a snapshot is sent only where the peer answers.
+//! The connections of the snapshot lane. Each new connection is first tested with a small request,
+//! so that a large snapshot is sent only on a connection on which the peer answers.
 
 use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Answer, Question, question};
@@ -19,6 +19,7 @@ use crate::peer_transport::rafthttp::protocol::add_headers;
 use crate::peer_transport::rafthttp::questions::castd_request;
 use crate::peer_transport::wire::from_answer_to;
 
+/// A connection for sending a snapshot to a peer that runs castd.
 pub(super) enum CastdConnection {
     Grpc(PeerClient<Channel>),
     Http1(PartSender),
@@ -28,8 +29,10 @@ impl Connection for CastdConnection {
     type Shared = ();
 
     async fn open(context: &LinkContext, (): (), attempt: &Attempt) -> Result<Self, LinkError> {
+        // The `Info` question has no side effects, and serves as the test request.
         let info = Question { question: Some(question::Question::Info(question::Info {})) };
         let Way::Http1(url) = &attempt.way else {
+            // All other ways use gRPC, on a dialled connection or on a callback.
             let request = context.call_metadata.request(info);
             let call = |mut client: PeerClient<Channel>| async move { client.ask(request).await };
             let connecting = grpc::connect(context, attempt, context.settings.snapshot_stall, call);
@@ -42,12 +45,14 @@ impl Connection for CastdConnection {
         add_headers(&mut request, context);
         let response = within(attempt.timeouts.answer, "response", connection.fetch(request)).await;
         let body = response.map_err(|error| LinkError::unanswered(url, &error))?.into_body();
+        // A body that cannot be decoded becomes an empty answer, which fails the check below.
         let answer = Answer::decode(body).unwrap_or_default();
         from_answer_to(&info, answer).map_err(|_| LinkError::NoMember)?;
         Ok(Self::Http1(PartSender { connection, url: url.clone(), timeouts: attempt.timeouts }))
     }
 }
 
+/// A connection for sending a snapshot to a peer that runs etcd.
 pub(super) struct EtcdConnection(pub(super) HttpConnection);
 
 impl Connection for EtcdConnection {

@@ -31,15 +31,16 @@ use crate::raft_node::RaftInbound;
 use crate::snapshot::Export;
 use crate::{EtcdVersion, LogIndex, MemberId};
 
-/// Size of a piece. Small, so that the rate limit causes short delays only.
+/// A snapshot is sent in pieces of this size. The pieces are small, so that the rate limit delays
+/// each piece only briefly.
 const PIECE_BYTES: usize = 128 << 10;
 /// Maximum number of encoded pieces that wait to be sent.
 const PIECES_AHEAD: usize = 4;
-/// A snapshot fails if it has no connection after this multiple of the usual response timeout. Even
-/// the attempt with the longest timeout has ended by then.
+/// Sending a snapshot fails if no connection is open after the usual response timeout times this
+/// number. That leaves enough time even for the connection attempt with the longest timeout.
 const CONNECT_TIMEOUTS: u32 = 16;
-/// How long to wait for the peer to install a snapshot that was sent over HTTP/1.1. That protocol
-/// has no pings to show that the connection is alive.
+/// How long to wait for the peer to install a snapshot that was sent over HTTP/1.1. The wait needs
+/// a limit because HTTP/1.1, unlike HTTP/2, has no pings that would detect a dead connection.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Provides the state for snapshots.
@@ -57,8 +58,8 @@ impl SnapshotSource for MvccHandle {
     }
 }
 
-/// A snapshot to send. Raft gets exactly one report of its result. Dropping an unsent snapshot
-/// reports a failure.
+/// Raft's request to send a snapshot. Raft is told the result exactly once: if the request is
+/// dropped before a result was reported, a failure is reported.
 #[derive(Debug)]
 pub(crate) struct OutgoingSnapshot {
     message: Message,
@@ -85,6 +86,7 @@ impl Drop for OutgoingSnapshot {
             return;
         }
         let sent = RaftInbound::SnapshotSent { to: MemberId::new(self.message.to), arrived: false };
+        // `drop` cannot wait. If raft's mailbox is full, a new task delivers the report.
         if let Err(SendError::Full(sent)) = self.raft.try_send(sent)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -94,7 +96,7 @@ impl Drop for OutgoingSnapshot {
     }
 }
 
-/// The lane's task.
+/// The task that sends snapshots to one peer.
 pub(crate) struct SnapshotLane {
     context: LinkContext,
     queue: mpsc::Receiver<OutgoingSnapshot>,
@@ -137,7 +139,9 @@ impl SnapshotLane {
                     tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to send snapshot");
                 }
             }
-            // A snapshot that was sent completely counts as arrived: raft then probes the peer.
+            // If the connection failed only after the last piece was sent, the peer may still
+            // install the snapshot. Report such a snapshot as arrived; raft then probes the peer to
+            // find out.
             let arrived = match result {
                 Ok(_) => true,
                 Err(failure) => failure.is_fully_sent,
@@ -146,6 +150,7 @@ impl SnapshotLane {
         }
     }
 
+    /// Exports the current state, and sends it in the format of the program that the peer runs.
     async fn send(&mut self, mut message: Message) -> Result<SentSnapshot, SendFailure> {
         let start = timer_now();
         let failed = |what: &str, error: &dyn std::fmt::Display| {
@@ -194,10 +199,10 @@ impl SnapshotLane {
         match connection {
             CastdConnection::Grpc(mut client) => {
                 let request = context.call_metadata.request(body(message, pieces));
-                // The peer may need long to install the state, and the connection's pings detect
-                // whether it is alive.
+                // After the last piece, wait without a time limit, because installing the state can
+                // take long. HTTP/2 pings detect a dead peer meanwhile.
                 let call = client.send_snapshot(request);
-                let answered = unless_stalled(context, call, progress, is_installing).await?;
+                let answered = wait_unless_stalled(context, call, progress, is_installing).await?;
                 let Err(status) = answered else { return Ok(()) };
                 // These codes mean a broken connection. The peer's own errors have other codes.
                 let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
@@ -211,13 +216,15 @@ impl SnapshotLane {
                 StreamKind::Message.encode(&message, &mut frame);
                 let body = stream::iter([frame.freeze()]).chain(pieces);
                 let call = parts.send(context, body);
+                // After the last piece, wait for the installation while the peer is active, but at
+                // most for `INSTALL_TIMEOUT`. The deadline is set when it is first checked.
                 let deadline = OnceLock::new();
                 let may_wait = || {
                     is_installing()
                         && context.status.get().active_since.contains_key(&context.peer)
                         && timer_now() < *deadline.get_or_init(|| timer_now() + INSTALL_TIMEOUT)
                 };
-                match unless_stalled(context, call, progress, may_wait).await {
+                match wait_unless_stalled(context, call, progress, may_wait).await {
                     Ok(answered) => answered.map_err(SendFailure::from),
                     Err(error) => Err(SendFailure { error, is_fully_sent: is_installing() }),
                 }
@@ -246,13 +253,14 @@ impl SnapshotLane {
         })?;
         let pace = self.context.snapshot_pace.clone();
         let mut body = Box::pin(rate_limited(encoded, pace, Arc::clone(progress)).peekable());
-        // Wait for the first piece before connecting: encoding it takes long, and etcd closes a
-        // connection that is silent for 5 seconds.
+        // Wait for the first piece before connecting. Encoding the first piece can take long, and
+        // etcd closes a connection that is silent for 5 seconds.
         body.as_mut().peek().await;
         let EtcdConnection(mut connection) = connect(&mut self.to_etcd, &self.context).await?;
         let call = post_snapshot(&mut connection, &self.context, "/raft/snapshot", body);
-        // etcd answers before it installs the state, but after it has synced the whole file.
-        match unless_stalled(&self.context, call, progress, || false).await {
+        // etcd answers as soon as it has synced the snapshot file, before it installs the state. So
+        // no extra wait for the installation is needed.
+        match wait_unless_stalled(&self.context, call, progress, || false).await {
             Ok(answered) => answered.map_err(SendFailure::from),
             Err(error) => {
                 Err(SendFailure { error, is_fully_sent: progress.is_complete.load(Relaxed) })
@@ -261,8 +269,8 @@ impl SnapshotLane {
     }
 }
 
-/// Connects to the peer. Failed attempts are repeated while the peer is active, because the urgent
-/// lane then proves that a connection is possible.
+/// Connects to the peer. Failed attempts are retried as long as the peer is active, because an
+/// active peer receives heartbeats, which proves that a connection is possible.
 async fn connect<C: Connection>(
     connector: &mut Connector<C>,
     context: &LinkContext,
@@ -287,8 +295,9 @@ async fn connect<C: Connection>(
     Err(error)
 }
 
-/// Waits for `call`. Fails if no byte is sent for `snapshot_stall`, unless `may_wait` returns true.
-async fn unless_stalled<R>(
+/// Waits for `call`, the request that sends the snapshot. Fails if no byte was sent during a whole
+/// `snapshot_stall` period, unless `may_wait` returns true at the end of that period.
+async fn wait_unless_stalled<R>(
     context: &LinkContext,
     call: impl Future<Output = R>,
     progress: &Progress,
@@ -312,18 +321,19 @@ async fn unless_stalled<R>(
     }
 }
 
+/// The progress of one snapshot transfer.
 #[derive(Default)]
 struct Progress {
     /// Number of bytes sent.
     bytes: AtomicU64,
-    /// The last piece was sent.
+    /// Whether the last piece was sent.
     is_complete: AtomicBool,
 }
 
 struct SendFailure {
     error: LinkError,
-    /// The connection broke after the last piece was sent: the peer may still install the
-    /// snapshot.
+    /// Whether the connection broke only after the last piece was sent. If so, the peer may still
+    /// install the snapshot.
     is_fully_sent: bool,
 }
 
@@ -348,7 +358,7 @@ fn encode_on_thread(
     let (pieces, encoded) = mpsc::channel(PIECES_AHEAD);
     let thread = std::thread::Builder::new().name("snapshot_export".to_owned());
     let spawned = thread.spawn(move || {
-        // Fails when the call has ended.
+        // `encode` fails only if the transfer has ended and dropped the receiver.
         let _ = encode(pieces);
     });
     spawned.map_err(|error| LinkError::Disconnected(format!("cannot start a thread: {error}")))?;
@@ -367,7 +377,8 @@ fn rate_limited(
             return None;
         };
         let bytes = piece.len();
-        // The request fails only if PeerTransport has stopped or panicked. Both stop this link.
+        // The request fails only if PeerTransport has stopped or panicked. In both cases this link
+        // is about to stop, so the error is ignored.
         if let Ok(delay) = pace.ask(|reply| PaceRequest { bytes, reply }).await
             && !delay.is_zero()
         {
@@ -378,7 +389,8 @@ fn rate_limited(
     })
 }
 
-/// The body of the call: the raft message, then the pieces.
+/// Builds the request stream of the gRPC call `SendSnapshot`: first the raft message, then the
+/// pieces of the state.
 fn body(
     message: Message,
     pieces: impl Stream<Item = Bytes> + Send,

@@ -1,11 +1,13 @@
-//! The rate limit of outgoing snapshots: they are sent as fast as possible without slowing commits.
+//! Adapts the rate limit of outgoing snapshots, so that they are sent as fast as possible without
+//! slowing down commits.
 //!
-//! A snapshot competes with raft for the network, the disks and the CPUs. A shortage of any of them
-//! delays commits. So the rate grows while commits take their usual time, and falls when they are
-//! slow.
+//! A snapshot competes with raft for the network, the disks and the CPUs. A shortage of any of
+//! these resources delays commits. So the rate grows while commits take their usual time, and falls
+//! when commits are slow.
 //!
-//! PeerTransport owns the [`SnapshotPace`], because it sees all of raft's messages. A snapshot lane
-//! sends it a [`PaceRequest`] before each piece.
+//! PeerTransport owns the [`SnapshotPace`], because PeerTransport sees all of raft's outgoing
+//! messages. Before each piece of a snapshot, the snapshot lane sends PeerTransport a
+//! [`PaceRequest`].
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +20,8 @@ use crate::LogIndex;
 /// The time between two changes of the rate.
 const STEP: Duration = Duration::from_millis(50);
 
-/// A transfer begins at this multiple of the lowest rate. A small snapshot would otherwise spend
-/// much of its time on raising the rate.
+/// A transfer begins at the lowest rate times this factor. If it began at the lowest rate, a small
+/// snapshot would spend much of its transfer time waiting for the rate to rise.
 const FIRST_SPEEDUP: u64 = 4;
 
 /// If no snapshot data was sent for this long, the transfer counts as ended.
@@ -45,11 +47,13 @@ pub(crate) struct SnapshotPace {
     rate_min: u64,
     /// The highest rate, in bytes a second.
     rate_max: u64,
+    /// When the rate was last adjusted.
     changed_at: Instant,
     last_piece_at: Option<Instant>,
     timed_entry: Option<TimedEntry>,
     /// The moving average of the commit latency while no snapshot is sent.
     usual: Option<Duration>,
+    /// Whether a commit was slow since the rate was last adjusted.
     has_slow_commit: bool,
 }
 
@@ -75,7 +79,9 @@ impl SnapshotPace {
         }
     }
 
-    /// Measures the commit latency from the entries and commit indexes in raft's outgoing messages.
+    /// Measures the commit latency from raft's outgoing messages. One entry at a time is timed,
+    /// from the first message that carries the entry to the first message whose commit index covers
+    /// the entry.
     pub(crate) fn observe(&mut self, messages: &[Message], now: Instant) {
         for message in messages {
             if let Some(timed) = self.timed_entry
@@ -94,7 +100,9 @@ impl SnapshotPace {
         }
     }
 
-    /// Counts a piece of this size against the limit. Returns how long to wait before sending it.
+    /// Counts a snapshot piece of `bytes` bytes against the rate limit, and returns how long to
+    /// wait before sending the piece. Also adjusts the rate, at most once per [`STEP`]: the rate is
+    /// halved after a slow commit, and otherwise grows by half.
     pub(crate) fn take(&mut self, bytes: usize, now: Instant) -> Duration {
         if self.is_idle(now) {
             self.bucket.set_rate(self.rate_min.saturating_mul(FIRST_SPEEDUP).min(self.rate_max));
@@ -111,13 +119,17 @@ impl SnapshotPace {
         self.bucket.take(bytes, now)
     }
 
+    /// Whether no snapshot is being sent.
     fn is_idle(&self, now: Instant) -> bool {
         self.last_piece_at.is_none_or(|at| now.saturating_duration_since(at) > IDLE)
     }
 
+    /// Records the latency of one commit. While no snapshot is sent, the latency updates the usual
+    /// latency. During a transfer, it is compared with the usual latency.
     fn record_commit(&mut self, took: Duration, now: Instant) {
         if self.is_idle(now) {
             let usual = self.usual.unwrap_or(took);
+            // An exponential moving average, in which the new sample has a weight of 1/16.
             self.usual = Some((usual * 15 + took) / 16);
         } else {
             self.has_slow_commit |= took > 2 * self.usual.unwrap_or_default() + TOLERANCE;
@@ -139,8 +151,8 @@ mod tests {
         pace.observe(&[Message { commit: index, ..Message::default() }], now + took);
     }
 
-    /// The bytes sent in the fifth second of a transfer. A commit takes `usual` before the
-    /// transfer, and `took` during it.
+    /// Returns the number of bytes sent in the fifth second of a transfer. The commit latency is
+    /// `usual` before the transfer, and `took` during the transfer.
     fn rate(usual: Duration, took: Duration) -> u64 {
         let start = Instant::now();
         let mut pace = SnapshotPace::new(10_000, 16, start);

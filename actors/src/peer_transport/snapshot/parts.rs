@@ -1,5 +1,7 @@
-//! castd's snapshots over HTTP/1.1. A proxy may limit the size of a body, so a snapshot is a
-//! sequence of numbered posts. The last post is empty, and is answered after the installation.
+//! Sends and receives snapshots between castd members over HTTP/1.1. A proxy may limit the size of
+//! a request body, so a snapshot is split into *parts*, each in its own numbered POST request. An
+//! empty part marks the end. The receiver answers that last request only after it has installed the
+//! snapshot.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -21,7 +23,8 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::peer_transport::wire::SNAPSHOT_PATH;
 
-/// Maximum size of one post's body. It is below nginx's default limit of 1 MiB.
+/// Maximum size of one part of a snapshot. It is below nginx's default limit of 1 MiB for request
+/// bodies.
 pub(crate) const PART_BYTES_MAX: usize = 1_000_000;
 
 /// Posts the parts of one snapshot.
@@ -63,10 +66,14 @@ impl PartSender {
     }
 }
 
-/// The snapshots whose parts are arriving, by the id of their sender.
+/// Reassembles snapshots from their parts.
 #[derive(Default)]
-pub(crate) struct PartReceiver(Mutex<HashMap<MemberId, Upload>>);
+pub(crate) struct PartReceiver {
+    /// The unfinished snapshots, by the id of their sender.
+    uploads: Mutex<HashMap<MemberId, Upload>>,
+}
 
+/// A snapshot of which some parts have arrived.
 struct Upload {
     next_number: u64,
     parts: mpsc::Sender<Bytes>,
@@ -75,8 +82,9 @@ struct Upload {
 }
 
 impl PartReceiver {
-    /// Accepts one part of a snapshot. Part 0 starts `receive`, with a body that consists of all
-    /// parts.
+    /// Accepts one part of a snapshot from the member `from`. Part 0 spawns `receive` with a
+    /// streaming body, and each part is appended to that body. For the last part, which is empty,
+    /// this function waits for the result of `receive`.
     pub(crate) async fn take<F: Future<Output = Result<(), Status>> + Send + 'static>(
         &self,
         from: MemberId,
@@ -84,22 +92,29 @@ impl PartReceiver {
         part: Bytes,
         receive: impl FnOnce(Body) -> F,
     ) -> Result<(), Status> {
-        let earlier = self.0.lock().remove(&from).filter(|it| it.next_number == number);
+        // A part with an unexpected number discards the sender's unfinished upload.
+        let earlier = self.uploads.lock().remove(&from).filter(|it| it.next_number == number);
         let Upload { parts, receiving, .. } = match earlier {
             Some(upload) => upload,
             None if number == 0 => {
-                self.0.lock().retain(|_, upload| !upload.receiving.is_finished());
+                self.uploads.lock().retain(|_, upload| !upload.receiving.is_finished());
                 let (parts, body) = mpsc::channel(1);
                 let body = Body::from_stream(ReceiverStream::new(body).map(Ok::<_, Infallible>));
                 Upload { next_number: 0, parts, receiving: tokio::spawn(receive(body)) }
             }
             None => return Err(Status::aborted("an earlier part of the snapshot is missing")),
         };
+        // An empty part ends the snapshot. A failed send means that the receiving task has ended
+        // early. In both cases, close the body and return the task's result.
         if part.is_empty() || parts.send(part).await.is_err() {
             drop(parts);
             return receiving.await.map_err(|error| Status::internal(error.to_string()))?;
         }
-        self.0.lock().entry(from).or_insert(Upload { next_number: number + 1, parts, receiving });
+        self.uploads.lock().entry(from).or_insert(Upload {
+            next_number: number + 1,
+            parts,
+            receiving,
+        });
         Ok(())
     }
 }

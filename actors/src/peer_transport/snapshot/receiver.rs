@@ -26,7 +26,8 @@ pub(crate) enum Format {
     Etcd,
 }
 
-/// A snapshot whose raft message has arrived.
+/// A snapshot that is being received. Its `MsgSnapshot` has arrived, and the state follows in
+/// `pieces`.
 pub(crate) struct IncomingSnapshot {
     message: Message,
     format: Format,
@@ -34,6 +35,7 @@ pub(crate) struct IncomingSnapshot {
 }
 
 impl IncomingSnapshot {
+    /// Reads the raft message, which is the first item of the gRPC stream.
     pub(crate) async fn from_grpc(
         mut pieces: Streaming<SnapshotPiece>,
         settings: &PeerSettings,
@@ -51,7 +53,7 @@ impl IncomingSnapshot {
         Ok(Self { message, format: Format::Castd, pieces: pieces.boxed() })
     }
 
-    /// Reads the start of an HTTP/1.1 body, which has a frame with the raft message, and then the
+    /// Reads the raft message from the start of an HTTP/1.1 body. The rest of the body is the
     /// state.
     pub(crate) async fn from_body(
         body: Body,
@@ -74,6 +76,7 @@ impl IncomingSnapshot {
                 Err(error) => return Err(Status::invalid_argument(error.to_string())),
             }
         };
+        // The decoder may already hold the first bytes of the state.
         let pieces = stream::iter([Ok(decoder.into_rest())]).chain(body);
         Ok(Self { message, format, pieces: pieces.boxed() })
     }
@@ -89,7 +92,8 @@ impl IncomingSnapshot {
         Ok(Term::new(self.message.term))
     }
 
-    /// Receives the state.
+    /// Receives the remaining pieces, and builds the state from them. Returns the raft message and
+    /// the state.
     pub(crate) async fn receive(
         self,
         settings: &PeerSettings,
@@ -125,6 +129,8 @@ impl IncomingSnapshot {
     }
 }
 
+/// Runs `build` on a separate thread, forwards the received pieces to it, and checks the built
+/// state against the raft message.
 async fn receive_state(
     message: Message,
     pieces: impl Stream<Item = Result<Bytes, Status>> + Unpin,
@@ -135,9 +141,10 @@ async fn receive_state(
     let log = ReceiveLog::begin(format!("{}", MemberId::new(message.from)), index);
 
     let (received, queued) = mpsc::channel(PIECES_AHEAD);
-    let built = build_on_thread(move || build(Pieces(queued)))?;
+    let built = build_on_thread(move || build(Pieces { receiver: queued }))?;
     let forwarded = forward(pieces, received, settings).await;
-    // An error of the builder takes precedence: it explains why forwarding ended.
+    // If the builder has failed, report its error, which explains why forwarding ended. The
+    // exception is `EndedEarly`, which is only a consequence of a forwarding error.
     let result = match (forwarded, built.await) {
         (Err(status), Ok(Err(BuildError::EndedEarly) | Ok(_))) => Err(status),
         (_, Ok(Err(error))) => Err(Status::data_loss(error.to_string())),
@@ -150,8 +157,9 @@ async fn receive_state(
     result
 }
 
-/// Logs the start and the result of a transfer. Dropping it before the end logs a failure: the
-/// sender has disconnected, or a newer snapshot has replaced the transfer.
+/// Logs the start and the result of a snapshot transfer. If this value is dropped before
+/// [`Self::end`] is called, it logs a failure. That happens when the sender disconnects, or when a
+/// newer snapshot replaces the transfer.
 struct ReceiveLog {
     peer: String,
     index: LogIndex,
@@ -219,10 +227,11 @@ fn stalled() -> Status {
     Status::deadline_exceeded("the snapshot makes no progress")
 }
 
-/// A piece for the builder. [`None`] marks the end of a complete snapshot.
+/// A piece of a snapshot, for the thread that builds the state. [`None`] marks the end of a
+/// complete snapshot.
 type Piece = Option<Bytes>;
 
-/// Forwards the received pieces to the builder.
+/// Forwards the received pieces to the builder, the thread that builds the state.
 async fn forward(
     mut pieces: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     builder: mpsc::Sender<Piece>,
@@ -239,12 +248,16 @@ async fn forward(
     }
 }
 
-/// The builder's side of the received pieces.
-struct Pieces(mpsc::Receiver<Piece>);
+/// The channel from which the thread that builds the state reads the pieces of a snapshot.
+struct Pieces {
+    receiver: mpsc::Receiver<Piece>,
+}
 
 impl Pieces {
+    /// Blocks until the next piece arrives. Returns `Ok(None)` after the last piece, and an error
+    /// if the transfer was aborted.
     fn next(&mut self) -> Result<Piece, BuildError> {
-        self.0.blocking_recv().ok_or(BuildError::EndedEarly)
+        self.receiver.blocking_recv().ok_or(BuildError::EndedEarly)
     }
 }
 
@@ -268,7 +281,7 @@ fn build_on_thread(
     let (done, built) = oneshot::channel();
     let thread = std::thread::Builder::new().name("snapshot_import".to_owned());
     let spawned = thread.spawn(move || {
-        // The receiver may be gone.
+        // Fails if the transfer was aborted meanwhile.
         let _ = done.send(build());
     });
     spawned.map_err(|e| Status::resource_exhausted(format!("cannot start a thread: {e}")))?;

@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-/// A token bucket whose capacity is 200 ms of its rate.
+/// The bucket's capacity is its rate per second divided by this number.
+const CAPACITY_DIVISOR: f64 = 5.0;
+
+/// A token bucket. It holds at most as many tokens as it earns in 200 ms.
 #[derive(Debug)]
 pub(super) struct TokenBucket {
     per_second: f64,
@@ -14,7 +17,7 @@ impl TokenBucket {
     /// A full bucket at `now`.
     pub(super) fn new(per_second: u64, now: Instant) -> Self {
         let per_second = per_second.max(1) as f64;
-        Self { per_second, tokens: per_second / 5.0, updated_at: now }
+        Self { per_second, tokens: per_second / CAPACITY_DIVISOR, updated_at: now }
     }
 
     pub(super) fn rate(&self) -> u64 {
@@ -30,8 +33,10 @@ impl TokenBucket {
     pub(super) fn take(&mut self, tokens: usize, now: Instant) -> Duration {
         let earned = now.saturating_duration_since(self.updated_at).as_secs_f64() * self.per_second;
         self.updated_at = now;
-        self.tokens = (self.tokens + earned).min(self.per_second / 5.0) - tokens as f64;
-        Duration::from_secs_f64((-self.tokens / self.per_second).max(0.0))
+        let capacity = self.per_second / CAPACITY_DIVISOR;
+        self.tokens = (self.tokens + earned).min(capacity) - tokens as f64;
+        let missing_tokens = -self.tokens;
+        Duration::from_secs_f64((missing_tokens / self.per_second).max(0.0))
     }
 }
 
@@ -49,7 +54,7 @@ mod tests {
         for _ in 0..100 {
             now += bucket.take(100, now);
         }
-        // 10,000 tokens less the initial 200.
+        // The bucket starts with 200 tokens, so earning the other 9,800 takes 9.8 seconds.
         let elapsed = now - start;
         assert!(elapsed >= 9790 * MS && elapsed <= 9810 * MS, "{elapsed:?}");
     }

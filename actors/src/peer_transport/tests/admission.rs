@@ -54,7 +54,7 @@ async fn removed_member_is_refused_on_its_open_stream() {
     a.send(vec![heartbeat(1)]);
     b.receive_messages(1).await;
     assert!(!a.status.get().removed);
-    // A's open stream is refused at its next message.
+    // B learns that A was removed, and refuses the next message on A's open stream.
     b.view.set(without_a());
     a.send(vec![heartbeat(2)]);
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
@@ -64,7 +64,8 @@ async fn removed_member_is_refused_on_its_open_stream() {
     assert!(futures::poll!(b.inbound.next()).is_pending(), "raft does not receive the message");
 }
 
-/// The message that commits a removal is the last one to the removed member.
+/// The last message to a removed member tells it that its removal is committed, so that message
+/// must not be lost when the link stops.
 #[actix::test]
 async fn messages_sent_before_a_removal_still_arrive() {
     tokio::time::pause();
@@ -91,7 +92,8 @@ async fn removed_member_is_refused_when_it_connects() {
     assert!(a.status.get().removed);
 }
 
-/// A leader that joined while this member was down needs its responses.
+/// A leader may have joined the cluster while this member was down. This member does not know that
+/// leader yet, but must be able to respond to it.
 #[actix::test]
 async fn unknown_caller_gets_a_link() {
     tokio::time::pause();
@@ -104,14 +106,15 @@ async fn unknown_caller_gets_a_link() {
     b.send(vec![Message { from: B.get(), to: A.get(), ..heartbeat(7) }]);
     assert_eq!(indexes(&a.receive_messages(1).await), [7]);
 
-    // A removed member is not an unknown peer.
+    // Once the caller is known to be removed from the cluster, it loses its link.
     let cluster = ClusterState { removed: [A].into(), ..ClusterState::default() };
     b.post(PeerMessage::Members(Arc::new(cluster)));
     b.flush().await;
     assert!(!b.status.get().active_since.contains_key(&A));
 }
 
-/// Anyone who knows the cluster id can call, and claim any URLs.
+/// Any process that knows the cluster id can call and claim any URLs. Such callers must not keep
+/// the real leader from getting a link.
 #[actix::test]
 async fn leader_gets_a_link_despite_many_unknown_callers() {
     tokio::time::pause();

@@ -6,7 +6,8 @@ use futures::FutureExt;
 use super::relay::Mode;
 use super::*;
 
-/// Two members that reach each other through relays. The first relay leads from A to B, and is cut.
+/// Starts members A and B, each behind a relay. Returns A, B, the relay to B, and the relay to A.
+/// The relay to B is cut, so only B can dial.
 async fn one_way_pair() -> (TestMember, TestMember, Relay, Relay) {
     relayed_pair(Mode::Cut, Mode::Open, |_| {}).await
 }
@@ -34,7 +35,8 @@ async fn member_that_cannot_dial_uses_callbacks_until_it_can() {
     assert_eq!(a.status.get().active_since[&B], active_since, "it was connected all the time");
 }
 
-/// Whether A has reported B as gone after several more of its attempts to connect.
+/// Waits for three more failed connection attempts of A. Returns whether A has told raft that B is
+/// gone (that B's process has probably exited).
 async fn is_reported_gone(a: &mut TestMember) -> bool {
     while a.notices.try_recv().is_ok() {}
     for _ in 0..3 {
@@ -62,7 +64,7 @@ async fn peer_that_has_always_refused_is_not_gone_after_a_reset() {
     tokio::time::pause();
     let (mut a, mut b, _to_b, to_a) = one_way_pair().await;
     a.wait_for_notice(|notice| is_connected(notice, false)).await;
-    // Discard the reports from before B's first call, when B counted as gone.
+    // Before B's first call, A reported B as gone. Discard these old reports.
     is_reported_gone(&mut a).await;
     to_a.set(Mode::Cut);
     assert!(!is_reported_gone(&mut a).await);
@@ -81,7 +83,7 @@ async fn lane_dials_again_while_it_waits_for_a_callback() {
     b.set_peer(A, to_a.address);
     a.wait_connected().await;
     b.wait_connected().await;
-    // The callback gets no further than the relay.
+    // The relay stalls the callback connection that B opens, so A keeps waiting for it.
     to_a.set(Mode::StallAfter(0));
     to_b.set(Mode::Cut);
     a.wait_for_notice(|notice| matches!(notice, Notice::DialFailed { .. })).await;

@@ -59,7 +59,8 @@ async fn broken_link_drops_messages_and_reconnects() {
     assert_eq!(a.metric("etcd_network_disconnected_peers_total"), 1);
     assert!(matches!(a.next_inbound().await, RaftInbound::Unreachable(B)));
 
-    // Messages are not queued for later: raft retransmits.
+    // While the link is broken, entries are dropped instead of queued, because raft retransmits
+    // them.
     while a.metric("castd_peer_messages_dropped_total") == 0 {
         a.send(vec![append(2, 10)]);
         tokio::task::yield_now().await;
@@ -88,7 +89,7 @@ async fn silent_peer_is_disconnected() {
 #[actix::test]
 async fn peer_that_calls_is_reconnected_at_once() {
     tokio::time::pause();
-    // Without the call, A would reconnect after an hour.
+    // A's backoff lasts an hour, so only B's call can make A reconnect in time.
     let hour = Duration::from_secs(3600);
     let settings_of_a =
         PeerSettings { backoff: BackoffLimits { min: hour, max: hour }, ..settings(CLUSTER_ID, A) };
@@ -120,7 +121,8 @@ async fn full_queue_drops_messages_and_reports_once_per_tick() {
     assert_eq!(a.metric("castd_peer_messages_dropped_total"), 5000 - 4096);
     assert_eq!(a.metric("etcd_network_peer_sent_failures_total"), 5000 - 4096);
     assert!(matches!(a.next_inbound().await, RaftInbound::Unreachable(B)));
-    // The tick lasts an hour: there is no second report.
+    // Losses are reported once per tick, and a tick lasts an hour here, so no second report
+    // follows.
     assert!(futures::poll!(a.inbound.next()).is_pending() && a.queued.is_empty());
 }
 
@@ -182,7 +184,8 @@ async fn members_connect_over_a_unix_socket() {
 async fn slow_raft_blocks_its_senders() {
     tokio::time::pause();
     let (a, mut b, _relay) = pair().await;
-    // Raft's mailbox holds 64 parcels, and each message here fills one.
+    // Each message here is large enough to fill a parcel. Raft's mailbox holds only 64 parcels, so
+    // 100 messages block the sender.
     for index in 0..100 {
         a.send(vec![append(index, 1 << 20)]);
         a.flush().await;

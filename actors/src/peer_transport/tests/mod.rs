@@ -1,5 +1,6 @@
-//! Tests with several members in one process that are connected in memory. They run in virtual
-//! time, unless they need real sockets or the threads of a snapshot.
+//! Tests that run several members in one process, connected by in-memory sockets. The tests use
+//! tokio's paused clock, unless they need real sockets or the threads that encode and decode a
+//! snapshot.
 
 mod admission;
 mod directions;
@@ -98,7 +99,8 @@ fn settings(cluster_id: ClusterId, member_id: MemberId) -> PeerSettings {
     }
 }
 
-/// A member with its transport and its service behind a listener. The test takes the place of raft.
+/// A member that consists of a PeerTransport and a listening PeerService. It has no raft; the test
+/// sends and receives the raft messages instead.
 struct TestMember {
     settings: PeerSettings,
     inbound: Inbox<RaftInbound>,
@@ -301,7 +303,8 @@ async fn serve(listener: Listener, service: PeerService) {
     serve_routes(listener, service.http_routes().fallback_service(service.grpc_routes())).await;
 }
 
-/// Serves with the window and the timeouts of a member's peer listener.
+/// Serves `routes` with the same HTTP/2 window and the same timeouts as a real member's peer
+/// listener.
 async fn serve_routes(mut listener: Listener, routes: axum::Router) {
     let routes = TowerToHyperService::new(routes);
     let defaults = settings(CLUSTER_ID, B);
@@ -324,7 +327,7 @@ async fn serve_routes(mut listener: Listener, routes: axum::Router) {
     }
 }
 
-/// Two members; A reaches B through the relay.
+/// Starts members A and B. A reaches B through the returned relay.
 async fn pair() -> (TestMember, TestMember, Relay) {
     pair_with(settings(CLUSTER_ID, A)).await
 }
@@ -337,7 +340,7 @@ async fn pair_with(settings_of_a: PeerSettings) -> (TestMember, TestMember, Rela
     (a, b, relay)
 }
 
-/// Two members that reach each other through relays. The first relay leads from A to B.
+/// Starts members A and B, each behind a relay. Returns A, B, the relay to B, and the relay to A.
 async fn relayed_pair(
     to_b_mode: Mode,
     to_a_mode: Mode,
@@ -352,7 +355,8 @@ async fn relayed_pair(
     let mut b = b.await;
     let to_a = Relay::start(a.address).await;
     let to_b = Relay::start(b.address).await;
-    // Members also try the URLs that their callers claim to have.
+    // Each member must announce its relay's address as its own. Members also dial the URLs that
+    // their callers announce, and would otherwise bypass the relays.
     a.address = to_a.address;
     b.address = to_b.address;
     to_b.set(to_b_mode);

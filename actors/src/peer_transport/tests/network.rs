@@ -1,7 +1,7 @@
 //! Sockets in memory, with bounded buffers. They need no I/O, so a test can pause tokio's clock.
 //!
-//! The crate turmoil does not serve here: its buffers count segments instead of bytes, and it never
-//! retransmits.
+//! The crate turmoil is not suitable for these tests, because its buffers count segments instead of
+//! bytes, and it never retransmits.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -29,12 +29,13 @@ pub(super) fn listen() -> (SocketAddr, Listener) {
     })
 }
 
-/// Connects to a URL, if its listener is in memory.
+/// Connects to the in-memory listener at `url`. Returns `None` if [`listen`] has not created that
+/// address.
 pub(in crate::peer_transport) fn dial(url: &str) -> Option<DuplexStream> {
     LISTENERS.with_borrow(|listeners| {
         let (_, listener) = listeners.iter().find(|(known, _)| known == url)?;
         let (client, server) = duplex(BUFFER_BYTES);
-        // Without a listener, the connection ends at once.
+        // If the listener was dropped, `server` is dropped too, so the connection ends at once.
         let _ = listener.try_send(server);
         Some(client)
     })

@@ -1,5 +1,5 @@
-//! Tests with seeded outages under load, for each kind of connection. Each lane must recover within
-//! a bound.
+//! Tests that inject pseudorandom network outages under load, for each kind of connection. Each
+//! lane must recover within a time limit.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -8,12 +8,12 @@ use tokio::time::{Instant, pause, resume, sleep, timeout};
 use super::snapshots::{snapshot, snapshot_result, state};
 use super::*;
 
-/// The bound on recovery: the silence timeout, one more of its ticks, and one round of connection
-/// attempts.
+/// The longest time that a lane may take to recover. It is the sum of the silence timeout, one more
+/// interval of the timer that checks for silence, and one round of connection attempts.
 const RECOVERY_MAX: Duration = Duration::from_millis(6500);
 
-/// Pairs of modes for the relays to B and to A. They make A use gRPC, callbacks and etcd's
-/// protocol, in this order.
+/// Each pair has the mode of the relay to B, and the mode of the relay to A. The first pair makes A
+/// use gRPC, the second callbacks, and the third etcd's protocol.
 const WAYS: [(Mode, Mode); 3] =
     [(Mode::Open, Mode::Open), (Mode::Cut, Mode::Open), (Mode::OnlyHttp1, Mode::OnlyHttp1)];
 
@@ -47,7 +47,8 @@ async fn run_outages(seed: u64) {
         while_discarding(&mut a, &mut b, sleep(length)).await;
         to_b.set(to_b_mode);
         to_a.set(to_a_mode);
-        // A callback needs the peer's connection first.
+        // Recovery through a callback takes twice as long, because B must reconnect to A before A
+        // can ask for the callback.
         let bound = if to_b_mode == Mode::Cut { 2 * RECOVERY_MAX } else { RECOVERY_MAX };
         let healed = Instant::now();
         let outage = format!("seed {seed}, {fault:?} for {length:?}");
@@ -73,7 +74,8 @@ fn message_lanes_recover_from_seeded_outages() {
     }
 }
 
-/// The clock is paused only while the threads of the snapshot wait for the network.
+/// The threads that encode and decode the snapshot run in real time. So this test pauses tokio's
+/// clock only while these threads are blocked on the network.
 #[actix::test]
 async fn snapshot_lane_recovers_when_its_peer_vanishes() {
     let (mut a, mut b, relay) = pair().await;

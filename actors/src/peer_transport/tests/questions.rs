@@ -33,7 +33,7 @@ async fn errors_keep_their_type_between_members() {
         b.answer.set(Arc::new(Err(*error)));
         assert_eq!(a.ask(B, keep_alive()).await, Err(*error));
     }
-    // Unknown errors and answers of the wrong type.
+    // An unknown error, or an answer of the wrong type, is reported as a timeout.
     let text = answer::Answer::Error("an error of a later version".to_owned());
     for odd in [Answer { answer: Some(text) }, Answer::default()] {
         b.answer.set(Arc::new(Ok(odd)));

@@ -1,4 +1,4 @@
-//! A relay with injected faults.
+//! A relay (a proxy) between two test members, which can inject network faults.
 
 use std::net::SocketAddr;
 
@@ -7,14 +7,15 @@ use tokio::sync::watch;
 
 use super::network::{dial, listen};
 
-/// What the relay does with bytes to the server.
+/// How the relay treats the bytes that a client sends to the server.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Mode {
-    /// Forward them.
+    /// Forward all bytes.
     Open,
     /// Stall each connection after this many bytes.
     StallAfter(u64),
-    /// Stall each connection when a large piece arrives, as a wrong MTU does.
+    /// Stall each connection when a large chunk of data arrives, like a network path with a wrong
+    /// MTU.
     StallAtLargeRead,
     /// Close the connections that begin with HTTP/2.
     OnlyHttp1,
@@ -22,9 +23,10 @@ pub(super) enum Mode {
     CutAfter(u64),
     /// Close all connections at once, and new ones too.
     Cut,
-    /// Hold the bytes of both directions, as an outage does.
+    /// Hold back the bytes of both directions until the mode changes, like a network outage.
     Silent,
-    /// Never pass another byte of the connections that exist in this mode, and never close them.
+    /// Simulate a host that has vanished. Each connection that is open during this mode stays open
+    /// forever, but never forwards another byte, even after the mode changes.
     Vanished,
 }
 

@@ -92,7 +92,8 @@ async fn snapshot_can_be_sent_again_after_a_broken_connection() {
     let (mut a, mut b, relay) = pair().await;
     a.wait_connected().await;
     a.source.set(Arc::new(ExportAction::Return(state(4096))));
-    // Cut early: once the last piece is in the socket's buffers, the sender reports success.
+    // Cut the connection early in the transfer. Once the last piece is in the socket's buffers, the
+    // sender would report success despite the cut.
     relay.set(Mode::CutAfter(64 << 10));
     a.send(vec![snapshot(40)]);
     assert!(!snapshot_result(&mut a).await);
@@ -120,7 +121,7 @@ async fn snapshot_without_progress_is_aborted() {
 
 #[actix::test]
 async fn sender_waits_for_a_slow_install_while_connected() {
-    // This is also the silence timeout of the snapshot's connection.
+    // `snapshot_stall` is also the time after which a silent snapshot connection is closed.
     let snapshot_stall = Duration::from_secs(1);
     let settings_of_a = PeerSettings { snapshot_stall, ..settings(CLUSTER_ID, A) };
     let (mut a, mut b, relay) = pair_with(settings_of_a).await;
@@ -218,7 +219,7 @@ async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
         let pieces = pieces.map(|bytes| piece(snapshot_piece::Piece::State(bytes)));
         [first].into_iter().chain(pieces).collect()
     };
-    // The message has index 40, the state 50.
+    // The snapshot is refused because the raft message has index 40, but the state has index 50.
     let request = metadata.request(stream::iter(with_state(first)));
     assert_eq!(client.send_snapshot(request).await.unwrap_err().code(), Code::DataLoss);
 

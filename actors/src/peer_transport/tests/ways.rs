@@ -101,7 +101,8 @@ async fn link_is_down_until_large_parcels_pass() {
     a.send(vec![append(2, 100_000)]);
     wait_for_activity(&a, B, false).await;
 
-    // Only the messages of an election pass.
+    // The link is down, so it drops the heartbeat. The vote request passes, because it has a higher
+    // term.
     let vote = Message { term: 4, ..message(MessageType::MsgRequestPreVote, 9) };
     a.send(vec![heartbeat(3), vote.clone()]);
     let mut received = Vec::new();

@@ -1,5 +1,5 @@
-//! One RaftCore whose disk and state machine are simulated by the test. `cluster` tests several
-//! cores together.
+//! Tests of a single RaftCore, for which the test plays the disk and the state machine. The module
+//! `cluster` tests several cores together.
 
 mod cluster;
 
@@ -18,7 +18,7 @@ use crate::log_entry::encode_request;
 use crate::mvcc::{Applied, Reply};
 use crate::{EntryId, LogIndex, MemberId, Term};
 
-/// The id of the tested member, as raft-rs and protobuf have it.
+/// The id of the tested member, as the plain integer that raft-rs and protobuf use.
 pub(super) const ME: u64 = 7;
 
 pub(super) fn settings(applied: u64) -> RaftSettings {
@@ -39,7 +39,7 @@ pub(super) fn settings(applied: u64) -> RaftSettings {
     }
 }
 
-/// A new member with these voters.
+/// Creates the tested member, with an empty log, in a cluster of these voters.
 fn member(voters: Vec<u64>) -> RaftCore<()> {
     let conf = ConfState { voters, ..ConfState::default() };
     let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
@@ -94,7 +94,8 @@ fn propose_in_term(
     outcome
 }
 
-/// Keeps the receiver open, because a proposal is dropped once its client has left.
+/// Leaks the receiver, so that the client appears to be still waiting. RaftCore drops a proposal
+/// whose client has stopped waiting.
 fn keep_waiting(outcome: oneshot::Receiver<Result<Applied, Error>>) {
     std::mem::forget(outcome);
 }

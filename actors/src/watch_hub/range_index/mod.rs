@@ -13,8 +13,11 @@ use tree::{Bounds, IntervalTree};
 
 use crate::mvcc::KeyRange;
 
-/// Key ranges with ids chosen by the caller. The bounds of ranges are copied. Single keys are
-/// not stored, to save memory: `key_of` must return the key of an id.
+/// Maps key ranges to ids that the caller chooses.
+///
+/// The index copies the bounds of each interval. To save memory, it does not store the key of a
+/// single-key range. So lookups take a function `key_of`, which must return the key that was
+/// inserted with a given id.
 #[derive(Debug, Default)]
 pub(super) struct RangeIndex {
     singles: KeyTable,
@@ -77,7 +80,8 @@ impl RangeIndex {
     }
 }
 
-/// Decides whether a range belongs in the hash table or in the interval tree.
+/// A range in the form that the index needs: a single key for the hash table, or an interval for
+/// the tree.
 enum Shape<'a> {
     Key(&'a [u8]),
     Interval(Bounds<'a>),

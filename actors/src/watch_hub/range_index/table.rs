@@ -1,10 +1,12 @@
-//! A hash table with linear hashing: it grows and shrinks by one bucket at a time, so no
-//! insertion rehashes the whole table. The keys are not stored, since they would take more
-//! memory than everything else: the caller returns the key of an id.
+//! A hash table with linear hashing: it grows and shrinks by one bucket at a time, so no insertion
+//! rehashes the whole table.
+//!
+//! The table stores only hashes and ids, because the keys would take most of its memory. To compare
+//! keys, it calls the caller's function `key_of`, which returns the key of an id.
 
 use std::hash::{BuildHasher, RandomState};
 
-/// Index of an entry in the vector, or [`NIL`].
+/// An index into `KeyTable::entries`, or [`NIL`] for no entry.
 type Link = u32;
 
 const NIL: Link = u32::MAX;
@@ -20,13 +22,14 @@ struct Entry {
     id: u32,
 }
 
-/// Ids by key.
+/// Maps keys to ids.
 #[derive(Debug, Default)]
 pub(super) struct KeyTable {
     hasher: RandomState,
     /// First entry of each bucket's linked list.
     buckets: Vec<Link>,
-    /// Entries without gaps: the last entry takes the place of a removed entry.
+    /// The entries of all buckets. When an entry is removed, the last entry moves into its place,
+    /// so the vector has no gaps.
     entries: Vec<Entry>,
 }
 
@@ -60,9 +63,9 @@ impl KeyTable {
         key_of: impl Fn(u32) -> &'a [u8],
     ) -> Option<u32> {
         let at = self.find(key, key_of)?;
-        let after = self.entry(at).next;
-        *self.link_to(at) = after;
-        // The last entry fills the gap.
+        let successor = self.entry(at).next;
+        *self.link_to(at) = successor;
+        // `swap_remove` moves the last entry to `at`, so redirect the link to the last entry.
         let last = (self.entries.len() - 1) as Link;
         if at != last {
             *self.link_to(last) = at;
@@ -89,18 +92,19 @@ impl KeyTable {
         None
     }
 
-    /// The link that points to the entry at `at`.
+    /// The link that points to the entry at `at`: either the head of the entry's bucket, or the
+    /// `next` field of the preceding entry.
     fn link_to(&mut self, at: Link) -> &mut Link {
         let bucket = bucket_of(self.entry(at).hash, self.buckets.len());
-        let mut before = NIL;
+        let mut previous = NIL;
         let mut next = self.buckets[bucket];
         while next != at {
-            before = next;
+            previous = next;
             next = self.entry(next).next;
         }
-        match before {
+        match previous {
             NIL => &mut self.buckets[bucket],
-            before => &mut self.entries[before as usize].next,
+            previous => &mut self.entries[previous as usize].next,
         }
     }
 
@@ -111,18 +115,19 @@ impl KeyTable {
         self.buckets[bucket] = at;
     }
 
-    /// Adds a bucket, and splits the entries of its source bucket between the two.
+    /// Adds a bucket by splitting an existing bucket; see [`split_source`]. The entries of the
+    /// existing bucket are divided between the two.
     fn grow(&mut self) {
         self.buckets.push(NIL);
         let source = split_source(self.buckets.len() - 1);
-        let entries = std::mem::replace(&mut self.buckets[source], NIL);
-        self.link_chain(entries);
+        let first_entry = std::mem::replace(&mut self.buckets[source], NIL);
+        self.link_chain(first_entry);
     }
 
-    /// Removes the last bucket, and returns its entries to its source bucket.
+    /// Removes the last bucket, and moves its entries back to the bucket from which it was split.
     fn shrink(&mut self) {
-        if let Some(entries) = self.buckets.pop() {
-            self.link_chain(entries);
+        if let Some(first_entry) = self.buckets.pop() {
+            self.link_chain(first_entry);
         }
     }
 
@@ -145,19 +150,21 @@ impl KeyTable {
     }
 }
 
-/// The bucket of `hash` if there are `count` buckets. A bucket that does not exist yet is
-/// represented by the bucket from which it will be split.
+/// The bucket of `hash` in a table with `count` buckets. The low bits of the hash select the
+/// bucket. If that bucket does not exist yet, one bit fewer is used.
 fn bucket_of(hash: u32, count: usize) -> usize {
     let mask = count.next_power_of_two() - 1;
     let bucket = hash as usize & mask;
     if bucket < count { bucket } else { bucket & (mask >> 1) }
 }
 
-/// The bucket from which `bucket` is split: the same index without the highest bit.
+/// The bucket that is split to create `bucket`. Its index is `bucket` with the highest set bit
+/// cleared.
 fn split_source(bucket: usize) -> usize {
     bucket.checked_ilog2().map_or(0, |bit| bucket - (1 << bit))
 }
 
+/// Frees spare capacity if a large vector is less than a quarter full.
 fn shrink_capacity<T>(vector: &mut Vec<T>) {
     if vector.capacity() >= SHRINK_CAPACITY_MIN && vector.len() < vector.capacity() / 4 {
         vector.shrink_to(vector.len() * 2);
@@ -166,8 +173,8 @@ fn shrink_capacity<T>(vector: &mut Vec<T>) {
 
 #[cfg(test)]
 impl KeyTable {
-    /// Asserts that each entry is in its bucket, once, and that the number of buckets fits the
-    /// number of entries.
+    /// Asserts that each entry is listed exactly once, in the right bucket, and that there are
+    /// about one to two buckets per entry.
     pub(super) fn check<'a>(&self, key_of: impl Fn(u32) -> &'a [u8]) {
         let mut seen = vec![false; self.entries.len()];
         for (bucket, &first) in self.buckets.iter().enumerate() {

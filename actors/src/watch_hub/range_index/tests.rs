@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An index with the keys of its ids.
+/// A `RangeIndex` together with a map from ids to single keys, which the index does not store.
 #[derive(Debug, Default)]
 struct TestIndex {
     index: RangeIndex,

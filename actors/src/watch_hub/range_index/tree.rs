@@ -1,9 +1,10 @@
-//! An interval tree: an AVL tree of ranges, ordered by their starts, in one vector. Each node
-//! knows the greatest end in its subtree, so a search skips the subtrees that end before the key.
+//! An interval tree: an AVL tree of key ranges, ordered by start key. The nodes are stored in one
+//! vector. Each node tracks the greatest range end in its subtree, so a search for a key can skip
+//! subtrees whose ranges all end before that key.
 
 use std::cmp::Ordering;
 
-/// Index of a node in the vector, or [`NIL`].
+/// An index into `IntervalTree::nodes`, or [`NIL`] for no node.
 type Link = u32;
 
 const NIL: Link = u32::MAX;
@@ -34,7 +35,8 @@ pub(super) struct Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    /// The keys from `start` up to but excluding `end`.
+    /// The keys from `start` up to but excluding `end`. If `end` is `None`, the range has no upper
+    /// bound.
     pub(super) fn new(start: &'a [u8], end: Option<&'a [u8]>) -> Self {
         Self { start, end: end.map_or(End::Open, End::Before) }
     }
@@ -42,10 +44,12 @@ impl<'a> Bounds<'a> {
 
 #[derive(Debug)]
 struct Node {
-    /// The start of the range, followed by its end.
+    /// The range's start key and end key, concatenated. The first `start_len` bytes are the start
+    /// key.
     bounds: Box<[u8]>,
     start_len: u32,
-    /// Subtree with smaller bounds. In a free node: the next free node.
+    /// Subtree with smaller bounds. While the node is on the free list, this field links to the
+    /// next free node instead.
     left: Link,
     /// Subtree with greater bounds.
     right: Link,
@@ -54,6 +58,7 @@ struct Node {
     id: u32,
     /// Height of this subtree.
     height: u8,
+    /// Whether the range has no upper bound. `bounds` then holds only the start key.
     is_open: bool,
 }
 
@@ -88,7 +93,7 @@ impl Node {
     }
 }
 
-/// A subtree whose first node was detached.
+/// The result of detaching the leftmost node from a subtree.
 struct Split {
     /// The detached node.
     first: Link,
@@ -96,12 +101,12 @@ struct Split {
     rest: Link,
 }
 
-/// Ids by range.
+/// Maps key ranges to ids.
 #[derive(Debug)]
 pub(super) struct IntervalTree {
     nodes: Vec<Node>,
     root: Link,
-    /// The first free node.
+    /// Head of the list of unused nodes, which are linked through their `left` fields.
     free: Link,
     len: usize,
 }
@@ -134,13 +139,13 @@ impl IntervalTree {
 
     /// Adds a range. If it exists, returns its id and changes nothing.
     pub(super) fn insert(&mut self, bounds: Bounds<'_>, id: u32) -> Option<u32> {
-        let before = self.get(bounds);
-        if before.is_none() {
+        let existing_id = self.get(bounds);
+        if existing_id.is_none() {
             let new = self.allocate(Node::new(bounds, id));
             self.root = self.insert_below(self.root, new);
             self.len += 1;
         }
-        before
+        existing_id
     }
 
     /// Removes a range; returns its id.
@@ -149,6 +154,7 @@ impl IntervalTree {
         self.root = self.remove_below(self.root, bounds);
         self.len -= 1;
         if self.len == 0 {
+            // Free the memory of the unused nodes.
             *self = Self::default();
         }
         Some(id)
@@ -163,6 +169,7 @@ impl IntervalTree {
                 at = node.left;
                 continue;
             }
+            // This node starts at or before `key`, and so does its whole left subtree.
             self.visit_started(node.left, key, found);
             if node.end().is_after(key) {
                 found(node.id);
@@ -171,14 +178,15 @@ impl IntervalTree {
         }
     }
 
-    /// [`Self::for_each_containing`] for a subtree in which all ranges start at or before `key`.
-    /// The subtree is skipped if all its ranges end before the key.
+    /// Calls `found` for each range in the subtree at `at` that contains `key`. All ranges of the
+    /// subtree must start at or before `key`, so only their ends are checked.
     fn visit_started(&self, at: Link, key: &[u8], found: &mut impl FnMut(u32)) {
         if at == NIL {
             return;
         }
         let node = self.node(at);
-        if !self.node(node.max_end).end().is_after(key) {
+        let greatest_end = self.node(node.max_end).end();
+        if !greatest_end.is_after(key) {
             return;
         }
         self.visit_started(node.left, key, found);
@@ -243,7 +251,7 @@ impl IntervalTree {
         self.rebalance(first)
     }
 
-    /// Detaches the first node of the subtree at `at`.
+    /// Detaches the leftmost node, which has the smallest bounds, from the subtree at `at`.
     fn split_first(&mut self, at: Link) -> Split {
         let node = self.node(at);
         if node.left == NIL {
@@ -318,6 +326,8 @@ impl IntervalTree {
         if at == NIL { 0 } else { self.node(at).height }
     }
 
+    /// Stores `node` in place of an unused node, or else at the end of the vector. Returns its
+    /// index.
     fn allocate(&mut self, node: Node) -> Link {
         if self.free != NIL {
             let at = self.free;
@@ -330,7 +340,8 @@ impl IntervalTree {
         at.expect("there are fewer than 2^32 - 1 ranges")
     }
 
-    /// Frees a node that was removed from the tree, and its bounds.
+    /// Puts a node that was removed from the tree on the free list, and frees the memory of its
+    /// keys.
     fn release(&mut self, at: Link) {
         let free = self.free;
         let node = self.node_mut(at);

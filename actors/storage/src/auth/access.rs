@@ -9,9 +9,10 @@ use crate::Error;
 /// `Access` as a parameter.
 #[derive(Clone, Debug)]
 pub struct Access {
-    /// Whether the caller may administrate the cluster.
+    /// `Ok` if the caller may administer the cluster, and otherwise the error to report.
     admin: Result<(), Error>,
-    /// The keys that the caller may use; `None` means all keys.
+    /// The keys that the caller may read and write. `Ok(None)` permits all keys. With `Err`, every
+    /// access to a key fails with that error.
     keys: Result<Option<Arc<KeyPermissions>>, Error>,
 }
 
@@ -23,7 +24,7 @@ impl Access {
         Self { admin, keys }
     }
 
-    /// Permits everything: for requests of the member itself, and for all requests while auth is
+    /// Permits everything. Used for the member's own requests, and for all requests while auth is
     /// disabled.
     pub const fn unrestricted() -> Self {
         Self { admin: Ok(()), keys: Ok(None) }
@@ -34,21 +35,22 @@ impl Access {
         Self { admin: Err(reason), keys: Err(reason) }
     }
 
-    /// Checks that the caller may administrate the cluster.
+    /// Checks that the caller may administer the cluster.
     ///
     /// # Errors
-    /// [`Error::UserEmpty`], [`Error::UserNotFound`], [`Error::PermissionDenied`].
+    /// [`Error::UserEmpty`] if the caller is not authenticated, [`Error::UserNotFound`] if the user
+    /// does not exist, and [`Error::PermissionDenied`] if the user lacks the role `root`.
     pub fn check_admin(&self) -> Result<(), Error> {
         self.admin
     }
 
-    /// Checks that the caller may read the key, or all keys up to `range_end` as in a range
+    /// Checks that the caller may read all keys that `key` and `range_end` select, as in a range
     /// request.
     ///
     /// # Errors
-    /// [`Error::PermissionDenied`]; [`Error::UserEmpty`] for an unknown caller;
-    /// [`Error::AuthOldRevision`] for a caller who was authenticated before the last change of
-    /// users or roles.
+    /// [`Error::PermissionDenied`] if the caller's roles do not cover all these keys.
+    /// [`Error::UserEmpty`] if the caller is not authenticated. [`Error::AuthOldRevision`] if the
+    /// caller was authenticated before the last change of users or roles.
     pub fn check_read(&self, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check(|permissions| permissions.read.contains(key, range_end))
     }
@@ -61,10 +63,10 @@ impl Access {
         self.check(|permissions| permissions.write.contains(key, range_end))
     }
 
-    fn check(&self, contains: impl FnOnce(&KeyPermissions) -> bool) -> Result<(), Error> {
+    fn check(&self, is_permitted: impl FnOnce(&KeyPermissions) -> bool) -> Result<(), Error> {
         match &self.keys {
             Ok(None) => Ok(()),
-            Ok(Some(permissions)) if contains(permissions) => Ok(()),
+            Ok(Some(permissions)) if is_permitted(permissions) => Ok(()),
             Ok(Some(_)) => Err(Error::PermissionDenied),
             Err(error) => Err(*error),
         }

@@ -1,20 +1,22 @@
-//! Roles in which a repeated grant has an effect that castd cannot predict.
+//! Finds roles for which castd cannot predict how etcd would apply a repeated permission grant.
 //!
-//! In etcd a grant changes a permission only if it is the role's first permission with that key,
-//! and otherwise adds a second permission. etcd orders permissions with Go's unstable sort, which
-//! keeps the order of equal keys only in short lists.
+//! In etcd, a grant updates an existing permission only if that permission is the first in the
+//! role's list with that start key. Otherwise the grant adds a duplicate. So the result depends on
+//! the order of permissions with equal keys. etcd sorts the list with Go's unstable sort, which
+//! preserves that order only in short lists.
 
 use castd_proto::authpb;
 
 use super::{AuthState, Permission};
 
-/// Up to this number of permissions, etcd keeps permissions with the same key in the order of their
-/// grants.
+/// If a role has at most this many permissions, etcd keeps permissions with the same start key in
+/// the order in which they were granted.
 pub const ORDERED_PERMISSIONS_MAX: usize = 12;
 
 impl AuthState {
-    /// A role's permissions whose order in etcd is unknown: the role has more than
-    /// [`ORDERED_PERMISSIONS_MAX`] permissions, and these share their key with another permission.
+    /// Returns the permissions of a role that etcd may hold in a different order than castd. These
+    /// are the permissions that share their start key with another permission, if the role has more
+    /// than [`ORDERED_PERMISSIONS_MAX`] permissions.
     pub fn ambiguous_permissions(&self, role: &str) -> Vec<authpb::Permission> {
         let Some(permissions) = self.config.roles.get(role) else { return Vec::new() };
         if permissions.len() <= ORDERED_PERMISSIONS_MAX {
@@ -29,7 +31,7 @@ impl AuthState {
         ambiguous
     }
 
-    /// The roles that have [`Self::ambiguous_permissions`].
+    /// The names of the roles for which [`Self::ambiguous_permissions`] is not empty.
     pub fn ambiguous_roles(&self) -> impl Iterator<Item = &String> {
         self.role_names().filter(|role| !self.ambiguous_permissions(role).is_empty())
     }

@@ -10,7 +10,8 @@ use super::ROOT;
 pub struct Caller {
     /// The user's name.
     pub username: Arc<str>,
-    /// The auth revision up to which the authentication is valid.
+    /// The newest auth revision at which the caller's credentials are valid. Every change of users,
+    /// roles or permissions increments the auth revision.
     pub revision: u64,
 }
 
@@ -20,8 +21,9 @@ impl Caller {
         Self { username, revision: u64::MAX }
     }
 
-    /// The caller to record in a log entry, which is applied later. A caller from [`Self::current`]
-    /// becomes valid only up to `auth_revision`.
+    /// Returns the caller to record in a raft log entry. Users and roles may change before the
+    /// entry is applied. So a caller from [`Self::current`], who is valid at any auth revision, is
+    /// limited to `auth_revision`. Other callers are returned unchanged.
     pub fn at(mut self, auth_revision: u64) -> Self {
         if self.revision == u64::MAX {
             self.revision = auth_revision;
@@ -29,8 +31,8 @@ impl Caller {
         self
     }
 
-    /// The member itself. In log entries the member appears as the user `root`, who has all
-    /// permissions in etcd too.
+    /// The caller of requests that the member makes itself. Log entries record this caller as the
+    /// user `root`, so that etcd would also permit these requests.
     pub fn internal() -> Self {
         Self::current(ROOT.into())
     }

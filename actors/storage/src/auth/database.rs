@@ -7,7 +7,8 @@ use castd_proto::authpb;
 use super::name::{name_from_bytes, name_to_bytes};
 use super::{AuthState, Config, Permission, User};
 
-/// As [`authpb::User`], but the names of roles may be any bytes.
+/// A user as stored in etcd's database. Unlike in [`authpb::User`], role names are bytes, because
+/// they may be invalid UTF-8.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(crate) struct DatabaseUser {
@@ -22,22 +23,23 @@ pub(crate) struct DatabaseUser {
 }
 
 impl AuthState {
-    /// Builds the state from the users and roles of a database.
+    /// Builds the state from the users and roles in an etcd database.
     ///
     /// # Errors
-    /// When two names are equal after escaping; see [`name_from_bytes`].
+    /// When two users or two roles have the same name after [`name_from_bytes`] has escaped invalid
+    /// UTF-8.
     pub(crate) fn from_database(
         enabled: bool,
         revision: u64,
         users: Vec<DatabaseUser>,
         roles: Vec<authpb::Role>,
     ) -> Result<Self, String> {
-        let user = |user: DatabaseUser| {
+        let convert_user = |user: DatabaseUser| {
             let no_password = user.options.is_some_and(|options| options.no_password);
             let roles = user.roles.iter().map(|role| name_from_bytes(role)).collect();
             (name_from_bytes(&user.name), User { password_hash: user.password, no_password, roles })
         };
-        let role = |role: authpb::Role| {
+        let convert_role = |role: authpb::Role| {
             let permissions = role.key_permission.into_iter().map(|permission| {
                 let key = permission.key.to_vec();
                 let range_end = permission.range_end.to_vec();
@@ -45,20 +47,22 @@ impl AuthState {
             });
             (name_from_bytes(&role.name), permissions.collect())
         };
-        let names = users.len() + roles.len();
-        let users: BTreeMap<_, _> = users.into_iter().map(user).collect();
-        let roles: BTreeMap<_, _> = roles.into_iter().map(role).collect();
-        if users.len() + roles.len() != names {
+        let expected_count = users.len() + roles.len();
+        let users: BTreeMap<_, _> = users.into_iter().map(convert_user).collect();
+        let roles: BTreeMap<_, _> = roles.into_iter().map(convert_role).collect();
+        if users.len() + roles.len() != expected_count {
             return Err("two users or roles have the same name".to_owned());
         }
-        // Before the first change, etcd has no revision in its database.
+        // etcd's database has no auth revision until the first auth change. The initial revision is
+        // 1.
         Ok(Config { enabled, revision: revision.max(1), users, roles }.into())
     }
 
-    /// The users for a database, in order.
+    /// The users in the format of etcd's database, sorted by name.
     pub(crate) fn database_users(&self) -> impl Iterator<Item = DatabaseUser> {
         self.config.users.iter().map(|(name, user)| {
-            // etcd's search for a role needs the roles sorted by their bytes.
+            // etcd finds a user's role by binary search, so the names must be sorted by their
+            // unescaped bytes.
             let roles: BTreeSet<Vec<u8>> =
                 user.roles.iter().map(|role| name_to_bytes(role)).collect();
             DatabaseUser {
@@ -70,7 +74,7 @@ impl AuthState {
         })
     }
 
-    /// The roles for a database, in order.
+    /// The roles in the format of etcd's database, sorted by name.
     pub(crate) fn database_roles(&self) -> impl Iterator<Item = authpb::Role> {
         self.config.roles.iter().map(|(name, permissions)| authpb::Role {
             name: name_to_bytes(name).into(),

@@ -1,8 +1,10 @@
-//! The union of ranges of keys.
+//! A set of keys that is built as the union of key ranges.
 
 /// A set of keys, as sorted ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct KeySet(Vec<Range>);
+pub(super) struct KeySet {
+    ranges: Vec<Range>,
+}
 
 /// The keys from `start` up to, but not including, `end`. Without an end, all keys from `start` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,15 +17,17 @@ impl Range {
     /// The range of a request's `key` and `range_end`.
     fn new(key: &[u8], range_end: &[u8]) -> Self {
         let end = match range_end {
-            // A single key: the range ends at the key's successor.
+            // A single key. The range ends at the next possible key: `key` plus a zero byte.
             [] => Some([key, &[0]].concat()),
+            // In etcd's API, this means all keys from `key` on.
             [0] => None,
             end => Some(end.to_vec()),
         };
         Self { start: key.to_vec(), end }
     }
 
-    /// Whether `self` ends before `key`.
+    /// Whether the range's exclusive end is less than `key`. False if the end equals `key`, so that
+    /// adjacent ranges are merged.
     fn ends_before(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_some_and(|end| end.as_slice() < key)
     }
@@ -34,12 +38,15 @@ impl<'a> FromIterator<(&'a [u8], &'a [u8])> for KeySet {
     fn from_iter<I: IntoIterator<Item = (&'a [u8], &'a [u8])>>(ranges: I) -> Self {
         let mut ranges: Vec<Range> =
             ranges.into_iter().map(|(key, range_end)| Range::new(key, range_end)).collect();
+        // Drop ranges whose end is before their start.
         ranges.retain(|range| !range.ends_before(&range.start));
         ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         let mut merged: Vec<Range> = Vec::new();
         for range in ranges {
             match merged.last_mut() {
                 Some(last) if !last.ends_before(&range.start) => {
+                    // The ranges overlap or touch, so extend `last`. An end of `None` means that
+                    // the range is unbounded.
                     let is_longer = range.end.is_none() || range.end > last.end;
                     if last.end.is_some() && is_longer {
                         last.end = range.end;
@@ -48,18 +55,21 @@ impl<'a> FromIterator<(&'a [u8], &'a [u8])> for KeySet {
                 _ => merged.push(range),
             }
         }
-        Self(merged)
+        Self { ranges: merged }
     }
 }
 
 impl KeySet {
-    /// Whether the set has the key, or the whole range of a request.
+    /// Whether the set contains all keys that a request's `key` and `range_end` select.
     pub(super) fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let after = self.0.partition_point(|range| range.start.as_slice() <= key);
-        let Some(range) = after.checked_sub(1).and_then(|at| self.0.get(at)) else { return false };
+        // Only the last range that starts at or before `key` can contain `key`.
+        let started_count = self.ranges.partition_point(|range| range.start.as_slice() <= key);
+        let Some(range) = self.ranges[..started_count].last() else { return false };
         let Some(end) = &range.end else { return true };
         let is_whole_range_inside = match range_end {
+            // The request selects only `key`.
             [] => true,
+            // The request has no upper bound, but `range` has one.
             [0] => false,
             range_end => range_end <= end.as_slice(),
         };
@@ -90,7 +100,7 @@ mod tests {
         }
     }
 
-    /// All keys of up to three bytes from 0 to 3.
+    /// All keys that are one to three bytes long, and use only the byte values 0 to 3.
     fn all_keys() -> Vec<Vec<u8>> {
         let mut keys = vec![vec![]];
         for _ in 0..3 {

@@ -1,7 +1,8 @@
 //! Users, roles and permissions: the part of the state machine that decides who may do what.
 //!
-//! [`AuthState`] changes in log order only, by the rules and with the errors of etcd 3.7. It
-//! returns an [`Access`] for each caller. The store needs an `Access` to read or write keys.
+//! [`AuthState`] changes only when raft log entries are applied. It follows the rules of etcd 3.7,
+//! and returns the same errors. For each caller it computes an [`Access`], which the store requires
+//! to read or write keys.
 
 mod access;
 mod ambiguous;
@@ -42,8 +43,8 @@ const ROOT: &str = "root";
 /// A user.
 #[derive(Clone, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct User {
-    /// The bcrypt hash of the password. Empty if the user has no password; no password matches
-    /// then.
+    /// The bcrypt hash of the password. Empty if the user has no password, in which case every
+    /// password is rejected.
     pub password_hash: Vec<u8>,
     /// Whether the user authenticates only by certificate.
     pub no_password: bool,
@@ -61,7 +62,7 @@ impl fmt::Debug for User {
 /// A role's permission for a key or a range, as in [`authpb::Permission`].
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 struct Permission {
-    /// A [`Type`].
+    /// Read, write or both: a [`Type`] as its protobuf number.
     kind: i32,
     key: Vec<u8>,
     range_end: Vec<u8>,
@@ -83,7 +84,7 @@ struct Config {
     enabled: bool,
     revision: u64,
     users: BTreeMap<String, User>,
-    /// Permissions by role, ordered by key.
+    /// The permissions of each role, sorted by their start key.
     roles: BTreeMap<String, Vec<Permission>>,
 }
 
@@ -94,8 +95,8 @@ struct KeyPermissions {
     write: KeySet,
 }
 
-/// A user's permissions, merged from the user's roles at their first use. So a change of a role
-/// does not repeat the merge for each of its users.
+/// The merged permissions of all roles of a user. They are computed on first use, so that changing
+/// a role does not have to recompute them for every user.
 type LazyPermissions = Arc<OnceLock<Arc<KeyPermissions>>>;
 
 /// Users, roles and permissions.
@@ -134,7 +135,7 @@ impl Default for AuthState {
 impl From<Config> for AuthState {
     fn from(config: Config) -> Self {
         let mut state = Self { config, permissions: BTreeMap::new() };
-        state.forget_permissions();
+        state.reset_permission_cache();
         state
     }
 }
@@ -163,7 +164,7 @@ impl AuthState {
         self.config.enabled
     }
 
-    /// Incremented by every change of users, roles or permissions.
+    /// The auth revision, which every change of users, roles or permissions increments.
     pub fn revision(&self) -> u64 {
         self.config.revision
     }
@@ -183,10 +184,11 @@ impl AuthState {
         self.config.roles.keys()
     }
 
-    /// A role's permissions.
+    /// Returns a role's permissions. For the role `root`, the result is always read and write
+    /// access to all keys.
     ///
     /// # Errors
-    /// [`Error::RoleNotFound`].
+    /// [`Error::RoleNotFound`] if the role does not exist.
     pub fn role(&self, name: &str) -> Result<Vec<authpb::Permission>, Error> {
         let permissions = self.config.roles.get(name).ok_or(Error::RoleNotFound)?;
         if name == ROOT {
@@ -200,7 +202,8 @@ impl AuthState {
         Ok(permissions.iter().map(Permission::to_message).collect())
     }
 
-    /// What the caller may do.
+    /// Returns the caller's permissions: whether the caller may administer the cluster, and which
+    /// keys the caller may read and write.
     pub fn access(&self, caller: &Caller) -> Access {
         if !self.config.enabled {
             return Access::unrestricted();
@@ -208,17 +211,25 @@ impl AuthState {
         let Caller { username, revision } = caller;
         let user = self.config.users.get(&**username);
         let is_root = user.is_some_and(|user| user.roles.contains(ROOT));
-        let admin = match user {
-            _ if username.is_empty() => Err(Error::UserEmpty),
-            None => Err(Error::UserNotFound),
-            Some(_) if !is_root => Err(Error::PermissionDenied),
-            Some(_) => Ok(()),
+        let admin = if username.is_empty() {
+            Err(Error::UserEmpty)
+        } else if user.is_none() {
+            Err(Error::UserNotFound)
+        } else if is_root {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         };
-        let keys = match *revision {
-            0 => Err(Error::UserEmpty),
-            known if known < self.config.revision => Err(Error::AuthOldRevision),
-            _ if is_root => Ok(None),
-            _ => self.permissions_of(username).map(Some).ok_or(Error::PermissionDenied),
+        let keys = if *revision == 0 {
+            // The caller has presented no credentials.
+            Err(Error::UserEmpty)
+        } else if *revision < self.config.revision {
+            Err(Error::AuthOldRevision)
+        } else if is_root {
+            // `None` permits all keys.
+            Ok(None)
+        } else {
+            self.permissions_of(username).map(Some).ok_or(Error::PermissionDenied)
         };
         Access::new(admin, keys)
     }
@@ -226,7 +237,8 @@ impl AuthState {
     /// Enables auth.
     ///
     /// # Errors
-    /// [`Error::RootUserNotExist`], [`Error::RootRoleNotExist`].
+    /// [`Error::RootUserNotExist`] if there is no user `root`, and [`Error::RootRoleNotExist`] if
+    /// that user lacks the role `root`.
     pub fn enable(&mut self) -> Result<(), Error> {
         if self.config.enabled {
             return Ok(());
@@ -247,10 +259,12 @@ impl AuthState {
         }
     }
 
-    /// Checks whether the user may get a token for a password that was verified before.
+    /// Checks that the user may log in with a password. The password itself is not checked here,
+    /// and must have been verified already.
     ///
     /// # Errors
-    /// [`Error::AuthNotEnabled`], [`Error::AuthFailed`].
+    /// [`Error::AuthNotEnabled`] while auth is disabled. [`Error::AuthFailed`] if the user does not
+    /// exist, or was created with `no_password`.
     pub fn authenticate(&self, username: &str) -> Result<(), Error> {
         if !self.config.enabled {
             return Err(Error::AuthNotEnabled);
@@ -264,8 +278,8 @@ impl AuthState {
     /// Adds a user without roles.
     ///
     /// # Errors
-    /// [`Error::UserEmpty`], [`Error::UserExists`], [`Error::NoPasswordUser`] for an invalid
-    /// hash.
+    /// [`Error::UserEmpty`] if the name is empty, [`Error::UserExists`] if it is taken, and
+    /// [`Error::NoPasswordUser`] if the password hash is not valid base64.
     pub fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<(), Error> {
         if request.name.is_empty() {
             return Err(Error::UserEmpty);
@@ -278,28 +292,29 @@ impl AuthState {
             if no_password { Vec::new() } else { decode_hash(&request.hashed_password)? };
         let user = User { password_hash, no_password, roles: BTreeSet::new() };
         self.config.users.insert(request.name.clone(), user);
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
     /// Deletes a user.
     ///
     /// # Errors
-    /// [`Error::InvalidAuthManagement`] for `root` while auth is enabled,
-    /// [`Error::UserNotFound`].
+    /// [`Error::InvalidAuthManagement`] if the user is `root` and auth is enabled.
+    /// [`Error::UserNotFound`] if the user does not exist.
     pub fn delete_user(&mut self, name: &str) -> Result<(), Error> {
         if self.config.enabled && name == ROOT {
             return Err(Error::InvalidAuthManagement);
         }
         self.config.users.remove(name).ok_or(Error::UserNotFound)?;
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
     /// Sets a user's password.
     ///
     /// # Errors
-    /// [`Error::UserNotFound`], [`Error::NoPasswordUser`] for an invalid hash.
+    /// [`Error::UserNotFound`] if the user does not exist, and [`Error::NoPasswordUser`] if the
+    /// password hash is not valid base64.
     pub fn change_password(
         &mut self,
         request: &AuthUserChangePasswordRequest,
@@ -308,21 +323,21 @@ impl AuthState {
         if !user.no_password {
             user.password_hash = decode_hash(&request.hashed_password)?;
         }
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
-    /// Grants a role to a user. The role `root` need not exist.
+    /// Grants a role to a user. The role `root` can be granted even if it was never added.
     ///
     /// # Errors
-    /// [`Error::UserNotFound`], [`Error::RoleNotFound`].
+    /// [`Error::UserNotFound`] or [`Error::RoleNotFound`] if the user or the role does not exist.
     pub fn grant_role(&mut self, username: &str, role: &str) -> Result<(), Error> {
         let user = self.config.users.get_mut(username).ok_or(Error::UserNotFound)?;
         if role != ROOT && !self.config.roles.contains_key(role) {
             return Err(Error::RoleNotFound);
         }
         if user.roles.insert(role.to_owned()) {
-            self.changed();
+            self.record_change();
         }
         Ok(())
     }
@@ -330,8 +345,9 @@ impl AuthState {
     /// Revokes a role from a user.
     ///
     /// # Errors
-    /// [`Error::InvalidAuthManagement`] for the role `root` of `root` while auth is enabled,
-    /// [`Error::UserNotFound`], [`Error::RoleNotGranted`].
+    /// [`Error::InvalidAuthManagement`] if the role `root` is revoked from the user `root` while
+    /// auth is enabled. [`Error::UserNotFound`] if the user does not exist, and
+    /// [`Error::RoleNotGranted`] if the user does not have the role.
     pub fn revoke_role(&mut self, username: &str, role: &str) -> Result<(), Error> {
         if self.config.enabled && username == ROOT && role == ROOT {
             return Err(Error::InvalidAuthManagement);
@@ -340,14 +356,14 @@ impl AuthState {
         if !user.roles.remove(role) {
             return Err(Error::RoleNotGranted);
         }
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
     /// Adds a role without permissions.
     ///
     /// # Errors
-    /// [`Error::RoleEmpty`], [`Error::RoleExists`].
+    /// [`Error::RoleEmpty`] if the name is empty, and [`Error::RoleExists`] if it is taken.
     pub fn add_role(&mut self, name: &str) -> Result<(), Error> {
         if name.is_empty() {
             return Err(Error::RoleEmpty);
@@ -356,15 +372,15 @@ impl AuthState {
             return Err(Error::RoleExists);
         }
         self.config.roles.insert(name.to_owned(), Vec::new());
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
     /// Deletes a role, and revokes it from its users.
     ///
     /// # Errors
-    /// [`Error::InvalidAuthManagement`] for `root` while auth is enabled,
-    /// [`Error::RoleNotFound`].
+    /// [`Error::InvalidAuthManagement`] if the role is `root` and auth is enabled.
+    /// [`Error::RoleNotFound`] if the role does not exist.
     pub fn delete_role(&mut self, name: &str) -> Result<(), Error> {
         if self.config.enabled && name == ROOT {
             return Err(Error::InvalidAuthManagement);
@@ -373,16 +389,21 @@ impl AuthState {
         for user in self.config.users.values_mut() {
             user.roles.remove(name);
         }
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
-    /// Grants a permission to a role, or changes its type. By etcd's rules, a grant can change
-    /// only the role's first permission that starts at the same key.
+    /// Grants a permission to a role. If the role already has a permission for the same range, only
+    /// that permission's type changes.
+    ///
+    /// With `Rules::Etcd`, the range is compared only with the role's first permission that starts
+    /// at the same key, as etcd does. If that permission has another range end, a new permission is
+    /// added, even if it is a duplicate.
     ///
     /// # Errors
-    /// [`Error::PermissionNotGiven`], [`Error::InvalidAuthManagement`] for an empty range,
-    /// [`Error::RoleNotFound`].
+    /// [`Error::PermissionNotGiven`] if the request has no permission,
+    /// [`Error::InvalidAuthManagement`] if its key or range is empty, and [`Error::RoleNotFound`]
+    /// if the role does not exist.
     pub fn grant_permission(
         &mut self,
         rules: Rules,
@@ -391,14 +412,16 @@ impl AuthState {
         let granted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
         let key = &granted.key;
         let range_end = &granted.range_end;
-        let is_range = range_end.is_empty() || range_end[..] == [0] || key < range_end;
-        if key.is_empty() || !is_range {
+        // An empty `range_end` means a single key, and `[0]` means all keys from `key` on.
+        let is_valid_range = range_end.is_empty() || range_end[..] == [0] || key < range_end;
+        if key.is_empty() || !is_valid_range {
             return Err(Error::InvalidAuthManagement);
         }
         let permissions = self.config.roles.get_mut(&request.name).ok_or(Error::RoleNotFound)?;
-        let with_key = permissions.iter_mut().filter(|permission| permission.key == *key);
-        let candidates = if rules == Rules::Etcd { 1 } else { usize::MAX };
-        match with_key.take(candidates).find(|permission| permission.range_end == *range_end) {
+        let with_same_key = permissions.iter_mut().filter(|permission| permission.key == *key);
+        let candidates_max = if rules == Rules::Etcd { 1 } else { usize::MAX };
+        let mut candidates = with_same_key.take(candidates_max);
+        match candidates.find(|permission| permission.range_end == *range_end) {
             Some(permission) => permission.kind = granted.perm_type,
             None => {
                 let at = permissions.partition_point(|permission| permission.key <= *key);
@@ -407,14 +430,15 @@ impl AuthState {
                 permissions.insert(at, Permission { kind: granted.perm_type, key, range_end });
             }
         }
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
     /// Revokes the permission for exactly this range from a role.
     ///
     /// # Errors
-    /// [`Error::RoleNotFound`], [`Error::PermissionNotGranted`].
+    /// [`Error::RoleNotFound`] if the role does not exist, and [`Error::PermissionNotGranted`] if
+    /// it has no permission for this range.
     pub fn revoke_permission(
         &mut self,
         request: &AuthRoleRevokePermissionRequest,
@@ -427,19 +451,21 @@ impl AuthState {
         if permissions.len() == before {
             return Err(Error::PermissionNotGranted);
         }
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
-    fn changed(&mut self) {
+    /// Increments the auth revision, and discards the cached permissions.
+    fn record_change(&mut self) {
         self.config.revision += 1;
         if !is_injected(InjectedFault::PermissionsKept) {
-            self.forget_permissions();
+            self.reset_permission_cache();
         }
     }
 
-    fn forget_permissions(&mut self) {
-        // Users with the same roles share their permissions.
+    /// Gives each user an empty cache entry, which [`Self::permissions_of`] fills on first use.
+    fn reset_permission_cache(&mut self) {
+        // Users with the same roles share one cache entry.
         let mut by_roles: BTreeMap<&BTreeSet<String>, LazyPermissions> = BTreeMap::new();
         let mut permissions = BTreeMap::new();
         for (name, user) in &self.config.users {
@@ -470,6 +496,7 @@ impl AuthState {
     }
 }
 
+/// Decodes the base64 password hash of a request.
 fn decode_hash(hashed_password: &str) -> Result<Vec<u8>, Error> {
     BASE64_STANDARD.decode(hashed_password).map_err(|_| Error::NoPasswordUser)
 }

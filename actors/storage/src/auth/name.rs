@@ -1,8 +1,10 @@
-//! Names of users and roles that are not UTF-8, which etcd accepts up to 3.6.
+//! Handles user and role names that are not valid UTF-8. etcd 3.6 and older accept such names.
 //!
-//! The API of etcd 3.7 has only valid strings. So castd shows each invalid byte as a private-use
-//! character, U+10FE00 plus the byte, and writes the original byte into etcd's files.
+//! The API of etcd 3.7 allows only valid UTF-8 in names. So castd replaces each invalid byte with a
+//! private-use character: U+10FE00 plus the byte's value. When castd writes files in etcd's format,
+//! it restores the original bytes.
 
+/// An invalid byte is escaped as the character with this code point plus the byte's value.
 const ESCAPE_BASE: u32 = 0x10_fe00;
 
 /// Converts bytes to a name, and escapes each byte that is not valid UTF-8.
@@ -16,17 +18,20 @@ pub(crate) fn name_from_bytes(bytes: &[u8]) -> String {
     name
 }
 
-/// The bytes that [`name_from_bytes`] turns into `name`.
+/// The inverse of [`name_from_bytes`]: turns the escape characters in `name` back into the original
+/// bytes.
 pub(super) fn name_to_bytes(name: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(name.len());
     for character in name.chars() {
+        // The conversion succeeds only for the 256 characters from `ESCAPE_BASE` on.
         match u8::try_from(u32::from(character).wrapping_sub(ESCAPE_BASE)) {
             Ok(byte) => bytes.push(byte),
             Err(_) => bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
-    // A client may have chosen such private-use characters. They must not turn into another user's
-    // name.
+    // A client may have put escape characters into a name itself. Unescaping them could produce
+    // another user's name, such as `root`. So keep the name unchanged unless escaping `bytes`
+    // reproduces it.
     if name_from_bytes(&bytes) == name { bytes } else { name.into() }
 }
 

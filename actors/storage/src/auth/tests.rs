@@ -20,7 +20,7 @@ fn revoke(role: &str, key: &str, range_end: &str) -> AuthRoleRevokePermissionReq
     AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }
 }
 
-/// Enabled, with the users root and alice, and alice's role.
+/// A state with auth enabled, and the users root and alice. Alice has the role `writer`.
 fn state() -> AuthState {
     let mut state = AuthState::default();
     assert_eq!(state.enable(), Err(Error::RootUserNotExist));

@@ -12,18 +12,25 @@ use quick_cache::{OptionsBuilder, Weighter};
 /// Memory of a cache entry in addition to its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// Least size of a shard. A smaller shard would reject the whole value part of a block.
+/// Minimum size of one of the cache's shards. A smaller shard would refuse an entry that holds all
+/// values of a block.
 const SHARD_BYTES_MIN: u64 = 8 << 20;
 
 const SHARDS_MAX: u64 = 16;
 
-/// The default limit of unsaved values, which tools use.
+/// Assumed average size of an entry, from which the number of entries is estimated.
+const TYPICAL_ENTRY_BYTES: u64 = 4096;
+
+/// The default limit for the total size of values that no checkpoint has saved yet. Offline tools
+/// use this default.
 const UNSAVED_BYTES_MAX: u64 = 128 << 20;
 
-/// Receives the reason why the process must end.
+/// A callback for a fatal error of a block file. It receives the error message just before the
+/// thread panics.
 pub type FailureReport = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// A part of a block file: all values of a block, or a single one.
+/// A cache key. It identifies either all values of a block, or a single value, by the position in a
+/// block file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PartId {
     pub(super) file: u64,
@@ -31,10 +38,11 @@ pub(super) struct PartId {
     pub(super) is_whole_block: bool,
 }
 
+/// Tells the cache how many bytes of memory an entry uses.
 #[derive(Clone, Debug)]
-struct Size;
+struct EntryWeighter;
 
-impl Weighter<PartId, Bytes> for Size {
+impl Weighter<PartId, Bytes> for EntryWeighter {
     fn weight(&self, _: &PartId, part: &Bytes) -> u64 {
         part.len() as u64 + ENTRY_OVERHEAD_BYTES
     }
@@ -43,7 +51,7 @@ impl Weighter<PartId, Bytes> for Size {
 /// Caches recently written or read values. It is scan-resistant: values that are read only once do
 /// not evict frequently read values.
 pub struct ValueCache {
-    parts: Cache<PartId, Bytes, Size, BuildHasherDefault<DefaultHasher>>,
+    parts: Cache<PartId, Bytes, EntryWeighter, BuildHasherDefault<DefaultHasher>>,
     pub(super) unsaved_bytes_max: u64,
     pub(crate) files_max: usize,
     pub(super) metrics: CacheMetrics,
@@ -65,13 +73,16 @@ impl ValueCache {
         let shards = (budget_bytes / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX);
         let options = OptionsBuilder::new()
             .weight_capacity(budget_bytes)
-            .estimated_items_capacity(usize::try_from(budget_bytes / 4096).unwrap_or(usize::MAX))
+            .estimated_items_capacity(
+                usize::try_from(budget_bytes / TYPICAL_ENTRY_BYTES).unwrap_or(usize::MAX),
+            )
             .shards(shards as usize)
             .build()
             .expect("capacities are given");
-        // A fixed hash function: the simulator repeats runs exactly.
+        // Use a hasher without a random seed, so that simulator runs are reproducible.
         let hasher = BuildHasherDefault::default();
-        let parts = Cache::with_options(options, Size, hasher, DefaultLifecycle::default());
+        let parts =
+            Cache::with_options(options, EntryWeighter, hasher, DefaultLifecycle::default());
         Self {
             parts,
             unsaved_bytes_max: UNSAVED_BYTES_MAX,
@@ -81,7 +92,8 @@ impl ValueCache {
         }
     }
 
-    /// Sets the limit of the values that are in memory because no checkpoint has saved them.
+    /// Sets the limit for the total size of values that must stay in memory because no checkpoint
+    /// has saved them yet.
     #[must_use]
     pub fn with_unsaved_bytes_max(self, unsaved_bytes_max: u64) -> Self {
         Self { unsaved_bytes_max, ..self }

@@ -17,15 +17,16 @@ use crate::disk::{Disk, DiskFile, RealDisk};
 
 const PREFIX: &str = "blocks-";
 
-/// Disk space that rewriting leaves free, for one WAL segment and for the writes up to the next
-/// checkpoint.
+/// Disk space that must stay free when block files are rewritten to reclaim space. The reserve is
+/// for one WAL segment, and for the writes until the next checkpoint.
 const RESERVE_BYTES: u64 = 48 << 20;
 
 /// Size of a full block file during an import.
 const IMPORT_FILE_BYTES: u64 = 64 << 20;
 
-/// A range over many blocks prefetches a file into the page cache in windows of this size. Large
-/// reads are better, because cloud volumes limit the IOPS.
+/// A range request that spans many blocks prefetches the file into the page cache, in aligned
+/// windows of this size. The windows are large because cloud volumes limit the number of I/O
+/// operations per second.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 /// Options of [`BlockFiles`].
@@ -33,11 +34,12 @@ const WINDOW_BYTES: u64 = 1 << 20;
 pub struct BlockFilesOptions {
     /// A file is full when it has this many bytes.
     pub file_bytes: u64,
-    /// Whether a writer that is not urgent pauses after each write, for as long as the write took.
+    /// Whether a writer pauses after each write for as long as the write took, to leave disk time
+    /// to the WAL. Urgent writers never pause.
     pub is_paced: bool,
 }
 
-/// The block files in a directory. Only one process may use it.
+/// The block files in a directory. Only one process may use the directory.
 pub struct BlockFiles {
     pub(super) disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -49,7 +51,8 @@ pub struct BlockFiles {
     in_use: Mutex<BTreeMap<u64, Weak<FileUse>>>,
 }
 
-/// Exists as long as a file is being written or read.
+/// A marker that each reader or writer of a file holds in an `Arc`. The file counts as in use until
+/// the last `Arc` is dropped.
 #[derive(Debug)]
 pub(super) struct FileUse;
 
@@ -110,6 +113,8 @@ impl BlockFiles {
         (number, self.mark_in_use(number))
     }
 
+    /// Returns a guard that marks the file as in use. Also forgets the files whose guards have all
+    /// been dropped.
     fn mark_in_use(&self, number: u64) -> Arc<FileUse> {
         let mut in_use = self.in_use.lock();
         let mark = in_use.get(&number).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(FileUse));
@@ -123,12 +128,13 @@ impl BlockFiles {
         self.in_use.lock().get(&number).is_some_and(|file| file.strong_count() > 0)
     }
 
-    /// Memory of the values that are cached.
+    /// Bytes of memory that the value cache uses.
     pub fn cached_bytes(&self) -> u64 {
         self.cache.bytes()
     }
 
-    /// The limit of the values that wait in memory for a checkpoint.
+    /// The limit for the total size of values that must stay in memory because no checkpoint has
+    /// saved them yet.
     pub(crate) fn unsaved_bytes_max(&self) -> u64 {
         self.cache.unsaved_bytes_max
     }
@@ -138,14 +144,16 @@ impl BlockFiles {
         self.cache.fail(&format!("cannot write blocks in {}: {error}", self.dir.display()))
     }
 
-    /// The bytes that may be rewritten to free space, while `unsaved_bytes` wait for a checkpoint.
+    /// The disk space that is available for rewriting block files: the free space, minus the
+    /// reserve, minus the `unsaved_bytes` that the next checkpoint must write anyway.
     pub(crate) fn room_to_rewrite(&self, unsaved_bytes: u64) -> u64 {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         free.saturating_sub(RESERVE_BYTES + unsaved_bytes)
     }
 
-    /// Whether the disk can take `unsaved_bytes` and still has room for the WAL: either the reserve
-    /// stays free, or the bytes are less than an eighth of the free space.
+    /// Whether a checkpoint can write `unsaved_bytes` and still leave room for the WAL. That is the
+    /// case if [`RESERVE_BYTES`] stay free, or if the checkpoint takes less than an eighth of the
+    /// free space.
     pub(crate) fn has_room_to_save(&self, unsaved_bytes: u64) -> bool {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         self.room_to_rewrite(unsaved_bytes) > 0 || unsaved_bytes < free / 8
@@ -174,7 +182,8 @@ impl BlockFiles {
         let bytes = file.len()?;
         let cache = Arc::clone(&self.cache);
         let _in_use = self.mark_in_use(number);
-        let windows = (0..bytes.div_ceil(WINDOW_BYTES)).map(|_| AtomicBool::new(false)).collect();
+        let window_count = bytes.div_ceil(WINDOW_BYTES);
+        let windows = (0..window_count).map(|_| AtomicBool::new(false)).collect();
         Ok(Arc::new(BlockFile { number, path, bytes, file, windows, cache, _in_use }))
     }
 
@@ -182,7 +191,8 @@ impl BlockFiles {
     /// durable: the next start removes unused files.
     pub(crate) fn remove(&self, number: u64) -> io::Result<()> {
         match self.disk.remove(&self.path(number)) {
-            // The receiver of a snapshot removes its files itself when the transfer fails.
+            // A missing file is not an error: when a snapshot transfer fails, the receiver removes
+            // the snapshot's files itself.
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -196,8 +206,9 @@ pub(crate) struct BlockFile {
     /// Length of the file.
     pub(crate) bytes: u64,
     file: Box<dyn DiskFile>,
-    /// Whether each window was prefetched. A window is prefetched only once: if the store exceeds
-    /// the page cache, the window may be evicted before its other values are needed.
+    /// For each window of [`WINDOW_BYTES`] in the file, whether it has been prefetched. A window is
+    /// prefetched only once. If the store is larger than the page cache, prefetching it again would
+    /// waste I/O, because it may be evicted before its other values are needed.
     windows: Box<[AtomicBool]>,
     cache: Arc<ValueCache>,
     _in_use: Arc<FileUse>,
@@ -209,7 +220,7 @@ impl fmt::Debug for BlockFile {
     }
 }
 
-/// Where the parts of a block are in its file.
+/// The position of a block's value part and key part in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(crate) struct PlaceInFile {
     pub(crate) values_offset: u64,
@@ -227,7 +238,8 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Reads the key part. Only needed at startup, because key parts stay in memory.
+    /// Reads and verifies the block's key part: everything except the values. Only needed at
+    /// startup, because key parts stay in memory.
     pub(crate) fn read_keys(&self) -> io::Result<Bytes> {
         let mut keys = vec![0; self.at.keys_bytes as usize];
         self.file.file.read_at(&mut keys, self.at.keys_offset)?;
@@ -241,85 +253,97 @@ impl Place {
         }
     }
 
-    /// Reads one value, in the range `at` of the value part.
+    /// Reads and caches one value. `range` is the value's byte range within the block's value part.
+    /// `is_valid` verifies the checksum of bytes that come from the file.
     pub(crate) fn read_value<W: WaitPolicy>(
         &self,
-        at: Range<usize>,
+        range: Range<usize>,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
     ) -> Result<Bytes, W::Miss> {
         let BlockFile { cache, .. } = &*self.file;
-        let value = self.part(at.start, false);
-        let cached = cache.get(self.part(0, true)).map(|all| all.slice(at.clone()));
-        if let Some(found) = cached.or_else(|| cache.get(value)) {
+        let value_id = self.value_id(range.start);
+        let from_cached_block = cache.get(self.all_values_id()).map(|all| all.slice(range.clone()));
+        if let Some(found) = from_cached_block.or_else(|| cache.get(value_id)) {
             cache.metrics.hits.inc();
             return Ok(found);
         }
-        let bytes = self.read(at, wait, is_valid)?;
-        cache.insert(value, bytes.clone());
+        let bytes = self.read(range, wait, is_valid)?;
+        cache.insert(value_id, bytes.clone());
         Ok(bytes)
     }
 
-    /// Reads all values, which take `bytes` bytes. Does not cache them: they are not likely to be
-    /// read again soon.
+    /// Reads all values of the block. `bytes` is their total size. The values are not added to the
+    /// cache, because they are unlikely to be read again soon.
     pub(crate) fn read_values<W: WaitPolicy>(
         &self,
         bytes: usize,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
     ) -> Result<Bytes, W::Miss> {
-        if let Some(found) = self.file.cache.get(self.part(0, true)) {
+        if let Some(found) = self.file.cache.get(self.all_values_id()) {
             self.file.cache.metrics.hits.inc();
             return Ok(found);
         }
         self.read(0..bytes, wait, is_valid)
     }
 
-    /// Caches all values.
+    /// Adds the block's whole value part to the cache.
     pub(crate) fn cache_values(&self, values: Bytes) {
-        self.file.cache.insert(self.part(0, true), values);
+        self.file.cache.insert(self.all_values_id(), values);
     }
 
-    /// Starts to read all values into the page cache.
+    /// Starts to read the block's values into the page cache. `bytes` is their total size.
     pub(crate) fn read_ahead(&self, bytes: usize) {
         self.read_surroundings(bytes);
         self.file.file.read_ahead(self.at.values_offset, bytes as u64);
     }
 
-    /// Starts to prefetch the windows that contain the value part, which takes `bytes` bytes.
+    /// Starts to prefetch each window of [`WINDOW_BYTES`] that overlaps the block's values, unless
+    /// the window was prefetched before. `bytes` is the total size of the values.
     pub(crate) fn read_surroundings(&self, bytes: usize) {
         let BlockFile { file, windows, .. } = &*self.file;
         let start = self.at.values_offset;
-        for window in start / WINDOW_BYTES..(start + bytes as u64).div_ceil(WINDOW_BYTES) {
-            let Some(is_read_ahead) = windows.get(window as usize) else { continue };
-            if !is_read_ahead.swap(true, Ordering::Relaxed) {
+        let end = start + bytes as u64;
+        for window in start / WINDOW_BYTES..end.div_ceil(WINDOW_BYTES) {
+            let Some(is_prefetched) = windows.get(window as usize) else { continue };
+            if !is_prefetched.swap(true, Ordering::Relaxed) {
                 file.read_ahead(window * WINDOW_BYTES, WINDOW_BYTES);
             }
         }
     }
 
-    fn part(&self, offset: usize, is_whole_block: bool) -> PartId {
+    /// The cache key for the single value at `offset` in the block's value part.
+    fn value_id(&self, offset: usize) -> PartId {
         let offset = self.at.values_offset + offset as u64;
-        PartId { file: self.file.number, offset, is_whole_block }
+        PartId { file: self.file.number, offset, is_whole_block: false }
     }
 
+    /// The cache key for the block's whole value part.
+    fn all_values_id(&self) -> PartId {
+        PartId { file: self.file.number, offset: self.at.values_offset, is_whole_block: true }
+    }
+
+    /// Reads `range` of the block's value part from the page cache, or from the disk if `wait`
+    /// permits that. Ends the process if the read fails, or if `is_valid` rejects the bytes.
     fn read<W: WaitPolicy>(
         &self,
-        at: Range<usize>,
+        range: Range<usize>,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
     ) -> Result<Bytes, W::Miss> {
         let BlockFile { file, cache, path, .. } = &*self.file;
-        let offset = self.at.values_offset + at.start as u64;
+        let offset = self.at.values_offset + range.start as u64;
         let timer = cache.metrics.read_seconds.start_timer();
-        let read = match file.try_read(offset, at.len()) {
+        let read = match file.try_read(offset, range.len()) {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => {
+                // The range is not in the page cache.
                 if let Err(miss) = wait.permission() {
                     timer.stop_and_discard();
                     return Err(miss);
                 }
-                let mut bytes = vec![0; at.len()];
+                let mut bytes = vec![0; range.len()];
                 file.read_at(&mut bytes, offset).map(|()| bytes)
             }
             Err(error) => Err(error),
@@ -335,7 +359,7 @@ impl Place {
         cache.fail(&format!(
             "cannot read {} bytes at byte {offset} of {}: {reason}; restore a snapshot into a new \
              data directory, or move this member's data away and start it with 'castd join'",
-            at.len(),
+            range.len(),
             path.display()
         ))
     }

@@ -1,5 +1,5 @@
-//! Block files: the records of the store on disk, and their values in memory as far as the memory
-//! budget allows.
+//! Block files hold the store's records on disk. Values are also cached in memory, as far as the
+//! memory budget allows.
 //!
 //! ```text
 //!   blocks-00000000000000a3:  values of block 1 │ values of 2 │ … │ keys of 1 │ keys of 2 │ …
@@ -9,8 +9,9 @@
 //! them. The *value part* is read on demand, from the [`ValueCache`], the page cache or the disk.
 //! Each value is followed by its checksum, so that a single value can be read and verified.
 //!
-//! A file is written once, synced and read back, and never changes afterwards. A file that cannot
-//! be read or is damaged ends the process: its values are part of the replicated state.
+//! A file is written once, synced, and read back for verification. It never changes afterwards. If
+//! a file is unreadable or damaged, the process ends, because the member has lost part of the
+//! replicated state.
 
 mod cache;
 mod file;
@@ -30,7 +31,8 @@ pub(crate) use writer::BlockFileWriter;
 
 /// Whether a read may wait for the disk: [`MayWait`] or [`NoWait`].
 ///
-/// A read with a [`MayWait`] cannot miss a value, so `let Ok(value) = read(wait);` needs no `else`.
+/// With [`MayWait`], the error type is `Infallible`, so callers can write `let Ok(value) =
+/// read(wait);` without an `else`.
 pub trait WaitPolicy: Copy {
     /// The error of a read that needs the disk but must not wait.
     type Miss;
@@ -52,12 +54,14 @@ pub trait WaitPolicy: Copy {
 pub struct MayWait(());
 
 impl MayWait {
-    /// For a thread that runs no async tasks. `clippy.toml` lists the places that may call this.
+    /// Asserts that the calling thread runs no async tasks, and so may wait for the disk.
+    /// `clippy.toml` disallows this function, so each caller needs an explicit lint exception.
     pub const fn on_this_thread() -> Self {
         Self(())
     }
 
-    /// For the store's writer and for tools, which have threads of their own.
+    /// The permission for the thread that applies writes to the store, and for offline tools. Both
+    /// run on dedicated threads without async tasks.
     pub(crate) const fn writer() -> Self {
         Self(())
     }

@@ -10,7 +10,8 @@ use super::file::{BlockFiles, FileUse, Place, PlaceInFile};
 use crate::direct_io::AlignedBuffer;
 use crate::disk::{DiskFile, leave_disk_to_log};
 
-/// Bytes that are written at a time. A WAL sync waits for at most one such write.
+/// Size of each write to the disk. The size is limited because a WAL sync may have to wait for one
+/// such write.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// A file that is being written.
@@ -21,8 +22,9 @@ pub(crate) struct BlockFileWriter {
     file: Box<dyn DiskFile>,
     /// Bytes that are not written yet.
     buffer: AlignedBuffer,
-    /// Bytes written.
+    /// Number of bytes written to the file so far.
     written: u64,
+    /// CRC32C of the bytes written so far.
     crc: u32,
     /// The offset of each block's values.
     blocks: Vec<u64>,
@@ -64,8 +66,9 @@ impl BlockFileWriter {
         Ok(self.offset() + self.keys_bytes >= self.files.options.file_bytes)
     }
 
-    /// Writes the key parts, syncs the file and reads it back. Returns the places of the blocks.
-    /// The caller syncs the directory.
+    /// Appends the key parts, which must be in the order of the `add` calls. Then syncs the file,
+    /// and reads it back to verify it. Returns the location of each block. The caller must sync the
+    /// directory.
     pub(crate) fn finish(
         mut self,
         key_parts: impl Iterator<Item = Bytes>,
@@ -82,7 +85,7 @@ impl BlockFileWriter {
         }
         self.flush()?;
         self.file.sync_data()?;
-        // The next reads must come from the disk.
+        // Drop the file from the page cache, so that the verification below reads from the disk.
         self.file.forget_cache();
         let Self { files, number, crc, written, .. } = self;
         let file = files.open(number)?;
@@ -96,15 +99,18 @@ impl BlockFileWriter {
         Ok(places.into_iter().map(|at| Place { file: Arc::clone(&file), at }).collect())
     }
 
+    /// The position in the file of the next byte that is added.
     fn offset(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 
+    /// Appends `bytes` to the buffer, and writes the buffer to the file whenever it is full.
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(WINDOW_BYTES - self.buffer.len()));
-            self.buffer.extend_from_slice(now);
-            bytes = later;
+            let room = WINDOW_BYTES - self.buffer.len();
+            let (fitting, rest) = bytes.split_at(bytes.len().min(room));
+            self.buffer.extend_from_slice(fitting);
+            bytes = rest;
             if self.buffer.len() == WINDOW_BYTES {
                 let started = Instant::now();
                 self.flush()?;
@@ -125,15 +131,16 @@ impl BlockFileWriter {
     }
 }
 
+/// Computes the CRC32C of the first `length` bytes of a file.
 fn crc_of(file: &dyn DiskFile, length: u64) -> io::Result<u32> {
     let mut offset = 0;
     let mut crc = 0;
     let mut buffer = vec![0; WINDOW_BYTES];
     while offset < length {
-        let now = buffer.len().min(usize::try_from(length - offset).unwrap_or(usize::MAX));
-        file.read_at(&mut buffer[..now], offset)?;
-        crc = crc32c::crc32c_append(crc, &buffer[..now]);
-        offset += now as u64;
+        let read_bytes = buffer.len().min(usize::try_from(length - offset).unwrap_or(usize::MAX));
+        file.read_at(&mut buffer[..read_bytes], offset)?;
+        crc = crc32c::crc32c_append(crc, &buffer[..read_bytes]);
+        offset += read_bytes as u64;
     }
     Ok(crc)
 }

@@ -1,5 +1,5 @@
-//! The encoding of blocks in a volume: each is split into *pieces*, and each piece is one sled
-//! value.
+//! The encoding of blocks in a volume (a checkpoint's sled database). Each block is split into
+//! *pieces*, and each piece is stored as one sled value:
 //!
 //! ```text
 //!   crc32c u32 LE │ header, fixed size │ bytes
@@ -12,8 +12,9 @@ use bytes::{Bytes, BytesMut};
 
 use crate::Revision;
 
-/// Most bytes of a block in one piece. sled keeps a record in its log file only if it is smaller
-/// than a quarter of a segment, and long records leave long unused tails in segments.
+/// Maximum number of a block's bytes in one piece. Pieces are kept small for two reasons. sled
+/// moves a value out of its log file if the value takes a quarter of a log segment or more. And
+/// large values leave more unused space at the end of each segment.
 pub(super) const PIECE_BYTES_MAX: usize = 128 * 1024 - 256;
 
 const CRC_BYTES: usize = 4;
@@ -21,18 +22,27 @@ const HEADER_BYTES: usize = 36;
 /// Bytes of a piece's CRC and header.
 pub(super) const PIECE_OVERHEAD_BYTES: usize = CRC_BYTES + HEADER_BYTES;
 
-/// Most bytes of a block. Far above any request; limits the allocation for a damaged length.
+/// Maximum size of a block. It is far above the size of any request, and only limits the allocation
+/// that a damaged length can cause.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 30;
+
+/// Maximum size of the buffer that is allocated for a block before its pieces have been read.
+const PREALLOCATED_BYTES_MAX: u32 = 16 << 20;
 
 const HEADER_CONFIG: Configuration<LittleEndian, Fixint, Limit<HEADER_BYTES>> =
     bincode::config::standard().with_fixed_int_encoding().with_limit::<HEADER_BYTES>();
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 struct PieceHeader {
+    /// The block's first revision.
     first: Revision,
+    /// The block's last revision.
     last: Revision,
+    /// Size of the whole block.
     block_bytes: u32,
+    /// Index of this piece within its block.
     part: u32,
+    /// Number of pieces of the block.
     parts: u32,
 }
 
@@ -41,6 +51,8 @@ pub(super) fn piece_count(block_bytes: usize) -> usize {
     block_bytes.div_ceil(PIECE_BYTES_MAX).max(1)
 }
 
+/// The CRC of a piece. It also covers the piece's position: the volume number, and the index within
+/// the volume.
 fn crc_of(volume: u64, index: u32, header_and_bytes: &[u8]) -> u32 {
     let mut position = [0u8; 12];
     position[..8].copy_from_slice(&volume.to_le_bytes());
@@ -48,8 +60,9 @@ fn crc_of(volume: u64, index: u32, header_and_bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&position), header_and_bytes)
 }
 
-/// Splits a block into pieces. The first piece has the given index in the volume. Fails for a block
-/// above [`BLOCK_BYTES_MAX`].
+/// Splits a block with the revisions `first..=last` into encoded pieces. `index` is the index of
+/// the block's first piece within the volume. Fails if the block is larger than
+/// [`BLOCK_BYTES_MAX`].
 pub(super) fn encode<'a>(
     volume: u64,
     index: u32,
@@ -77,6 +90,7 @@ pub(super) fn encode<'a>(
     Ok((0..parts).map(piece))
 }
 
+/// Verifies the CRC of the piece at `index` of the volume, and returns the piece's header.
 fn decode_piece(volume: u64, index: u32, piece: &[u8]) -> Result<PieceHeader, String> {
     let Some((crc, rest)) = piece.split_first_chunk::<CRC_BYTES>() else {
         return Err(format!("a piece of {} bytes is too short for a CRC", piece.len()));
@@ -105,13 +119,15 @@ pub(crate) struct Block {
 /// Reassembles blocks from the pieces of a volume. The pieces must be pushed in order.
 pub(super) struct Assembler {
     volume: u64,
+    /// Index of the next piece within the volume.
     index: u32,
-    open: Option<(PieceHeader, BytesMut)>,
+    /// The block that is being assembled: the header of its latest piece, and its bytes so far.
+    unfinished: Option<(PieceHeader, BytesMut)>,
 }
 
 impl Assembler {
     pub(super) fn new(volume: u64) -> Self {
-        Self { volume, index: 0, open: None }
+        Self { volume, index: 0, unfinished: None }
     }
 
     /// Adds the next piece and returns the block that it completes, if any. A block of one piece
@@ -122,19 +138,19 @@ impl Assembler {
         let body = piece.slice(PIECE_OVERHEAD_BYTES..);
         check_lengths(&header, body.len())?;
         let PieceHeader { first, last, .. } = header;
-        if header.parts == 1 && self.open.is_none() {
+        if header.parts == 1 && self.unfinished.is_none() {
             return Ok(Some(Block { first, last, bytes: body }));
         }
-        let mut bytes = match self.open.take() {
+        let mut bytes = match self.unfinished.take() {
             None if header.part == 0 => {
-                BytesMut::with_capacity(header.block_bytes.min(16 << 20) as usize)
+                BytesMut::with_capacity(header.block_bytes.min(PREALLOCATED_BYTES_MAX) as usize)
             }
-            Some((before, bytes)) if follows(&before, &header) => bytes,
+            Some((previous, bytes)) if is_next_piece(&previous, &header) => bytes,
             _ => return Err("the piece does not continue the previous one".to_owned()),
         };
         bytes.extend_from_slice(&body);
         if header.part + 1 < header.parts {
-            self.open = Some((header, bytes));
+            self.unfinished = Some((header, bytes));
             return Ok(None);
         }
         Ok(Some(Block { first, last, bytes: bytes.freeze() }))
@@ -142,15 +158,16 @@ impl Assembler {
 
     /// Must be called after the last piece. An incomplete block is an error.
     pub(super) fn finish(self) -> Result<(), String> {
-        match self.open {
+        match self.unfinished {
             None => Ok(()),
             Some((header, _)) => Err(format!("block {} is incomplete", header.first)),
         }
     }
 }
 
-fn follows(before: &PieceHeader, next: &PieceHeader) -> bool {
-    *next == PieceHeader { part: before.part + 1, ..*before }
+/// Whether `next` is the piece that comes directly after `previous` in the same block.
+fn is_next_piece(previous: &PieceHeader, next: &PieceHeader) -> bool {
+    *next == PieceHeader { part: previous.part + 1, ..*previous }
 }
 
 /// Checks that the lengths in a header match each other and the length of the piece.
@@ -165,17 +182,19 @@ fn check_lengths(header: &PieceHeader, body_bytes: usize) -> Result<(), String> 
     if is_valid { Ok(()) } else { Err(format!("invalid header: {header:?}")) }
 }
 
-/// Fuzz target: decodes any bytes as a sequence of pieces, first unchanged and then with valid
-/// CRCs, to reach the code after the CRC check. Must return for every input.
+/// Fuzz target: decodes arbitrary bytes as a sequence of pieces. The first two bytes give the
+/// length of each piece. The pieces are decoded twice: unchanged, and then with corrected CRCs, to
+/// reach the code after the CRC check. Must not panic or hang for any input.
 pub fn fuzz_block(data: &[u8]) {
-    let Some((cut, rest)) = data.split_first_chunk::<2>() else { return };
-    let length = usize::from(u16::from_le_bytes(*cut)).max(1);
-    for repaired in [false, true] {
-        let mut assembler = Assembler::new(7);
+    const VOLUME: u64 = 7;
+    let Some((length_bytes, rest)) = data.split_first_chunk::<2>() else { return };
+    let length = usize::from(u16::from_le_bytes(*length_bytes)).max(1);
+    for corrects_crcs in [false, true] {
+        let mut assembler = Assembler::new(VOLUME);
         for (index, chunk) in rest.chunks(length).enumerate() {
             let mut piece = chunk.to_vec();
-            if repaired && piece.len() >= CRC_BYTES {
-                let crc = crc_of(7, index as u32, &piece[CRC_BYTES..]);
+            if corrects_crcs && piece.len() >= CRC_BYTES {
+                let crc = crc_of(VOLUME, index as u32, &piece[CRC_BYTES..]);
                 piece[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
             }
             if assembler.push(&Bytes::from(piece)).is_err() {

@@ -1,4 +1,4 @@
-//! The checkpoint's directory, on the real or on a simulated disk.
+//! The file system directory that holds the checkpoint, on a real or a simulated disk.
 
 use std::fmt;
 use std::io;
@@ -46,7 +46,7 @@ impl CheckpointDir {
         self.disk.list(&self.dir).map_err(StoreError::io("list", &self.dir))
     }
 
-    /// Makes created, renamed and removed names durable.
+    /// Syncs the directory, which makes the creation, renaming and removal of its files durable.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.disk.sync_dir(&self.dir).map_err(StoreError::io("fsync", &self.dir))
     }

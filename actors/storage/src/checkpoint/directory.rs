@@ -1,5 +1,6 @@
-//! The directory of a checkpoint: where each block of the store is on disk. It is kept in a sled
-//! volume, together with the rest of the state.
+//! The block directory of a checkpoint: a list of where each block of the store is on disk. It is
+//! not a file system directory. It is stored in a volume (a small sled database), together with the
+//! state that is not in blocks.
 
 use std::sync::Arc;
 
@@ -12,12 +13,13 @@ use crate::block_file::{Place, PlaceInFile};
 use crate::codec;
 use crate::mvcc::{DeadRecords, LogBlock};
 
-/// Number of block entries in one value of the volume.
+/// Number of [`BlockEntry`] items that are encoded together as one value of the volume.
 const BLOCKS_PER_VALUE: usize = 1024;
 
 /// The blocks of a checkpoint, in revision order, and the rest of its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Directory {
+    /// The encoded state that is not in blocks, such as leases and members.
     pub(super) meta: Bytes,
     pub(super) blocks: Vec<BlockEntry>,
 }
@@ -25,7 +27,7 @@ pub(super) struct Directory {
 /// The directory's entry for one block.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(super) struct BlockEntry {
-    /// Number of its file.
+    /// The number of the block file that contains the block.
     pub(super) file: u64,
     pub(super) at: PlaceInFile,
     dead: Option<DeadRecords>,
@@ -37,14 +39,16 @@ impl BlockEntry {
         Self { file: place.file.number, at: place.at, dead }
     }
 
-    /// The dead records of the block.
+    /// The block's records that a compaction has superseded, if any.
     pub(super) fn dead(self) -> Option<Arc<DeadRecords>> {
         self.dead.map(Arc::new)
     }
 }
 
 impl Directory {
-    /// Writes the directory of a state up to `last` as volume `number`.
+    /// Writes this directory as a new volume with the given `number`. `last` is the last revision
+    /// of the checkpointed state. The volume's first value is `meta`, and the other values hold the
+    /// block entries.
     pub(super) fn write(
         &self,
         volumes: &dyn Volumes,
@@ -59,12 +63,12 @@ impl Directory {
         });
         let values: Vec<Bytes> = [self.meta.clone()].into_iter().chain(chunks).collect();
         let mut layout = VolumeLayout::new(Revision::MIN, compact_revision);
-        for (position, value) in positions().zip(&values) {
+        for (position, value) in placeholder_revisions().zip(&values) {
             layout.add(position, value.len());
         }
         layout.to = last;
         let mut writer = VolumeWriter::create(volumes, number, layout)?;
-        for (position, value) in positions().zip(&values) {
+        for (position, value) in placeholder_revisions().zip(&values) {
             writer.add(position, position, value)?;
         }
         writer.finish()
@@ -90,8 +94,8 @@ impl Directory {
     }
 }
 
-/// Placeholder revisions for the values of the volume. The volume format only requires that they
-/// increase.
-fn positions() -> impl Iterator<Item = Revision> {
+/// Returns increasing dummy revisions. The volume format was designed for blocks of records, so it
+/// requires increasing revisions for its values. The values of a directory have no real revisions.
+fn placeholder_revisions() -> impl Iterator<Item = Revision> {
     (0..).map(|number| Revision { main: i64::MIN, sub: number })
 }

@@ -23,9 +23,9 @@ pub enum StoreError {
         path.display()
     )]
     ManifestDamaged {
-        /// The manifest.
+        /// The path of the manifest.
         path: PathBuf,
-        /// The damage.
+        /// A description of the damage.
         reason: String,
     },
     /// The data directory was written by another version of castd.
@@ -35,7 +35,7 @@ pub enum StoreError {
         path.display()
     )]
     OtherFormat {
-        /// The manifest.
+        /// The path of the manifest.
         path: PathBuf,
         /// The format in the file.
         found: u32,
@@ -50,14 +50,16 @@ pub enum StoreError {
         block.map(|n| format!(", block {n}")).unwrap_or_default()
     )]
     VolumeDamaged {
-        /// The volume's directory, or the damaged file in it if known.
+        /// The path of the damaged file if it is known, and otherwise the path of the volume's
+        /// directory.
         volume: PathBuf,
-        /// Index of the damaged piece if known.
+        /// The index of the damaged value within the volume, if it is known.
         block: Option<u32>,
-        /// The damage.
+        /// A description of the damage.
         reason: String,
     },
-    /// sled returned an error or panicked, although the volume is undamaged or new.
+    /// sled returned an error or panicked. The volume was either being created, or its files had
+    /// valid checksums.
     #[error(
         "checkpoint volume {}: sled failed: {reason}; if this happens at start, restore a \
          snapshot into a new data directory, or move this member's data away and \

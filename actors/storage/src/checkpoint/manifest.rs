@@ -13,20 +13,22 @@ use super::volume::VolumeEntry;
 use crate::{LogIndex, Revision, Term, codec, format1};
 
 const MAGIC: &[u8; 8] = b"castdckp";
-/// The format that this program writes: there is one volume, with a [`Directory`] of the blocks.
+/// The manifest format that this version of castd writes. In this format, the manifest lists one
+/// volume, which holds a [`Directory`] of the blocks.
 ///
 /// [`Directory`]: super::directory::Directory
 const FORMAT: u32 = 3;
-/// An older format that this program still reads: the volumes contain the blocks themselves. Format
-/// 1 differs from this format only in [`Manifest::meta`].
+/// An older format that castd still reads. In this format, the volumes contain the blocks
+/// themselves. Format 1 is read in the same way, because it differs only in the encoding of
+/// [`Manifest::meta`].
 const FORMAT_WITH_BLOCKS: u32 = 2;
 const CRC_BYTES: usize = 4;
-/// Far above the size of any manifest.
+/// A sanity limit for the size of a manifest. Real manifests are far smaller.
 const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 const NAME: &str = "manifest";
 const TEMPORARY_NAME: &str = "manifest.tmp";
 
-/// A manifest and its format.
+/// A manifest that was read from the disk. The variant tells which format it has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     /// The current format.
@@ -40,13 +42,16 @@ pub(super) enum Found {
 pub(super) struct Manifest {
     pub(super) applied_index: LogIndex,
     pub(super) applied_term: Term,
+    /// The last revision that the checkpoint includes.
     pub(super) last: Revision,
-    /// Ordered by revision; their ranges do not overlap.
+    /// The checkpoint's volumes, ordered by revision. Their revision ranges do not overlap.
     pub(super) volumes: Vec<VolumeEntry>,
-    /// The rest of the state, only in the older format.
+    /// In the older formats: the encoded state that is not in blocks, such as leases and members.
+    /// Empty in the current format, which stores that state in the volume.
     pub(super) meta: Vec<u8>,
 }
 
+/// Why a manifest file cannot be decoded.
 enum Unreadable {
     Damaged(String),
     OtherFormat(u32),
@@ -66,28 +71,26 @@ fn encode(manifest: &Manifest) -> Result<Vec<u8>, String> {
 
 fn decode(file: &[u8]) -> Result<Found, Unreadable> {
     let damaged = |reason: &str| Unreadable::Damaged(reason.to_owned());
-    let (signed, crc) =
+    let (checksummed, crc) =
         file.split_last_chunk::<CRC_BYTES>().ok_or_else(|| damaged("it is too short"))?;
     let (magic, rest) =
-        signed.split_first_chunk::<8>().ok_or_else(|| damaged("it is too short"))?;
+        checksummed.split_first_chunk::<8>().ok_or_else(|| damaged("it is too short"))?;
     if magic != MAGIC {
         return Err(damaged("it is not a manifest"));
     }
     // Check the CRC first: a flipped bit in the format number must not look like another format.
     let expected = u32::from_le_bytes(*crc);
-    let found = crc32c::crc32c(signed);
+    let found = crc32c::crc32c(checksummed);
     if expected != found {
         let reason = format!("CRC mismatch: expected {expected:08x}, found {found:08x}");
         return Err(Unreadable::Damaged(reason));
     }
     let (format, payload) =
         rest.split_first_chunk::<4>().ok_or_else(|| damaged("it is too short"))?;
-    let decode = |found: fn(Manifest) -> Found| {
-        decode_payload(payload).map(found).map_err(Unreadable::Damaged)
-    };
+    let read_manifest = || decode_payload(payload).map_err(Unreadable::Damaged);
     match u32::from_le_bytes(*format) {
-        FORMAT => decode(Found::WithDirectory),
-        FORMAT_WITH_BLOCKS | format1::VERSION => decode(Found::WithBlocks),
+        FORMAT => read_manifest().map(Found::WithDirectory),
+        FORMAT_WITH_BLOCKS | format1::VERSION => read_manifest().map(Found::WithBlocks),
         other => Err(Unreadable::OtherFormat(other)),
     }
 }
@@ -98,22 +101,23 @@ fn decode_payload(payload: &[u8]) -> Result<Manifest, String> {
     Ok(manifest)
 }
 
-/// Checks that the volumes are unique, in order and below the last revision.
+/// Checks that no volume is listed twice, that the volumes are in revision order, and that no
+/// volume ends after the manifest's last revision.
 fn check(manifest: &Manifest) -> Result<(), String> {
     let mut numbers = BTreeSet::new();
-    let mut end = None;
+    let mut previous_end = None;
     for volume in &manifest.volumes {
         let number = volume.number;
         if !numbers.insert(number) {
             return Err(format!("volume {number:016x} is listed twice"));
         }
-        if volume.from > volume.to || end.is_some_and(|end| volume.from <= end) {
+        if volume.from > volume.to || previous_end.is_some_and(|end| volume.from <= end) {
             return Err(format!("volume {number:016x} is out of order"));
         }
         volume.check()?;
-        end = Some(volume.to);
+        previous_end = Some(volume.to);
     }
-    match end {
+    match previous_end {
         Some(end) if end > manifest.last => Err("a volume ends after the last revision".into()),
         _ => Ok(()),
     }
@@ -155,8 +159,9 @@ pub(super) fn remove_temporary(dir: &CheckpointDir) -> Result<(), StoreError> {
     dir.remove(TEMPORARY_NAME)
 }
 
-/// Fuzz target: decodes any bytes, as a file and as the payload of a file with a valid CRC. Must
-/// return for every input; an accepted manifest must survive encoding.
+/// Fuzz target: decodes arbitrary bytes, first as a whole manifest file, and then as just the
+/// payload, which bypasses the CRC check. Must not panic or hang for any input. A manifest that is
+/// accepted must stay the same when it is encoded and decoded again.
 pub fn fuzz_manifest(data: &[u8]) {
     let _ = decode(data);
     if let Ok(manifest) = decode_payload(data) {

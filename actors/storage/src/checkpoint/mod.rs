@@ -1,10 +1,10 @@
-//! Checkpoints of the state on disk, from which a member starts.
+//! Checkpoints: copies of the state machine on disk. A member loads its checkpoint at startup.
 //!
-//! A [`CheckpointStore`] keeps one durable checkpoint. The records are in [block
-//! files](crate::block_file). A *volume*, a small sled database, holds the location of each block
-//! and the state that is not in records. The *manifest* names the volume of the current checkpoint.
-//! Each checkpoint writes the new blocks, a new volume and a new manifest. It changes no file that
-//! the previous checkpoint uses.
+//! A [`CheckpointStore`] keeps one durable checkpoint. The key-value records are in [block
+//! files](crate::block_file). A *volume* is a small sled database that holds the location of each
+//! block, and the rest of the state, such as leases and members. The *manifest* names the volume of
+//! the current checkpoint. Each checkpoint writes the new blocks, a new volume and a new manifest.
+//! It changes no file that the previous checkpoint uses.
 //!
 //! ```text
 //!   member/snap/manifest                    names the volume; replaced by rename
@@ -14,13 +14,16 @@
 //!   member/snap/stage/                      scratch directory, removed at start
 //! ```
 //!
-//! sled's own flush does not survive a power failure, and sled writes to a database when it merely
-//! opens it. So sled never opens the files of a volume. It builds a volume in memory, and we write
-//! and sync the bytes. It reads a volume from a private copy (see `scratch`). A crash at any time
-//! leaves the last manifest with all its files. The next start removes any other files.
+//! Data that sled has flushed does not reliably survive a power failure, and sled writes to a
+//! database even when it only opens it. So sled never opens the files of a volume directly. To
+//! write a volume, sled builds the database in memory, and castd writes and syncs the bytes. To
+//! read a volume, sled opens a private copy (see `scratch`).
 //!
-//! Writing a checkpoint blocks the calling thread, which also pauses between writes. sled starts
-//! threads of its own.
+//! After a crash at any time, the last manifest and all files that it refers to are intact. The
+//! next start removes any other files.
+//!
+//! Writing a checkpoint blocks the calling thread, and includes pauses that leave disk time to the
+//! WAL. sled also starts its own background threads.
 
 mod block;
 pub(crate) mod dir;

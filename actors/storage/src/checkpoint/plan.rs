@@ -1,8 +1,9 @@
 //! Decides which block files a checkpoint rewrites.
 //!
-//! Blocks that are no longer in use leave gaps in their file. A file is rewritten when it is mostly
-//! gaps, and small files are merged when there are many. A file without used blocks is removed
-//! anyway.
+//! Blocks that are no longer in use leave gaps in their file. Rewriting a file copies its used
+//! blocks to a new file, so that the old file can be removed. A file is rewritten when it is mostly
+//! gaps, and small files are merged when there are many. A file without used blocks needs no
+//! rewrite: it is simply removed.
 
 use std::collections::BTreeSet;
 
@@ -17,25 +18,30 @@ pub(super) struct FileUse {
     pub(super) used_bytes: u64,
 }
 
-/// The limits of a plan.
+/// Limits for choosing the block files that a checkpoint rewrites.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Limits {
     /// Size of a full file.
     pub(crate) file_bytes: u64,
-    /// Most bytes that one checkpoint rewrites with [`Reclaim::Paced`] because of gaps. One file is
-    /// always allowed.
+    /// Maximum number of bytes that one checkpoint copies to remove gaps from files. A checkpoint
+    /// may always rewrite one file, even if that exceeds the limit. [`Reclaim::All`] ignores the
+    /// limit.
     pub(crate) rewrite_bytes: u64,
-    /// The limit of file descriptors. With more files than this, even large files are merged.
+    /// The number of file descriptors that block files may use. If there are more files than this,
+    /// even large files are merged.
     pub(crate) files_max: usize,
 }
 
-/// Number of small files that are merged.
+/// Small files are merged as soon as one size class has at least this many files.
 const MERGE_FAN_IN: usize = 8;
-/// Size classes of small files: the size of a full file divided by each of these numbers. As in an
-/// LSM tree, each byte is rewritten about once for each class.
+/// Defines the size classes of small files. A file is in a class if its size is at most the size of
+/// a full file divided by the class's number. As with the levels of an LSM tree, each byte is
+/// rewritten about once per class.
 const SMALL_FRACTIONS: [u64; 4] = [2048, 256, 32, 4];
 
-/// The numbers of the files to rewrite. Their blocks fit into `room_bytes`.
+/// Returns the numbers of the files to rewrite. `room_bytes` is the disk space that is available
+/// for the copies. If the space is not enough for all candidates, the files with the fewest used
+/// bytes are chosen.
 pub(super) fn files_to_rewrite(
     files: &[FileUse],
     reclaim: Reclaim,
@@ -53,7 +59,7 @@ pub(super) fn files_to_rewrite(
         rewrite.extend(least_used_files(files, limits));
     }
     let mut chosen: Vec<&FileUse> =
-        files.iter().filter(|it| rewrite.contains(&it.number)).collect();
+        files.iter().filter(|file| rewrite.contains(&file.number)).collect();
     chosen.sort_by_key(|file| file.used_bytes);
     let mut fitting = BTreeSet::new();
     for file in chosen {
@@ -66,21 +72,24 @@ pub(super) fn files_to_rewrite(
     fitting
 }
 
-/// The four files with the fewest used bytes, if each is at most three quarters full, so that their
-/// blocks fit into three files.
+/// Returns the numbers of the four files with the fewest used bytes. Returns nothing unless each of
+/// them is at most three quarters full, which guarantees that merging them saves one file.
 fn least_used_files(files: &[FileUse], limits: Limits) -> Vec<u64> {
     let mut files = files.to_vec();
     files.sort_by_key(|file| file.used_bytes);
     let Some(four) = files.first_chunk::<4>() else { return Vec::new() };
-    if four[3].used_bytes * 4 > limits.file_bytes * 3 {
+    let [.., fullest] = four;
+    if fullest.used_bytes * 4 > limits.file_bytes * 3 {
         return Vec::new();
     }
     four.iter().map(|file| file.number).collect()
 }
 
+/// Returns the numbers of the files whose gaps are large enough for a rewrite. Files with the
+/// fewest used bytes are chosen first, until the rewrite budget is spent.
 fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTreeSet<u64> {
-    // A file is rewritten if more than this many tenths of it are gaps.
-    let tenths = match reclaim {
+    // A file is a candidate if gaps make up more than this many tenths of its size.
+    let gap_tenths_max = match reclaim {
         Reclaim::Paced => 5,
         Reclaim::Stepwise | Reclaim::All => 1,
     };
@@ -88,12 +97,15 @@ fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTree
         Reclaim::Paced | Reclaim::Stepwise => limits.rewrite_bytes,
         Reclaim::All => u64::MAX,
     };
-    let has_gaps =
-        |file: &&FileUse| file.bytes.saturating_sub(file.used_bytes) * 10 > file.bytes * tenths;
+    let has_gaps = |file: &&FileUse| {
+        let gap_bytes = file.bytes.saturating_sub(file.used_bytes);
+        gap_bytes * 10 > file.bytes * gap_tenths_max
+    };
     let mut candidates: Vec<&FileUse> = files.iter().filter(has_gaps).collect();
     candidates.sort_by_key(|file| (file.used_bytes, file.number));
     let mut rewrite = BTreeSet::new();
     for file in candidates {
+        // The first file is rewritten even if it exceeds the budget.
         if !rewrite.is_empty() && file.used_bytes > budget {
             break;
         }
@@ -109,7 +121,8 @@ mod tests {
 
     const LIMITS: Limits = Limits { file_bytes: 1000, rewrite_bytes: 1000, files_max: 20 };
 
-    /// Files of (bytes, used bytes), numbered from 0.
+    /// Returns the indexes of the files to rewrite. Each file is given as (total bytes, used
+    /// bytes).
     fn plan(sizes: &[(u64, u64)], reclaim: Reclaim) -> Vec<u64> {
         let file = |(number, &(bytes, used_bytes)): (usize, &(u64, u64))| FileUse {
             number: number as u64,

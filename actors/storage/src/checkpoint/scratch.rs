@@ -1,13 +1,16 @@
 //! The scratch directory in which sled opens databases, separate from the checkpoint's files.
 //!
 //! sled keeps a database in one file, `db`, and writes to that file even when it only opens the
-//! database. In the scratch directory the file is in memory (a memfd behind a symbolic link). We
-//! write and sync the volume as a copy of the finished file, and sled reads a volume from a copy.
-//! This takes memory for one volume, and sled causes no unthrottled disk writes. Without memfd,
-//! `db` is an ordinary file.
+//! database. So sled works only on a copy in the scratch directory. To write a volume, castd copies
+//! sled's finished file to the checkpoint, and syncs it. To read a volume, castd copies the
+//! volume's file to the scratch directory.
 //!
-//! sled also creates a few small files. If the disk has no room for them, a volume is read in a
-//! directory outside of the data directory.
+//! The scratch `db` is a symbolic link to an in-memory file (a memfd). This costs the memory for
+//! one volume, but keeps sled's unthrottled writes off the disk. Where memfd is not available, `db`
+//! is an ordinary file.
+//!
+//! sled also creates a few small files in the scratch directory. So that a volume can be read even
+//! when the disk is full, the scratch directory is then created outside of the data directory.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read};
@@ -23,20 +26,21 @@ pub(super) const DB: &str = "db";
 pub(super) const CONF: &str = "conf";
 const COPY_BYTES: usize = 256 * 1024;
 
-/// Gives each database a path of its own. sled removes that path, sometimes on another thread after
-/// the database was closed.
+/// A counter that gives each sled database a unique path. Paths must not be reused, because sled
+/// removes a database's directory, sometimes on another thread after the database was closed.
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// A directory for one sled database. Removed when dropped.
 pub(super) struct ScratchDir {
-    /// Contains only `dir`.
+    /// The parent directory of `dir`. It contains nothing else, and is removed on drop.
     parent: PathBuf,
     dir: PathBuf,
     db: File,
 }
 
 impl ScratchDir {
-    /// Creates an empty scratch directory in `dir`. Only one may exist at a time.
+    /// Creates an empty scratch directory in `dir`. Any previous scratch directory in `dir` is
+    /// removed, so only one may be in use at a time.
     pub(super) fn create(dir: &Path) -> Result<Self, StoreError> {
         remove(dir)?;
         let parent = dir.join(NAME);
@@ -44,13 +48,16 @@ impl ScratchDir {
         Self::create_in(parent)
     }
 
-    /// Creates a private scratch directory in `dir`. Other users and members may share `dir`.
+    /// Creates a scratch directory in `dir`, with a random name and access for the owner only. So
+    /// `dir` may be a directory like `/tmp`, which other users and members also use.
     pub(super) fn create_private(dir: &Path) -> Result<Self, StoreError> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("castd-").permissions(Permissions::from_mode(0o700));
         Self::create_in(builder.tempdir_in(dir).map_err(StoreError::io("create", dir))?.keep())
     }
 
+    /// Creates a numbered directory with an empty database file in `parent`. The file is in memory
+    /// if possible.
     fn create_in(parent: PathBuf) -> Result<Self, StoreError> {
         let dir = parent.join(NEXT_NUMBER.fetch_add(1, Ordering::Relaxed).to_string());
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
@@ -66,7 +73,7 @@ impl ScratchDir {
         &self.dir
     }
 
-    /// Passes the content of the database file to `f`, in pieces.
+    /// Reads the whole database file, and calls `f` with each consecutive piece.
     pub(super) fn read_db(
         &self,
         mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,
@@ -84,7 +91,8 @@ impl ScratchDir {
         }
     }
 
-    /// Copies `from` to the database file, and returns its length and CRC32C.
+    /// Copies the file `from` to the scratch database file, and returns the length and CRC32C of
+    /// the copied bytes. `path` is the path of `from`, for error messages.
     pub(super) fn fill_db(&self, from: &mut File, path: &Path) -> Result<Checksum, StoreError> {
         let mut offset = 0;
         let mut crc = 0;
@@ -137,13 +145,15 @@ pub(super) fn remove(dir: &Path) -> Result<(), StoreError> {
     }
 }
 
+/// Creates an in-memory file (a memfd), and a symbolic link to it at `path`.
 #[cfg(target_os = "linux")]
 fn file_in_memory(path: &Path) -> io::Result<File> {
     use std::os::fd::AsRawFd;
     let flags = rustix::fs::MemfdFlags::CLOEXEC;
     let file = File::from(rustix::fs::memfd_create("castd-checkpoint", flags)?);
     std::os::unix::fs::symlink(format!("/proc/self/fd/{}", file.as_raw_fd()), path)?;
-    // Without /proc the link is broken; the caller creates an ordinary file then.
+    // If /proc is not mounted, the link is broken. Remove it, so that the caller can create an
+    // ordinary file instead.
     if let Err(error) = File::open(path) {
         std::fs::remove_file(path)?;
         return Err(error);

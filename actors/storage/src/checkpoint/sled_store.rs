@@ -1,4 +1,4 @@
-//! The checkpoint store in a real directory.
+//! The checkpoint store for production, which uses the real file system and sled.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use crate::disk::{Disk, RealDisk};
 pub struct SledStoreOptions {
     /// Size of a full block file.
     pub file_bytes: u64,
-    /// Most bytes that one checkpoint rewrites to free disk space, with
+    /// Maximum number of bytes that one checkpoint copies to free disk space, when it uses
     /// [`Reclaim::Paced`](super::Reclaim::Paced).
     pub rewrite_bytes: u64,
-    /// Whether a checkpoint that is not urgent leaves half of the disk's time to the raft log.
+    /// Whether checkpoints pause between writes, to leave half of the disk's time to the WAL.
+    /// Urgent checkpoints never pause.
     pub is_paced: bool,
 }
 
@@ -32,15 +33,15 @@ impl Default for SledStoreOptions {
     }
 }
 
-/// A [`CheckpointStore`] that keeps the directory of blocks, and the state that is not in records,
-/// in a database of sled 0.34. Only one process may open the store: the caller must hold the lock
-/// of the data directory.
+/// A [`CheckpointStore`] that uses sled 0.34. The sled database holds the location of each block,
+/// and the state that is not in records, such as leases and members. Only one process may open the
+/// store, so the caller must hold the lock of the data directory.
 #[derive(Debug)]
 pub struct SledStore(pub(super) VolumeStore);
 
 impl SledStore {
-    /// Opens the checkpoint in `dir`, which is created if necessary, and removes the remains of a
-    /// crash. `cache` keeps values of its blocks.
+    /// Opens the checkpoint in `dir`, and removes files that a crash has left behind. Creates `dir`
+    /// if necessary. Values that are read from the block files are cached in `cache`.
     ///
     /// # Errors
     /// When the directory cannot be used, or the checkpoint is damaged or of a newer format.
@@ -54,9 +55,9 @@ impl SledStore {
         let checkpoints = CheckpointDir::new(Arc::clone(&disk), dir);
         checkpoints.create()?;
         let limits = Limits { file_bytes, rewrite_bytes, files_max: cache.files_max };
-        let files = BlockFilesOptions { file_bytes, is_paced };
+        let file_options = BlockFilesOptions { file_bytes, is_paced };
         let files =
-            BlockFiles::new(disk, dir, cache, files).map_err(StoreError::io("list", dir))?;
+            BlockFiles::new(disk, dir, cache, file_options).map_err(StoreError::io("list", dir))?;
         let volumes = Box::new(SledVolumes { root: dir.to_owned() });
         VolumeStore::open(checkpoints, volumes, Arc::new(files), limits).map(Self)
     }

@@ -1,9 +1,11 @@
-//! Volumes as small sled databases.
+//! Stores each volume of a checkpoint as a small sled database.
 //!
-//! sled writes a value once when it appends the value to its leaf as a delta (a *link*), and again
-//! when the leaf is split or has ten links. That makes three writes for blocks that are inserted in
-//! order. So we first insert all keys with empty values. After that no leaf is split or reaches ten
-//! links, and each value is written once.
+//! sled writes a new value to its log as a delta of a leaf node, which sled calls a *link*. It
+//! writes the value again whenever the leaf is split, or has collected ten links. If keys are
+//! inserted in order, each value is thus written three times.
+//!
+//! To avoid that, this module first inserts all keys with empty values. When the real values
+//! follow, no leaf is split or reaches ten links, so each value is written only once.
 
 use std::fs::File;
 use std::io::{Read, Write as _};
@@ -19,7 +21,8 @@ use super::volume::{
     VolumeFiles, VolumeLayout, VolumeVisitor, Volumes, check_file, name_of, read_pieces,
 };
 
-/// A tmpfs that also exists in containers.
+/// An in-memory file system (tmpfs) that is also available in containers. It holds the scratch
+/// directory when the disk is full.
 const MEMORY_DIR: &str = "/dev/shm";
 
 /// Each volume is a directory with the files of one database.
@@ -54,6 +57,7 @@ impl Volumes for SledVolumes {
         };
         let (engine, _scratch) = match open(ScratchDir::create(&self.root)) {
             Err(error) if error.is_disk_full() => {
+                // A member must be able to start on a full disk, so try other file systems.
                 let elsewhere = [PathBuf::from(MEMORY_DIR), std::env::temp_dir()];
                 let open_in = |dir: &PathBuf| open(ScratchDir::create_private(dir)).ok();
                 elsewhere.iter().find_map(open_in).ok_or(error)?
@@ -80,34 +84,40 @@ impl Volumes for SledVolumes {
     }
 }
 
-/// Upper bound of what sled adds to a value in its log: key, lengths, message and segment headers.
+/// Upper bound for the bytes that sled adds to each value in its log: the key, lengths, and the
+/// message and segment headers.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
-/// sled's segment size for a volume: an eighth of the volume, but at least four times the longest
-/// piece. sled writes records above a quarter of a segment to separate files.
+/// Chooses sled's segment size for a volume: about an eighth of the volume, but at least four times
+/// the longest piece. The minimum is needed because sled writes a value to a separate file if it
+/// exceeds a quarter of a segment.
 fn segment_bytes_for(layout: &VolumeLayout) -> u32 {
-    let longest = 4 * (layout.piece_bytes_max + RECORD_OVERHEAD_BYTES);
-    let share = usize::try_from(layout.block_bytes / 8).unwrap_or(usize::MAX);
-    let wanted = longest.max(share).min(SEGMENT_BYTES_MAX as usize).next_power_of_two();
+    let required_bytes = 4 * (layout.piece_bytes_max + RECORD_OVERHEAD_BYTES);
+    let eighth_of_volume = usize::try_from(layout.block_bytes / 8).unwrap_or(usize::MAX);
+    let wanted =
+        required_bytes.max(eighth_of_volume).min(SEGMENT_BYTES_MAX as usize).next_power_of_two();
     (wanted as u32).max(SEGMENT_BYTES_MIN)
 }
 
-/// A sled database. Panics of sled become errors.
+/// Wraps a sled database, and converts sled's panics to errors.
 struct Engine {
     db: Option<sled::Db>,
-    /// Dropping the configuration may remove the directory of the database.
+    /// Kept until the database is closed, because dropping sled's configuration may remove the
+    /// database's directory.
     _config: sled::Config,
     volume: PathBuf,
 }
 
-/// Only the leaf that is being written or read needs to be in the cache.
+/// Size of sled's cache. It can be small, because only the leaf that is being written or read needs
+/// to be cached.
 const CACHE_BYTES: u64 = 8 << 20;
 
 impl Engine {
     fn open(scratch: &ScratchDir, segment_bytes: u32, volume: &Path) -> Result<Self, StoreError> {
         let config = sled::Config::new()
             .path(scratch.dir())
-            // Otherwise sled calls `sync_file_range`, and fails where that is forbidden.
+            // Unless the database is temporary, sled calls `sync_file_range`, and fails on systems
+            // that forbid this system call.
             .temporary(true)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None)
@@ -139,6 +149,7 @@ impl Drop for Engine {
     }
 }
 
+/// Runs a sled operation, and converts its error or panic to a [`StoreError`] for `volume`.
 fn catch_panic<T>(volume: &Path, f: impl FnOnce() -> sled::Result<T>) -> Result<T, StoreError> {
     let failed = |reason| StoreError::Engine { volume: volume.to_owned(), reason };
     match catch_unwind(AssertUnwindSafe(f)) {
@@ -152,8 +163,10 @@ fn catch_panic<T>(volume: &Path, f: impl FnOnce() -> sled::Result<T>) -> Result<
     }
 }
 
-/// sled splits a leaf with more than 16 keys into 9 keys and the rest. This many additional keys
-/// keep all pieces out of the last leaf, which may be larger and may have links already.
+/// Number of unused keys that are inserted after the keys of the pieces, so that no piece is in
+/// sled's last leaf. sled splits a leaf with more than 16 keys into a leaf with 9 keys and a leaf
+/// with the rest. So only the last leaf may have more than 9 keys, or pending deltas (links).
+/// Either could make sled write that leaf's values again.
 const SPARE_KEYS: u32 = 17;
 
 /// Inserts the keys of all pieces with empty values; see the module documentation.
@@ -215,7 +228,9 @@ fn check_no_blobs(scratch: &ScratchDir, volume: &Path) -> Result<(), StoreError>
 /// Receives the next bytes of a file.
 type Write<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), StoreError>;
 
-/// Writes and syncs a file. Drops it from the page cache, so that the next reader reads the disk.
+/// Creates a file, syncs it, and returns its checksum. `content` supplies the bytes by calling the
+/// function that it is given. The file is then dropped from the page cache, so that reading it back
+/// verifies the bytes on the disk.
 fn write_file(
     path: &Path,
     content: impl FnOnce(Write<'_>) -> Result<(), StoreError>,
@@ -234,7 +249,7 @@ fn write_file(
     Ok(Checksum { length, crc })
 }
 
-/// Drops a file from the page cache. Only a hint; ignore the error.
+/// Asks the kernel to drop a file from the page cache. This is only a hint, so errors are ignored.
 fn drop_from_cache(file: &File) {
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
@@ -242,6 +257,7 @@ fn drop_from_cache(file: &File) {
     let _ = file;
 }
 
+/// Checks the length and CRC of the volume's sled configuration file against `entry`.
 fn check_conf(entry: &VolumeEntry, dir: &Path) -> Result<(), StoreError> {
     let path = dir.join(CONF);
     let mut conf = Vec::new();
@@ -253,7 +269,8 @@ fn check_conf(entry: &VolumeEntry, dir: &Path) -> Result<(), StoreError> {
     check_file(&path, entry.conf, found)
 }
 
-/// Checks the database file and copies it to the scratch directory.
+/// Copies the volume's database file to the scratch directory, and checks its length and CRC
+/// against `entry`.
 fn copy_db(entry: &VolumeEntry, dir: &Path, scratch: &ScratchDir) -> Result<(), StoreError> {
     let path = dir.join(DB);
     let mut db = open_to_read(&path)?;

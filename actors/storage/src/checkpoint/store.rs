@@ -11,16 +11,19 @@ use crate::block_file::BlockFiles;
 use crate::mvcc::{LogBlock, SavedBlocks, View};
 use crate::{LogIndex, Term};
 
-/// How much a checkpoint rewrites to free disk space.
+/// How aggressively a checkpoint rewrites block files to free disk space. Blocks that are no longer
+/// in use leave *gaps* in their file, and rewriting the file removes the gaps.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Reclaim {
-    /// Rewrite files that are mostly gaps, within a budget for each checkpoint.
+    /// Rewrite files that are more than half gaps. Each checkpoint copies only a limited number of
+    /// bytes.
     #[default]
     Paced,
-    /// Rewrite the same files as [`Self::All`], within the budget of [`Self::Paced`]. Needs little
-    /// free disk space, and does not delay the next checkpoint.
+    /// Rewrite files that are more than a tenth gaps, like [`Self::All`], but copy only a limited
+    /// number of bytes per checkpoint, like [`Self::Paced`]. This needs little free disk space, and
+    /// does not delay the next checkpoint.
     Stepwise,
-    /// Rewrite every file with noticeable gaps.
+    /// Rewrite every file that is more than a tenth gaps, however many bytes that copies.
     All,
 }
 
@@ -42,7 +45,8 @@ pub struct CheckpointJob {
     /// Whether the checkpoint is only meant to free memory or disk space. If the disk is full, an
     /// optional checkpoint is abandoned instead of failing.
     pub is_optional: bool,
-    /// The records, after [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks).
+    /// A view of the records to save. It must be taken after a call of
+    /// [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks).
     pub view: Arc<View>,
 }
 
@@ -57,7 +61,8 @@ impl fmt::Debug for CheckpointJob {
     }
 }
 
-/// A durable checkpoint: log entries up to `applied_index` are no longer needed.
+/// The result of writing a checkpoint. The checkpoint is durable, so recovery no longer needs the
+/// log entries up to `applied_index`.
 #[derive(Clone, Debug)]
 pub struct CheckpointWritten {
     /// Raft index of the last entry in the checkpoint.
@@ -66,21 +71,23 @@ pub struct CheckpointWritten {
     pub applied_term: Term,
     /// Bytes written to disk.
     pub bytes_written: u64,
-    /// Time until the manifest was durable.
+    /// Time from the start of the write until the checkpoint was durable.
     pub took: Duration,
     /// Number of block files in the checkpoint.
     pub files: usize,
     /// Number of block files written for this checkpoint.
     pub files_written: usize,
-    /// The disk had no room for an optional job. The other fields describe the previous checkpoint.
+    /// True if an optional checkpoint was abandoned because the disk was full. The other fields
+    /// then describe the previous checkpoint.
     pub is_abandoned: bool,
-    /// Bytes on disk after files that are no longer needed are removed.
+    /// Size of the checkpoint on disk, not counting obsolete files.
     pub disk_bytes: u64,
     /// The blocks that this checkpoint has written. Their values no longer have to stay in memory.
     pub saved: SavedBlocks,
 }
 
-/// The checkpoint on disk, except its blocks.
+/// Describes the checkpoint on disk: its position in the raft log, and the state that is not in
+/// blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointInfo {
     /// Raft index of the last entry in the checkpoint. The log is replayed after it.
@@ -114,10 +121,12 @@ pub trait CheckpointStore: Send {
     /// retry after a failed fsync: stop the member.
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError>;
 
-    /// Frees the disk space of removed files that are no longer read.
+    /// Closes the files that were removed and that no reader uses any more. The file system frees
+    /// their space only when they are closed.
     fn close_removed_files(&mut self) {}
 
-    /// The store's block files. A received snapshot may write its values there.
+    /// The block files of this checkpoint store, if it has any. While a snapshot is received, its
+    /// values may be written to new files there.
     fn block_files(&self) -> Option<Arc<BlockFiles>> {
         None
     }

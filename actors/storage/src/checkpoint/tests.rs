@@ -1,5 +1,5 @@
-//! Tests the checkpoint store against a model, with damaged files, and for its limits on disk
-//! usage.
+//! Tests of the checkpoint store: a comparison with a model, the detection of damaged files, and
+//! the limits on disk usage.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -209,8 +209,9 @@ fn replacing_the_state_is_atomic() {
     }
 }
 
-/// A member that stops may request a checkpoint before the previous checkpoint was reported to its
-/// store.
+/// A member that is stopping may request a checkpoint before its `Store` has learned the result of
+/// the previous checkpoint. The request then refers to block files that the previous checkpoint has
+/// removed.
 #[test]
 fn checkpoint_of_blocks_in_removed_files_is_complete() {
     let dir = tempfile::tempdir().unwrap();
@@ -340,8 +341,9 @@ fn damage_to_any_file_is_detected() {
     }
 }
 
-/// With valid file checksums, sled reads the damaged database. It may fail or panic, and the
-/// checksums of the pieces must catch everything else.
+/// The test corrects the file's checksum after damaging the file, so sled gets to read the damaged
+/// database. sled may fail or panic. Any damage that sled does not notice must be caught by the
+/// checksums of the pieces.
 #[test]
 fn damage_with_valid_file_checksum_is_detected() {
     let dir = tempfile::tempdir().unwrap();
@@ -395,13 +397,14 @@ fn any_event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A store, and the checkpoints that it may have.
+/// A store and its checkpoint store, with the states that loading the checkpoint may return.
 struct Model {
     dir: tempfile::TempDir,
     checkpoints: SledStore,
     store: Store,
     index: u64,
-    /// Index and hash of the possible current checkpoints: one, or two after a crash.
+    /// The applied index and hash of each checkpoint that may be the current one. Normally there is
+    /// one entry. After a crash during a write, both the old and the new checkpoint are possible.
     possible: Vec<Option<(u64, HashKv)>>,
 }
 
@@ -425,7 +428,7 @@ impl Model {
             }
             Event::Compact => {
                 let revision = self.store.revision();
-                // Fails when it is compacted already.
+                // Ignore the error if the revision is compacted already.
                 let _ = self.store.compact(&CompactionRequest { revision, physical: false });
             }
             Event::Scrub => drop(self.store.scrub(30)),

@@ -1,4 +1,6 @@
-//! Volumes: the immutable parts of a checkpoint, each written once and read back.
+//! A *volume* is an immutable part of a checkpoint: it is written once, and then only read. A
+//! volume holds a sequence of blocks, and each block is stored as one or more *pieces* of limited
+//! size.
 //!
 //! This file defines and checks the content of volumes. [`Volumes`] decides how they are stored: as
 //! sled databases, or as plain files on a simulated disk.
@@ -14,21 +16,21 @@ use crate::Revision;
 
 const PREFIX: &str = "vol-";
 
-/// The volumes in a directory.
+/// Stores volumes in one directory of the file system.
 pub(crate) trait Volumes: Debug + Send {
     /// Starts writing a volume.
     fn create(&self, number: u64, layout: &VolumeLayout) -> Result<Box<dyn NewVolume>, StoreError>;
     /// Passes the blocks of a volume to `f`, in order. Verifies the checksums of the volume's
     /// files, and then the checksum of each piece.
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError>;
-    /// Removes a volume. This need not be durable: the next start removes volumes that are not in
-    /// the manifest.
+    /// Removes a volume. The removal need not be durable, because startup removes all volumes that
+    /// the manifest does not list.
     fn remove(&self, number: u64) -> Result<(), StoreError>;
     /// Removes temporary files that a crash has left.
     fn remove_temporary(&self) -> Result<(), StoreError>;
 }
 
-/// Receives one block of a volume.
+/// A callback that is called with each block of a volume.
 pub(crate) type VolumeVisitor<'a> = &'a mut dyn FnMut(Block) -> Result<(), StoreError>;
 
 /// A volume that is being written. It may be dropped unfinished.
@@ -39,7 +41,7 @@ pub(crate) trait NewVolume {
     fn finish(self: Box<Self>) -> Result<VolumeFiles, StoreError>;
 }
 
-/// The files of a finished volume.
+/// Describes the two files of a finished volume. The fields are the same as in [`VolumeEntry`].
 pub(crate) struct VolumeFiles {
     pub(crate) segment_bytes: u32,
     pub(crate) db: Checksum,
@@ -56,25 +58,29 @@ pub(crate) struct Checksum {
 /// A volume's entry in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(crate) struct VolumeEntry {
-    /// Determines the name of the directory or file; never reused.
+    /// The volume's number, from which its directory or file name is derived. Never reused.
     pub(crate) number: u64,
-    /// The volume has every revision in `from..=to` that was live when it was written.
+    /// The volume has every record with a revision in `from..=to`, except records that were already
+    /// compacted when the volume was written.
     pub(crate) from: Revision,
     pub(crate) to: Revision,
-    /// The compact revision when the volume was written. The volume lacks the records that were
-    /// superseded up to that revision.
+    /// The store's compact revision when the volume was written. A record is missing from the
+    /// volume if its key was changed again at or before this revision.
     pub(crate) compact_revision: i64,
-    /// Number of pieces; a block has one or more.
+    /// Number of pieces in the volume. Each block is stored as one or more pieces.
     pub(crate) pieces: u32,
     /// Size of all blocks in bytes.
     pub(crate) block_bytes: u64,
-    /// sled's segment size, without which the database cannot be opened.
+    /// The segment size with which sled created the database. sled needs the same size to open it.
     pub(crate) segment_bytes: u32,
+    /// The checksum of sled's data file.
     pub(crate) db: Checksum,
+    /// The checksum of sled's configuration file.
     pub(crate) conf: Checksum,
 }
 
 impl VolumeEntry {
+    /// Checks that the segment size and the length of the configuration file are plausible.
     pub(super) fn check(&self) -> Result<(), String> {
         let segment = self.segment_bytes;
         if !segment.is_power_of_two() || !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment)
@@ -100,14 +106,14 @@ pub(crate) fn name_of(number: u64) -> String {
     format!("{PREFIX}{number:016x}")
 }
 
-/// The number in a volume's name; `None` for other names.
+/// Parses the number from a volume's name. Returns `None` if `name` is not the name of a volume.
 pub(super) fn number_of(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?;
     if digits.len() == 16 { u64::from_str_radix(digits, 16).ok() } else { None }
 }
 
-/// Range and size of a volume that is about to be written, computed in a first pass over its
-/// blocks.
+/// The revision range and the size of a volume that is about to be written. They are computed in a
+/// first pass over the blocks, and a second pass writes the blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeLayout {
     pub(crate) from: Revision,
@@ -124,7 +130,7 @@ impl VolumeLayout {
         Self { from, to: from, compact_revision, pieces: 0, block_bytes: 0, piece_bytes_max: 0 }
     }
 
-    /// Adds a block that ends at `last`.
+    /// Accounts for the next block, whose last revision is `last`.
     pub(super) fn add(&mut self, last: Revision, block_bytes: usize) {
         self.to = last;
         self.pieces += block::piece_count(block_bytes) as u32;
@@ -193,8 +199,8 @@ impl VolumeWriter {
     }
 }
 
-/// The error for blocks that differ between the first pass (the layout) and the second pass (the
-/// writing).
+/// Builds the error for a volume whose number of pieces differs from its `layout`. This means that
+/// the blocks changed between computing the layout and writing them.
 pub(super) fn view_changed(layout: &VolumeLayout, pieces: u32) -> StoreError {
     StoreError::Caller(format!(
         "the view of {}..={} changed while it was written: {} pieces, then {pieces}",
@@ -202,7 +208,8 @@ pub(super) fn view_changed(layout: &VolumeLayout, pieces: u32) -> StoreError {
     ))
 }
 
-/// Compares a file with its checksum in the manifest.
+/// Returns an error if the checksum `found` for the file at `path` differs from the checksum
+/// `expected` by the manifest.
 pub(crate) fn check_file(
     path: &Path,
     expected: Checksum,
@@ -218,8 +225,9 @@ pub(crate) fn check_file(
     Err(StoreError::damaged(path, None, reason))
 }
 
-/// Joins the pieces of a volume and passes its blocks to `f`, in order. `piece_at` returns a piece
-/// by its index, or `None` if it is missing. `path` is for errors only.
+/// Joins the pieces of a volume into blocks, and passes the blocks to `f` in order. `piece_at`
+/// returns the piece with the given index, or `None` if that piece is missing. `path` is used only
+/// in error messages.
 pub(crate) fn read_pieces(
     entry: &VolumeEntry,
     path: &Path,
@@ -227,17 +235,18 @@ pub(crate) fn read_pieces(
     f: VolumeVisitor<'_>,
 ) -> Result<(), StoreError> {
     let mut assembler = Assembler::new(entry.number);
-    let mut end = None;
+    let mut previous_last = None;
     let mut block_bytes = 0u64;
     for index in 0..entry.pieces {
         let damaged = |reason: String| StoreError::damaged(path, Some(index), reason);
         let piece = piece_at(index)?.ok_or_else(|| damaged("it is missing".to_owned()))?;
         let Some(block) = assembler.push(&piece).map_err(damaged)? else { continue };
         let in_range = entry.from <= block.first && block.last <= entry.to;
-        if !in_range || end.is_some_and(|end| block.first <= end) {
+        let overlaps_previous = previous_last.is_some_and(|last| block.first <= last);
+        if !in_range || overlaps_previous {
             return Err(damaged(format!("unexpected range {}..={}", block.first, block.last)));
         }
-        end = Some(block.last);
+        previous_last = Some(block.last);
         block_bytes += block.bytes.len() as u64;
         f(block)?;
     }

@@ -1,4 +1,6 @@
-//! The checkpoint store: writes block files, the volume with their directory, and the manifest.
+//! Writes and loads checkpoints. A checkpoint consists of block files with the records, a volume
+//! with the [`Directory`] that locates each block in those files, and a manifest that names the
+//! volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,11 +23,12 @@ use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
 use crate::{LogIndex, Revision, Term};
 
-/// With more unsaved bytes than this, a checkpoint is written without pauses, because unsaved
-/// values take memory.
+/// If the values that are not on disk yet exceed this size, a checkpoint is written at full speed
+/// instead of pausing between writes. These values stay in memory until the checkpoint is done.
 const UNSAVED_BYTES_MAX: u64 = 40 << 20;
 
-/// A [`CheckpointStore`] with any kind of volumes. Only one process may open its directory.
+/// A [`CheckpointStore`] that works with any implementation of [`Volumes`]. Only one process at a
+/// time may open the store's directory.
 #[derive(Debug)]
 pub(crate) struct VolumeStore {
     dir: CheckpointDir,
@@ -35,19 +38,22 @@ pub(crate) struct VolumeStore {
     /// The current manifest.
     manifest: Option<Manifest>,
     manifest_bytes: u64,
+    /// The state of the current checkpoint that is not in records; see [`CheckpointJob::meta`].
     meta: Bytes,
-    /// The blocks of the current checkpoint, until they are loaded.
+    /// The locations of the current checkpoint's blocks. `load` empties this list.
     blocks: Vec<BlockEntry>,
-    /// The volumes of a checkpoint in the older format, in which volumes contain the blocks.
+    /// Set only for a checkpoint in the older format, which stored the blocks inside its volumes
+    /// instead of in block files. `load` empties this list.
     volumes_with_blocks: Vec<VolumeEntry>,
-    /// The block files of the current checkpoint.
+    /// The block files of the current checkpoint, by file number.
     listed: BTreeMap<u64, Arc<BlockFile>>,
-    /// Removed files that may still be read. The file system frees their space on the last close.
-    /// That can take long, so it must not happen on a thread with async tasks.
+    /// Block files that were unlinked, but may still have readers. The last close of such a file
+    /// frees its disk space, which can take long. Keeping a reference here ensures that the last
+    /// close does not happen on a thread that runs async tasks.
     removed: Vec<Arc<BlockFile>>,
     /// Number of the next volume.
     next_number: u64,
-    /// A test simulates a crash after passing this many crash points.
+    /// If set, this many calls of `crash_point` succeed, and the next call simulates a crash.
     #[cfg(test)]
     pub(super) crash_after: Option<u32>,
 }
@@ -62,8 +68,8 @@ struct NewFiles {
 }
 
 impl VolumeStore {
-    /// Opens the checkpoint in `dir`, which is created if necessary, and removes the remains of a
-    /// crash. Reads the manifest and the directory of blocks.
+    /// Opens the checkpoint in `dir`, and creates `dir` if necessary. Reads the manifest and the
+    /// locations of the blocks, and removes files that a crash has left behind.
     pub(crate) fn open(
         dir: CheckpointDir,
         volumes: Box<dyn Volumes>,
@@ -92,14 +98,14 @@ impl VolumeStore {
         if let Some(found) = found {
             store.use_manifest(found)?;
         }
-        let on_disk = store.volumes_on_disk()?.last().copied();
-        let listed = store.listed_volumes().map(|volume| volume.number).max();
-        store.next_number = on_disk.max(listed).unwrap_or(0) + 1;
-        // Without a manifest, keep all files: the manifest may have been lost. They are removed
-        // after the next checkpoint.
+        let highest_on_disk = store.volumes_on_disk()?.last().copied();
+        let highest_listed = store.listed_volumes().map(|volume| volume.number).max();
+        store.next_number = highest_on_disk.max(highest_listed).unwrap_or(0) + 1;
+        // If there is no manifest, it may have been lost, so keep all files for now. The next
+        // checkpoint removes the files that it does not use.
         if store.manifest.is_some() {
-            // A process that died after the rename may have left this manifest in the page cache
-            // only. The manifest must be durable before the previous checkpoint's files are
+            // If the previous process died right after renaming the manifest into place, the rename
+            // may not be durable yet. It must be durable before the previous checkpoint's files are
             // removed, and before the raft log is reset to the manifest's index.
             store.dir.sync()?;
             store.manifest_bytes = manifest::file_bytes(&store.dir)?;
@@ -108,6 +114,8 @@ impl VolumeStore {
         Ok(store)
     }
 
+    /// Makes a manifest that was read from disk the current one. Reads the locations of its blocks,
+    /// and opens its block files.
     fn use_manifest(&mut self, found: Found) -> Result<(), StoreError> {
         let manifest = match found {
             Found::WithBlocks(manifest) => {
@@ -149,10 +157,15 @@ impl VolumeStore {
         Ok(names.iter().filter_map(|name| volume::number_of(name)).collect())
     }
 
-    /// Removes the volumes and block files that are not part of the current checkpoint. A block
-    /// file that is in use stays, unless it is in `old`, the previous checkpoint: it may belong to
-    /// a snapshot that is being received.
-    fn remove_unlisted(&self, old: &BTreeMap<u64, Arc<BlockFile>>) -> Result<(), StoreError> {
+    /// Removes the volumes and block files that are not part of the current checkpoint.
+    ///
+    /// A block file that is still in use is kept, because it may belong to a snapshot that is being
+    /// received. But the files in `previous_files`, which belong to the previous checkpoint, are
+    /// removed even while they are being read.
+    fn remove_unlisted(
+        &self,
+        previous_files: &BTreeMap<u64, Arc<BlockFile>>,
+    ) -> Result<(), StoreError> {
         let mut volumes = self.volumes_on_disk()?;
         for volume in self.listed_volumes() {
             volumes.remove(&volume.number);
@@ -162,8 +175,9 @@ impl VolumeStore {
         }
         let numbers = self.files.numbers().map_err(self.io("list"))?;
         for number in numbers {
-            let is_free = old.contains_key(&number) || !self.files.is_in_use(number);
-            if !is_free || self.listed.contains_key(&number) {
+            let is_removable =
+                previous_files.contains_key(&number) || !self.files.is_in_use(number);
+            if !is_removable || self.listed.contains_key(&number) {
                 continue;
             }
             let path = self.files.path(number);
@@ -185,16 +199,19 @@ impl VolumeStore {
         }
     }
 
-    /// The bytes that a job may rewrite to free space.
+    /// The number of bytes that a job may write when it rewrites block files to reclaim their
+    /// unused space.
     fn room_bytes(&self, job: &CheckpointJob) -> u64 {
         match job.reclaim {
-            // The member is stopped, so a full disk only ends the command.
+            // `Reclaim::All` is used by an offline command on a stopped member. No limit is needed:
+            // a full disk only makes that command fail.
             Reclaim::All => u64::MAX,
             _ => self.files.room_to_rewrite(job.view.unsaved_bytes()),
         }
     }
 
-    /// Chooses the files to rewrite, among the files that contain blocks of the job's view.
+    /// Returns the numbers of the block files to rewrite. Only files that contain blocks of the
+    /// job's view are considered. `room_bytes` limits how much is rewritten to reclaim space.
     fn plan(&self, job: &CheckpointJob, room_bytes: u64) -> Result<BTreeSet<u64>, StoreError> {
         let mut files: BTreeMap<u64, FileUse> = BTreeMap::new();
         for (entry, place) in placed_blocks(&job.view) {
@@ -202,11 +219,11 @@ impl VolumeStore {
             let file = files.entry(number).or_insert(FileUse { number, bytes, used_bytes: 0 });
             file.used_bytes += entry.block.file_bytes() as u64;
         }
-        // A job that was created before the last checkpoint was reported may have blocks in files
-        // that the last checkpoint has removed. These files are still open and readable, and must
-        // be rewritten.
-        let numbers = self.files.numbers().map_err(self.io("list"))?;
-        let is_removed = |number: &&u64| numbers.binary_search(number).is_err();
+        // The job's view may have been taken before the key-value store learned where the last
+        // checkpoint moved its blocks. The view then refers to files that the last checkpoint has
+        // removed. Those files are still open and readable, and their blocks must be rewritten.
+        let on_disk = self.files.numbers().map_err(self.io("list"))?;
+        let is_removed = |number: &&u64| on_disk.binary_search(number).is_err();
         let removed: Vec<u64> = files.keys().filter(is_removed).copied().collect();
         let files: Vec<FileUse> = files.into_values().collect();
         let mut rewrite = files_to_rewrite(&files, job.reclaim, self.limits, room_bytes);
@@ -231,11 +248,12 @@ impl VolumeStore {
         Ok(saved)
     }
 
+    /// Returns a closure for `map_err` that wraps an I/O error in the checkpoint's directory.
     fn io(&self, action: &'static str) -> impl FnOnce(std::io::Error) -> StoreError {
         StoreError::io(action, self.dir.root())
     }
 
-    /// Writes the volume with the directory, and reads it back.
+    /// Writes `directory` into a new volume, and verifies the volume by reading it back.
     fn write_directory(
         &mut self,
         directory: &Directory,
@@ -254,16 +272,19 @@ impl VolumeStore {
         Ok(entry)
     }
 
-    /// As [`Self::write_files`]. If the disk is full, tries again without the rewriting. Returns
-    /// `None` if there is no room for an optional job.
+    /// Calls [`Self::write_files`], and handles a full disk. In that case an optional job is
+    /// abandoned, and the result is `None`. Any other job is tried again without rewriting old
+    /// block files.
     fn write_what_fits(&mut self, job: &CheckpointJob) -> Result<Option<NewFiles>, StoreError> {
         let error = match self.write_files(job, self.room_bytes(job)) {
             Err(error) if error.is_disk_full() && job.reclaim != Reclaim::All => error,
             written => return written.map(Some),
         };
-        let has_rewritten = self.plan(job, u64::MAX)? != self.plan(job, 0)?;
-        // Without a manifest, no file may be removed.
-        if self.manifest.is_none() || (!job.is_optional && !has_rewritten) {
+        let can_skip_rewrites = self.plan(job, u64::MAX)? != self.plan(job, 0)?;
+        let can_write_less = job.is_optional || can_skip_rewrites;
+        // The files of the failed attempt are removed below. Without a manifest, no file may be
+        // removed, because the manifest may have been lost.
+        if self.manifest.is_none() || !can_write_less {
             return Err(error);
         }
         tracing::warn!(%error, "the disk has no room to rewrite block files");
@@ -274,7 +295,8 @@ impl VolumeStore {
         if job.is_optional { Ok(None) } else { self.write_files(job, 0).map(Some) }
     }
 
-    /// Writes all files of a checkpoint, with the manifest under its temporary name.
+    /// Writes all files of a checkpoint. The manifest gets a temporary name, so the checkpoint has
+    /// no effect until [`Self::commit`].
     fn write_files(
         &mut self,
         job: &CheckpointJob,
@@ -286,8 +308,10 @@ impl VolumeStore {
         let mut blocks = Vec::new();
         let mut files = BTreeMap::new();
         for entry in job.view.blocks().filter(|entry| entry.live_bytes() > 0) {
-            let new = written.next_if(|(block, _)| Arc::ptr_eq(block, &entry.block));
-            let place = new.map(|(_, place)| place).or(entry.block.place());
+            // `written` is in the order of the view. A block that was not just written keeps its
+            // old place.
+            let just_written = written.next_if(|(block, _)| Arc::ptr_eq(block, &entry.block));
+            let place = just_written.map(|(_, place)| place).or(entry.block.place());
             let place = place.ok_or_else(|| {
                 StoreError::Caller(format!("block {} was not written", entry.block.first()))
             })?;
@@ -307,7 +331,7 @@ impl VolumeStore {
         Ok(NewFiles { saved, files, manifest, manifest_bytes })
     }
 
-    /// The report of a checkpoint that has written nothing.
+    /// Returns a report that describes the current checkpoint, with zero bytes and files written.
     fn unchanged(&self, started: Instant) -> CheckpointWritten {
         let manifest = self.manifest.as_ref();
         CheckpointWritten {
@@ -323,7 +347,7 @@ impl VolumeStore {
         }
     }
 
-    /// Replaces the manifest, and with it the current checkpoint.
+    /// Renames the temporary manifest into place, which makes `next` the current checkpoint.
     fn commit(&mut self, next: Manifest) -> Result<(), StoreError> {
         self.dir.sync()?;
         self.crash_point()?;
@@ -332,7 +356,7 @@ impl VolumeStore {
         self.crash_point()
     }
 
-    /// A place at which tests simulate a crash.
+    /// Marks a point at which tests can simulate a crash; see the field `crash_after`.
     #[cfg(test)]
     fn crash_point(&mut self) -> Result<(), StoreError> {
         match &mut self.crash_after {
@@ -356,7 +380,7 @@ impl VolumeStore {
     }
 }
 
-/// The blocks that are on disk.
+/// The blocks of `view` that are on disk, each with its location.
 fn placed_blocks(view: &View) -> impl Iterator<Item = (&LogBlock, &Place)> {
     view.blocks().filter_map(|entry| Some((entry, entry.block.place()?)))
 }
@@ -407,12 +431,15 @@ impl CheckpointStore for VolumeStore {
         let volume_bytes: u64 = manifest.volumes.iter().map(VolumeEntry::disk_bytes).sum();
         self.commit(manifest)?;
         self.manifest_bytes = manifest_bytes;
-        let old = std::mem::replace(&mut self.listed, files);
+        let previous_files = std::mem::replace(&mut self.listed, files);
         self.meta = job.meta.clone();
         let took = started.elapsed();
-        self.remove_unlisted(&old)?;
-        self.removed
-            .extend(old.into_values().filter(|file| !self.listed.contains_key(&file.number)));
+        self.remove_unlisted(&previous_files)?;
+        for file in previous_files.into_values() {
+            if !self.listed.contains_key(&file.number) {
+                self.removed.push(file);
+            }
+        }
         self.close_removed_files();
         self.crash_point()?;
         Ok(CheckpointWritten {
@@ -425,6 +452,7 @@ impl CheckpointStore for VolumeStore {
     }
 
     fn close_removed_files(&mut self) {
+        // A count of 1 means that the file has no readers left, so dropping it here closes it.
         self.removed.retain(|file| Arc::strong_count(file) > 1);
     }
 

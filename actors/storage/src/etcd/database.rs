@@ -1,4 +1,4 @@
-//! Writes a store as etcd's database.
+//! Writes a member's state in the format of etcd's bbolt database.
 
 use std::sync::Arc;
 
@@ -19,13 +19,17 @@ use crate::mvcc::{LeaseMeta, StoreMeta, View};
 use crate::snapshot::Export;
 use crate::{EtcdVersion, MemberId};
 
-/// The remaining TTL to write for a lease: the whole TTL if the lease has a checkpoint, otherwise
-/// 0.
+/// Returns the remaining TTL that etcd's files should record for a lease. This is the full TTL if a
+/// lease checkpoint has stored a remaining time (`remaining_s` is above 0). Otherwise it is 0,
+/// which means no checkpoint.
 ///
-/// This value is correct with and without etcd's feature gate `LeaseCheckpoint`. With the gate, the
-/// leader clears the checkpoint on all members before a renewal, but only if the leader has a
-/// checkpoint itself. Without the gate, etcd never clears a checkpoint, and each renewal grants
-/// only the remaining TTL.
+/// This result is correct whether or not etcd runs with the feature gate `LeaseCheckpoint`.
+///
+/// Without the gate, etcd never clears a checkpoint, and each renewal grants only the recorded TTL.
+/// So the result must not be the shorter `remaining_s`.
+///
+/// With the gate, the leader clears the checkpoint on all members before a renewal, but only if the
+/// leader has a checkpoint itself. So a lease with a checkpoint must not get 0.
 pub(super) fn checkpoint_for_etcd(ttl_s: i64, remaining_s: i64) -> i64 {
     if remaining_s > 0 { ttl_s } else { 0 }
 }
@@ -42,24 +46,25 @@ pub struct EtcdDatabase {
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 impl EtcdDatabase {
-    /// Writes the state as etcd `version` does.
+    /// Returns a writer for a backup of the state, in the database format of etcd `version`.
     pub fn writer(export: Export, version: EtcdVersion) -> Writer<Self> {
         let (meta, view) = export.into_parts();
         Writer::new(Self { meta, view, version })
     }
 
-    /// As [`Self::writer`], for a member's database instead of a backup. Only a backup has the
-    /// bucket with the keys of the v2 API, because a running etcd would never update that bucket.
+    /// Like [`Self::writer`], but for a database on which etcd will run. Leaves out castd's bucket
+    /// with the keys of the v2 API, because etcd would never update that bucket.
     pub(super) fn member_writer(export: Export, version: EtcdVersion) -> Writer<Self> {
         let (mut meta, view) = export.into_parts();
         meta.cluster.v2 = SeparatelyEncoded::default();
         Writer::new(Self { meta, view, version })
     }
 
+    /// The content of the bucket `meta`.
     fn meta(&self) -> Pairs {
         let mut pairs = Pairs::new();
         let mut put = |name: &str, value: Vec<u8>| pairs.push((name.as_bytes().to_vec(), value));
-        // etcd 3.4 would never update the configuration and the term.
+        // Leave out `confState` and `term` for etcd 3.4, which would never update them.
         let has_raft_state = self.version >= EtcdVersion::V3_5;
         if has_raft_state {
             put("confState", self.conf_state_json().into_bytes());
@@ -97,6 +102,8 @@ impl EtcdDatabase {
         self.meta.leases.iter().map(pair).collect()
     }
 
+    /// The sorted content of a bucket that is small enough to build in memory: any bucket except
+    /// the two with the v3 and v2 keys.
     fn small_bucket(&self, bucket: &str) -> Pairs {
         let cluster = &self.meta.cluster;
         let hex = |id: MemberId| id.to_string().into_bytes();
@@ -142,7 +149,8 @@ impl EtcdDatabase {
             }
             _ => Vec::new(),
         };
-        // Sorts by the encoded keys, which puts leases with negative ids last.
+        // bbolt needs the keys in byte order. For leases this differs from the order of their ids:
+        // negative ids come last.
         pairs.sort_unstable();
         pairs
     }

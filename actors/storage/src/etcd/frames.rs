@@ -1,4 +1,5 @@
-//! Raft messages on the two streams of etcd's peer protocol. Numbers are big-endian.
+//! Encodes and decodes the frames of etcd's peer protocol. The protocol sends raft messages on two
+//! streams, `message` and `msgapp`. Numbers are big-endian.
 //!
 //! ```text
 //!   message:  length u64 │ Message
@@ -16,6 +17,7 @@ pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// Maximum number of entries in a frame. etcd sends a megabyte of entries at a time.
 const ENTRIES_MAX: u64 = 1 << 20;
 
+// The first byte of a frame on the `msgapp` stream.
 const HEARTBEAT: u8 = 0;
 const CONTINUATION: u8 = 1;
 const WHOLE: u8 = 2;
@@ -25,7 +27,7 @@ const WHOLE: u8 = 2;
 pub enum StreamKind {
     /// Carries any message except snapshots.
     Message,
-    /// Carries appends only.
+    /// Carries only `MsgAppend` messages, which replicate log entries.
     MsgApp,
 }
 
@@ -66,7 +68,7 @@ pub enum FrameError {
     /// A frame announces too many bytes or entries.
     #[error("a frame is too large")]
     TooLarge,
-    /// A continuation is the first frame.
+    /// The stream begins with a continuation frame, which is valid only after another message.
     #[error("a frame continues an append that was not sent")]
     NothingToContinue,
     /// A message or an entry is invalid.
@@ -77,13 +79,19 @@ pub enum FrameError {
 /// The part of a frame that the decoder expects next.
 #[derive(Debug)]
 enum Expect {
+    /// The start of a frame.
     Frame,
+    /// A whole message, preceded by its length.
     Message,
+    /// The number of entries in a continuation frame.
     Count,
-    /// The remaining entries of an append, and then its commit index.
+    /// The remaining entries of a continuation frame, and then its commit index.
     Entries {
+        /// The message with the entries decoded so far.
         append: Box<Message>,
+        /// Number of entries that are not decoded yet.
         missing: u64,
+        /// The most bytes that the missing entries may take.
         bytes_left: u64,
     },
 }
@@ -94,8 +102,8 @@ pub struct FrameDecoder {
     kind: StreamKind,
     buffer: BytesMut,
     expect: Expect,
-    /// The template for a continuation frame: an append without entries that follows the last
-    /// message.
+    /// The message that a continuation frame would fill with entries. Such a frame omits sender,
+    /// receiver, term and index, so they are taken from the previous message.
     next_append: Option<Message>,
 }
 
@@ -110,15 +118,16 @@ impl FrameDecoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The bytes after the last message.
+    /// Returns the bytes that were pushed but not decoded yet.
     pub fn into_rest(self) -> Bytes {
         self.buffer.freeze()
     }
 
-    /// The next complete message. Skips heartbeats of the stream.
+    /// Returns the next message, or `None` if more bytes are needed. Skips the heartbeat frames
+    /// that only keep the stream alive.
     ///
     /// # Errors
-    /// When the stream is invalid. Drop the decoder then.
+    /// When the stream is invalid. The decoder must not be used after an error.
     pub fn next_message(&mut self) -> Result<Option<Message>, FrameError> {
         loop {
             match &mut self.expect {
@@ -135,6 +144,7 @@ impl FrameDecoder {
                         return Ok(None);
                     };
                     let message = self.end_frame(Message::decode(bytes)?);
+                    // The stream's own heartbeats have no sender and receiver, unlike raft's.
                     let is_heartbeat = message.from == 0 && message.to == 0;
                     if !is_heartbeat {
                         return Ok(Some(message));
@@ -167,6 +177,7 @@ impl FrameDecoder {
         }
     }
 
+    /// Prepares the decoder for the frame after `message`, and returns `message` unchanged.
     fn end_frame(&mut self, message: Message) -> Message {
         let Message { from, to, term, .. } = message;
         let index = message.entries.last().map_or(message.index, |entry| entry.index);

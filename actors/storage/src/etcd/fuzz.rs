@@ -1,5 +1,5 @@
-//! Fuzz targets. Each target reads its input twice: as a whole file, and as the payload of a file
-//! with valid checksums.
+//! Fuzz targets for etcd's files. Random bytes rarely have valid checksums, so each target uses its
+//! input twice: as a whole file, and as content that has passed the checksum test.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,12 +9,15 @@ use bytes::Bytes;
 use super::legacy::{self, V2Store};
 use super::wal::{self, EtcdLog};
 
-/// Reads a file of etcd's log, and applies its entries to the members. Must return for every input.
+/// Reads `data` as a file of etcd's WAL, and applies the entries to a v2 store. Must not panic or
+/// hang on any input.
 #[doc(hidden)]
 pub fn fuzz_log(data: &[u8]) {
     let mut data = Bytes::copy_from_slice(data);
     let mut log = EtcdLog::default();
     let _ = wal::read_file(Path::new("fuzz"), &data, true, &mut None, &mut log);
+    // Read the input again, as records without checksums: one byte for the kind, one byte for the
+    // length, and then the content.
     while let Some(&[kind, length]) = data.first_chunk() {
         let record = data.split_to(data.len().min(2 + usize::from(length)));
         let _ = log.take(kind.into(), record.slice(2..));
@@ -26,7 +29,7 @@ pub fn fuzz_log(data: &[u8]) {
     }
 }
 
-/// Reads a `.snap` file. Must return for every input.
+/// Reads `data` as a `.snap` file. Must not panic or hang on any input.
 #[doc(hidden)]
 pub fn fuzz_snapshot(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);

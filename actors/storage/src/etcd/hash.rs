@@ -1,5 +1,5 @@
-//! Hashes the history in etcd's database as a running etcd does, without holding the values in
-//! memory.
+//! Computes the hash that a running etcd would report for the key-value history in its database.
+//! Does not hold the values in memory.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -17,12 +17,13 @@ pub struct StoredHistory {
     file: DatabaseFile,
     revision: i64,
     compact_revision: i64,
-    /// The revisions of the records that are live at the newest revision, in order.
+    /// For each key that currently exists, the revision of its newest record. Sorted.
     live: Vec<Revision>,
 }
 
 impl StoredHistory {
-    /// Reads all keys once. Holds the existing keys in memory meanwhile.
+    /// Opens the database and scans all its records once. During the scan, all keys that currently
+    /// exist are held in memory.
     ///
     /// # Errors
     /// When the file is damaged or not a database of etcd.
@@ -56,7 +57,8 @@ impl StoredHistory {
         self.compact_revision
     }
 
-    /// Whether any key exists. If no key exists, etcd's hash also covers compacted records.
+    /// Whether any key currently exists. This matters when hashes are compared: if no key exists,
+    /// etcd's hash also covers compacted records.
     pub fn has_keys(&self) -> bool {
         !self.live.is_empty()
     }

@@ -25,7 +25,10 @@ use crate::mvcc::{
 use crate::wal::Identity;
 use crate::{ClusterId, EntryId, LogIndex, MemberId, Revision, Term};
 
-/// The state in a database.
+/// Progress is reported each time this many bytes have been read.
+const PROGRESS_STEP_BYTES: u64 = 1 << 20;
+
+/// The state that was read from a database of etcd.
 #[derive(Debug)]
 pub struct ImportedStore {
     /// Keys, history and leases.
@@ -35,13 +38,13 @@ pub struct ImportedStore {
     pub meta: StoreMeta,
     /// Raft index of the last entry in the state.
     pub index: LogIndex,
-    /// The term of that entry; `None` before etcd 3.5.
+    /// The term of the entry at `index`; `None` for a database from before etcd 3.5.
     pub term: Option<Term>,
     /// The version of the format, such as `3.7.0`; `None` before etcd 3.6.
     pub storage_version: Option<String>,
 }
 
-/// A member's state from files of etcd.
+/// A member's state and raft log, as read from etcd's files.
 #[derive(Debug)]
 pub struct ImportedMember {
     /// Keys, history and leases.
@@ -57,10 +60,12 @@ pub struct ImportedMember {
 }
 
 impl ImportedStore {
-    /// Turns the state into the initial state of a member of a new cluster. Keeps users, alarms and
-    /// the keys of the v2 API. As after a restore by etcdutl, the log has one entry for each
-    /// member. So castutl may restore some members and etcdutl the others, as long as there are no
-    /// keys of the v2 API.
+    /// Turns the state into the initial state of a member of the new cluster `cluster`. Keeps
+    /// users, alarms and the keys of the v2 API.
+    ///
+    /// The raft index is set to the number of members, as in a restore by etcdutl, which writes one
+    /// entry for each member. So some members of a cluster can be restored by castutl and the
+    /// others by etcdutl, unless the backup has keys of the v2 API.
     pub fn into_new_member(self, identity: Identity, cluster: ClusterState) -> ImportedMember {
         let Self { store, mut meta, .. } = self;
         let ClusterState { alarms, auth, v2, .. } = meta.cluster;
@@ -74,9 +79,9 @@ impl ImportedStore {
         ImportedMember { store, meta, applied, hard_state, entries: Vec::new() }
     }
 
-    /// Increases the revision and the index of the v2 API, and makes all earlier history
-    /// unreadable. Clients that have seen a later revision or index than the backup has then learn
-    /// that they must read everything again.
+    /// Increases the revision and the index of the v2 API by `by`, and marks all earlier history as
+    /// compacted. After a restore, clients may have seen changes that the backup lacks. The
+    /// compaction forces these clients to read everything again.
     pub fn bump_revision(&mut self, by: i64) {
         self.store.bump_revision(by);
         let revision = self.store.revision();
@@ -88,9 +93,9 @@ impl ImportedStore {
     }
 }
 
-/// Reads a database: a member's `snap/db`, or a snapshot. With `files`, the values are written
-/// there instead of staying in memory. Calls `progress` periodically with the number of bytes read
-/// since the previous call.
+/// Reads a database of etcd, which is either a member's `snap/db` or a backup. If `files` is given,
+/// the values are written to these block files instead of staying in memory. Calls `progress`
+/// periodically with the number of bytes read since the previous call.
 ///
 /// # Errors
 /// When the file is damaged or not a database of etcd, or when values cannot be written.
@@ -102,8 +107,8 @@ pub fn read_store(
     DatabaseFile::open(path)?.read_store(files, progress)
 }
 
-/// Estimates the memory that the keys and the history of a database would take. Holds 16 bytes for
-/// each key.
+/// Estimates how much memory the keys and the history of a database would take in castd. The
+/// estimation itself needs 16 bytes of memory for each key.
 ///
 /// # Errors
 /// When the file is damaged or not a database of etcd.
@@ -121,6 +126,7 @@ pub fn estimate_key_memory(path: &Path) -> Result<KeyMemory, EtcdError> {
 pub(super) struct DatabaseFile {
     database: Database,
     path: PathBuf,
+    /// The content of the bucket `meta`.
     meta: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -169,18 +175,18 @@ impl DatabaseFile {
     ) -> Result<ImportedStore, EtcdError> {
         let compact_revision = self.compact_revision()?;
         let mut builder = StoreBuilder::new(compact_revision, files);
-        let mut bytes = 0;
-        let has_keys = self.database.visit(KEYS.as_bytes(), |key, value| {
-            bytes += (key.len() + value.len()) as u64;
-            if bytes > 1 << 20 {
-                progress(std::mem::take(&mut bytes));
+        let mut unreported_bytes = 0;
+        let has_key_bucket = self.database.visit(KEYS.as_bytes(), |key, value| {
+            unreported_bytes += (key.len() + value.len()) as u64;
+            if unreported_bytes > PROGRESS_STEP_BYTES {
+                progress(std::mem::take(&mut unreported_bytes));
             }
             self.read_record(key, value, &mut builder)
         })?;
-        if !has_keys {
+        if !has_key_bucket {
             return Err(self.invalid("it is not a database of etcd"));
         }
-        progress(bytes);
+        progress(unreported_bytes);
         let meta = StoreMeta {
             cluster_id: ClusterId::default(),
             member_id: MemberId::NONE,
@@ -202,6 +208,7 @@ impl DatabaseFile {
         })
     }
 
+    /// Validates one record of the bucket `key`, and adds it to `builder`.
     fn read_record(
         &self,
         key: &[u8],
@@ -209,14 +216,15 @@ impl DatabaseFile {
         builder: &mut StoreBuilder,
     ) -> Result<(), EtcdError> {
         let (revision, is_tombstone, pair) = self.parse_record(key, value)?;
-        let is_live = pair.mod_revision == revision.main
+        let is_valid_put = pair.mod_revision == revision.main
             && pair.version > 0
             && (1..=pair.mod_revision).contains(&pair.create_revision);
         let pair = if pair.key.is_empty() {
+            // Only a restore with `--bump-revision` writes a record with an empty key.
             Record::bump_pair(revision.main)
         } else if is_tombstone {
             KeyValue { key: pair.key, ..KeyValue::default() }
-        } else if is_live {
+        } else if is_valid_put {
             pair
         } else {
             return Err(self.invalid_record(key, "revisions and version do not fit together"));
@@ -248,8 +256,9 @@ impl DatabaseFile {
         self.invalid(format!("record {key:x?}: {reason}"))
     }
 
-    /// The compact revision; -1 if there was no compaction. A scheduled compaction counts as
-    /// finished: its records are dropped while loading.
+    /// The compact revision; -1 if there was no compaction. A compaction that etcd has scheduled
+    /// but not finished counts as finished, because loading drops the records that it would have
+    /// removed.
     pub(super) fn compact_revision(&self) -> Result<i64, EtcdError> {
         let mut newest = -1;
         for name in COMPACTIONS {
@@ -276,6 +285,7 @@ impl DatabaseFile {
         Ok(leases)
     }
 
+    /// Reads the members, alarms, cluster version, users, and the keys of the v2 API.
     pub(super) fn cluster(&self) -> Result<ClusterState, EtcdError> {
         let mut cluster = ClusterState::default();
         for (id, json) in self.bucket("members")? {
@@ -290,8 +300,9 @@ impl DatabaseFile {
                 .map_err(|_| self.invalid(format!("removed member {id:?} is not a number")))?;
             cluster.removed.insert(MemberId::new(number));
         }
-        for (alarm, _) in self.bucket(ALARMS)? {
-            let alarm = self.decode::<AlarmMember>("alarm", &alarm, &alarm)?;
+        // etcd encodes each alarm in the key, and leaves the value empty.
+        for (key, _) in self.bucket(ALARMS)? {
+            let alarm = self.decode::<AlarmMember>("alarm", &key, &key)?;
             cluster
                 .alarms
                 .insert(Alarm { kind: alarm.alarm, member_id: MemberId::new(alarm.member_id) });
@@ -342,6 +353,8 @@ impl DatabaseFile {
         Ok(pairs)
     }
 
+    /// Decodes the value of the key `name` as a big-endian number; `None` if `bucket` lacks the
+    /// key.
     fn number(
         &self,
         bucket: &BTreeMap<Vec<u8>, Vec<u8>>,
@@ -352,6 +365,7 @@ impl DatabaseFile {
         Ok(Some(u64::from_be_bytes(bytes)))
     }
 
+    /// Decodes `bytes` as a protobuf message. `kind` and `name` identify it in the error message.
     fn decode<M: Message + Default>(
         &self,
         kind: &str,

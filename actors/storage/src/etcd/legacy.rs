@@ -1,8 +1,8 @@
 //! The parts of the files that etcd 3.4 and 3.5 write differently from later versions.
 //!
-//! These versions keep the members in the store of the v2 API, which is in the `.snap` files. etcd
-//! 3.4 also changes the members by v2 requests. The members in the database of these versions can
-//! be wrong.
+//! These versions keep the members in the store of the v2 API, which they save in `.snap` files.
+//! etcd 3.4 also updates members through v2 requests in the log. The copy of the members in their
+//! bbolt database can be wrong.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,7 +31,7 @@ use crate::mvcc::LeaseMeta;
 use crate::v2::{self as keys, HISTORY_EVENTS, Node, format_time, parse_time};
 use crate::{EntryId, EtcdVersion, LogIndex, MemberId, Term};
 
-/// etcd's default of `--max-learners`, and the fixed limit before that flag existed.
+/// etcd's default for `--max-learners`. Versions without that flag have the same limit.
 const MAX_LEARNERS: u32 = 1;
 
 /// etcd's default of `--bcrypt-cost`.
@@ -46,12 +46,13 @@ struct SnapshotFile {
     data: Option<Bytes>,
 }
 
-/// The v2 store after an entry of the log.
+/// etcd's v2 store: loaded from a `.snap` file, and then updated by applying log entries.
 #[derive(Debug, Default)]
 pub(super) struct V2Store {
     /// The index and the term of the `.snap` file from which this store was loaded.
     pub(super) snapshot: EntryId,
-    /// Members and removed members, and the keys of clients.
+    /// The content of the store: members, removed members, and the keys that v2 clients have
+    /// written.
     pub(super) cluster: ClusterState,
 }
 
@@ -71,6 +72,7 @@ impl V2Store {
         Self::decode(file.into()).map_err(|reason| EtcdError::invalid(path, reason))
     }
 
+    /// Decodes the content of a `.snap` file, and verifies its checksum.
     pub(super) fn decode(file: Bytes) -> Result<Self, String> {
         let file = SnapshotFile::decode(file).map_err(|error| error.to_string())?;
         let data = file.data.clone().unwrap_or_default();
@@ -80,16 +82,17 @@ impl V2Store {
         Self::from_snapshot(&Snapshot::decode(data).map_err(|error| error.to_string())?)
     }
 
-    /// Replaces the members in `cluster`, which come from a database, by the members of this store.
-    /// Also adds the keys of the v2 API.
+    /// Overwrites the members and the v2 keys in `cluster` with the content of this store.
+    /// `cluster` is the state that was read from etcd's database.
     pub(super) fn merge_into(self, cluster: &mut ClusterState) {
         let ClusterState { members, removed, unlisted_learners, v2, .. } = self.cluster;
         cluster.members = members;
         cluster.removed = removed;
         cluster.unlisted_learners = unlisted_learners;
         cluster.set_peer_rules(PeerRules::of_etcd(cluster.minor_version()));
-        // From etcd 3.6 on, each member drops the v2 store with its next snapshot, so the v2 keys
-        // differ between members.
+        // From etcd 3.6 on, each member drops its v2 keys when it takes its next snapshot. Members
+        // do that at different times, so remaining v2 keys differ between members, and must not be
+        // imported.
         let is_dropped = cluster.is_at_least(EtcdVersion::V3_6);
         if is_dropped && v2.0.has_keys() {
             tracing::warn!("ignoring keys of the v2 API, as etcd does from 3.6 on");
@@ -97,6 +100,7 @@ impl V2Store {
         cluster.v2 = if is_dropped { SeparatelyEncoded::default() } else { v2 };
     }
 
+    /// Parses the v2 store in the data of a raft snapshot, which is JSON.
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, String> {
         let metadata = snapshot.metadata.as_ref().ok_or("it is empty")?;
         let last_entry =
@@ -104,15 +108,18 @@ impl V2Store {
         let mut store = Self { snapshot: last_entry, ..Self::default() };
         let json: Value =
             serde_json::from_slice(&snapshot.data).map_err(|error| error.to_string())?;
-        store.take_members(&json["Root"]["Children"]["0"]["Children"])?;
-        store.take_keys(&json)?;
+        // The directory `/0` holds the members and the cluster version.
+        let cluster_dir = &json["Root"]["Children"]["0"]["Children"];
+        store.import_members(cluster_dir)?;
+        store.import_keys(&json)?;
         store.cluster.follow_raft(metadata.get_conf_state());
-        let version = json["Root"]["Children"]["0"]["Children"]["version"]["Value"].as_str();
+        let version = cluster_dir["version"]["Value"].as_str();
         store.set_version(version.unwrap_or_default());
         Ok(store)
     }
 
-    fn take_members(&mut self, json: &Value) -> Result<(), String> {
+    /// Imports the members and the removed members. `json` has the children of the directory `/0`.
+    fn import_members(&mut self, json: &Value) -> Result<(), String> {
         let children = |name: &str| json[name]["Children"].as_object().into_iter().flatten();
         let parse_id = |id: &str| {
             u64::from_str_radix(id, 16).map(MemberId::new).map_err(|error| error.to_string())
@@ -134,8 +141,9 @@ impl V2Store {
     }
 
     /// Imports the keys, users and index of the v2 API.
-    fn take_keys(&mut self, json: &Value) -> Result<(), String> {
+    fn import_keys(&mut self, json: &Value) -> Result<(), String> {
         let mut root = Node::default();
+        // The directory `/1` holds the clients' keys, and must exist. `/2` holds users and roles.
         root.insert("1", Node::default());
         for name in ["1", "2"] {
             let directory = &json["Root"]["Children"][name];
@@ -152,15 +160,16 @@ impl V2Store {
         Ok(())
     }
 
-    /// Sets the cluster version, and the rules by which an etcd of that version applied later
-    /// entries.
+    /// Sets the cluster version. Also sets the peer rules, so that later entries are applied as an
+    /// etcd of that version applied them.
     fn set_version(&mut self, version: &str) {
         self.cluster.version = Some(version.to_owned());
         self.cluster.set_peer_rules(PeerRules::of_etcd(self.cluster.minor_version()));
     }
 
-    /// Advances the index of the v2 API by changes of the members or the cluster version.
-    fn count(&mut self, changes: u32) {
+    /// Advances the index of the v2 API by `changes`, after the members or the cluster version have
+    /// changed.
+    fn advance_index(&mut self, changes: u32) {
         for _ in 0..changes {
             Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change();
         }
@@ -173,8 +182,10 @@ impl V2Store {
             if let Ok(change) = decode_member_change(&entry.data)
                 && self.cluster.change(&change).is_ok()
             {
-                self.count(change.v2_changes());
-                // From 3.5 on, the database has the learner flag and raft's configuration.
+                self.advance_index(change.v2_changes());
+                // In etcd 3.4, an update of a learner clears its `is_learner` flag. For later
+                // versions, `read_member` finds such learners in the database instead, which has
+                // both the flag and raft's configuration.
                 if let MemberChange::Update { id, .. } = change
                     && !self.cluster.is_at_least(EtcdVersion::V3_5)
                 {
@@ -191,11 +202,11 @@ impl V2Store {
                     member.name = attributes.name;
                     member.client_urls = attributes.client_urls;
                 }
-                self.count(1);
+                self.advance_index(1);
             }
             Ok((_, Op::ClusterVersionSet(set))) => {
                 self.set_version(&set.ver);
-                self.count(1);
+                self.advance_index(1);
             }
             Ok((_, Op::V2(request))) => drop(self.cluster.apply_v2(&request)),
             _ => {}
@@ -203,6 +214,7 @@ impl V2Store {
     }
 }
 
+/// Converts a node of etcd's v2 store from JSON, with all its descendants.
 fn import_node(json: &Value) -> Result<Node, String> {
     let number = |name: &str| json[name].as_u64().ok_or(format!("a node has no {name}"));
     let time = json["ExpireTime"].as_str().unwrap_or_default();
@@ -222,7 +234,8 @@ fn import_node(json: &Value) -> Result<Node, String> {
     };
     node.created = number("CreatedIndex")?;
     node.modified = number("ModifiedIndex")?;
-    // For a node that does not expire, etcd writes a time in the year 1.
+    // For a node that does not expire, etcd writes a time in the year 1, which parses as a negative
+    // number. castd uses 0 for such a node.
     node.expiration = expiration.max(0);
     Ok(node)
 }
@@ -240,14 +253,17 @@ pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
             files.push(path);
         }
     }
-    // The file names begin with term and index, as hexadecimal numbers of equal length.
+    // A file name is the term and the index as fixed-width hexadecimal numbers, so sorting by name
+    // sorts by age.
     files.sort_unstable_by(|a, b| b.cmp(a));
     Ok(files)
 }
 
-/// Writes etcd's default limit of learners into an entry that adds a learner. If `members` has that
-/// learner, etcd accepted the addition, perhaps under a higher limit, and the entry stays
-/// unchanged.
+/// If `entry` adds a learner, records etcd's default limit of learners in the entry, so that castd
+/// refuses the addition where etcd would.
+///
+/// The entry stays unchanged if the learner is in `members`. etcd has then accepted the addition,
+/// perhaps because it ran with a higher limit.
 pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<MemberId, MemberInfo>) {
     let change = ConfChange::decode(entry.data.clone());
     if change.is_ok_and(|change| !members.contains_key(&MemberId::new(change.node_id))) {
@@ -255,8 +271,8 @@ pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<MemberId, Mem
     }
 }
 
-/// Hashes the password in an entry of etcd 3.4, which logged the plain password and hashed it when
-/// applying the entry.
+/// If `entry` has a plain password, replaces the password by its hash. etcd 3.4 logged plain
+/// passwords, and hashed them only when it applied the entry.
 ///
 /// # Errors
 /// When the password cannot be hashed.
@@ -278,8 +294,8 @@ pub(super) fn hash_password(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes an entry readable for etcd `version`. `leases` are the leases in the state before the
-/// entry.
+/// Rewrites an entry so that etcd `version` can apply it. `leases` are the leases that exist before
+/// the entry is applied, sorted by id.
 ///
 /// # Errors
 /// When that version of etcd cannot apply the entry.
@@ -292,9 +308,12 @@ pub(super) fn downgrade(
         return Ok(());
     }
     let Ok((header, op)) = decode_request(entry.data.clone()) else { return Ok(()) };
-    let is_old = version < EtcdVersion::V3_5;
+    let is_3_4 = version < EtcdVersion::V3_5;
+    // etcd 3.4 expects the cluster version and a member's attributes as v2 requests. These two
+    // operations yield the path and the value of that request. All other operations return early.
     let (path, value) = match op {
-        // etcd stops when the cluster version is above its own version.
+        // Lower the cluster version to `version`, because etcd exits if the cluster version is
+        // newer than its own.
         Op::ClusterVersionSet(request) => {
             let ver = version.limit(&request.ver).to_string();
             if ver != request.ver {
@@ -317,7 +336,7 @@ pub(super) fn downgrade(
             entry.data = encode_request(&header, Op::LeaseCheckpoint(request));
             return Ok(());
         }
-        Op::AuthUserAdd(_) | Op::AuthUserChangePassword(_) if is_old => {
+        Op::AuthUserAdd(_) | Op::AuthUserChangePassword(_) if is_3_4 => {
             return Err(format!(
                 "etcd {version} cannot read the hashed password in entry {} of the log; start \
                  castd, let it stop by itself (SIGTERM), and try again",
@@ -326,7 +345,7 @@ pub(super) fn downgrade(
         }
         _ => return Ok(()),
     };
-    if is_old {
+    if is_3_4 {
         let request = Request {
             id: Some(header.id),
             method: Some("PUT".to_owned()),
@@ -362,13 +381,14 @@ pub(super) fn write_snapshot(
     out.sync_all().map_err(EtcdError::io("sync", &path))
 }
 
-/// The content of a `.snap` file.
+/// Encodes a `.snap` file: a raft snapshot with `data` and `metadata`, and its checksum.
 pub(super) fn encode_snapshot(data: Bytes, metadata: SnapshotMetadata) -> Vec<u8> {
     let data = Bytes::from(Snapshot { data, metadata: Some(metadata) }.encode_to_vec());
     SnapshotFile { crc: Some(crc32c::crc32c(&data)), data: Some(data) }.encode_to_vec()
 }
 
-/// The v2 store with the members, the cluster version, and the keys of clients.
+/// Builds etcd's v2 store as JSON, with the members, the cluster version, and the keys of v2
+/// clients.
 pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
     let mut members = Node::default();
     let mut removed = Node::default();
@@ -409,9 +429,11 @@ pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
     })
 }
 
+/// Converts the node at `path` to the JSON of etcd's v2 store, with all its descendants.
 fn export_node(path: &str, node: &Node) -> Value {
     let children = if node.is_directory() { export_children(path, node) } else { Value::Null };
     let expiration = match node.expiration {
+        // etcd writes Go's zero time for a node that does not expire.
         0 => "0001-01-01T00:00:00Z".to_owned(),
         expiration => format_time(expiration),
     };

@@ -1,4 +1,4 @@
-//! A member's data directory: its database and its log together.
+//! Reads and writes the whole data directory of an etcd member: database, `.snap` files and WAL.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{BufWriter, Read, Write};
@@ -62,8 +62,8 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
     File::open(&path)
         .and_then(|file| file.take(4096).read_to_end(&mut head))
         .map_err(EtcdError::io("read", &path))?;
-    // Every file begins with the ids. Ignore the error of the later record at which `head` is cut
-    // off.
+    // Every WAL file begins with the ids. `head` may end in the middle of a later record, which
+    // causes an error that does not matter here.
     let _ = wal::read_file(&path, &head.into(), false, &mut None, &mut log);
     match log.member_id {
         MemberId::NONE => Err(EtcdError::invalid(&path, "it is empty or cut short")),
@@ -71,7 +71,8 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
     }
 }
 
-/// The ids of a stopped member, and the members and alarms in its database. Reads no keys.
+/// Reads a stopped member's cluster id and member id from its log, and the members and alarms from
+/// its database. Does not read the key-value store.
 ///
 /// # Errors
 /// When a file is damaged or missing.
@@ -93,11 +94,11 @@ pub fn read_term(snap_dir: &Path, wal_dir: &Path) -> Result<Term, EtcdError> {
     Ok(Term::new(log.hard_state.term))
 }
 
-/// Reads a member's data directory. etcd must not be running. As [`read_store`](super::read_store),
-/// writes values to `files`.
+/// Reads a member's data directory. etcd must not be running. The values are written to the block
+/// files `files`, as in [`read_store`](super::read_store).
 ///
 /// # Errors
-/// When a file is damaged or missing, or of a version after `newest`.
+/// When a file is damaged or missing, or was written by an etcd version newer than `newest`.
 pub fn read_member(
     snap_dir: &Path,
     wal_dir: &Path,
@@ -109,7 +110,8 @@ pub fn read_member(
     let (mut v2_store, mut log) = history::read(snap_dir, wal_dir, database.index()?)?;
     let snapshot = v2_store.snapshot;
     if database.index()? < snapshot.index {
-        // etcd stopped after it had received a snapshot, and before it replaced its database.
+        // etcd had received a snapshot from the leader, but stopped before it replaced its
+        // database. Use the received database.
         path = snap_dir.join(format!("{:016x}.snap.db", snapshot.index.get()));
         database = DatabaseFile::open(&path)?;
     }
@@ -118,14 +120,15 @@ pub fn read_member(
     for version in [&storage_version, &meta.cluster.version].into_iter().flatten() {
         check_version(&path, version, newest)?;
     }
-    // etcd 3.4 saves its consistent index only with a change of the keys or a snapshot. The first
-    // entries, which add the initial members, count as applied.
-    let is_founding =
+    // etcd 3.4 saves its consistent index only when keys change or it takes a snapshot, so `index`
+    // may be too low. Count at least the first entries as applied, which add the initial members.
+    let adds_initial_member =
         |entry: &&Entry| entry.term == 1 && entry.entry_type() == EntryType::EntryConfChange;
-    for entry in log.entries.iter().take_while(is_founding) {
+    for entry in log.entries.iter().take_while(adds_initial_member) {
         index = index.max(LogIndex::new(entry.index));
     }
-    // etcd 3.4 does not update the term in its database.
+    // Take the term from the snapshot or the log, because etcd 3.4 does not update the term in its
+    // database.
     let term = if index == snapshot.index { Some(snapshot.term) } else { log.term(index) };
     let term = term.ok_or_else(|| {
         let database = path.display();
@@ -146,14 +149,13 @@ pub fn read_member(
     }
     log.entries.retain(|entry| entry.index > index.get());
     let members = &v2_store.cluster.members;
-    // Before etcd 3.6, the members in the database can belong to another cluster, after a restore.
+    // The members in the database must match the members in the v2 store, with two exceptions.
+    // In both, a restore has left the members of the backup's cluster in the database: any restore
+    // before etcd 3.6, and a restore of a newer backup by etcdctl 3.4. Restores write a snapshot
+    // of term 1.
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
-    // The same holds for a newer backup that etcdctl 3.4 has restored. Such a restore writes a
-    // snapshot of term 1.
-    if is_since_3_6
-        && snapshot.term != Term::new(1)
-        && !members.keys().eq(meta.cluster.members.keys())
-    {
+    let may_be_restored = snapshot.term == Term::new(1);
+    if is_since_3_6 && !may_be_restored && !members.keys().eq(meta.cluster.members.keys()) {
         let own = meta.cluster.members.keys();
         let logged = members.keys();
         return Err(EtcdError::invalid(
@@ -161,35 +163,39 @@ pub fn read_member(
             format!("it has the members {own:x?}, but the log and the .snap file have {logged:x?}"),
         ));
     }
-    let listed = meta.cluster.members.clone();
+    let database_members = meta.cluster.members.clone();
     v2_store.merge_into(&mut meta.cluster);
-    // The log does not show whether an update has cleared the flag of a learner.
+    // In older etcd releases, an update of a learner clears its `is_learner` flag. The log does not
+    // show whether that happened, so take the flags and raft's configuration from the database.
     if let Some(raft) = database.conf_state()
         && meta.cluster.has_members_of(&raft)
         && meta.cluster.is_at_least(EtcdVersion::V3_5)
     {
         meta.cluster.follow_raft(&raft);
-        for member in listed.values().filter(|member| !member.is_learner) {
+        for member in database_members.values().filter(|member| !member.is_learner) {
             meta.cluster.unlist_learner(member.id);
         }
     }
-    let HardState { term: current, vote, commit } = log.hard_state;
+    let HardState { term: current_term, vote, commit } = log.hard_state;
     let hard_state =
-        HardState { term: current.max(term.get()), vote, commit: commit.max(index.get()) };
+        HardState { term: current_term.max(term.get()), vote, commit: commit.max(index.get()) };
     let applied = EntryId { index, term };
     Ok(ImportedMember { store, meta, applied, hard_state, entries: log.entries })
 }
 
-/// Checks that an entry can be applied: after the migration, an invalid entry would stop the member
-/// at each start.
+/// Checks that castd can decode an entry. Otherwise the migration would succeed, and the member
+/// would then fail on that entry at each start.
 fn check_entry(entry: &Entry) -> Result<(), EntryError> {
+    if entry.data.is_empty() {
+        return Ok(());
+    }
     match entry.entry_type() {
-        _ if entry.data.is_empty() => Ok(()),
         EntryType::EntryNormal => decode_request(entry.data.clone()).map(drop),
         _ => decode_member_change(&entry.data).map(drop),
     }
 }
 
+/// Checks that `version`, which the database at `path` states, is between 3.4 and `newest`.
 fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), EtcdError> {
     // The cluster version is 3.0 until all members have started.
     let is_initial = version.starts_with("3.0.");
@@ -205,8 +211,9 @@ fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), 
     }
 }
 
-/// Writes the files from which etcd `version` continues as the same member, with that cluster
-/// version. `entries` are the log entries after the exported state. Everything is synced.
+/// Writes a data directory with which etcd `version` can continue as the same member. The cluster
+/// version is set to `version`. `entries` are the log entries after the exported state. All files
+/// and directories are synced.
 ///
 /// # Errors
 /// When a file exists or cannot be written.
@@ -235,7 +242,7 @@ pub fn write_member(
     legacy::write_snapshot(snap_dir, applied, cluster.conf_state(), &cluster, version)?;
     wal::write_log(wal_dir, identity, applied, cluster.conf_state(), hard_state, &entries)?;
     for created in [snap_dir, wal_dir] {
-        // The directory itself, and its parent.
+        // Sync the directory itself and its parent.
         for dir in created.ancestors().take(2) {
             File::open(dir).and_then(|dir| dir.sync_all()).map_err(EtcdError::io("sync", dir))?;
         }

@@ -1,4 +1,4 @@
-//! The files of etcd 3.4 to 3.7.
+//! Reads and writes the files of etcd 3.4 to 3.7.
 //!
 //! | module | file |
 //! |---|---|
@@ -10,10 +10,9 @@
 //! | `legacy` | what etcd 3.4 and 3.5 write differently: members in `member/snap/*.snap`, requests of the v2 API in the log |
 //! | `history` | checks `.snap` files and the log against each other |
 //! | `member` | a whole data directory |
-//! | `frames`, `transfer` | not files: raft messages and snapshots between members |
+//! | `frames`, `transfer` | network formats: the raft messages and snapshots that members send each other |
 //!
-//! Everything that is read is checked: a damaged file gives an error with the file's path, never a
-//! panic.
+//! All input is validated. A damaged file causes an error that names the file, never a panic.
 
 mod database;
 mod error;

@@ -1,4 +1,5 @@
-//! castd reads back the files that it writes for etcd. `tests/go` compares with etcd itself.
+//! Tests that castd can read the files that it writes for etcd. The tests in `tests/go` check the
+//! files against a real etcd.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -136,7 +137,7 @@ fn read_up_to(newest: EtcdVersion, dir: &Path) -> Result<ImportedMember, EtcdErr
     read_member(&member_dir.join("snap"), &member_dir.join("wal"), newest, files)
 }
 
-/// All hashes that the store can compute.
+/// The store's `HashKV` hash at each revision that is not compacted.
 fn hashes(store: &Store) -> Vec<u32> {
     let view = store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
     let revisions = store.compact_revision().max(1)..=store.revision();
@@ -163,7 +164,7 @@ proptest! {
         let v2 = if version < EtcdVersion::V3_6 { v2 } else { SeparatelyEncoded::default() };
         let mut cluster = ClusterState { version: Some(version.to_string()), v2, ..expected.cluster };
         cluster.set_peer_rules(crate::mixed::PeerRules::of_etcd(Some(version)));
-        // A checkpoint is written as the whole TTL.
+        // For a lease with a lease checkpoint, the export writes the full TTL as the remaining TTL.
         let whole = |lease: &LeaseMeta| {
             let remaining_s = if lease.remaining_s > 0 { lease.ttl_s } else { 0 };
             LeaseMeta { remaining_s, ..*lease }
@@ -176,14 +177,15 @@ proptest! {
         let mut entries = entries();
         let lowered = ClusterVersionSetRequest { ver: version.to_string() };
         entries[3] = entry(81, Some(Op::ClusterVersionSet(lowered)));
-        // Entries keep the form in which etcd has them.
+        // Compare the decoded entries, because the import keeps the encoding that was written for
+        // etcd.
         let decoded = |entries: Vec<Entry>| -> Vec<_> {
             entries.into_iter().map(|it| (it.index, it.term, decode_request(it.data).ok())).collect()
         };
         prop_assert_eq!(decoded(member.entries), decoded(entries));
     }
 
-    /// Reading must return; any result is accepted.
+    /// Reading damaged files may succeed or fail, but must not panic or hang.
     #[test]
     fn damaged_files_never_cause_a_panic(
         file in 0_usize..4,
@@ -231,7 +233,8 @@ fn torn_write_is_dropped_and_damage_is_an_error() {
         fs::write(&path, bytes).unwrap();
         read(dir.path())
     };
-    // The hard state is the last record. Without it, nothing is known to be committed.
+    // Cut off the end of the last record, which is the hard state. Without a hard state, no entry
+    // is known to be committed.
     let torn = read_log(&whole[..whole.len() - 8]).unwrap();
     assert_eq!((torn.hard_state.commit, torn.entries.len()), (77, 4));
     // etcd preallocates its WAL files, so zeros follow the records.

@@ -1,5 +1,6 @@
-//! Snapshots between castd and etcd. The stream has raft's message as a frame, and then a database
-//! until the stream ends. The message has the members and the keys of the v2 API.
+//! Sends and receives raft snapshots in etcd's format. The stream begins with one frame, which
+//! holds raft's snapshot message. The rest of the stream is a bbolt database. The data of the
+//! snapshot message is etcd's v2 store, with the members and the keys of the v2 API.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -19,10 +20,11 @@ use crate::block_file::BlockFiles;
 use crate::snapshot::{Export, ReceivedSnapshot};
 use crate::{ClusterId, EntryId, EtcdVersion, LogIndex, Term};
 
-/// Passes a snapshot to `write`. The whole store is read once before the first call.
+/// Encodes a snapshot for etcd `version`, and passes the bytes to `write` in pieces. The first call
+/// of `write` comes only after the whole store has been read once.
 ///
 /// # Errors
-/// The first error of `write`.
+/// When `write` fails. Its error is returned unchanged.
 pub fn write_snapshot<E>(
     mut message: Message,
     export: Export,
@@ -47,8 +49,8 @@ pub struct DatabaseReceiver {
 }
 
 impl DatabaseReceiver {
-    /// Creates an unlinked file in the directory of the block files, so that a crash leaves
-    /// nothing.
+    /// Creates a temporary file in the directory of the block files. The file is unlinked at once,
+    /// so that a crash does not leave it behind.
     ///
     /// # Errors
     /// When the file cannot be created.
@@ -69,7 +71,8 @@ impl DatabaseReceiver {
         self.file.write_all(piece).map_err(EtcdError::io("write", &self.path))
     }
 
-    /// Builds the state of `snapshot`.
+    /// Reads the received database, and combines it with the v2 store in `snapshot` into a member's
+    /// state.
     ///
     /// # Errors
     /// When the database is damaged, or does not belong to `snapshot`.

@@ -1,4 +1,5 @@
-//! The keys of the v2 API in a backup. They are in a bucket of castd's own, which etcd ignores.
+//! Stores the keys of the v2 API in a backup. They go into a bucket that only castd uses, and that
+//! etcd ignores.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,11 @@ use crate::v2::{Node, V2Store};
 
 pub(super) const BUCKET: &str = "v2";
 
-/// The first record.
+/// The first record in the bucket.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Header {
-    /// The raft index of the state. If the database has another index, etcd has changed the
-    /// database, and the keys are outdated.
+    /// The raft index at which the bucket was written. If the database's consistent index differs,
+    /// etcd has run on the database since then, and the keys in this bucket are outdated.
     #[prost(uint64, tag = "1")]
     applied: u64,
     /// The index of the v2 API.
@@ -22,7 +23,8 @@ struct Header {
     index: u64,
 }
 
-/// Each record after the header. A directory comes before its children.
+/// A key or directory of the v2 API. All records after the header have this type. The record of a
+/// directory comes before the records of its children.
 #[derive(Clone, PartialEq, Message)]
 struct Key {
     #[prost(bytes = "bytes", tag = "1")]
@@ -38,8 +40,8 @@ struct Key {
     expiration: i64,
 }
 
-/// Calls `visit` with the key and the value of each record of a store. The keys are consecutive
-/// numbers.
+/// Encodes `store` as the records of the bucket, and calls `visit` with the bbolt key and the value
+/// of each record. The bbolt keys are consecutive numbers.
 pub(super) fn write<E>(
     store: &V2Store,
     applied: LogIndex,
@@ -52,6 +54,8 @@ pub(super) fn write<E>(
     };
     let mut result = push(Header { applied: applied.get(), index: store.index() }.encode_to_vec());
     store.root().visit(b"", &mut |path, node| {
+        // The traversal cannot be stopped, so skip all nodes after an error. Also skip the root,
+        // whose path is empty.
         if result.is_ok() && !path.is_empty() {
             let path = Bytes::copy_from_slice(path);
             let value = node.value().map(Bytes::copy_from_slice);

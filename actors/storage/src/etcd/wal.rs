@@ -1,9 +1,11 @@
 //! etcd's write-ahead log.
 //!
-//! A file `<sequence>-<index of its first entry>.wal` is a sequence of records. Each record is
-//! preceded by its length (8 bytes, little-endian; the top byte has the number of bytes that pad
-//! the record to a multiple of 8). The rest of the file is zeros. One CRC-32C continues across all
-//! records and files. An entry replaces all earlier entries with the same or a higher index.
+//! Each file is named `<sequence>-<index of its first entry>.wal`, and holds records followed by
+//! zeros. Each record is padded to a multiple of 8 bytes, and is preceded by an 8-byte
+//! little-endian length field. The field's top byte holds the number of padding bytes.
+//!
+//! A record's checksum is a running CRC-32C over the data of all records so far, across files. An
+//! entry replaces all earlier entries with the same or a higher index.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,11 +26,12 @@ const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-/// Disks write whole sectors. In a torn write, some sectors are still zeros.
+/// The unit that a disk writes atomically. A write that a power loss interrupts is *torn*: some of
+/// its sectors are written, and others still hold zeros.
 const SECTOR_BYTES: usize = 512;
 
-// etcd encodes fields even if their value is 0, and some versions depend on that. So all fields are
-// optional here.
+// etcd encodes fields even if their value is 0, and some versions depend on that. prost encodes a 0
+// only in an optional field, so all fields are optional here.
 
 #[derive(Clone, PartialEq, Message)]
 struct Record {
@@ -80,7 +83,7 @@ struct SnapshotRecord {
     conf_state: Option<ConfState>,
 }
 
-/// What a log contains.
+/// The content of etcd's WAL.
 #[derive(Debug, Default)]
 pub(super) struct EtcdLog {
     pub(super) member_id: MemberId,
@@ -88,19 +91,20 @@ pub(super) struct EtcdLog {
     pub(super) hard_state: HardState,
     /// Entries before this index are not kept.
     first_needed: LogIndex,
-    /// Entries without a gap.
+    /// Log entries with consecutive indexes.
     pub(super) entries: Vec<Entry>,
     /// Index and term of each snapshot that the log mentions.
     pub(super) snapshots: Vec<EntryId>,
 }
 
 impl EtcdLog {
-    /// The term of an entry.
+    /// The term of the entry at `index`; `None` if the log does not have that entry.
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
         let entry = self.entries.iter().find(|entry| entry.index == index.get())?;
         Some(Term::new(entry.term))
     }
 
+    /// Decodes the `data` of the next WAL record, and updates the log with it.
     pub(super) fn take(&mut self, kind: i64, data: Bytes) -> Result<(), String> {
         let failed = |error: prost::DecodeError| error.to_string();
         match kind {
@@ -109,7 +113,7 @@ impl EtcdLog {
                 self.member_id = MemberId::new(metadata.member_id());
                 self.cluster_id = ClusterId::new(metadata.cluster_id());
             }
-            ENTRY => self.take_entry(EntryRecord::decode(data).map_err(failed)?)?,
+            ENTRY => self.append_entry(EntryRecord::decode(data).map_err(failed)?)?,
             HARD_STATE => {
                 let state = HardStateRecord::decode(data).map_err(failed)?;
                 self.hard_state =
@@ -127,7 +131,8 @@ impl EtcdLog {
         Ok(())
     }
 
-    fn take_entry(&mut self, record: EntryRecord) -> Result<(), String> {
+    /// Appends an entry, after removing the entries that it replaces.
+    fn append_entry(&mut self, record: EntryRecord) -> Result<(), String> {
         let entry_type = record.entry_type();
         let index = record.index();
         let term = record.term();
@@ -140,10 +145,12 @@ impl EtcdLog {
         }
         let next = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
         if index > next || index <= self.first_needed.get() {
-            // A snapshot has replaced the earlier entries.
+            // Either there is a gap before this entry, or the earlier entries are not needed. In
+            // both cases a snapshot covers the earlier entries.
             self.entries.clear();
         } else {
-            let kept = self.entries.len().saturating_sub((next - index) as usize);
+            let replaced = (next - index) as usize;
+            let kept = self.entries.len().saturating_sub(replaced);
             self.entries.truncate(kept);
         }
         let data = record.data.unwrap_or_default();
@@ -152,7 +159,7 @@ impl EtcdLog {
     }
 }
 
-/// A file of the log. Files sort by their sequence.
+/// A file of the log. Files sort by their sequence number.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogFile {
     sequence: u64,
@@ -199,7 +206,8 @@ pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError>
     for (number, LogFile { path, .. }) in files.iter().enumerate().skip(first) {
         let is_last = number + 1 == files.len();
         let file = map_file(path).map_err(EtcdError::io("read", path))?;
-        // etcd gives a file its name only after it has written the ids into it.
+        // etcd renames a file to `*.wal` only after it has written the member id into it. Reset the
+        // id to check that this file has one.
         log.member_id = MemberId::NONE;
         read_file(path, &file, is_last, &mut crc, &mut log)?;
         if log.member_id == MemberId::NONE {
@@ -209,13 +217,15 @@ pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError>
     Ok(log)
 }
 
-/// Maps a file into memory, so that the kernel can evict its pages. A file has 64 MB or more, and
-/// the decoded entries point into it.
+/// Maps a WAL file into memory. The file has 64 MB or more, and the decoded entries keep pointing
+/// into it. Unlike a copy on the heap, mapped pages can be evicted by the kernel.
 fn map_file(path: &Path) -> io::Result<Bytes> {
     // SAFETY: only etcd changes its log, and etcd is not running.
     unsafe { memmap2::Mmap::map(&File::open(path)?) }.map(Bytes::from_owner)
 }
 
+/// Adds the records of one WAL file to `log`. `crc` is the running checksum, which is `None` before
+/// the first file. A torn write is accepted only if the file `is_last`.
 pub(super) fn read_file(
     path: &Path,
     file: &Bytes,
@@ -246,7 +256,9 @@ pub(super) fn read_file(
         }
         at = next;
     }
-    if has_records_after(file, at, is_across_sync) {
+    // Zeros normally mark the end of the log. If etcd has synced a record after the zeros, they are
+    // damage instead.
+    if has_records_after(file, at, has_sync_between) {
         return Err(EtcdError::invalid(
             path,
             format!("it has zeros at offset {at}, and records after them"),
@@ -255,12 +267,13 @@ pub(super) fn read_file(
     Ok(())
 }
 
-/// Decodes a record, and continues the checksum `crc` with it. Returns `None` if the record is
-/// invalid, or its checksum does not follow from `crc`.
+/// Decodes a record, and updates the running checksum `crc`. Returns `None` if the record is
+/// invalid, or if its checksum does not match the running checksum.
 fn decode_record(bytes: Bytes, crc: &mut Option<u32>) -> Option<Record> {
     let record = Record::decode(bytes).ok()?;
     let expected = match (record.kind(), *crc) {
-        // In the first file that is read, the checksum of the earlier files is unknown.
+        // Each file begins with a `CRC` record, which repeats the checksum of the earlier files. In
+        // the first file that is read, there is nothing to compare it with.
         (CRC, None) => record.crc(),
         (CRC, Some(crc)) => crc,
         (_, crc) => {
@@ -272,7 +285,7 @@ fn decode_record(bytes: Bytes, crc: &mut Option<u32>) -> Option<Record> {
     (record.crc() == expected).then_some(record)
 }
 
-/// What a file has at an offset.
+/// The result of reading a length field and its record from a WAL file.
 enum Frame {
     /// The end of the log: a length of 0, or the end of the file.
     End,
@@ -282,6 +295,7 @@ enum Frame {
     Record { bytes: Bytes, next: usize },
 }
 
+/// Reads the frame whose length field is at offset `at`.
 fn frame_at(file: &Bytes, at: usize) -> Frame {
     let Some(length) = file.get(at..).and_then(|rest| rest.first_chunk()) else {
         return Frame::End;
@@ -290,10 +304,13 @@ fn frame_at(file: &Bytes, at: usize) -> Frame {
     if length == 0 {
         return Frame::End;
     }
-    let bytes = (length & ((1 << 56) - 1)) as usize;
-    let padding = if length >> 63 == 1 { (length >> 56 & 7) as usize } else { 0 };
+    // The low 56 bits are the record's length. If the highest bit is set, the low three bits of the
+    // top byte are the number of padding bytes.
+    let record_bytes = (length & ((1 << 56) - 1)) as usize;
+    let has_padding = length >> 63 == 1;
+    let padding = if has_padding { ((length >> 56) & 0b111) as usize } else { 0 };
     let start = at + 8;
-    match start.checked_add(bytes) {
+    match start.checked_add(record_bytes) {
         Some(end) if end + padding <= file.len() => {
             Frame::Record { bytes: file.slice(start..end), next: end + padding }
         }
@@ -301,20 +318,23 @@ fn frame_at(file: &Bytes, at: usize) -> Frame {
     }
 }
 
-/// Whether etcd has synced between two consecutive records of these kinds. etcd writes entries,
-/// then the hard state, and syncs both.
-fn is_across_sync(first_kind: i64, second_kind: i64) -> bool {
+/// Whether etcd must have synced its WAL between two consecutive records of these kinds. etcd
+/// writes a batch of entries, then the hard state, and then syncs. So an entry that follows a hard
+/// state was written after a sync.
+fn has_sync_between(first_kind: i64, second_kind: i64) -> bool {
     first_kind == HARD_STATE && second_kind == ENTRY
 }
 
-/// Whether the record at an offset is torn: one of its sectors is all zeros, or the file ends
-/// within the record. The record is not torn if records follow that were written after its sync.
+/// Whether the invalid record at offset `at` comes from a write that a crash interrupted. The signs
+/// of that are a sector of zeros in the record, or a file that ends within the record. But if later
+/// records show that the record was synced, it was damaged afterwards, and is not torn.
 fn is_torn(file: &Bytes, at: usize) -> bool {
     let Frame::Record { next: end, .. } = frame_at(file, at) else {
-        // A damaged length also makes the record seem to exceed the file.
+        // The record seems to extend beyond the file. If valid records follow, the file was not cut
+        // off, and the record's length field is damaged instead.
         return !has_records_after(file, at, |_, _| true);
     };
-    has_zero_sector(file, at + 8, end) && !has_records_after(file, at, is_across_sync)
+    has_zero_sector(file, at + 8, end) && !has_records_after(file, at, has_sync_between)
 }
 
 /// Whether any sector is all zeros within the range from `from` to `end`.
@@ -329,10 +349,11 @@ fn has_zero_sector(file: &[u8], mut from: usize, end: usize) -> bool {
     false
 }
 
-/// Whether two consecutive records exist after an offset whose kinds satisfy `expected`. Their
-/// checksums show that the records are consecutive.
-fn has_records_after(file: &Bytes, at: usize, expected: impl Fn(i64, i64) -> bool) -> bool {
-    // Most of the last file is zeros.
+/// Searches the file after offset `at` for two consecutive valid records whose kinds satisfy
+/// `kinds_match`. Two records count as valid if the checksum of the second continues the checksum
+/// of the first.
+fn has_records_after(file: &Bytes, at: usize, kinds_match: impl Fn(i64, i64) -> bool) -> bool {
+    // Stop at the last sector that has data, because most of the newest WAL file is zeros.
     let last_sector = file.chunks(SECTOR_BYTES).rposition(|sector| sector != [0; SECTOR_BYTES]);
     let end = last_sector.map_or(0, |last| (last + 1) * SECTOR_BYTES);
     for offset in (at + 8..end).step_by(8) {
@@ -340,7 +361,7 @@ fn has_records_after(file: &Bytes, at: usize, expected: impl Fn(i64, i64) -> boo
             && let Ok(first) = Record::decode(bytes)
             && let Frame::Record { bytes, .. } = frame_at(file, next)
             && let Some(second) = decode_record(bytes, &mut Some(first.crc()))
-            && expected(first.kind(), second.kind())
+            && kinds_match(first.kind(), second.kind())
         {
             return true;
         }
@@ -363,6 +384,7 @@ pub(super) fn write_log(
     let member_id = Some(identity.member_id.get());
     let cluster_id = Some(identity.cluster_id.get());
     log.push(METADATA, Some(&MetadataRecord { member_id, cluster_id }));
+    // etcd begins every new WAL with an empty snapshot record.
     log.push(SNAPSHOT, Some(&SnapshotRecord { index: Some(0), term: Some(0), conf_state: None }));
     let record = SnapshotRecord {
         index: Some(snapshot.index.get()),
@@ -393,13 +415,15 @@ struct LogWriter {
 }
 
 impl LogWriter {
+    /// Appends a record with its length field and its padding.
     fn push<M: Message>(&mut self, kind: i64, message: Option<&M>) {
         let data = message.map(|message| Bytes::from(message.encode_to_vec()));
         self.crc = crc32c::crc32c_append(self.crc, data.as_deref().unwrap_or_default());
         let record = Record { kind: Some(kind), crc: Some(self.crc), data }.encode_to_vec();
         let padding = record.len().next_multiple_of(8) - record.len();
-        let marker = if padding == 0 { 0 } else { (0x80 | padding as u64) << 56 };
-        self.data.extend_from_slice(&(record.len() as u64 | marker).to_le_bytes());
+        // The top byte of the length field: a flag bit, and the number of padding bytes.
+        let padding_bits = if padding == 0 { 0 } else { (0x80 | padding as u64) << 56 };
+        self.data.extend_from_slice(&(record.len() as u64 | padding_bits).to_le_bytes());
         self.data.extend_from_slice(&record);
         self.data.resize(self.data.len() + padding, 0);
     }

@@ -6,7 +6,7 @@ use crate::MemberId;
 
 /// Why the data of a log entry cannot be decoded.
 ///
-/// The texts call the entry "it", so that a caller can put the entry's index before them.
+/// The messages refer to the entry as "it", because callers add a prefix such as "entry 7: ".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
     /// The data is not a valid protobuf message.
@@ -15,10 +15,10 @@ pub enum EntryError {
     /// The request has no operation, or an operation of a newer version.
     #[error("it has no operation that this version knows")]
     UnknownOperation,
-    /// A v2 request that publishes a member has a path with an invalid member id.
+    /// A v2 request that sets a member's attributes has an invalid member id in its path.
     #[error(transparent)]
     InvalidMemberId(ParseIntError),
-    /// A v2 request that publishes a member has invalid JSON. Holds the parser's message.
+    /// A v2 request that sets a member's attributes has invalid JSON. Holds the parser's message.
     #[error("{0}")]
     InvalidAttributes(String),
     /// A membership change adds or promotes member 0.

@@ -1,53 +1,66 @@
 //! Transactions that are nested too deeply for recursion.
 //!
-//! etcd nests transactions as deeply as `--max-txn-ops` allows. Beyond [`NESTING_MAX`] levels, a
-//! nested transaction is *flattened*: it becomes this sequence of operations in the branch that
-//! contains it:
+//! etcd accepts transactions that are nested as deeply as `--max-txn-ops` allows, which could
+//! overflow the stack of recursive code. So beyond [`NESTING_MAX`] levels, a nested transaction is
+//! *flattened*: in the branch that contains it, it is replaced by this sequence of operations:
 //!
 //! ```text
 //!   transaction with only the comparisons │ success … │ ELSE_OR_END │ failure … │ ELSE_OR_END
 //! ```
-//! Code that visits all parts of a transaction, such as the check of permissions, works on this
-//! form. castd never proposes such a transaction, so no client waits for its response.
+//! Code that only visits all parts of a transaction, such as the permission check, needs no special
+//! case for this form. Only etcd members propose such deep transactions, so castd never has to
+//! build a response for one.
 
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
-/// Levels of nested transactions that are not flattened.
+/// Transactions that are nested deeper than this are flattened.
 pub(super) const NESTING_MAX: usize = 256;
 
-/// Ends a branch. Members refuse requests with an empty operation, so no log contains an empty
-/// operation.
+/// Marks the end of a branch of a flattened transaction. It is an empty operation, which cannot
+/// occur otherwise, because members refuse requests that contain one.
 pub(super) const ELSE_OR_END: RequestOp = RequestOp { request: None };
 
-/// Replaces each flat transaction by the operations of the branch that it takes.
-pub(crate) fn choose_flat_branches(txn: &mut TxnRequest, hold: &impl Fn(&[Compare]) -> bool) {
+/// Replaces each flattened transaction by the operations of the branch that its comparisons select.
+/// `comparisons_hold` returns whether all given comparisons are true.
+pub(crate) fn choose_flat_branches(
+    txn: &mut TxnRequest,
+    comparisons_hold: &impl Fn(&[Compare]) -> bool,
+) {
     for ops in [&mut txn.success, &mut txn.failure] {
         if ops.contains(&ELSE_OR_END) {
-            retain_taken(ops, hold);
+            retain_taken_branches(ops, comparisons_hold);
         }
         for op in ops {
             if let Some(Request::RequestTxn(nested)) = &mut op.request {
-                choose_flat_branches(nested, hold);
+                choose_flat_branches(nested, comparisons_hold);
             }
         }
     }
 }
 
-fn retain_taken(ops: &mut Vec<RequestOp>, hold: &impl Fn(&[Compare]) -> bool) {
-    // For each branch that has not ended: whether the branch is taken. The current branch is the
-    // last.
+/// Keeps only the operations in branches that are taken. Also removes the comparisons and the end
+/// markers of the flattened transactions.
+fn retain_taken_branches(ops: &mut Vec<RequestOp>, comparisons_hold: &impl Fn(&[Compare]) -> bool) {
+    // A stack with one element for each branch whose end marker is still to come. The element says
+    // whether that branch is taken. The top of the stack is the current branch.
     let mut branches = Vec::new();
     ops.retain(|op| {
         let is_taken = branches.last().copied().unwrap_or(true);
         match &op.request {
             Some(Request::RequestTxn(txn)) => {
-                let succeeds = is_taken && hold(&txn.compare);
-                branches.extend([is_taken && !succeeds, succeeds]);
+                let succeeds = is_taken && comparisons_hold(&txn.compare);
+                let fails = is_taken && !succeeds;
+                // The success branch comes first in `ops`, so it goes on top.
+                branches.extend([fails, succeeds]);
+                false
             }
-            None => _ = branches.pop(),
-            Some(_) => return is_taken,
+            // `ELSE_OR_END` ends the current branch.
+            None => {
+                branches.pop();
+                false
+            }
+            Some(_) => is_taken,
         }
-        false
     });
 }

@@ -1,9 +1,12 @@
-//! Decodes the entries that prost refuses although they can be committed.
+//! A fallback decoder for log entries that etcd can commit, but that prost refuses to decode.
 //!
-//! prost decodes at most 100 levels of nested messages and requires UTF-8 in strings. etcd nests
-//! transactions as deeply as `--max-txn-ops` allows, and up to 3.6 it takes any bytes as the name
-//! of a user or role. etcd also logs the unknown fields of a request, after the known fields, and
-//! accepts unknown fields that prost cannot skip.
+//! There are three kinds of such entries:
+//!
+//! - Deeply nested transactions. prost decodes at most 100 levels of nested messages, but etcd
+//!   accepts as many levels as `--max-txn-ops` allows.
+//! - Names of users or roles that are not UTF-8. etcd up to 3.6 accepts any bytes in a name.
+//! - Requests with unknown fields that prost cannot skip. etcd accepts these fields, and writes
+//!   them to the log after the known fields.
 
 use bytes::{Buf, Bytes};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -24,7 +27,8 @@ const USER_ADD: u32 = 1100;
 const GRANT_PERMISSION: u32 = 1203;
 const REVOKE_PERMISSION: u32 = 1204;
 const MEMBER_ATTRIBUTES: u32 = 1301;
-/// Used by etcd's own tests; has no effect.
+/// An operation that only etcd's own tests use. It has no effect, so it is decoded as an empty
+/// range request.
 const DOWNGRADE_TEST: u32 = 9900;
 
 // Fields of `TxnRequest` and `RequestOp`.
@@ -38,11 +42,11 @@ struct Field {
     number: u32,
     /// The content of a string or message; `None` for a number.
     content: Option<Bytes>,
-    /// The whole field, with its key.
+    /// The whole encoded field, including its protobuf tag.
     encoded: Bytes,
 }
 
-/// Removes the first field from `message`.
+/// Removes the first field from `message` and returns it; `None` if `message` is empty.
 fn next_field(message: &mut Bytes) -> Result<Option<Field>, DecodeError> {
     if message.is_empty() {
         return Ok(None);
@@ -61,11 +65,12 @@ fn next_field(message: &mut Bytes) -> Result<Option<Field>, DecodeError> {
     Ok(Some(Field { number, content, encoded }))
 }
 
-/// The fields of a message, up to the first one that cannot be skipped.
+/// Iterates over the fields of a message. Stops at the first field that cannot be parsed.
 fn fields(mut message: Bytes) -> impl Iterator<Item = Field> {
     std::iter::from_fn(move || next_field(&mut message).ok()?)
 }
 
+/// Encodes `content` as the length-delimited protobuf field `number`.
 fn encode_field(number: u32, content: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(content.len() + 8);
     encoding::encode_key(number, WireType::LengthDelimited, &mut encoded);
@@ -74,6 +79,7 @@ fn encode_field(number: u32, content: &[u8]) -> Vec<u8> {
     encoded
 }
 
+/// Decodes a request field by field, and repairs the fields that prost would refuse.
 pub(super) fn decode(mut data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
     let mut request = InternalRaftRequest::default();
     while let Some(field) = next_field(&mut data)? {
@@ -86,10 +92,13 @@ pub(super) fn decode(mut data: Bytes) -> Result<InternalRaftRequest, DecodeError
     Ok(request)
 }
 
-/// Re-encodes a field with its names escaped, and without the unknown fields that prost refuses.
-/// `parent` has the field numbers of the enclosing messages.
+/// Re-encodes a field so that prost can decode it. Escapes the bytes of names that are not UTF-8,
+/// and drops the unknown fields that prost refuses. `parent` has the field numbers that lead from
+/// the `InternalRaftRequest` to the message that contains `field`.
 fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
     let path = [parent, &[field.number]].concat();
+    // Whether prost accepts `inner` as a field of the message at `path`. To test that, wrap `inner`
+    // in all enclosing messages, and decode the result as a request.
     let is_valid = |inner: &Vec<u8>| {
         let mut entry = inner.clone();
         for number in path.iter().rev() {
@@ -98,6 +107,10 @@ fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
         InternalRaftRequest::decode(&entry[..]).is_ok()
     };
     let content: Vec<u8> = match (&path[..], field.content) {
+        // The field is a message: repair its fields, and stop at the first that is still invalid.
+        // The paths are, in order: the header or any operation, the options of a new user, a
+        // permission or a member's attributes, a part of a transaction, and the request in a
+        // transaction's operation.
         (
             [_]
             | [USER_ADD, 3]
@@ -110,8 +123,10 @@ fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
             .take_while(is_valid)
             .flatten()
             .collect(),
-        // Keys may be any bytes, and are not escaped.
+        // The key and the range end of a permission may be any bytes, and are not escaped.
         ([GRANT_PERMISSION, 2, _] | [REVOKE_PERMISSION, 2 | 3], _) => return field.encoded.into(),
+        // Any other string in the header, in an auth request (fields from 1000 on) or in a request
+        // about the cluster is escaped like a name.
         ([HEADER | 1000..=MEMBER_ATTRIBUTES, ..], Some(name)) => {
             name_from_bytes(&name).into_bytes()
         }
@@ -126,12 +141,14 @@ enum Part {
     Nested(Bytes),
 }
 
-/// Decodes one level of a transaction: its comparisons and its two branches.
+/// Decodes a transaction without decoding its nested transactions. Returns the comparisons, and the
+/// success and failure branches in that order.
 fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
     let mut compare = Vec::new();
     let mut branches = [Vec::new(), Vec::new()];
     for field in fields(data).take_while(|field| (COMPARE..=FAILURE).contains(&field.number)) {
-        let branch = &mut branches[usize::from(field.number == FAILURE)];
+        let [success, failure] = &mut branches;
+        let branch = if field.number == FAILURE { failure } else { success };
         if field.number != COMPARE
             && let Some(op) = &field.content
             && let Some(Field { number: NESTED_TXN, content: Some(nested), .. }) =
@@ -140,6 +157,8 @@ fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
             branch.push(Part::Nested(nested));
             continue;
         }
+        // The field is one comparison or one plain operation. Decode it as a transaction that has
+        // only this field, and repair the field if that fails.
         let decoded = TxnRequest::decode(field.encoded.clone());
         let Ok(part) = decoded.or_else(|_| TxnRequest::decode(&repair(field, &[TXN])[..])) else {
             break;
@@ -150,7 +169,8 @@ fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
     (compare, branches)
 }
 
-/// Decodes a transaction. Transactions that are nested more than `levels` deep become flat.
+/// Decodes a transaction. Transactions that are nested more than `levels` deep are flattened, as
+/// the module `flat_txn` describes.
 pub(super) fn decode_txn(data: Bytes, levels: usize) -> TxnRequest {
     let (compare, branches) = decode_level(data);
     let mut txn = TxnRequest { compare, ..TxnRequest::default() };
@@ -165,7 +185,8 @@ pub(super) fn decode_txn(data: Bytes, levels: usize) -> TxnRequest {
     txn
 }
 
-/// Appends an operation in the form that `flat_txn` describes.
+/// Appends `part` to `ops`. A nested transaction is flattened, as the module `flat_txn` describes.
+/// Uses an explicit stack instead of recursion, because the depth is not limited.
 fn flatten(part: Part, ops: &mut Vec<RequestOp>) {
     let mut stack = vec![part];
     while let Some(part) = stack.pop() {
@@ -174,6 +195,7 @@ fn flatten(part: Part, ops: &mut Vec<RequestOp>) {
             Part::Nested(data) => {
                 let (compare, branches) = decode_level(data);
                 ops.push(nested(TxnRequest { compare, ..TxnRequest::default() }));
+                // Push in reverse order, so that the success branch is popped first.
                 for parts in branches.into_iter().rev() {
                     stack.push(Part::Plain(ELSE_OR_END));
                     stack.extend(parts.into_iter().rev());
@@ -217,7 +239,7 @@ mod tests {
     #[test]
     fn transaction_of_any_depth_applies_the_chosen_branches() {
         let put = |key: String| field(2, &field(1, key.as_bytes()));
-        // The version of a missing key is not greater than 0.
+        // A comparison that is always false: the version of a missing key is greater than 0.
         let never = field(COMPARE, &[&[0x08, 1][..], &field(3, b"missing")].concat());
         let nest = |inner: Vec<u8>, level: usize| {
             let is_even = level.is_multiple_of(2);

@@ -1,5 +1,5 @@
-//! The data of raft log entries, in etcd's format: an [`InternalRaftRequest`], or a change of the
-//! members as `ConfChange` with a JSON context.
+//! Encodes and decodes the data of raft log entries, in etcd's format. The data is either an
+//! [`InternalRaftRequest`], or a membership change: a `ConfChange` whose context is JSON.
 
 mod error;
 mod flat_txn;
@@ -27,7 +27,8 @@ use crate::version::EtcdVersion;
 /// [`InternalRaftRequest`].
 const HEADER_KEY: [u8; 2] = [0xa2, 0x06];
 
-/// `ConfChangeUpdateNode` in etcd: new peer URLs. raft-rs does not have this type of change.
+/// The number of etcd's `ConfChangeUpdateNode`, which changes a member's peer URLs. raft-rs does
+/// not have this type of change.
 const UPDATE_NODE: i32 = 2;
 
 /// Encodes a request. The header comes first, so that [`proposal_id`] need not decode the rest.
@@ -43,7 +44,7 @@ pub fn encode_request(header: &RequestHeader, op: Op) -> Bytes {
     data.into()
 }
 
-/// Decodes a request. Keys and values share `data`.
+/// Decodes a request. Its keys and values are slices of `data`, not copies.
 ///
 /// # Errors
 /// When the data is invalid, or has no operation that this version knows.
@@ -59,8 +60,9 @@ pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
     Ok((request.header.unwrap_or_default(), op))
 }
 
-/// The version that all members must have before the operation may be proposed. `None` if castd has
-/// always known the operation, or if members need the operation to agree on their version.
+/// The cluster version that is required before `op` may be proposed. `None` means that `op` may
+/// always be proposed: either every castd release knows it, or members need it to agree on the
+/// cluster version in the first place.
 pub fn introduced_in(op: &Op) -> Option<EtcdVersion> {
     match op {
         Op::V2(_)
@@ -95,11 +97,12 @@ pub fn introduced_in(op: &Op) -> Option<EtcdVersion> {
     }
 }
 
-/// The proposal id of an entry, if the member `proposer` has proposed the entry. For a membership
-/// change, the id is returned for any proposer.
+/// Returns the proposal id of `entry` if the member `proposer` has proposed it, and otherwise
+/// `None`. A membership change does not record its proposer, so its id is always returned.
 pub fn proposal_id(entry: &Entry, proposer: MemberId) -> Option<u64> {
     if entry.entry_type() != EntryType::EntryNormal {
-        // The upper bits of the id identify the proposer.
+        // The id cannot be mistaken for another member's proposal, because its upper bits come from
+        // the proposer's member id.
         return ConfChange::decode(&entry.data[..]).ok().map(|change| change.id);
     }
     let mut rest = entry.data.strip_prefix(&HEADER_KEY)?;
@@ -108,8 +111,8 @@ pub fn proposal_id(entry: &Entry, proposer: MemberId) -> Option<u64> {
     (origin.proposer == proposer.get()).then_some(origin.id)
 }
 
-/// The fields of a [`RequestHeader`] that identify a proposal and its proposer; decoded without
-/// allocating.
+/// The two fields of a [`RequestHeader`] that identify a proposal. Unlike the whole header, they
+/// can be decoded without allocating.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Origin {
     #[prost(uint64, tag = "1")]
@@ -118,14 +121,19 @@ struct Origin {
     proposer: u64,
 }
 
-/// The first proposal id of a process of `member_id` that started at `started_ms`. As in etcd, an
-/// id has 16 bits of the member's id, 40 bits of the start time, and room for 256 proposals in each
-/// millisecond. So a later process does not reuse ids.
+/// The first proposal id for a process of the member `member_id` that started at the time
+/// `started_ms`.
+///
+/// As in etcd, the id consists of the low 16 bits of the member id, the low 40 bits of the start
+/// time, and 8 zero bits. So a restarted process reuses no ids, unless its predecessor averaged
+/// more than 256 proposals per millisecond.
 pub fn first_proposal_id(member_id: MemberId, started_ms: u64) -> u64 {
-    member_id.get() << 48 | (started_ms << 24) >> 16
+    let member_bits = member_id.get() << 48;
+    let time_bits = (started_ms & ((1 << 40) - 1)) << 8;
+    member_bits | time_bits
 }
 
-/// A member as etcd writes it: into its database, and into the context of a `ConfChange`.
+/// The JSON form of a member, which etcd uses in its database and in the context of a `ConfChange`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MemberJson {
@@ -138,10 +146,11 @@ pub(crate) struct MemberJson {
     name: String,
     #[serde(rename = "clientURLs", skip_serializing_if = "is_default")]
     client_urls: Vec<String>,
-    /// Only in a `ConfChange`.
+    /// Whether the change promotes a learner. Set only in the context of a `ConfChange`.
     #[serde(rename = "isPromote", skip_serializing_if = "is_default")]
     is_promote: bool,
-    /// Only in castd's `ConfChange`: see [`MemberChange::Add`].
+    /// The limit of learners; see [`MemberChange::Add`]. Only castd sets this field, and only in
+    /// the context of a `ConfChange`.
     #[serde(rename = "maxLearners", skip_serializing_if = "is_default")]
     max_learners: u32,
 }
@@ -207,8 +216,9 @@ pub fn conf_change(id: u64, change: &MemberChange) -> ConfChange {
     ConfChange { id, change_type, node_id: change.member_id().get(), context }
 }
 
-/// Writes the limit of learners into an entry of etcd that adds a learner. etcd takes the limit
-/// from its flags, but a log must replay to the same state with any flags.
+/// If `entry` adds a learner and has no limit of learners, writes `max_learners` into the entry.
+/// etcd's entries have no limit, because etcd takes it from its flags. castd keeps the limit in the
+/// entry, so that the log replays to the same state whatever the flags are.
 pub fn record_max_learners(entry: &mut Entry, max_learners: u32) {
     if entry.entry_type() == EntryType::EntryConfChange
         && let Ok(MemberChange::Add { member, max_learners: 0 }) = decode_member_change(&entry.data)
@@ -228,10 +238,11 @@ pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, EntryError> {
     let change = ConfChange::decode(data)?;
     let id = MemberId::new(change.node_id);
     if change.change_type == ConfChangeType::RemoveNode as i32 {
-        // Clients may ask for the removal of any id, also of 0, which no member has.
+        // A removal has no context. Its id is not checked, because a client can request the removal
+        // of any id, even of the invalid id 0.
         return Ok(MemberChange::Remove { id });
     }
-    // etcd also logs an update for any id, including 0.
+    // etcd logs an update of member 0 too. For all other changes, the id 0 is invalid.
     if id == MemberId::NONE && change.change_type != UPDATE_NODE {
         return Err(EntryError::NoMember);
     }
@@ -311,7 +322,8 @@ mod tests {
         MemberInfo { id: id(number), peer_urls, is_learner, ..MemberInfo::default() }
     }
 
-    /// etcd 3.7 writes the same contexts, apart from fields that are false.
+    /// The expected JSON contexts are the same as etcd 3.7 writes, except for fields whose value is
+    /// false.
     #[test]
     fn member_changes_are_encoded_like_in_etcd() {
         let urls = vec!["http://9".to_owned()];

@@ -1,5 +1,6 @@
-//! Long transactions stay encoded until they are applied: a decoded operation takes up to twenty
-//! times the memory that raft has accounted for.
+//! Keeps long transactions in their protobuf encoding until they are applied. Raft limits its
+//! memory by the encoded size of entries, but a decoded operation takes up to twenty times that
+//! size.
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -9,8 +10,8 @@ use prost::Message;
 use super::flat_txn::NESTING_MAX;
 use super::lenient::decode_txn;
 
-/// Transactions with more comparisons and operations than this are packed, and so is each
-/// transaction with flattened parts.
+/// A transaction is packed if it has more comparisons and operations than this. The limit equals
+/// `NESTING_MAX`, so every transaction that is deep enough to have flattened parts is packed too.
 const PARTS_MAX: usize = NESTING_MAX;
 
 /// An encoded transaction.
@@ -18,17 +19,21 @@ const PARTS_MAX: usize = NESTING_MAX;
 pub struct PackedTxn(Bytes);
 
 impl PackedTxn {
+    /// Encodes `txn` if it has more than `PARTS_MAX` parts. Returns `None` for a shorter
+    /// transaction.
     pub(crate) fn pack_if_long(txn: &TxnRequest) -> Option<Self> {
         (count_parts(txn) > PARTS_MAX).then(|| Self(txn.encode_to_vec().into()))
     }
 
     /// Decodes the transaction.
     pub fn unpack(&self) -> TxnRequest {
-        // The nesting depth was limited when the log entry was decoded.
+        // No depth limit is needed here, because deeper levels were already flattened when the log
+        // entry was decoded.
         decode_txn(self.0.clone(), usize::MAX)
     }
 }
 
+/// The number of comparisons and operations in `txn` and in its nested transactions.
 fn count_parts(txn: &TxnRequest) -> usize {
     let count = |op: &RequestOp| match &op.request {
         Some(Request::RequestTxn(nested)) => 1 + count_parts(nested),

@@ -1,7 +1,9 @@
-//! Entries of etcd 3.4 and 3.5 that are a bare request of the v2 API. These versions also use v2
-//! requests to publish member attributes and the cluster version.
+//! Decodes the log entries of etcd 3.4 and 3.5 that hold a v2 request directly, instead of an
+//! `InternalRaftRequest`. Besides the requests of v2 clients, such entries also set a member's
+//! attributes and the cluster version.
 //!
-//! The log keeps such an entry as it is: its proposer expects the result of a v2 request.
+//! Such an entry is translated only when it is decoded. It stays unchanged in the log, because the
+//! etcd member that proposed it expects the result of a v2 request.
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -18,7 +20,8 @@ pub(crate) const VERSION_PATH: &str = "/0/version";
 pub(crate) const MEMBERS_PATH: &str = "/0/members/";
 pub(crate) const ATTRIBUTES: &str = "/attributes";
 
-/// The protobuf key of the first field of a v2 request. No v3 request begins with this byte.
+/// The first byte of every encoded v2 request: the protobuf tag of its field `id`. No v3 request
+/// begins with this byte.
 pub(crate) const ID_KEY: u8 = 0x08;
 
 /// A v2 request.
@@ -34,7 +37,7 @@ pub(crate) struct Request {
     pub(crate) value: Option<Vec<u8>>,
 }
 
-/// Translates the request into the operation with the same effect.
+/// Decodes a v2 request, and translates it into the [`Op`] that has the same effect.
 pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
     let request = Request::decode(data.clone())?;
     let path = String::from_utf8_lossy(request.path());
@@ -51,11 +54,12 @@ pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
             let member_attributes = Some(MemberAttributes { name, client_urls });
             Op::ClusterMemberAttrSet(ClusterMemberAttrSetRequest { member_id, member_attributes })
         }
+        // A write by a v2 client. etcd reserves the directory `/0` for the cluster's own data.
         ("PUT" | "POST" | "DELETE" | "SYNC", _) if !path.starts_with("/0/") => {
             // `V2Request` has the same field numbers as etcd's v2 request.
             Op::V2(V2Request::decode(data)?)
         }
-        // Other requests, such as reads, have no effect.
+        // Other requests, such as reads, have no effect. An empty range request stands in for them.
         _ => Op::Range(RangeRequest::default()),
     };
     Ok((RequestHeader { id: request.id(), ..RequestHeader::default() }, op))

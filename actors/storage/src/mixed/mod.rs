@@ -1,16 +1,20 @@
-//! All rules of mixed clusters that depend on the version of etcd.
+//! Rules for *mixed clusters*, which have both castd and etcd members. This module has all such
+//! rules that depend on the version of etcd.
 //!
-//! How an entry is *applied* depends on the cluster version and on the [`PeerRules`], which are
-//! both in the log. What is *proposed* may also depend on the programs that the peers run. The
-//! *outer ranges* of a transaction are its range requests outside nested transactions.
+//! How castd *applies* an entry depends only on the cluster version and on the [`PeerRules`], which
+//! are both recorded in the log. What castd *proposes* may also depend on which etcd release each
+//! peer runs.
 //!
-//! | etcd | its rule | castd |
+//! The *outer ranges* of a transaction are the range requests directly in its branches, as opposed
+//! to the range requests in its nested transactions.
+//!
+//! | etcd version | behavior of that version | handled by |
 //! |---|---|---|
 //! | before 3.7 | only the proposer checks the outer ranges of a transaction | [`remove_outer_ranges`], [`add_range_guards`] |
 //! | from 3.6 | has no v2 API | [`check_proposal`], [`check_snapshot`] |
 //! | 3.5 | allows one learner | [`max_learners`] |
 //! | 3.5 | checks no permissions under an alarm, and cannot take part in a downgrade to 3.4 | [`check_proposal`] |
-//! | 3.5 | updates no v2 directory; one type of alarm lifts the other | [`PeerRules::is_beside_3_5`] |
+//! | 3.5 | refuses to update a v2 directory; an alarm of one type can stop the other type from blocking writes | [`PeerRules::is_beside_3_5`] |
 //! | older patch releases | each [`Difference`] | [`check_proposal`], [`check_update`], [`check_permissions`] |
 
 mod peer_rules;
@@ -31,16 +35,17 @@ use crate::mvcc::check_txn_access;
 use crate::rules::{has_put, puts_deleted_key};
 use crate::{Error, EtcdVersion, MemberId};
 
-/// The number of learners that this version allows with `--max-learners` set to `configured`.
+/// The number of learners that version `etcd` allows if `--max-learners` is set to `configured`.
 pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
     if etcd < EtcdVersion::V3_6 { 1 } else { configured }
 }
 
-/// Checks that a peer can apply an operation with the same result as castd. `peer` is `None` for a
-/// peer that was never connected: such a peer may be an etcd of the cluster's version.
+/// Checks that a peer would apply `op` with the same result as castd. `peer` is `None` if castd has
+/// never been connected to the peer. The peer is then assumed to run etcd at the cluster version.
 ///
 /// # Errors
-/// The error for the client.
+/// When the results could differ. The operation must not be proposed, and the client gets this
+/// error.
 pub fn check_proposal(
     op: &Op,
     caller: &Caller,
@@ -54,18 +59,21 @@ pub fn check_proposal(
     let Some(etcd) = etcd else { return Ok(()) };
     let is_3_4 = |version: &str| version.parse() == Ok(EtcdVersion::V3_4);
     match op {
-        // An unknown peer has the v2 API if the cluster has v2 keys: an etcd without that API
-        // cannot be in such a cluster.
+        // etcd has no v2 API from 3.6 on. But if the cluster has v2 keys, such an etcd cannot be a
+        // member, so an unknown peer must then have the v2 API.
         Op::V2(_) if etcd >= EtcdVersion::V3_6 && (peer.is_some() || !cluster.v2.0.has_keys()) => {
             Err(Error::NotCapable)
         }
+        // An etcd member cannot take part in a downgrade of a mixed cluster to 3.4.
         Op::DowngradeInfoSet(downgrade) if is_3_4(&downgrade.ver) => Err(Error::NotCapable),
         Op::ClusterVersionSet(version) if is_3_4(&version.ver) => Err(Error::NotCapable),
+        // A branch deletes all keys from some key on, and then puts one of these keys.
         Op::Txn(txn)
             if [&txn.success, &txn.failure].iter().any(|ops| puts_deleted_key(ops, |_| true)) =>
         {
             Err(Error::DuplicateKey)
         }
+        // castd would refuse this transaction because of the alarm, but the peer would apply it.
         Op::Txn(txn)
             if cluster.enforces_alarm(AlarmType::Nospace)
                 && peer.is_none_or(|peer| peer.has(Difference::NestedPutWithoutSpace))
@@ -73,6 +81,8 @@ pub fn check_proposal(
         {
             Err(Error::NoSpace)
         }
+        // etcd 3.5 checks no permissions under an alarm. So accept these operations only from an
+        // administrator, who passes the checks on every member.
         Op::Txn(_) | Op::DeleteRange(_) | Op::LeaseRevoke(_)
             if etcd == EtcdVersion::V3_5 && cluster.has_alarm(AlarmType::Nospace) =>
         {
@@ -87,18 +97,21 @@ pub fn has_nested_txn(txn: &TxnRequest) -> bool {
     outer_requests(txn).any(|request| matches!(request, Request::RequestTxn(_)))
 }
 
+/// Whether `txn` has puts, and all of them are in nested transactions.
 fn has_only_nested_puts(txn: &TxnRequest) -> bool {
     has_put(txn) && !outer_requests(txn).any(|request| matches!(request, Request::RequestPut(_)))
 }
 
+/// The requests directly in the two branches of `txn`. Does not descend into nested transactions.
 fn outer_requests(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
     txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
 }
 
-/// Checks that a peer applies the update of a member as castd does.
+/// Checks that `peer` would apply an update of the member `id` with the same result as castd.
 ///
 /// # Errors
-/// [`Error::LearnerUpdateUnsafe`].
+/// [`Error::LearnerUpdateUnsafe`] if the member is a learner, and the peer would clear its
+/// `is_learner` flag.
 pub fn check_update(id: MemberId, cluster: &ClusterState, peer: Program) -> Result<(), Error> {
     let is_learner = cluster.members.get(&id).is_some_and(|member| member.is_learner);
     if is_learner && peer.has(Difference::LearnerUpdate) {
@@ -108,12 +121,14 @@ pub fn check_update(id: MemberId, cluster: &ClusterState, peer: Program) -> Resu
     }
 }
 
-/// Checks the permissions for a transaction before it is proposed, for peers with
-/// [`Difference::TxnPermissions`]. Returns the leases of the transaction's puts: the caller must
-/// also be allowed to write the keys attached to these leases.
+/// Checks the permissions for a transaction before it is proposed. This is needed if a peer has
+/// [`Difference::TxnPermissions`], and so would skip some checks when it applies the transaction.
+///
+/// Returns the leases that the transaction's puts name. The check for these leases remains to be
+/// done: the user must be allowed to write all keys attached to them.
 ///
 /// # Errors
-/// The errors of the checks in [`Access`].
+/// When `access` does not permit a part of the transaction.
 pub fn check_permissions(txn: &TxnRequest, access: &Access) -> Result<Vec<i64>, Error> {
     let leases = RefCell::new(Vec::new());
     check_txn_access(txn, access, &|put: &PutRequest| {
@@ -129,42 +144,48 @@ pub fn check_permissions(txn: &TxnRequest, access: &Access) -> Result<Vec<i64>, 
 /// Why an etcd peer cannot install a snapshot of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Incompatible {
-    /// The cluster version is newer than the etcd.
+    /// The peer's etcd version is older than this cluster version.
     #[error("the peer is older than the cluster version {0}: downgrade the cluster first")]
     ClusterVersion(EtcdVersion),
-    /// The etcd has no v2 API.
+    /// The cluster has keys of the v2 API, and the peer's etcd version lacks that API.
     #[error("the cluster has keys of the v2 API, which etcd has only before 3.6")]
     V2Keys,
 }
 
-/// Checks that an etcd can install a snapshot. Returns the version in which to write the snapshot.
+/// Checks that a peer with the version `etcd` can install a snapshot of `cluster`. Returns the etcd
+/// version whose format the snapshot must have.
 ///
 /// # Errors
-/// [`Incompatible`].
+/// When the peer is older than the cluster version, or cannot store the cluster's v2 keys.
 pub fn check_snapshot(
     cluster: &ClusterState,
     etcd: EtcdVersion,
 ) -> Result<EtcdVersion, Incompatible> {
-    match cluster.minor_version().unwrap_or(etcd) {
-        version if version > etcd => Err(Incompatible::ClusterVersion(version)),
-        _ if etcd >= EtcdVersion::V3_6 && cluster.v2.0.has_visible_keys() => {
-            Err(Incompatible::V2Keys)
-        }
-        version => Ok(version),
+    let version = cluster.minor_version().unwrap_or(etcd);
+    if version > etcd {
+        return Err(Incompatible::ClusterVersion(version));
     }
+    if etcd >= EtcdVersion::V3_6 && cluster.v2.0.has_visible_keys() {
+        return Err(Incompatible::V2Keys);
+    }
+    Ok(version)
 }
 
+/// Whether the cluster may have an etcd from before 3.7. Such an etcd skips a transaction's outer
+/// ranges (the range requests directly in its branches), unless it has proposed the transaction.
 fn skips_outer_ranges(cluster: &ClusterState) -> bool {
     cluster.minor_version().is_some_and(|version| version < EtcdVersion::V3_7)
 }
 
-/// Whether a transaction that etcd has proposed is applied with its outer ranges.
+/// Whether castd runs the outer ranges (the range requests directly in a branch) when it applies a
+/// transaction that an etcd member has proposed. If so, a failing range makes the transaction fail.
 pub fn checks_outer_ranges(cluster: &ClusterState) -> bool {
     !skips_outer_ranges(cluster) || cluster.peer_rules.0.checks_outer_ranges
 }
 
-/// Removes the outer ranges from a transaction that etcd has proposed, if the other etcd members
-/// skip them too.
+/// Removes the outer ranges (the range requests directly in a branch) from a transaction that an
+/// etcd member has proposed. Does so only if the other etcd members skip these ranges, so that
+/// castd gets the same result as they do.
 pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
     if !checks_outer_ranges(cluster) {
         for ops in [&mut txn.success, &mut txn.failure] {
@@ -173,10 +194,15 @@ pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
     }
 }
 
-/// Makes all members refuse a transaction if one of its outer ranges is not permitted, compacted or
-/// in the future. Each branch gets a last operation that repeats its ranges in a nested
-/// transaction, where every version checks them. Returns whether these guards were added: the
-/// client must not see their responses.
+/// Extends a transaction so that all members refuse it if one of its range requests fails. A range
+/// fails if it is not permitted, or if its revision is compacted or in the future.
+///
+/// Before 3.7, an etcd that has not proposed the transaction skips the ranges directly in its
+/// branches. But every version checks ranges in nested transactions. So this function appends a
+/// *guard* to each branch: a nested transaction that repeats the branch's ranges.
+///
+/// Returns whether guards were added. If so, the caller must remove their results from the
+/// response.
 pub fn add_range_guards(txn: &mut TxnRequest, cluster: &ClusterState) -> bool {
     if !skips_outer_ranges(cluster) {
         return false;
@@ -191,11 +217,13 @@ pub fn add_range_guards(txn: &mut TxnRequest, cluster: &ClusterState) -> bool {
     true
 }
 
-/// A transaction that fails exactly when a range in `ops` fails, and reads no values.
+/// Builds the guard for the branch `ops`: a transaction that fails exactly when a range in `ops`
+/// would fail. The guard reads no values.
 fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
     let mut guard = TxnRequest::default();
     for op in ops {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
+        // A count of one key at the same revision fails if that revision is not readable.
         if range.revision != 0 {
             let count = RangeRequest {
                 key: range.key.clone(),
@@ -206,7 +234,8 @@ fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
             guard.success.push(RequestOp { request: Some(Request::RequestRange(count)) });
         }
         if has_auth {
-            // This branch never runs, but its permissions are checked.
+            // The guard has no comparisons, so its failure branch never runs. The permissions for
+            // that branch are checked anyway.
             guard.failure.push(op.clone());
         }
     }

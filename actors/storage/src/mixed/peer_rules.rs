@@ -1,9 +1,10 @@
-//! Rules that in etcd depend on the release that each member runs, not on the cluster version.
+//! Some details of how etcd applies an entry depend on the release that a member runs, and not on
+//! the cluster version. [`PeerRules`] tell castd which behavior to follow.
 //!
-//! How castd applies an entry must depend on the log alone. So when the current rules do not fit
-//! the programs that the peers run, a member proposes new rules, which hold from that entry on. The
-//! entry is a range request, which etcd and castd 0.1 ignore. Logs without such entries replay as
-//! they always did.
+//! How castd applies an entry must depend on the log alone, so the rules are stored in the log too.
+//! When the current rules do not match the releases that the peers run, a member proposes new
+//! rules, which hold from that entry on. The entry is disguised as a range request, so that etcd
+//! and castd 0.1 ignore it. A log without such entries replays as it did before the rules existed.
 
 use castd_proto::etcdserverpb::RangeRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -11,7 +12,8 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use super::Program;
 use crate::EtcdVersion;
 
-/// The key of the range request. Its limit has a bit for each rule.
+/// The key that marks a range request as a change of the rules. The request's field `limit` holds
+/// the rules, as the bits below.
 const KEY: &[u8] = b"castd: peer rules";
 const CHECKS_OUTER_RANGES: i64 = 1;
 const BESIDE_3_5: i64 = 2;
@@ -19,34 +21,38 @@ const BESIDE_3_5: i64 = 2;
 /// How entries are applied, so that the results match the current etcd peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerRules {
-    /// Whether a transaction that etcd has proposed is refused if one of its outer ranges fails,
-    /// even below cluster version 3.7. Every etcd 3.7 refuses such a transaction. Among older
-    /// members, only the proposer refuses it.
+    /// Whether castd refuses a transaction that an etcd member has proposed, if a range request
+    /// directly in one of its branches fails. This rule matters only below cluster version 3.7. An
+    /// etcd 3.7 always refuses such a transaction. An older etcd refuses it only if it is the
+    /// proposer.
     pub checks_outer_ranges: bool,
-    /// Whether two rules of etcd 3.5 apply. The update of a v2 directory is refused. Raising the
-    /// first alarm of a type, or disarming the last, *lifts* the alarms of the other type: they
-    /// stay listed, but no longer block writes.
+    /// Whether castd imitates two quirks of etcd 3.5. First, the update of a v2 directory is
+    /// refused. Second, raising the first alarm of a type, or disarming the last alarm of a type,
+    /// *lifts* the alarms of the other type. Lifted alarms stay listed, but no longer block writes.
     pub is_beside_3_5: bool,
 }
 
 impl PeerRules {
-    /// The rules of a state that comes from an etcd with this cluster version.
+    /// The rules for a state that was imported from etcd. `version` is the state's cluster version.
     pub(crate) fn of_etcd(version: Option<EtcdVersion>) -> Self {
         Self { checks_outer_ranges: false, is_beside_3_5: version == Some(EtcdVersion::V3_5) }
     }
 
-    /// The rules for these peers. A peer that is not connected is `None`; a rule that depends on
-    /// such a peer stays as it is.
+    /// Returns the rules that match the programs in `peers`, given the current rules `self`. An
+    /// element of `peers` is `None` if that peer is not connected. A rule that would depend on such
+    /// a peer keeps its current value.
     pub fn for_peers(self, peers: &[Option<Program>]) -> Self {
         let etcds: Vec<EtcdVersion> =
             peers.iter().flatten().filter_map(|peer| peer.etcd_version()).collect();
         let are_all_known = !peers.contains(&None);
-        let checks_outer_ranges = match etcds[..] {
-            _ if etcds.contains(&EtcdVersion::V3_7) => true,
-            [_, _, ..] if are_all_known => false,
-            // The only etcd is the proposer.
-            [_] if are_all_known => true,
-            _ => self.checks_outer_ranges,
+        let checks_outer_ranges = if etcds.contains(&EtcdVersion::V3_7) {
+            true
+        } else if are_all_known && !etcds.is_empty() {
+            // An older etcd checks the ranges only in its own proposals. A single etcd is the
+            // proposer of all transactions from etcd, so it always checks them.
+            etcds.len() == 1
+        } else {
+            self.checks_outer_ranges
         };
         let is_beside_3_5 = match etcds.iter().max() {
             Some(newest) => *newest == EtcdVersion::V3_5,
@@ -62,7 +68,7 @@ impl PeerRules {
         Op::Range(RangeRequest { key: KEY.into(), limit, ..RangeRequest::default() })
     }
 
-    /// The rules that an operation sets.
+    /// The rules that `op` sets; `None` if `op` is not a change of the rules.
     pub fn from_op(op: &Op) -> Option<Self> {
         let Op::Range(range) = op else { return None };
         (range.key == KEY).then_some(Self {

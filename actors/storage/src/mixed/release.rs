@@ -4,20 +4,22 @@ use std::fmt;
 
 use crate::EtcdVersion;
 
-/// One patch number each for 3.5, 3.6 and 3.7.
+/// Three etcd releases, given by their patch numbers: `[x, y, z]` means 3.5.x, 3.6.y and 3.7.z.
 type Patches = [u32; 3];
 
-/// The oldest supported releases: all their differences from the newest releases are known.
+/// The oldest etcd releases that castd supports as peers. From these releases on, all differences
+/// from the newest releases are known.
 const FIRST_SUPPORTED: Patches = [15, 4, 0];
 
-/// A kind of entry that older releases apply differently from castd and the newest releases.
+/// A case in which older patch releases of etcd behave differently from castd and from the newest
+/// etcd releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
-    /// In a transaction, older releases do not check the permissions for a put's `prev_kv` and the
-    /// keys of its lease. Before 3.5.28 and 3.6.9 they check no permissions in nested transactions
-    /// either.
+    /// For a put in a transaction, older releases skip two permission checks: reading the key for
+    /// `prev_kv`, and writing the keys attached to the put's lease. Before 3.5.28 and 3.6.9 they
+    /// also skip all permission checks in nested transactions.
     TxnPermissions,
-    /// An update of a learner clears its `is_learner` flag.
+    /// Older releases clear a learner's `is_learner` flag when the learner is updated.
     LearnerUpdate,
     /// Under a NOSPACE alarm, older releases apply a transaction whose puts are all in nested
     /// transactions.
@@ -27,6 +29,7 @@ pub enum Difference {
 }
 
 impl Difference {
+    /// The first releases that no longer have this difference.
     fn fixed_in(self) -> Patches {
         match self {
             Self::TxnPermissions | Self::AdditionNeedsAllVoters => [30, 11, 0],
@@ -45,7 +48,8 @@ pub struct EtcdRelease {
 }
 
 impl EtcdRelease {
-    /// Parses `3.6.14`. `None` for a minor version that cannot be in one cluster with castd.
+    /// Parses a release such as `3.6.14`. Returns `None` if the text is invalid, or if that minor
+    /// version cannot be in one cluster with castd.
     pub fn parse(text: &str) -> Option<Self> {
         let version: EtcdVersion = text.parse().ok()?;
         if version < EtcdVersion::V3_5 {
@@ -57,16 +61,17 @@ impl EtcdRelease {
 
     /// The release to update to, if castd does not support this release.
     pub fn required_update(self) -> Option<Self> {
-        self.older_than(FIRST_SUPPORTED)
+        self.newer_release_in(FIRST_SUPPORTED)
     }
 
     /// The release to update to, if this release has the difference.
     pub fn fix_for(self, difference: Difference) -> Option<Self> {
-        self.older_than(difference.fixed_in())
+        self.newer_release_in(difference.fixed_in())
     }
 
-    /// The release with this minor version among `patches`, if it is newer than this release.
-    fn older_than(self, patches: Patches) -> Option<Self> {
+    /// Picks from `patches` the release with the same minor version as `self`. Returns that release
+    /// if it is newer than `self`, and otherwise `None`.
+    fn newer_release_in(self, patches: Patches) -> Option<Self> {
         let patch = patches[(self.version.minor() - EtcdVersion::V3_5.minor()) as usize];
         (self.patch < patch).then_some(Self { patch, ..self })
     }

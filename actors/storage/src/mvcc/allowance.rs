@@ -1,8 +1,9 @@
-//! Limits the pairs that are read into one response.
+//! Limits the memory of the key-value pairs that are read into one response.
 //!
-//! A small request can ask for the whole store many times. Results beyond the response's
-//! [`Allowance`] stay empty and are noted as [`DeferredRanges`]. A
-//! [`MessagePlan`](super::MessagePlan) reads their pairs while the response is sent.
+//! A small transaction can ask for the whole store many times. So each response has a memory
+//! budget, its [`Allowance`]. A result that does not fit stays empty, and its request is recorded
+//! in [`DeferredRanges`]. A [`MessagePlan`](super::MessagePlan) reads the missing pairs later,
+//! while the response is being sent.
 
 use std::collections::VecDeque;
 
@@ -12,8 +13,9 @@ use super::reader::{ReadError, Reader};
 use crate::Revision;
 use crate::block_file::WaitPolicy;
 
-/// A range request at a point of the history, which may be inside a transaction. It selects the
-/// same pairs in every view that contains this point.
+/// A range request, pinned to a point in the history so that it can be run later. The point may lie
+/// between two operations of a transaction. The request selects the same pairs in every view that
+/// contains this point.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Selection {
     pub(super) request: RangeRequest,
@@ -21,7 +23,7 @@ pub(super) struct Selection {
     pub(super) upto: Revision,
 }
 
-/// The memory that one response may still take, and the ranges that did not fit.
+/// The memory budget of one response, and the range requests whose results did not fit into it.
 #[derive(Debug)]
 pub struct Allowance {
     left_bytes: usize,
@@ -31,7 +33,7 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// An allowance for pairs of this total size.
+    /// Creates an allowance for key-value pairs with a total size of `bytes`.
     pub fn new(bytes: usize) -> Self {
         Self { left_bytes: bytes, results: 0, deferred: DeferredRanges::default() }
     }
@@ -46,12 +48,13 @@ impl Allowance {
         self.deferred
     }
 
-    /// Counts a result without pairs.
+    /// Counts a result without reading pairs for it, so that later results get the right position.
     pub(super) fn skip(&mut self) {
         self.results += 1;
     }
 
-    /// Reads the pairs of the next result, or defers them and returns an empty response.
+    /// Runs `request` as the response's next result. If the pairs do not fit into the allowance,
+    /// records the request as deferred and returns an empty response.
     pub(super) fn read<W: WaitPolicy>(
         &mut self,
         reader: &Reader<'_>,
@@ -64,17 +67,18 @@ impl Allowance {
                 Selection { request: request.clone(), upto: reader.last_visible(request) };
             self.deferred.ranges.push_back((self.results, selection));
         }
-        self.skip();
+        self.results += 1;
         Ok(response.unwrap_or_default())
     }
 }
 
-/// The ranges whose pairs are missing in a response.
+/// The range requests whose key-value pairs were left out of a response, because they exceeded its
+/// [`Allowance`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DeferredRanges {
     /// Each range with the position of its result in the response, in order.
     ranges: VecDeque<(usize, Selection)>,
-    /// Number of calls of [`Self::next_result`].
+    /// The position of the result that [`Self::next_result`] handles next.
     taken: usize,
 }
 
@@ -89,7 +93,8 @@ impl DeferredRanges {
         self.ranges.iter().map(|(_, selection)| &selection.request)
     }
 
-    /// The missing pairs of the response's next result; `None` if that result is complete.
+    /// Advances to the response's next result. Returns the request that selects the missing pairs
+    /// of that result, or `None` if the result is complete.
     pub(super) fn next_result(&mut self) -> Option<Selection> {
         let deferred = self.ranges.pop_front_if(|(result, _)| *result == self.taken);
         self.taken += 1;

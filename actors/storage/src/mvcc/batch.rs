@@ -1,10 +1,11 @@
-//! The records of the batch that is being applied, in bounded memory.
+//! Collects the records that a batch of raft entries writes, and limits their memory.
 //!
-//! Raft limits the bytes of a batch's entries, but a small entry can write much more: a put with
-//! `ignore_value` copies a value, and a deletion writes a record for each key. When such *derived*
-//! bytes reach a limit, the records *spill* into a block file, even in the middle of a transaction.
-//! The next checkpoint lists that file. After a crash, startup removes the file and replays the
-//! raft log.
+//! Raft limits the size of a batch's entries, but a small entry can write much more: a put with
+//! `ignore_value` copies a value, and a range deletion writes a record for each key. Bytes that do
+//! not come from the entry itself are called *derived*. When they exceed a limit, the batch
+//! *spills*: its records are written to a block file, even in the middle of a transaction. The next
+//! checkpoint includes that file. After a crash before that checkpoint, startup removes the file
+//! and replays the raft log.
 
 use std::sync::Arc;
 
@@ -14,16 +15,17 @@ use super::record::Record;
 use super::store::Store;
 use crate::block_file::BlockFiles;
 
-/// Most derived bytes of a batch in memory.
+/// A batch is written to a block file once its records hold more than this many *derived* bytes:
+/// bytes that were copied from the store, and not from a raft entry.
 const DERIVED_BYTES_MAX: u64 = 16 << 20;
 
 impl Store {
-    /// Sets the files into which large batches spill.
+    /// Sets the block files to which a batch's records are written if they take too much memory.
     pub fn set_block_files(&mut self, files: Option<Arc<BlockFiles>>) {
         self.batch.files = files;
     }
 
-    /// The limit of the values that wait in memory for a checkpoint.
+    /// The maximum total size of the values that are kept in memory until a checkpoint saves them.
     pub(super) fn unsaved_bytes_max(&self) -> u64 {
         self.batch.files.as_ref().map_or(u64::MAX, |files| files.unsaved_bytes_max())
     }
@@ -34,10 +36,11 @@ impl Store {
         *self = other;
     }
 
-    /// Ends a batch: moves its records into the revision log and returns them. If the batch has
-    /// spilled, returns no records, and the caller must read them from a view.
+    /// Ends a batch: moves its records into the revision log and returns them. If the batch was so
+    /// large that a part of it was already written out, returns no records. The caller must then
+    /// read them from a view.
     pub fn finish_batch(&mut self) -> Vec<Record> {
-        let records = self.log_pending();
+        let records = self.move_pending_to_log();
         let has_spilled = std::mem::take(&mut self.batch.has_spilled);
         if has_spilled { Vec::new() } else { records }
     }
@@ -61,18 +64,22 @@ impl Store {
         }
     }
 
+    /// Frees the memory of the batch's records so far: moves them into the revision log, and writes
+    /// their blocks to a block file if the store has block files.
     fn spill(&mut self) {
         self.batch.has_spilled = true;
-        let first = self.log_pending()[0].revision;
+        let first = self.move_pending_to_log()[0].revision;
         let Some(files) = &self.batch.files else { return };
         self.log.seal_tail();
-        match SavedBlocks::write(files, self.log.blocks_from(first), true) {
+        let is_urgent = true;
+        match SavedBlocks::write(files, self.log.blocks_from(first), is_urgent) {
             Ok(saved) => self.blocks_saved(&saved),
             Err(error) => files.fail_write(&error),
         }
     }
 
-    fn log_pending(&mut self) -> Vec<Record> {
+    /// Appends the batch's pending records to the revision log as blocks, and returns the records.
+    fn move_pending_to_log(&mut self) -> Vec<Record> {
         let records = std::mem::take(&mut self.batch.pending);
         self.batch.derived_bytes = 0;
         let mut rest = records.as_slice();

@@ -1,4 +1,4 @@
-//! Blocks: records in revision order.
+//! A block is a sequence of records in revision order. The store keeps its history in blocks.
 
 use std::ops::Range;
 
@@ -14,7 +14,8 @@ use crate::{KeyRange, Revision};
 /// An immutable sequence of records. The newest records are in small blocks, older records in
 /// blocks of about [`BLOCK_BYTES`].
 ///
-/// A block has a [`KeyPart`] and a value part: `value │ checksum │ value │ checksum │ …`
+/// A block has two parts. The [`KeyPart`] holds the records without their values. The *value part*
+/// holds the values: `value │ checksum │ value │ checksum │ …`
 #[derive(Debug)]
 pub struct Block {
     first: Revision,
@@ -31,7 +32,8 @@ pub(super) type Slot<'a> = (&'a Block, usize);
 enum Values {
     /// Not on disk yet.
     Unsaved(Bytes),
-    /// In a file that a [`Loader`](super::Loader) has not finished. No read reaches such a block.
+    /// In a block file that a [`Loader`](super::Loader) is still writing. The values are never read
+    /// in this state, because a store is read only after it is loaded.
     Loading,
     /// In a block file, and perhaps cached.
     Saved(Place),
@@ -47,8 +49,8 @@ pub(super) const BLOCK_OVERHEAD_BYTES: usize = 320;
 /// Version of the encoding of blocks in snapshots.
 const BLOCK_VERSION: u8 = 1;
 
-/// A value part is read as a whole if the wanted values are at least its size divided by this
-/// number.
+/// A block's values are all read at once if the wanted values make up at least
+/// `1 / WHOLE_READ_DIVISOR` of their total size. Otherwise each wanted value is read separately.
 const WHOLE_READ_DIVISOR: usize = 8;
 
 impl Block {
@@ -97,7 +99,8 @@ impl Block {
         self.keys.key(slot)
     }
 
-    /// False only if the block has no key in `range`.
+    /// Whether the block may have a key in `range`. False positives are possible, false negatives
+    /// are not.
     pub(super) fn may_have_keys_in(&self, range: &KeyRange) -> bool {
         self.keys.may_have_keys_in(range)
     }
@@ -116,7 +119,8 @@ impl Block {
     /// When the value must be read from the disk and `wait` does not permit that.
     pub(super) fn value<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Bytes, W::Miss> {
         let at = self.value_range(slot);
-        if at.len() == CHECKSUM_LEN {
+        let is_empty_value = at.len() == CHECKSUM_LEN;
+        if is_empty_value {
             return Ok(Bytes::new());
         }
         match &self.values {
@@ -131,7 +135,8 @@ impl Block {
         }
     }
 
-    /// The values of the records at `slots`. Reads the whole value part if much of it is wanted.
+    /// The values of the records at `slots`. If these values are a large share of the block, all
+    /// its values are fetched with one read.
     ///
     /// # Errors
     /// As [`Self::record`].
@@ -145,8 +150,9 @@ impl Block {
             return slots.iter().map(|slot| self.value(*slot, wait)).collect();
         }
         let values = self.values(wait)?;
-        // A slice keeps the whole value part in memory. That costs nothing if the cache or the log
-        // holds the value part anyway.
+        // Returning slices of `values` keeps the whole buffer in memory. That costs nothing if the
+        // cache or the revision log holds the buffer anyway. Otherwise copy the wanted values,
+        // unless they fill at least three quarters of the buffer.
         let must_copy = values.is_unique() && wanted_bytes * 4 < values.len() * 3;
         let value = |slot: &usize| {
             let at = without_checksum(self.value_range(*slot));
@@ -155,7 +161,7 @@ impl Block {
         Ok(slots.iter().map(value).collect())
     }
 
-    /// All values, for [`Self::record_in`].
+    /// Returns the block's whole value part, from which [`Self::record_in`] takes single values.
     ///
     /// # Errors
     /// As [`Self::record`].
@@ -185,8 +191,8 @@ impl Block {
         }
     }
 
-    /// Starts to prefetch the values and the neighbouring blocks' values into the page cache,
-    /// unless they were prefetched before.
+    /// Starts to read the region of the block file around this block's values into the page cache.
+    /// The region includes the values of neighbouring blocks. Each region is prefetched only once.
     pub(super) fn read_surroundings(&self) {
         if let Values::Saved(place) = &self.values {
             place.read_surroundings(self.values_bytes());
@@ -207,7 +213,8 @@ impl Block {
         &self.keys
     }
 
-    /// The same block, sharing the keys that `find` returns; see [`KeyPart::with_shared_keys`].
+    /// Returns a copy of the block that reuses existing allocations of its keys, to save memory.
+    /// `find` looks up such an allocation; see [`KeyPart::with_shared_keys`].
     pub(super) fn with_shared_keys(
         &self,
         find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
@@ -215,7 +222,8 @@ impl Block {
         Self { keys: self.keys.with_shared_keys(find), values: self.values.clone(), ..*self }
     }
 
-    /// The same block, after its values were passed to a file's writer.
+    /// Drops the block's values from memory. Call this after the values were handed to the writer
+    /// of a block file.
     pub(super) fn without_values(self) -> Self {
         Self { values: Values::Loading, ..self }
     }
@@ -238,29 +246,30 @@ impl Block {
         }
     }
 
-    /// Size of the values that are in memory because they are not saved.
+    /// Size of the block's values if they are not on disk yet, and otherwise 0.
     pub(super) fn unsaved_bytes(&self) -> usize {
         if self.place().is_none() { self.values_bytes() } else { 0 }
     }
 
-    /// Size of the values that are saved.
+    /// Size of the block's values if they are on disk, and otherwise 0.
     pub(super) fn saved_bytes(&self) -> usize {
         if self.place().is_some() { self.values_bytes() } else { 0 }
     }
 
-    /// Caches the values under `place`. Does nothing if the block was on disk before.
+    /// Puts the values into the cache, after they were written to `place`. Does nothing unless this
+    /// block holds its values in memory.
     pub(super) fn cache_at(&self, place: &Place) {
         if let Values::Unsaved(all) = &self.values {
             place.cache_values(all.clone());
         }
     }
 
-    /// The same block, now at `place` on disk.
+    /// Returns a copy of the block that reads its values from `place` on disk.
     pub(super) fn saved_at(&self, place: Place) -> Self {
         Self { keys: self.keys.clone(), values: Values::Saved(place), ..*self }
     }
 
-    /// Decodes a block of a block file.
+    /// Builds a block from its encoded key part `keys`. Its values stay on disk at `place`.
     ///
     /// # Errors
     /// When the key part is damaged.
@@ -268,20 +277,24 @@ impl Block {
         Ok(Self::new(KeyPart::from_bytes(keys)?, Values::Saved(place)))
     }
 
-    /// Encodes the records at `slots` for a snapshot.
+    /// Encodes the records at `slots` for a snapshot. The encoding is a version byte, the number of
+    /// records, a table with the end offset of each record, and then the records. The number and
+    /// the offsets are little-endian `u32`s.
     pub fn to_bytes(&self, slots: &[usize], wait: MayWait) -> Vec<u8> {
         let Ok(values) = self.values(wait);
-        let table_len = 1 + 4 + slots.len() * 4;
-        let mut out = Vec::with_capacity(table_len + self.bytes());
+        // The table follows the version byte and the number of records.
+        let table_start = 1 + 4;
+        let records_start = table_start + slots.len() * 4;
+        let mut out = Vec::with_capacity(records_start + self.bytes());
         out.push(BLOCK_VERSION);
         out.extend_from_slice(&to_u32(slots.len()).to_le_bytes());
-        out.resize(table_len, 0);
+        out.resize(records_start, 0);
         for (at, slot) in slots.iter().enumerate() {
             let value = &values[without_checksum(self.value_range(*slot))];
             self.keys.append_record(*slot, &mut out);
             record::join(value, &mut out);
-            let end = to_u32(out.len() - table_len);
-            out[5 + at * 4..][..4].copy_from_slice(&end.to_le_bytes());
+            let end = to_u32(out.len() - records_start);
+            out[table_start + at * 4..][..4].copy_from_slice(&end.to_le_bytes());
         }
         out
     }
@@ -327,8 +340,8 @@ impl Block {
     }
 }
 
-/// Fuzz target: decodes any bytes as a block of a snapshot, and as the key part of a block file.
-/// Must return for every input.
+/// Fuzz target: decodes `data` as a block of a snapshot, and as the key part of a block in a block
+/// file. Must not panic or hang on any input.
 pub fn fuzz_block(data: &[u8]) {
     if let Ok(keys) = KeyPart::from_bytes(data) {
         for slot in 0..keys.len() {
@@ -362,12 +375,15 @@ impl BlockBuilder {
         }
     }
 
-    /// Moves records from the front of `records` into a new block, until the block is full or no
-    /// record is left. Each value is copied once. `find` is as for [`KeyPart::with_shared_keys`].
+    /// Builds a block from the first records of `records`, and advances the slice past them. Takes
+    /// records until the block is full or no record is left. Returns `None` if `records` is empty.
+    ///
+    /// `find` looks up an existing allocation of a key; see [`KeyPart::with_shared_keys`].
     pub(super) fn take_block(
         records: &mut &[Record],
         find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
     ) -> Option<Block> {
+        // Measure the block first, so that its buffers never grow and each value is copied once.
         let mut count = 0;
         let mut bytes = 0;
         let mut values_bytes = 0;
@@ -421,8 +437,9 @@ impl BlockBuilder {
         if values.is_empty() {
             return None;
         }
-        // Allocate exactly: the values may stay for long. Shrinking is not enough, because mimalloc
-        // keeps a buffer in place until half of it is unused.
+        // The values may stay in memory for long, so copy them into a buffer of the exact size.
+        // `shrink_to_fit` would not free the spare capacity, because mimalloc keeps a buffer in
+        // place until half of it is unused.
         let values = if values.len() == values.capacity() {
             Bytes::from(values)
         } else {

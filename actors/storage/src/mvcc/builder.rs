@@ -1,5 +1,5 @@
-//! Builds a store from records that lack the link to their key's previous change, such as the
-//! records of etcd's database.
+//! Builds a store from records such as those in etcd's database. In castd, each record links to the
+//! previous change of its key. The input lacks these links, so the builder adds them.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,10 +18,13 @@ use crate::Revision;
 use crate::block_file::BlockFiles;
 
 impl Store {
-    /// Advances the revision by `amount`, writes a [`Record::bump_pair`] at the new revision, and
-    /// compacts to that revision.
+    /// Implements `--bump-revision` of a restore. Advances the revision by `amount`, writes the
+    /// marker record [`Record::bump_pair`] at the new revision, and makes that revision the compact
+    /// revision.
     pub(crate) fn bump_revision(&mut self, amount: i64) {
-        // etcdutl counts from the last record, which can be older than the revision.
+        // Like etcdutl, add `amount` to the revision of the last record. That revision can be lower
+        // than the store's revision. If the sum would not advance the store, add `amount` to the
+        // store's revision instead.
         let last = self.log.blocks_from(Revision::ZERO).last().map(|entry| entry.block.last().main);
         let from_last_record = last.unwrap_or(0).saturating_add(amount);
         let revision = if from_last_record > self.revision {
@@ -30,6 +33,7 @@ impl Store {
             self.revision.saturating_add(amount)
         };
         let mut block = BlockBuilder::default();
+        // The marker record has the empty key. Link it to the marker of an earlier restore, if any.
         let previous = self.index.get(b"").map(|entry| entry.revision);
         block.push(&linked(Revision::new(revision, 0), previous, Record::bump_pair(revision)));
         if let Some(block) = block.finish() {
@@ -39,7 +43,8 @@ impl Store {
     }
 }
 
-/// The record of a change, linked to the previous change of its key.
+/// Converts `pair` into the record at `revision`. `previous` is the revision of the key's previous
+/// change, if there was one.
 fn linked(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> Record {
     let KeyValue { key, create_revision, version, value, lease, .. } = pair;
     let previous = previous.unwrap_or(Revision::ZERO);
@@ -59,8 +64,9 @@ pub struct StoreBuilder {
 }
 
 impl StoreBuilder {
-    /// Creates a builder. Of the records up to `compact_revision`, it keeps only the records that
-    /// are visible at that revision. With `files`, it writes the values to block files.
+    /// Creates a builder. A record at or before `compact_revision` is kept only if it is still
+    /// visible at that revision. If `files` is given, the values are written to these block files
+    /// instead of staying in memory.
     pub fn new(compact_revision: i64, files: Option<Arc<BlockFiles>>) -> Self {
         let loader = Loader::new(files);
         let block = BlockBuilder::default();
@@ -74,7 +80,7 @@ impl StoreBuilder {
         self.revision
     }
 
-    /// Adds a change. The pair of a deletion has a key only.
+    /// Adds the change at `revision`. For a deletion, `pair` has only its key set.
     ///
     /// # Errors
     /// When records cannot be written.
@@ -89,17 +95,19 @@ impl StoreBuilder {
         Ok(())
     }
 
-    /// The store, with the leases of `meta`.
+    /// Finishes the store, and adds the leases of `meta` to it.
     ///
     /// # Errors
     /// When records cannot be written.
     pub fn finish(mut self, meta: &StoreMeta) -> io::Result<Store> {
         self.end_block()?;
         let (store, mut files) = self.loader.finish(meta)?;
+        // Dropping `files` would remove the block files that it lists, but the store needs them.
         files.numbers.clear();
         Ok(store)
     }
 
+    /// Hands the current block to the loader, and starts an empty block.
     fn end_block(&mut self) -> io::Result<()> {
         self.in_block.clear();
         let Some(block) = std::mem::take(&mut self.block).finish() else { return Ok(()) };

@@ -1,10 +1,11 @@
-//! The changes of a key range since a revision, for watchers that catch up, in bounded pieces.
+//! Reads the changes of a key range since a given revision, for watchers that are catching up. The
+//! changes are returned in *pieces* of limited size.
 //!
-//! There are two ways to find the changes. *Backward*: start at each key's newest change in the
-//! index, and follow the records' links to the previous change. The cost depends only on the
-//! changes of the range. *Forward*: scan the log from the first revision on. The cost depends on
-//! all changes, but is small for each. Backward is tried first, and abandoned as soon as it finds
-//! too many changes.
+//! There are two ways to find the changes. The *backward* search starts at each key's newest change
+//! in the index, and follows each record's link to the key's previous change. Its cost depends only
+//! on the number of changes in the range. The *forward* scan reads the revision log from the given
+//! revision on. It visits the changes of all keys, but each visit is cheap. The backward search is
+//! tried first, and is abandoned as soon as it finds too many changes.
 
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
@@ -15,29 +16,31 @@ use super::view::View;
 use crate::block_file::WaitPolicy;
 use crate::{KeyRange, Revision};
 
-/// Most changes that are read backward.
+/// The backward search gives up if the range has more changes than this.
 const BACKWARD_MAX: usize = 1024;
 
-/// This many changes are always tried backward: a single revision may have any number of records.
+/// The backward search may read this many changes even if few records have been written since the
+/// start revision.
 const BACKWARD_MIN: usize = 8;
 
-/// When a block without keys of the range is skipped, this many of its records count as one scanned
-/// record.
+/// The forward scan skips blocks that have no key in the range. For the scan limit, this many
+/// skipped records count as one scanned record.
 const SKIPPED_RECORDS_PER_SCAN: usize = 16;
 
 /// Reading one change backward costs about as much as scanning this many records forward.
 const BACKWARD_COST: usize = 8;
 
-/// Changes read backward between two estimates of the total.
+/// Each time the backward search has read this many changes, it estimates their total number, so
+/// that it can give up early.
 const ESTIMATE_INTERVAL: usize = 64;
 
-/// A piece of the changes.
+/// One piece of the changes of a key range, as [`View::changes`] returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// The changes of the range, in order. A revision is never split between pieces.
     pub records: Vec<Record>,
-    /// The revision at which the next piece begins. After the last piece, the newest revision plus
-    /// one.
+    /// The revision at which the next piece begins. In the last piece, this is the store's newest
+    /// revision plus one.
     pub next: i64,
 }
 
@@ -45,18 +48,19 @@ pub struct Changes {
 /// `revision_bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PieceLimits {
-    /// Most records to scan, in the range or not. This limits the time.
+    /// Maximum number of records to scan, whether or not their keys are in the range. This limits
+    /// the time that one piece takes.
     pub records: usize,
-    /// Most bytes of keys and values to return. This limits the memory.
+    /// Maximum total size of the returned keys and values. This limits the memory of one piece.
     pub bytes: usize,
-    /// Most memory for the changes of one revision. The piece ends before a larger revision, even
-    /// if that leaves the piece empty.
+    /// Maximum memory for the changes of a single revision. If a revision needs more, the piece
+    /// ends before that revision, even if the piece is then empty.
     pub revision_bytes: usize,
 }
 
 impl View {
-    /// The changes of `range` from revision `from` on, up to `limits`. `from` must not be below
-    /// the compact revision.
+    /// Returns the first piece of the changes in `range` at or after revision `from`. `from` must
+    /// not be below the compact revision.
     ///
     /// # Errors
     /// When a value must be read from the disk and `wait` does not permit that.
@@ -70,10 +74,12 @@ impl View {
         if from > self.revision {
             return Ok(Changes { records: Vec::new(), next: from });
         }
-        let left = self.count_records(from, BACKWARD_MAX * BACKWARD_COST);
-        // Low enough that an abandoned attempt costs little compared to the forward scan.
-        let max = BACKWARD_MAX.min(left / BACKWARD_COST + BACKWARD_MIN).min(limits.records / 4);
-        match self.backward(range, from, max) {
+        let records_to_scan = self.count_records(from, BACKWARD_MAX * BACKWARD_COST);
+        // Limit the backward search, so that giving up wastes little time compared to the forward
+        // scan that follows.
+        let worthwhile_changes = records_to_scan / BACKWARD_COST + BACKWARD_MIN;
+        let changes_max = BACKWARD_MAX.min(worthwhile_changes).min(limits.records / 4);
+        match self.backward(range, from, changes_max) {
             Some(records) => self.first_piece(records, limits, wait),
             None => self.forward(range, from, limits, wait),
         }
@@ -93,10 +99,11 @@ impl View {
         count
     }
 
-    /// The revision of the first change of `range` from `from` on that `is_wanted` accepts, or the
-    /// newest revision plus one if there is no such change. Gives up after about `records_max`
-    /// records, and then returns the revision that the scan has reached. Reads no values. `from`
-    /// must not be below the compact revision.
+    /// Returns the revision of the first change in `range`, at or after `from`, that `is_wanted`
+    /// accepts. If there is no such change, returns the newest revision plus one.
+    ///
+    /// Gives up after scanning about `records_max` records, and then returns the revision that the
+    /// scan has reached. Reads no values. `from` must not be below the compact revision.
     pub fn next_change(
         &self,
         range: &KeyRange,
@@ -106,7 +113,9 @@ impl View {
     ) -> i64 {
         let end = from.max(self.revision + 1);
 
-        // The index lacks the keys that were deleted at the compact revision.
+        // Shortcut: ask the index whether any key in the range has changed. This does not work for
+        // `from` at the compact revision, because the index lacks the keys that were deleted at
+        // that revision.
         if from > self.compact_revision
             && self.index.changed_since(range, from, 0).is_some_and(|heads| heads.is_empty())
         {
@@ -134,14 +143,16 @@ impl View {
         end
     }
 
-    /// All changes of `range` from `from` on, without their values; `None` when there are more than
-    /// `max` of them, by count or by estimate.
+    /// The backward search. Returns all changes in `range` at or after `from`, without their
+    /// values. Returns `None` if it finds more than `max` changes, or estimates that it would.
     pub(super) fn backward(&self, range: &KeyRange, from: i64, max: usize) -> Option<Vec<Record>> {
         let first = from.max(self.compact_revision + 1);
-        // A deleted key is in the index until its deletion is compacted.
+        // For each changed key, the heap has the newest revision that is not read yet. Deleted keys
+        // are included, because a key stays in the index until its deletion is compacted.
         let mut heads = BinaryHeap::from(self.index.changed_since(range, first, max)?);
-        // The number of keys is known, so only their repeated changes are extrapolated.
         let mut records = Vec::new();
+        // Each key in `heads` has one change for certain. Only the number of further changes of
+        // these keys, the repeats, has to be estimated.
         let mut repeats = 0;
         let repeats_max = max.checked_sub(heads.len())?;
         while let Some(mut head) = heads.peek_mut() {
@@ -165,16 +176,20 @@ impl View {
         Some(records)
     }
 
-    /// Whether there are probably more than `max` changes since `from`. Extrapolates from the
-    /// `found` changes between `head` and the newest revision.
+    /// Estimates whether more than `max` changes have happened since revision `from`. The search
+    /// has seen `found` changes between `head` and the newest revision. The estimate assumes the
+    /// same rate for the earlier revisions.
     fn will_exceed(&self, max: usize, found: usize, head: Revision, from: i64) -> bool {
-        let read = self.revision - head.main + 1;
-        let all = self.revision - from + 1;
-        found as i128 * i128::from(all) > max as i128 * i128::from(read)
+        let revisions_read = self.revision - head.main + 1;
+        let revisions_total = self.revision - from + 1;
+        // `found / revisions_read > max / revisions_total`, without division.
+        found as i128 * i128::from(revisions_total) > max as i128 * i128::from(revisions_read)
     }
 
-    /// The changes of `range` at the compact revision, if `from` is not above it. They are read
-    /// from the log, because no index entry or link leads to a key deleted there.
+    /// Returns the changes in `range` at exactly the compact revision, or nothing if `from` is
+    /// above that revision. The backward search cannot find these changes, because a key that was
+    /// deleted at the compact revision is no longer in the index. So they are read from the
+    /// revision log.
     fn changes_at_compact_revision(&self, range: &KeyRange, from: i64) -> Vec<Record> {
         if from > self.compact_revision {
             return Vec::new();
@@ -198,8 +213,8 @@ impl View {
         records
     }
 
-    /// Builds the first piece from `records`, and reads its values. `records` are all changes of a
-    /// range, without values.
+    /// Builds a piece from as many of `records` as fit into `limits`, and reads their values.
+    /// `records` is the result of the backward search: all changes of a range, without values.
     fn first_piece<W: WaitPolicy>(
         &self,
         records: Vec<Record>,
@@ -230,6 +245,7 @@ impl View {
     ) -> Result<Changes, W::Miss> {
         let from = Revision::start_of(from);
         let mut piece = PieceBuilder::new(limits);
+        // Runs `BLOCKS_AHEAD` blocks ahead of the scan, and yields the blocks to prefetch.
         let mut later_blocks = self.log.blocks_from(from).skip(BLOCKS_AHEAD);
         for LogBlock { block, .. } in self.log.blocks_from(from) {
             let later = later_blocks.next();
@@ -244,6 +260,8 @@ impl View {
             let slots = block.lower_bound(from)..block.len();
             let wanted: Vec<usize> =
                 slots.clone().filter(|slot| range.contains(block.key(*slot))).collect();
+            // If most records of this block are in the range, later blocks probably match too, so
+            // prefetch their values.
             if let Some(later) = later
                 && wait.may_wait()
                 && wanted.len() * 2 > slots.len()
@@ -269,15 +287,17 @@ impl View {
     }
 }
 
+/// Collects the records of one piece, and decides where the piece ends.
 struct PieceBuilder {
     limits: PieceLimits,
     records: Vec<Record>,
     /// Number of records scanned.
     scanned: usize,
+    /// Total size of the keys and values added so far.
     bytes: usize,
-    /// The current revision.
+    /// The revision whose records are being scanned.
     main: i64,
-    /// Number of `records` that belong to earlier revisions.
+    /// Number of `records` from revisions before `main`. These revisions are complete.
     complete: usize,
 }
 
@@ -286,8 +306,8 @@ impl PieceBuilder {
         Self { limits, records: Vec::new(), scanned: 0, bytes: 0, main: 0, complete: 0 }
     }
 
-    /// Counts a scanned record of revision `main`. Returns false when the piece is full, so that
-    /// this revision belongs to the next piece.
+    /// Counts a scanned record of revision `main`. Returns false if `main` starts a new revision
+    /// and the piece is full. That revision then belongs to the next piece.
     fn scan(&mut self, main: i64) -> bool {
         if main != self.main {
             let full = self.scanned >= self.limits.records || self.bytes >= self.limits.bytes;
@@ -301,11 +321,14 @@ impl PieceBuilder {
         true
     }
 
-    /// Adds a record of the current revision. Returns false when the piece became too large: then
-    /// the whole revision is removed and belongs to the next piece.
+    /// Adds a record of the current revision. If the piece would become too large, removes all
+    /// records of that revision instead, and returns false. The revision then belongs to the next
+    /// piece.
     fn add(&mut self, record: Record) -> bool {
         self.bytes += record.key.len() + record.value.len();
-        let memory_bytes = self.bytes + (self.records.len() - self.complete) * size_of::<Record>();
+        let records_of_revision = self.records.len() - self.complete;
+        let memory_bytes = self.bytes + records_of_revision * size_of::<Record>();
+        // The first revision in a piece may exceed `limits.bytes`, so that the reader advances.
         let is_piece_too_large = self.bytes > self.limits.bytes && self.complete > 0;
         if is_piece_too_large || memory_bytes > self.limits.revision_bytes {
             self.records.truncate(self.complete);

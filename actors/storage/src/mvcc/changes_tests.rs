@@ -24,10 +24,12 @@ enum Write {
 enum Step {
     /// One transaction; it may write the same key many times.
     Write(Vec<Write>),
-    /// Repeats the same put, so that changes of other keys are rare.
+    /// Repeats the same put many times, so that the changes of other keys are far apart in the
+    /// history.
     Puts(u8, u8),
     Finish,
-    /// Compacts to this share of history, in 255ths.
+    /// Compacts at a revision within the history: 0 is the start of the history, and 255 is its
+    /// end.
     Compact(u8),
     Scrub(usize),
     Defragment,
@@ -94,7 +96,7 @@ fn apply(store: &mut Store, disk: &SimDisk, step: &Step) {
         Step::Finish => {}
         Step::Compact(share) => {
             let revision = store.revision() * i64::from(*share) / 255;
-            // Fails when the revision is compacted already.
+            // Ignore the error for a revision that is already compacted.
             let _ = store.compact(&CompactionRequest { revision, physical: false });
         }
         Step::Scrub(records) => drop(store.scrub(*records)),
@@ -201,7 +203,8 @@ proptest! {
     }
 }
 
-/// The view after `total` puts, of which every `interval`th is to a watched key.
+/// Returns the view after `total` puts. One in every `interval` puts writes a key in the range
+/// `watched()`.
 fn filled(total: i64, interval: i64) -> View {
     let mut store = Store::default();
     for number in 0..total {

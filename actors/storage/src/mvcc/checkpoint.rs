@@ -1,4 +1,5 @@
-//! The store in a checkpoint: blocks of live records, and [`StoreMeta`] for everything else.
+//! Saves the store to a checkpoint, and loads it from one. A checkpoint has the blocks of records,
+//! and a [`StoreMeta`] for the rest of the state.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +20,7 @@ use crate::format1;
 use crate::v2::V2Store;
 use crate::{ClusterId, MemberId, Revision, marks};
 
-/// The part of the state that is not in records.
+/// The part of a member's state that is not in the key-value records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct StoreMeta {
     /// The cluster this state belongs to.
@@ -45,34 +46,40 @@ pub struct LeaseMeta {
     pub id: i64,
     /// Granted time to live in seconds.
     pub ttl_s: i64,
-    /// Seconds left at the last lease checkpoint, 0 when there was none.
+    /// The lease's remaining TTL in seconds, as the last `LeaseCheckpoint` request recorded it; 0
+    /// if there was no such request.
     pub remaining_s: i64,
 }
 
 /// Where a checkpoint's state comes from. This decides what recovery expects of the raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum Origin {
-    /// This member's own raft log, which reaches at least to the checkpoint's index.
+    /// The member built the state by applying its own raft log. The log reaches at least to the
+    /// checkpoint's index.
     #[default]
     Log,
     /// The initial state of a new member; the log may not exist yet.
     Initial,
-    /// Another member's snapshot; the log may not have been reset to it yet.
+    /// The state is a snapshot from another member. The log may not have been reset to the
+    /// snapshot's index yet.
     Installed,
 }
 
-/// Version of the encoding of [`StoreMeta`].
+/// The first byte of an encoded [`StoreMeta`] if the v2 API is unused.
 const META_VERSION: u8 = 3;
-/// Version of the same encoding followed by the keys of the v2 API.
+/// The first byte of an encoded [`StoreMeta`] that is followed by the store of the v2 API.
 const META_VERSION_WITH_V2: u8 = 4;
 
 impl StoreMeta {
     /// Encodes the state.
     pub fn to_bytes(&self) -> Bytes {
+        // Some parts of the cluster state have no field in the encoding. If any of them is set,
+        // encode a copy in which `marks` has stored them in other fields.
         let Some(cluster) = marks::encode(&self.cluster) else { return self.encode_fields() };
         Self { cluster, leases: self.leases.clone(), ..*self }.encode_fields()
     }
 
+    /// Encodes the version byte, the fields, and the v2 store if it is used.
     fn encode_fields(&self) -> Bytes {
         let v2 = &*self.cluster.v2.0;
         let mut out = Vec::new();
@@ -114,7 +121,8 @@ impl StoreMeta {
 }
 
 impl Store {
-    /// Loads the next block of a state that was compacted at `compact_revision`.
+    /// Adds the next block of a checkpoint or snapshot to the store. Blocks must come in revision
+    /// order. `compact_revision` is the compact revision of the state that is being loaded.
     pub fn load(&mut self, entry: &LogBlock, compact_revision: i64) {
         self.load_block(entry, compact_revision);
     }
@@ -135,9 +143,11 @@ impl Store {
         block
     }
 
-    /// Adds a record to the indexes. Records come in revision order, and may be superseded by later
-    /// records. For a record up to the compact revision, returns the revision of the record that it
-    /// supersedes.
+    /// Adds a record to the indexes. Records must come in revision order.
+    ///
+    /// If the record is at or before the compact revision, the previous record of its key can no
+    /// longer be read. The revision of that previous record is then returned, so that the caller
+    /// can mark it for removal.
     fn load_record(&mut self, record: &Record, compact_revision: i64) -> Option<Revision> {
         let (previous, _) = self.index.update(&record.key, |_| Entry {
             revision: record.revision,
@@ -164,16 +174,18 @@ impl Store {
         self.compaction.mark_tombstones(&mut self.log, meta.compact_revision);
         self.compaction.start_after(meta.compact_revision);
         for lease in &meta.leases {
-            // Ids are unique: they come from a map.
+            // `grant` fails only for a duplicate id, and the leases were saved from a map, so their
+            // ids are unique.
             let _ = self.leases.grant(lease.id, lease.ttl_s);
             self.leases.checkpoint(lease.id, lease.remaining_s);
         }
         for (key, entry) in self.index.iter_from(b"") {
+            // Moves the key from no lease (0) to its lease.
             self.leases.attach(key, 0, entry.lease);
         }
     }
 
-    /// The leases as in [`StoreMeta::leases`].
+    /// Returns all leases, in the form that [`StoreMeta::leases`] stores.
     pub fn lease_meta(&self) -> Vec<LeaseMeta> {
         self.leases
             .iter()
@@ -181,7 +193,7 @@ impl Store {
             .collect()
     }
 
-    /// Size of the values in bytes that are in no checkpoint yet.
+    /// Total size in bytes of the values that are not on disk yet.
     pub fn unsaved_bytes(&self) -> u64 {
         self.log.unsaved_bytes()
     }
@@ -192,13 +204,15 @@ impl Store {
         blocks.filter_map(|entry| Some(entry.block.place()?.file.number)).collect()
     }
 
-    /// Seals all blocks, so that a checkpoint of the next view can save them.
+    /// Seals the newest blocks, so that they are no longer merged with other blocks. A checkpoint
+    /// saves only sealed blocks, so call this before taking the view for a checkpoint.
     pub fn seal_blocks(&mut self) {
         self.log.seal_tail();
     }
 
-    /// Notes that a checkpoint has saved blocks. Their values move to the cache, unless newer
-    /// revisions have superseded them: old revisions are rarely read.
+    /// Records that blocks are now on disk, so that the store no longer holds their values in
+    /// memory. A block's values move to the cache, unless its keys have been overwritten since,
+    /// because old revisions are rarely read.
     pub fn blocks_saved(&mut self, saved: &SavedBlocks) {
         for (block, place) in &saved.0 {
             self.log.saved(block, place);
@@ -217,18 +231,21 @@ impl Store {
 pub struct SavedBlocks(pub(crate) Vec<(Arc<Block>, Place)>);
 
 impl SavedBlocks {
-    /// Whether blocks were copied from older files.
+    /// Whether any of the blocks was already on disk, and was moved from an older file to a new
+    /// one.
     pub fn has_moved_blocks(&self) -> bool {
         self.0.iter().any(|(block, _)| block.place().is_some())
     }
 
-    /// Writes blocks to new files; see [`BlockFileWriter::create`] for `is_urgent`.
+    /// Writes `blocks` to new block files. If `is_urgent`, writes at full speed instead of pausing
+    /// to leave the disk to the WAL; see [`BlockFileWriter::create`].
     pub(crate) fn write<'a>(
         files: &Arc<BlockFiles>,
         blocks: impl Iterator<Item = &'a LogBlock>,
         is_urgent: bool,
     ) -> io::Result<Self> {
         let mut saved = Vec::new();
+        // The file that is not full yet, and the blocks written to it so far.
         let mut open: Option<(BlockFileWriter, Vec<Arc<Block>>)> = None;
         for LogBlock { block, .. } in blocks {
             let (mut writer, mut written) = match open.take() {
@@ -237,7 +254,8 @@ impl SavedBlocks {
             };
             let Ok(values) = block.values(MayWait::writer());
             written.push(Arc::clone(block));
-            if writer.add(block.keys().file_bytes(), &values)? {
+            let is_file_full = writer.add(block.keys().file_bytes(), &values)?;
+            if is_file_full {
                 saved.extend(finish_file(writer, written)?);
             } else {
                 open = Some((writer, written));
@@ -250,6 +268,8 @@ impl SavedBlocks {
     }
 }
 
+/// Finishes a block file by writing the key parts of its `blocks`. Returns each block with its
+/// place in the file.
 pub(super) fn finish_file(
     writer: BlockFileWriter,
     blocks: Vec<Arc<Block>>,

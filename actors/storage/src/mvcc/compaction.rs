@@ -1,12 +1,13 @@
-//! Scrubbing: frees the records that compactions superseded, in small steps.
+//! Scrubbing: the background work that frees compacted records, in small steps.
 //!
 //! A compaction request only moves the compact revision. The work follows in the background:
-//! 1. *Mark*: walk the records between the previous and the new compact revision once. Each of
-//!    them superseded the key's previous record, which is marked dead. A deleted key is removed
-//!    from the index, and the deletion's own record is marked dead, too. Deletions at the compact
-//!    revision itself stay until the next compaction: a watch may start there and must see them.
-//! 2. *Rewrite*: blocks of which at least half is dead are rewritten, together with small
-//!    neighbours. Blocks for which the disk has no room stay as they are.
+//! 1. *Mark*: walk the records between the previous and the new compact revision once. For each
+//!    record, mark the previous record of the same key as *dead*: no read can reach it any more.
+//!    If the record is a deletion (a *tombstone*), mark the tombstone dead too, and remove the key
+//!    from the index unless the key was written again. Tombstones at the compact revision itself
+//!    stay until the next compaction, because a watch may start there and must see them.
+//! 2. *Rewrite*: each block that is at least half dead is replaced by a copy of its live records,
+//!    merged with small neighbouring blocks. If the disk has no room for the copy, the block stays.
 //!
 //! The cost depends on the number of compacted revisions, not on the number of keys. Marking needs
 //! no values, so it reads nothing from the disk.
@@ -21,33 +22,35 @@ use super::shortcuts::Shortcuts;
 use crate::block_file::MayWait;
 use crate::{InjectedFault, Revision, is_injected};
 
-/// Most blocks that one step reads from disk. Writes wait during a step.
+/// Maximum number of blocks that one step reads from disk. It is small, because client writes wait
+/// until the step ends.
 const READS_PER_STEP: usize = 16;
 
-/// Limits the blocks that one step rewrites.
+/// The disk space and the memory that one step may use for rewritten blocks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
-    /// The bytes that the disk has room for.
+    /// Free disk space that rewritten blocks may take.
     pub(super) disk_bytes: u64,
-    /// Rewritten blocks stay in memory until a checkpoint has saved them. With this many unsaved
-    /// bytes, scrubbing waits for a checkpoint.
+    /// Rewritten blocks stay in memory until a checkpoint has saved them. Once the log has this
+    /// many unsaved bytes, rewriting pauses until the next checkpoint.
     pub(super) unsaved_bytes_max: u64,
 }
 
 /// The state of scrubbing.
 #[derive(Debug)]
 pub(super) struct Compaction {
-    /// Where marking continues.
+    /// The revision from which the next marking step walks the records.
     cursor: Revision,
     /// Marking is complete up to this compact revision.
     marked: i64,
-    /// Records marked dead since the start.
+    /// Number of records marked dead since this store was created.
     dead_records_total: u64,
-    /// Records of compacted deletions that are not marked dead yet, in order.
+    /// Tombstones that marking has passed but not yet marked dead, in revision order.
     tombstones: VecDeque<Revision>,
-    /// Blocks to rewrite, by first revision.
+    /// The blocks that wait for a rewrite, each identified by the revision of its first record.
     rewrites: BTreeSet<Revision>,
-    /// Whether a rewrite was skipped since the last defragmentation or compaction began.
+    /// Whether a rewrite was skipped for lack of disk space. Reset when a defragmentation or a
+    /// compaction begins.
     has_lacked_room: bool,
 }
 
@@ -67,12 +70,13 @@ impl Default for Compaction {
 /// Progress of scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// All records that a compaction to this revision has superseded are marked dead.
+    /// The compact revision up to which marking is complete: all records that a compaction to this
+    /// revision makes unreadable are marked dead.
     pub marked: i64,
     /// Whether no work is left.
     pub done: bool,
-    /// Whether the disk had no room to rewrite some blocks, since the last defragmentation or
-    /// compaction began.
+    /// Whether a rewrite was skipped for lack of disk space. Reset when a defragmentation or a
+    /// compaction begins.
     pub has_lacked_room: bool,
 }
 
@@ -98,7 +102,7 @@ impl Compaction {
         self.has_lacked_room = false;
     }
 
-    /// Notes a block that was loaded with dead records.
+    /// Schedules a block that was just loaded for a rewrite, if at least half of the block is dead.
     pub(super) fn add_loaded(&mut self, entry: &LogBlock) {
         if entry.is_mostly_dead() {
             self.rewrites.insert(entry.block.first());
@@ -112,8 +116,8 @@ impl Compaction {
         self.cursor = Revision::start_of(compact_revision + 1);
     }
 
-    /// Runs one step. It processes about `records` records, and rewrites about as many bytes as
-    /// `room` allows.
+    /// Runs one step of about `records` records. The step marks dead records or, once marking is
+    /// complete, rewrites blocks within the limits of `room`.
     pub(super) fn scrub(
         &mut self,
         log: &mut RevisionLog,
@@ -128,10 +132,12 @@ impl Compaction {
         } else {
             self.rewrite(log, records, room);
         }
-        let pending = self.has_work(compact_revision);
-        ScrubProgress { marked: self.marked, done: !pending, has_lacked_room: self.has_lacked_room }
+        let done = !self.has_work(compact_revision);
+        ScrubProgress { marked: self.marked, done, has_lacked_room: self.has_lacked_room }
     }
 
+    /// Walks the next `records` records up to the compact revision, and marks the records that they
+    /// supersede as dead.
     fn mark(
         &mut self,
         log: &mut RevisionLog,
@@ -140,12 +146,13 @@ impl Compaction {
         compact_revision: i64,
         records: usize,
     ) {
-        let too_far = i64::from(is_injected(InjectedFault::CompactionOffByOne));
-        let limit = Revision::end_of(compact_revision + too_far);
+        let injected_offset = i64::from(is_injected(InjectedFault::CompactionOffByOne));
+        let limit = Revision::end_of(compact_revision + injected_offset);
+        // No rewrites of an earlier compaction are left, so its lack of disk space is forgotten.
         if self.rewrites.is_empty() {
             self.has_lacked_room = false;
         }
-        // Only sealed blocks have dead records.
+        // Records can be marked dead only in sealed blocks, so seal the newest blocks first.
         log.seal_tail();
         self.mark_tombstones(log, compact_revision);
         let batch: Vec<Record> = log
@@ -155,15 +162,19 @@ impl Compaction {
             .collect();
         for record in &batch {
             shortcuts.remove(record);
-            if !record.is_tombstone() || !is_injected(InjectedFault::TombstoneFreedEarly) {
+            let injected_skip =
+                record.is_tombstone() && is_injected(InjectedFault::TombstoneFreedEarly);
+            if !injected_skip {
                 self.mark_superseded(log, record.previous);
             }
-            let at_limit = record.revision.main == compact_revision;
-            if at_limit && is_injected(InjectedFault::CompactionDropsLive) {
+            let is_at_compact_revision = record.revision.main == compact_revision;
+            if is_at_compact_revision && is_injected(InjectedFault::CompactionDropsLive) {
                 self.mark_superseded(log, record.revision);
             }
             if record.is_tombstone() {
-                if index.get(&record.key).is_some_and(|entry| entry.revision == record.revision) {
+                let is_newest_change =
+                    index.get(&record.key).is_some_and(|entry| entry.revision == record.revision);
+                if is_newest_change {
                     index.remove(&record.key);
                 }
                 self.add_tombstone(record.revision);
@@ -171,6 +182,7 @@ impl Compaction {
         }
         self.mark_tombstones(log, compact_revision);
         match batch.last() {
+            // The batch is full, so more records may follow.
             Some(last) if batch.len() == records => {
                 self.cursor = Revision::new(last.revision.main, last.revision.sub + 1);
             }
@@ -184,13 +196,13 @@ impl Compaction {
         self.mark_dead(log, revision, |record| !record.is_tombstone());
     }
 
-    /// Queues a tombstone for marking. The record that it supersedes must be marked first.
-    /// Tombstones are added in revision order.
+    /// Queues a tombstone for [`Compaction::mark_tombstones`]. The caller must first mark the
+    /// record that the tombstone supersedes, and must add tombstones in revision order.
     pub(super) fn add_tombstone(&mut self, revision: Revision) {
         self.tombstones.push_back(revision);
     }
 
-    /// Marks the records of deletions before the compact revision dead.
+    /// Marks the queued tombstones as dead, if their revision is below `compact_revision`.
     pub(super) fn mark_tombstones(&mut self, log: &mut RevisionLog, compact_revision: i64) {
         while let Some(&revision) = self.tombstones.front()
             && (revision.main < compact_revision || is_injected(InjectedFault::TombstoneCompacted))
@@ -200,6 +212,8 @@ impl Compaction {
         }
     }
 
+    /// Marks the record at `revision` as dead if `should_mark` accepts it. Schedules the record's
+    /// block for a rewrite once at least half of the block is dead.
     fn mark_dead(
         &mut self,
         log: &mut RevisionLog,
@@ -214,21 +228,27 @@ impl Compaction {
         }
     }
 
-    /// Rewrites blocks, at least one, until about `records` records were processed.
+    /// Rewrites scheduled blocks until about `records` records were processed. Stops early if too
+    /// many bytes wait for a checkpoint. Skips blocks for which the disk has no room.
     fn rewrite(&mut self, log: &mut RevisionLog, records: usize, room: Room) {
         let Room { disk_bytes: mut room_bytes, unsaved_bytes_max } = room;
         let mut processed = 0;
-        while processed < records
-            // On a full disk, do not wait: a checkpoint may never come, and rewriting adds no
-            // unsaved bytes.
-            && (log.unsaved_bytes() < unsaved_bytes_max || room_bytes == 0)
-            && let Some(first) = self.rewrites.pop_first()
-        {
+        while processed < records {
+            // On a full disk, do not wait for a checkpoint, because it may never come. Only blocks
+            // without live records are processed then, and they add no unsaved bytes.
+            let must_wait_for_checkpoint =
+                log.unsaved_bytes() >= unsaved_bytes_max && room_bytes > 0;
+            if must_wait_for_checkpoint {
+                break;
+            }
+            let Some(first) = self.rewrites.pop_first() else { break };
             let run = self.blocks_to_merge(log, first);
             let live_bytes =
                 |run: &[LogBlock]| -> u64 { run.iter().map(|it| it.live_bytes() as u64).sum() };
-            // A block without live records needs no room, unless it is merged.
-            let candidates = [&run[..], &run[..run.len().min(1)]];
+            // If the disk has no room for the whole run, try its first block alone. That block
+            // needs no room at all if it has no live records.
+            let first_block_only = &run[..run.len().min(1)];
+            let candidates = [&run[..], first_block_only];
             let Some(run) = candidates.into_iter().find(|run| room_bytes >= live_bytes(run)) else {
                 self.has_lacked_room = true;
                 processed += 1;
@@ -248,8 +268,9 @@ impl Compaction {
         }
     }
 
-    /// Replaces the blocks of `run`, which begins at `first`, by one block. Returns the number of
-    /// records processed. A block that is read from disk counts as at least `read_cost` records.
+    /// Replaces the consecutive blocks in `run` by one block with their live records. `first` is
+    /// the first revision of the run. Returns the cost as a number of records. A block that must be
+    /// read from disk costs at least `read_cost`.
     fn rewrite_run(
         &mut self,
         log: &mut RevisionLog,
@@ -260,8 +281,8 @@ impl Compaction {
         let mut builder = BlockBuilder::default();
         let mut cost = 0;
         for entry in run {
-            let is_read = entry.live_bytes() > 0 && entry.block.place().is_some();
-            cost += entry.block.len().max(if is_read { read_cost } else { 0 });
+            let is_read_from_disk = entry.live_bytes() > 0 && entry.block.place().is_some();
+            cost += entry.block.len().max(if is_read_from_disk { read_cost } else { 0 });
             self.rewrites.remove(&entry.block.first());
             if entry.live_bytes() > 0 {
                 let Ok(values) = entry.block.values(MayWait::writer());
@@ -275,8 +296,9 @@ impl Compaction {
         cost
     }
 
-    /// The block that begins at `first`, and the following blocks to merge with it. The live
-    /// records of all these blocks fit into one block.
+    /// Returns the block that begins at `first`, followed by the next blocks that are worth merging
+    /// with it: small blocks, and blocks that wait for a rewrite anyway. Takes only as many blocks
+    /// as fit into one block without their dead records.
     fn blocks_to_merge(&self, log: &RevisionLog, first: Revision) -> Vec<LogBlock> {
         let [block, rest @ ..] = log.sealed_from(first) else { return Vec::new() };
         let mut run = vec![block.clone()];

@@ -1,4 +1,5 @@
-//! The work and the memory that unusual shapes of data take, counted in records and bytes.
+//! Tests that unusual data, such as long keys or long histories, needs little work and memory. The
+//! tests count records and bytes instead of measuring time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

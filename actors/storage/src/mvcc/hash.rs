@@ -19,13 +19,15 @@ const BUCKET: &[u8] = b"key";
 pub struct HashKv {
     /// The CRC-32C.
     pub hash: u32,
-    /// The compact revision at that time; -1 when there was no compaction yet.
+    /// The store's compact revision for which the hash was computed; -1 when there was no
+    /// compaction yet.
     pub compact_revision: i64,
     /// The revision up to which records were hashed.
     pub hash_revision: i64,
-    /// The newest revision at that time.
+    /// The store's newest revision when the hash was computed.
     pub revision: i64,
-    /// Whether castd 0.1 computes the same hash. If not, members must not compare it.
+    /// Whether a member that runs castd 0.1 computes the same hash for the same history. If false,
+    /// this hash must not be compared with the hashes of other members.
     pub is_comparable: bool,
     /// Whether a key exists at `hash_revision`.
     pub has_keys: bool,
@@ -34,16 +36,18 @@ pub struct HashKv {
 impl HashKv {
     /// Whether another member's hash at the same revision proves that the stores differ.
     pub fn contradicts(&self, hash: u32, compact_revision: i64) -> bool {
-        // When no key exists, etcd also hashes compacted records that it has not deleted yet.
+        // If no key exists, etcd's hash includes compacted records that etcd has not deleted yet.
+        // After a compaction, two healthy members may then have different hashes.
         let is_stable = self.has_keys || self.compact_revision <= 0;
         is_stable && compact_revision == self.compact_revision && hash != self.hash
     }
 }
 
 impl View {
-    /// Hashes history up to `revision`, 0 for the newest. A record up to the compact revision
-    /// counts only if it is visible at `revision`, so the hash does not depend on how many dead
-    /// records a member has freed. Reads all records.
+    /// Hashes the history up to `revision`; 0 stands for the newest revision. Reads all records.
+    ///
+    /// A record at or below the compact revision is hashed only if a read at `revision` would
+    /// return it. So the hash does not depend on how many dead records this member has freed.
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
@@ -53,9 +57,11 @@ impl View {
         Ok(self.hash_history(self.compact_revision, upto, false, wait))
     }
 
-    /// The hash of the last compaction: hashes history up to the compact revision, as it was before
-    /// that compaction. `previous` is the compact revision before it. The compacted records must
-    /// not be freed yet.
+    /// Computes the hash that etcd records for the last compaction. It covers the history up to the
+    /// current compact revision, as that history was before the compaction. `previous` is the
+    /// compact revision of the compaction before the last.
+    ///
+    /// Call this on a view in which the last compaction has not freed any records yet.
     pub fn hash_compaction(&self, previous: i64, wait: MayWait) -> HashKv {
         let upto = self.compact_revision;
         let records = self.log.keys_from(Revision::start_of(upto));
@@ -64,6 +70,9 @@ impl View {
         self.hash_history(previous, upto, keeps_deletion, wait)
     }
 
+    /// Hashes the history up to revision `upto`, as if the store were compacted at
+    /// `compact_revision`. `keeps_deletion` is true for the hash of a compaction at a revision that
+    /// has a deletion.
     fn hash_history(
         &self,
         compact_revision: i64,
@@ -71,16 +80,18 @@ impl View {
         keeps_deletion: bool,
         wait: MayWait,
     ) -> HashKv {
-        // When no key exists, etcd also hashes the records that the previous compaction has kept.
-        // For the hash of a compaction, a deletion at its revision counts as a key.
+        // A record at or below `compact_revision` is hashed only if it is visible at revision
+        // `visible_at`. Normally that is `upto`. But if no key exists at `upto`, etcd hashes the
+        // records that were visible at `compact_revision`. In the hash of a compaction, etcd treats
+        // a deletion at `upto` like an existing key.
         let has_keys = self.reader().count(&KeyRange::From(Bytes::new()), upto) > 0;
-        let kept_at = if has_keys || keeps_deletion { upto } else { compact_revision };
+        let visible_at = if has_keys || keeps_deletion { upto } else { compact_revision };
         let mut hash = crc32c::crc32c(BUCKET);
         for record in self.records_from(Revision::ZERO, wait) {
             if record.revision.main > upto {
                 break;
             }
-            if record.revision.main > compact_revision || self.is_found_at(&record, kept_at) {
+            if record.revision.main > compact_revision || self.is_found_at(&record, visible_at) {
                 hash = append(hash, &record);
             }
         }
@@ -109,6 +120,7 @@ impl View {
     }
 }
 
+/// Extends `hash` by a record, encoded as in etcd's database.
 fn append(hash: u32, record: &Record) -> u32 {
     let hash = crc32c::crc32c_append(hash, &record.database_key());
     crc32c::crc32c_append(hash, &record.database_value().encode_to_vec())

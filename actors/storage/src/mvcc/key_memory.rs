@@ -1,4 +1,4 @@
-//! The memory of keys and their history, which cannot be moved to the disk.
+//! Measures the memory that keys and their history take. Unlike values, they always stay in memory.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -11,19 +11,22 @@ use super::index::IndexMemory;
 use super::record::{CHECKSUM_LEN, FIELDS_BYTES_MIN};
 use super::view::View;
 
-/// The usual memory of a record, including its share of the shortcuts.
+/// Typical memory of one record without its value. Includes the record's average share of the index
+/// in `shortcuts.rs`.
 const RECORD_BYTES: u64 = 32;
-/// The memory of a key's first record, which has no links and no shortcut.
+/// Memory of a key's first record. It is smaller, because it has no link to a previous record and
+/// no shortcut.
 const FIRST_RECORD_BYTES: u64 = 16;
-/// The additional memory of each record in a block in which any record has a lease.
+/// If any record of a block has a lease, every record of that block takes this many more bytes.
 const LEASE_BYTES: u64 = 8;
 
 /// The memory of keys and their history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyMemory {
-    /// The indexes, and the records without their values.
+    /// Memory in use by the indexes and by the records, not counting values.
     pub used_bytes: u64,
-    /// What a deletion of all keys adds: a record for each key, and a copy of the index.
+    /// Additional memory that deleting all keys would need: one tombstone for each key, and a copy
+    /// of the index.
     pub deletion_bytes: u64,
 }
 
@@ -36,7 +39,7 @@ impl KeyMemory {
     }
 }
 
-/// The memory for keys and their history, in bytes.
+/// Limits for the memory of keys and their history, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyBudget {
     /// The limit of the memory in use.
@@ -46,7 +49,8 @@ pub struct KeyBudget {
 }
 
 impl KeyBudget {
-    /// The limit of `memory.used_bytes` that still leaves room to delete all keys.
+    /// The highest `memory.used_bytes` that stays within this budget, both now and during a
+    /// deletion of all keys.
     pub fn room_bytes(self, memory: KeyMemory) -> u64 {
         self.used_bytes.min(self.deleting_bytes.saturating_sub(memory.deletion_bytes))
     }
@@ -64,8 +68,8 @@ impl View {
 #[derive(Debug, Default)]
 pub struct KeyMemoryEstimate {
     hasher: RandomState,
-    /// Maps the hash of each key to the key's memory in the index of leased keys, or to 0 if it has
-    /// no lease.
+    /// The keys seen so far, by hash. The value is the number of bytes that the key takes in the
+    /// index of leased keys; 0 if the key has no lease.
     keys: HashMap<u64, u32>,
     index: IndexMemory,
     records: u64,
@@ -79,7 +83,8 @@ impl KeyMemoryEstimate {
     pub fn add(&mut self, KeyValue { key, value, lease, .. }: &KeyValue) {
         let memory = IndexMemory::of_key(key);
         let leased_bytes = if *lease == 0 { 0 } else { (memory.own_bytes() + LEASE_BYTES) as u32 };
-        if self.keys.insert(self.hasher.hash_one(key), leased_bytes).is_none() {
+        let is_new_key = self.keys.insert(self.hasher.hash_one(key), leased_bytes).is_none();
+        if is_new_key {
             self.index = self.index.combine(memory, u64::add);
         }
         self.records += 1;
@@ -88,7 +93,7 @@ impl KeyMemoryEstimate {
         self.has_leases |= *lease != 0;
     }
 
-    /// The estimate. Deleted keys count like live keys.
+    /// Returns the estimate, which counts deleted keys as if they still existed.
     pub fn finish(self) -> KeyMemory {
         let keys = self.keys.len() as u64;
         let records_bytes = keys * FIRST_RECORD_BYTES + (self.records - keys) * RECORD_BYTES;

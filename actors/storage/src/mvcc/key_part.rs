@@ -1,12 +1,15 @@
-//! The key part of a block: its records without their values. It is always in memory.
+//! The key part of a block: the block's records without their values. The key part is always in
+//! memory. The values are in the block's *value part*, which may be on disk only.
 //!
 //! In a block file, each record has its own copy of its key:
 //! ```text
 //!   count u32 │ end of record and end of value, 2 × u32 for each record │ records …
 //! ```
-//! Numbers are little-endian. The ends are offsets into the records and into the value part. In
-//! memory, a record is a row of a [`NumberTable`] and a pointer to its key, which all records of
-//! that key share.
+//! Numbers are little-endian. The end of a record is an offset from the start of `records`, and the
+//! end of a value is an offset in the value part.
+//!
+//! In memory, a record consists of a row of a [`NumberTable`] and a pointer to its key. All records
+//! of a key share one allocation of that key.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -19,17 +22,20 @@ use super::shared_key::SharedKey;
 use crate::codec::CodecError;
 use crate::{KeyRange, Revision};
 
+/// Size of the record count in a block file.
 const COUNT_LEN: usize = 4;
+/// Size of the two end offsets of one record in a block file.
 const ENDS_LEN: usize = 8;
 
-/// The columns of a row that are read on their own.
+/// Indexes of the columns that are read without decoding the whole row; see [`to_row`].
 const MAIN: usize = 0;
 const SUB: usize = 1;
 const VALUES_END: usize = 7;
 
 type Row = [u64; 8];
 
-/// The row of a record in a part whose first record has the main revision `base`.
+/// Converts a record to a row. The row stores the main revision relative to `base`, which is the
+/// main revision of the block's first record.
 fn to_row(fields: &Fields, base: i64, values_end: usize) -> Row {
     [
         fields.revision.main.wrapping_sub(base).cast_unsigned(),
@@ -43,6 +49,7 @@ fn to_row(fields: &Fields, base: i64, values_end: usize) -> Row {
     ]
 }
 
+/// The revision that a row stores in its columns `main` and `sub`. `main` is relative to `base`.
 fn to_revision(base: i64, main: u64, sub: u64) -> Revision {
     Revision::new(base.wrapping_add_unsigned(main), sub as u32)
 }
@@ -59,6 +66,7 @@ fn to_fields(row: Row, base: i64) -> Fields {
     }
 }
 
+/// The records of a block without their values. A record's *slot* is its index in the block.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyPart {
     /// The main revision of the first record.
@@ -68,7 +76,8 @@ pub(crate) struct KeyPart {
     /// Size of the records in a block file.
     records_bytes: usize,
     values_bytes: usize,
-    /// Computed on first use: only watchers that catch up need it.
+    /// The lowest and the highest key. Computed on first use, because only watchers that catch up
+    /// with the history need them.
     bounds: OnceLock<KeyBounds>,
 }
 
@@ -91,6 +100,7 @@ impl KeyPart {
         let mut builder = KeyPartBuilder::with_capacity(table_len / ENDS_LEN);
         let mut start = 0;
         let mut values_start = 0;
+        // Each record has two offsets of 4 bytes in the table.
         for ends in table.as_chunks::<4>().0.as_chunks::<2>().0 {
             let [end, values_end] = ends.map(|end| u32::from_le_bytes(end) as usize);
             if values_end < values_start + CHECKSUM_LEN {
@@ -128,8 +138,9 @@ impl KeyPart {
         self.fields(slot).encode(self.key(slot), out);
     }
 
-    /// The same records, sharing existing allocations of their keys. `find` looks for such an
-    /// allocation, given a key and the revision of the key's previous change.
+    /// Returns a copy whose keys reuse existing allocations where possible, to save memory. `find`
+    /// looks for an allocation outside this block. Its arguments are a key and the revision of that
+    /// key's previous change.
     pub(super) fn with_shared_keys(
         &self,
         find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
@@ -187,7 +198,8 @@ impl KeyPart {
 
     /// The slot of the record at `revision`.
     pub(super) fn find(&self, revision: Revision) -> Option<usize> {
-        // If every transaction made one change, the slot is the distance between revisions.
+        // Fast path: if each transaction of this block made one change, the slot equals the
+        // distance from the block's first main revision.
         let distance = usize::try_from(revision.main.saturating_sub(self.base)).ok()?;
         if distance < self.len() && self.revision(distance) == revision {
             return Some(distance);
@@ -211,8 +223,9 @@ impl KeyPart {
         low
     }
 
-    /// Whether `range` overlaps the span from the lowest to the highest key. A deletion writes its
-    /// keys in order, so each of its blocks has a narrow span.
+    /// Whether `range` overlaps the span from this block's lowest key to its highest key. This lets
+    /// a watcher skip most blocks of a large range deletion: such a deletion writes its tombstones
+    /// in key order, so each of its blocks has a narrow span.
     pub(super) fn may_have_keys_in(&self, range: &KeyRange) -> bool {
         let bounds = self.bounds.get_or_init(|| self.find_bounds());
         let lowest = &self.keys[bounds.lowest as usize][..];
@@ -237,7 +250,7 @@ impl KeyPart {
         self.values_end(slots.start)..self.values_end(slots.end)
     }
 
-    /// The end of the values of the first `records` records.
+    /// The offset in the value part at which the values of the first `records` records end.
     fn values_end(&self, records: usize) -> usize {
         records.checked_sub(1).map_or(0, |slot| self.rows.get(slot, VALUES_END) as usize)
     }
@@ -247,8 +260,9 @@ impl KeyPart {
     }
 }
 
-/// 32 bits are enough: a block is full at the first record beyond
-/// [`BLOCK_BYTES`](super::block::BLOCK_BYTES), and the request limit keeps that record small.
+/// Converts a count or an offset within a block. 32 bits are enough, because a block exceeds
+/// [`BLOCK_BYTES`](super::block::BLOCK_BYTES) by at most one record, and the request size limit
+/// keeps that record small.
 pub(super) fn to_u32(count: usize) -> u32 {
     u32::try_from(count).expect("a block stays below 4 GiB")
 }
@@ -275,15 +289,15 @@ impl KeyPartBuilder {
         self.records_bytes
     }
 
-    /// Adds a record. It shares the `known` key, or else the key of its previous change in this
-    /// part.
+    /// Adds a record. `known` is an existing allocation of the record's key, if the caller has one.
+    /// Otherwise the key is shared with the key's previous record in this part, or else copied.
     pub(super) fn push(&mut self, record: &Record, known: Option<SharedKey>, values_end: usize) {
         let shared = known.or_else(|| self.key_of_previous(record));
         let key = shared.unwrap_or_else(|| SharedKey::new(&record.key));
         self.push_row(&Fields::of(record), key, values_end);
     }
 
-    /// The key of the record's previous change, if that change is in this part.
+    /// The allocation of the record's key, if the key's previous record is in this part.
     fn key_of_previous(&self, record: &Record) -> Option<SharedKey> {
         let slot =
             self.rows.binary_search_by_key(&record.previous, |row| self.revision(row)).ok()?;
@@ -294,25 +308,27 @@ impl KeyPartBuilder {
     /// Adds a record that comes from a file or from another member.
     ///
     /// # Errors
-    /// When its revision is not above the previous record's revision.
+    /// When the record's revision is not above the revision of the last added record.
     pub(super) fn push_decoded(
         &mut self,
         fields: &Fields,
         key: &[u8],
         values_end: usize,
     ) -> Result<(), CodecError> {
-        if fields.revision <= self.rows.last().map_or(Revision::ZERO, |row| self.revision(row)) {
+        let last_revision = self.rows.last().map_or(Revision::ZERO, |row| self.revision(row));
+        if fields.revision <= last_revision {
             return Err(CodecError::Invalid("revisions are out of order".to_owned()));
         }
         self.push_row(fields, SharedKey::new(key), values_end);
         Ok(())
     }
 
-    /// Adds records of `part`. Their values begin at `values_start`.
+    /// Adds the records at `slots` of another `part`. `values_start` is the offset at which their
+    /// values begin in the new block's value part.
     pub(super) fn copy(&mut self, part: &KeyPart, slots: Range<usize>, values_start: usize) {
-        let first = part.values_end(slots.start);
+        let old_values_start = part.values_end(slots.start);
         for slot in slots {
-            let values_end = values_start + part.values_end(slot + 1) - first;
+            let values_end = values_start + part.values_end(slot + 1) - old_values_start;
             self.push_row(&part.fields(slot), part.keys[slot].clone(), values_end);
         }
     }

@@ -29,7 +29,7 @@ pub struct LeaseTable {
     keys: LeasedKeys,
 }
 
-/// The keys of a lease, for a client that asks for them.
+/// The granted time to live and the keys of a lease, as a `LeaseTimeToLive` response lists them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseKeys {
     /// Granted time to live in seconds.
@@ -57,8 +57,9 @@ impl LeaseTable {
     /// [`Error::LeaseNotFound`].
     pub fn revoke(&mut self, id: i64) -> Result<(), Error> {
         self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
+        // Iterate over a clone, which is cheap, because the loop changes the index.
         for key in self.keys.clone().of(id) {
-            self.keys.0.remove(&entry_name(id, key));
+            self.keys.index.remove(&entry_name(id, key));
         }
         Ok(())
     }
@@ -104,10 +105,10 @@ impl LeaseTable {
             return;
         }
         if self.contains(from) && !is_injected(InjectedFault::LeaseKeepsKeys) {
-            self.keys.0.remove(&entry_name(from, key));
+            self.keys.index.remove(&entry_name(from, key));
         }
         if self.contains(to) {
-            self.keys.0.set(&entry_name(to, key), Entry::default());
+            self.keys.index.set(&entry_name(to, key), Entry::default());
         }
     }
 }
@@ -115,10 +116,15 @@ impl LeaseTable {
 /// The keys of all leases. Each view has a clone, so that the permission check of a keep-alive does
 /// not wait for writes. Cloning copies one pointer.
 #[derive(Clone, Debug, Default)]
-pub struct LeasedKeys(Index);
+pub struct LeasedKeys {
+    /// Used as a set. Each index key is a lease id followed by a key; see `entry_name`.
+    index: Index,
+}
 
 const ID_LEN: usize = size_of::<i64>();
 
+/// The index key that attaches `key` to lease `id`. The id comes first, so that the keys of one
+/// lease are adjacent.
 fn entry_name(id: i64, key: &[u8]) -> SmallVec<[u8; 128]> {
     let mut name = SmallVec::from_slice(&id.to_be_bytes());
     name.extend_from_slice(key);
@@ -129,7 +135,7 @@ impl LeasedKeys {
     /// The keys of lease `id`, in order.
     pub fn of(&self, id: i64) -> impl Iterator<Item = &[u8]> {
         let prefix = id.to_be_bytes();
-        self.0.iter_from(&prefix).map_while(move |(name, _)| name.strip_prefix(&prefix))
+        self.index.iter_from(&prefix).map_while(move |(name, _)| name.strip_prefix(&prefix))
     }
 
     /// Checks that the caller may write all keys of lease `id`, if that lease exists.
@@ -154,14 +160,14 @@ impl LeasedKeys {
         if access.check_admin().is_ok() {
             return Ok(());
         }
-        for (name, _) in self.0.iter_from(b"") {
+        for (name, _) in self.index.iter_from(b"") {
             access.check_read(&name[ID_LEN..], b"")?;
         }
         Ok(())
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.0.memory().own_bytes()
+        self.index.memory().own_bytes()
     }
 }
 

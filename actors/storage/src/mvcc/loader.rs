@@ -10,8 +10,8 @@ use super::log::LogBlock;
 use super::store::Store;
 use crate::block_file::{BlockFileWriter, BlockFiles, NoWait, ReceivedFiles};
 
-/// This many bytes of values stay in memory until the next checkpoint, so that a small store needs
-/// no additional file.
+/// The first values, up to this many bytes, stay in memory until the next checkpoint. So loading a
+/// small store writes no block file.
 const KEPT_BYTES: u64 = 1 << 20;
 
 /// Loads a store block by block. Only the keys and a few buffers stay in memory. Dropping the
@@ -31,7 +31,8 @@ impl fmt::Debug for Loader {
 }
 
 impl Loader {
-    /// Without `dir`, all values stay in memory.
+    /// A loader that writes values to block files in `dir`. Without `dir`, all values stay in
+    /// memory.
     pub(crate) fn new(dir: Option<Arc<BlockFiles>>) -> Self {
         Self { files: ReceivedFiles { dir, numbers: BTreeSet::new() }, ..Self::default() }
     }
@@ -44,11 +45,12 @@ impl Loader {
     /// Adds the next block of a state that was compacted at `compact_revision`.
     ///
     /// # Errors
-    /// When its values cannot be written.
+    /// When the block's values cannot be written to a file.
     pub(crate) fn add(&mut self, block: Block, compact_revision: i64) -> io::Result<()> {
         let dir = match &self.files.dir {
             Some(dir) if self.store.unsaved_bytes() >= KEPT_BYTES.min(dir.file_bytes()) => dir,
             _ => {
+                // There is no directory, or the store is still small: keep the values in memory.
                 self.store.load(&LogBlock::new(block), compact_revision);
                 return Ok(());
             }
@@ -56,7 +58,8 @@ impl Loader {
         let (writer, blocks) = match &mut self.open {
             Some(open) => open,
             None => {
-                let writer = BlockFileWriter::create(dir, true)?;
+                let is_urgent = true;
+                let writer = BlockFileWriter::create(dir, is_urgent)?;
                 self.files.numbers.insert(writer.number());
                 self.open.insert((writer, Vec::new()))
             }
@@ -71,7 +74,8 @@ impl Loader {
         Ok(())
     }
 
-    /// The store with the leases of `meta`, and its files.
+    /// Completes the last block file, and adds the leases of `meta` to the store. Returns the store
+    /// and the files that were written.
     ///
     /// # Errors
     /// When the last file cannot be written.
@@ -81,6 +85,7 @@ impl Loader {
         Ok((self.store, self.files))
     }
 
+    /// Completes the open file, if any, and tells the store where that file's blocks are on disk.
     fn finish_file(&mut self) -> io::Result<()> {
         let Some((writer, blocks)) = self.open.take() else { return Ok(()) };
         for (block, place) in finish_file(writer, blocks)? {

@@ -5,11 +5,12 @@
 //!          chunk[1] ── block block …           a chunk is the unit of copying on write
 //!  tail:   block(30 KiB) block(9 KiB) block(300 B)
 //! ```
-//! Each batch of changes appends one small block to the tail. Tail blocks of similar size are
-//! merged, as in an LSM tree, so each record is copied only a few times until its block is large
-//! enough to be sealed. Cloning the log copies one pointer and the short tail.
+//! Each batch of changes appends one small block to the *tail*. Tail blocks of similar size are
+//! merged, as in an LSM tree, so each record is copied only a few times. A block that has reached
+//! its full size is *sealed*: it leaves the tail, and appends no longer affect it. Cloning the log
+//! copies one pointer and the short tail.
 //!
-//! Only sealed blocks are written to disk, have dead records, or are replaced.
+//! Only a sealed block can be written to disk, have its records marked dead, or be replaced.
 
 use std::sync::Arc;
 
@@ -18,20 +19,22 @@ use super::record::Record;
 use crate::Revision;
 use crate::block_file::{MayWait, NoWait, Place, WaitPolicy};
 
-/// Most blocks in a chunk. Changing a block copies at most this many pointers.
+/// Maximum number of blocks in a chunk. Changing a block copies its chunk if a view shares the
+/// chunk, so this limits the cost of a change.
 const CHUNK_BLOCKS: usize = 128;
 
 /// Number of tail blocks of similar size that are merged at a time. A higher number makes the tail
 /// longer, and each view copies the tail. A lower number copies each record more often.
 const MERGED_BLOCKS: usize = 8;
 
-/// Blocks that are read into the page cache before a scan needs them.
+/// Number of blocks that a scan prefetches into the page cache.
 pub(super) const BLOCKS_AHEAD: usize = 16;
 
 /// A block of the log, and which of its records are dead.
 #[derive(Clone, Debug)]
 pub struct LogBlock {
-    /// A copy of the block's first revision, so that a search follows no pointers.
+    /// The revision of the block's first record. It is duplicated here, so that a binary search
+    /// over blocks does not have to dereference `block`.
     first: Revision,
     pub(crate) block: Arc<Block>,
     pub(crate) dead: Option<Arc<DeadRecords>>,
@@ -40,7 +43,7 @@ pub struct LogBlock {
 /// The records of a block that a compaction has superseded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct DeadRecords {
-    /// A bit for each slot.
+    /// A bitmap with one bit for each record of the block. The bit is set if the record is dead.
     slots: Vec<u64>,
     count: u32,
     bytes: u64,
@@ -48,10 +51,11 @@ pub struct DeadRecords {
 
 impl DeadRecords {
     fn contains(&self, slot: usize) -> bool {
-        self.slots.get(slot / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
+        self.slots.get(slot / 64).is_some_and(|word| (word >> (slot % 64)) & 1 == 1)
     }
 
-    /// Returns false if the slot was dead already.
+    /// Marks the record at `slot`, which takes `bytes` bytes, as dead. Returns false if it was dead
+    /// already.
     fn add(&mut self, slot: usize, bytes: usize) -> bool {
         if self.contains(slot) {
             return false;
@@ -158,7 +162,7 @@ impl RevisionLog {
         self.saved_bytes
     }
 
-    /// Memory of the records without their values and their shared keys.
+    /// Memory of the records, not counting their values and the allocations of their keys.
     pub(super) fn key_parts_bytes(&self) -> u64 {
         self.key_parts_bytes
     }
@@ -166,7 +170,7 @@ impl RevisionLog {
     /// The record at `revision`.
     ///
     /// # Errors
-    /// When its value must be read from the disk and `wait` does not permit that.
+    /// When the record's value must be read from the disk and `wait` does not permit that.
     pub fn get<W: WaitPolicy>(
         &self,
         revision: Revision,
@@ -176,7 +180,7 @@ impl RevisionLog {
         found.block.record(slot, wait).map(Some)
     }
 
-    /// As [`Self::get`], without the value.
+    /// The record at `revision`, with an empty value. Never reads from the disk.
     pub fn get_keys(&self, revision: Revision) -> Option<Record> {
         self.find(revision).map(|(found, slot)| found.block.record_keys(slot))
     }
@@ -189,11 +193,11 @@ impl RevisionLog {
 
     /// The only block that can contain `revision`.
     fn block_of(&self, revision: Revision) -> Option<&LogBlock> {
-        let is_before = |entry: &LogBlock| entry.first <= revision;
+        let starts_at_or_before = |entry: &LogBlock| entry.first <= revision;
         if let Some(first) = self.tail.first()
-            && is_before(first)
+            && starts_at_or_before(first)
         {
-            return Some(&self.tail[self.tail.partition_point(is_before) - 1]);
+            return Some(&self.tail[self.tail.partition_point(starts_at_or_before) - 1]);
         }
         let SealedPosition { chunk, at } = self.position_of(revision)?;
         Some(&self.sealed[chunk][at])
@@ -209,25 +213,26 @@ impl RevisionLog {
 
     /// The blocks that may contain revisions from `from` on, in order.
     pub fn blocks_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> + Clone {
-        let chunks = &self.sealed[self.sealed.partition_point(|chunk| chunk_last(chunk) < from)..];
-        let before = |blocks: &[LogBlock]| blocks.partition_point(|b| b.block.last() < from);
-        let first = chunks.first().map_or(0, |chunk| before(chunk));
-        let sealed = chunks.iter().flat_map(|chunk| chunk.iter()).skip(first);
-        sealed.chain(&self.tail[before(&self.tail)..])
+        let older_chunks = self.sealed.partition_point(|chunk| chunk_last(chunk) < from);
+        let chunks = &self.sealed[older_chunks..];
+        let count_older = |blocks: &[LogBlock]| blocks.partition_point(|b| b.block.last() < from);
+        let older_blocks = chunks.first().map_or(0, |chunk| count_older(chunk));
+        let sealed = chunks.iter().flat_map(|chunk| chunk.iter()).skip(older_blocks);
+        sealed.chain(&self.tail[count_older(&self.tail)..])
     }
 
     /// As [`Self::blocks_from`], and prefetches the values of the next blocks.
     fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
         let mut blocks = self.blocks_from(from).enumerate();
         let mut ahead = self.blocks_from(from);
-        let mut started = 0;
+        let mut prefetched = 0;
         std::iter::from_fn(move || {
             let (at, entry) = blocks.next()?;
-            while started < at + BLOCKS_AHEAD
+            while prefetched < at + BLOCKS_AHEAD
                 && let Some(next) = ahead.next()
             {
                 next.block.read_ahead();
-                started += 1;
+                prefetched += 1;
             }
             Some(entry)
         })
@@ -251,12 +256,12 @@ impl RevisionLog {
     /// Appends a block. Its revisions must be above all revisions in the log.
     pub fn push(&mut self, block: Block) {
         let entry = LogBlock::new(block);
-        // Merging a full block with the tail would copy its values again.
+        // Seal a full block at once. Merging it with the tail would copy its values needlessly.
         if entry.block.bytes() >= BLOCK_BYTES {
             self.push_sealed(entry);
             return;
         }
-        self.count(&entry);
+        self.add_to_counters(&entry);
         self.tail.push(entry);
         self.merge_tail();
         while self.tail.first().is_some_and(|entry| entry.block.bytes() >= BLOCK_BYTES) {
@@ -265,7 +270,8 @@ impl RevisionLog {
         }
     }
 
-    /// Seals the tail, so that none of the current blocks is merged any more.
+    /// Merges the tail into one block and seals that block, so that later appends do not affect the
+    /// current records.
     pub fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
             self.merge_tail_from(0);
@@ -275,16 +281,16 @@ impl RevisionLog {
         }
     }
 
-    /// Appends a block that is never merged with others.
+    /// Seals the tail, and then appends `entry` as a sealed block.
     pub fn push_sealed(&mut self, entry: LogBlock) {
         self.seal_tail();
-        self.count(&entry);
+        self.add_to_counters(&entry);
         self.seal(entry);
     }
 
-    /// Marks the record at `revision` dead, if it is in a sealed block and `should_mark` accepts
-    /// the record (without its value). Returns the record's block, unless the record was dead
-    /// already.
+    /// Marks the record at `revision` as dead, and returns the record's block. Does nothing and
+    /// returns `None` if the record is not in a sealed block, is dead already, or is rejected by
+    /// `should_mark`. `should_mark` gets the record without its value.
     pub fn mark_dead(
         &mut self,
         revision: Revision,
@@ -299,6 +305,7 @@ impl RevisionLog {
         let bytes = block.record_bytes(slot);
         let entry = &mut Arc::make_mut(&mut Arc::make_mut(&mut self.sealed)[chunk])[at];
         self.unsaved_bytes -= entry.unsaved_bytes();
+        // If this was the block's last live record, the block no longer counts as unsaved.
         let is_new = Arc::make_mut(entry.dead.get_or_insert_default()).add(slot, bytes);
         self.unsaved_bytes += entry.unsaved_bytes();
         if !is_new {
@@ -308,8 +315,9 @@ impl RevisionLog {
         Some(entry)
     }
 
-    /// Replaces `count` sealed blocks, of which the first begins at `first`. All must be in one
-    /// chunk. Returns whether they were found.
+    /// Replaces `count` consecutive sealed blocks by `replacement`, or removes them if it is
+    /// `None`. The first block must begin at revision `first`, and all blocks must be in one chunk.
+    /// Otherwise returns false and changes nothing.
     pub fn replace(&mut self, first: Revision, count: usize, replacement: Option<Block>) -> bool {
         let Some(SealedPosition { chunk, at: start }) = self.position_of(first) else {
             return false;
@@ -327,7 +335,7 @@ impl RevisionLog {
         }
         let new = replacement.map(LogBlock::new);
         if let Some(new) = &new {
-            self.count(new);
+            self.add_to_counters(new);
         }
         let chunks = Arc::make_mut(&mut self.sealed);
         let blocks = Arc::make_mut(&mut chunks[chunk]);
@@ -338,7 +346,8 @@ impl RevisionLog {
         true
     }
 
-    /// Notes that `block` is at `place` on disk now, unless it was replaced meanwhile.
+    /// Records that `block` was written to `place` on disk. Does nothing if the log has replaced
+    /// the block in the meantime.
     pub fn saved(&mut self, block: &Arc<Block>, place: &Place) {
         if let Some(SealedPosition { chunk, at }) = self.position_of(block.first())
             && Arc::ptr_eq(&self.sealed[chunk][at].block, block)
@@ -359,7 +368,7 @@ impl RevisionLog {
     }
 
     /// Adds a block to the byte counters.
-    fn count(&mut self, entry: &LogBlock) {
+    fn add_to_counters(&mut self, entry: &LogBlock) {
         self.bytes += entry.block.bytes() as u64;
         self.dead_bytes += entry.dead_bytes();
         self.unsaved_bytes += entry.unsaved_bytes();
@@ -367,22 +376,23 @@ impl RevisionLog {
         self.key_parts_bytes += entry.block.memory_bytes() as u64;
     }
 
-    /// Merges the last blocks of the tail while [`MERGED_BLOCKS`] of them are of similar size.
+    /// Repeatedly merges the last [`MERGED_BLOCKS`] blocks of the tail, as long as they are of
+    /// similar size: the oldest of them must not be larger than the others together.
     fn merge_tail(&mut self) {
         while let Some(start) = self.tail.len().checked_sub(MERGED_BLOCKS) {
-            let newest: usize = self.tail[start + 1..].iter().map(|b| b.block.bytes()).sum();
-            if self.tail[start].block.bytes() > newest {
+            let newer_bytes: usize = self.tail[start + 1..].iter().map(|b| b.block.bytes()).sum();
+            if self.tail[start].block.bytes() > newer_bytes {
                 return;
             }
             self.merge_tail_from(start);
         }
-        // Once the tail would fill a block, merge it for sealing, even if it has only a few blocks.
+        // If the whole tail is enough for a full block, merge it, so that the caller can seal it.
         if self.tail.iter().map(|entry| entry.block.bytes()).sum::<usize>() >= BLOCK_BYTES {
             self.merge_tail_from(0);
         }
     }
 
-    /// Merges the blocks of the tail from `start` on into one block. There must be at least one.
+    /// Merges the tail blocks from index `start` on into one block. `start` must be a valid index.
     fn merge_tail_from(&mut self, start: usize) {
         let merged = merge(&self.tail[start..]);
         self.key_parts_bytes += merged.block.memory_bytes() as u64;
@@ -392,6 +402,8 @@ impl RevisionLog {
         self.tail.push(merged);
     }
 
+    /// Appends `entry` to the last chunk of sealed blocks, or to a new chunk if the last one is
+    /// full.
     fn seal(&mut self, entry: LogBlock) {
         let chunks = Arc::make_mut(&mut self.sealed);
         match chunks.last_mut() {
@@ -405,7 +417,7 @@ impl RevisionLog {
     }
 }
 
-/// Merges blocks of the tail, at least one.
+/// Merges the given tail blocks into one block. `tail` must not be empty.
 fn merge(tail: &[LogBlock]) -> LogBlock {
     if let [only] = tail {
         return only.clone();
@@ -419,7 +431,8 @@ fn merge(tail: &[LogBlock]) -> LogBlock {
     LogBlock::new(builder.finish().expect("the tail has records"))
 }
 
-/// Chunks are never left empty.
+/// The revision of the chunk's first record. The fallback is never used, because empty chunks are
+/// removed.
 fn chunk_first(chunk: &Chunk) -> Revision {
     chunk.first().map_or(Revision::MAX, |entry| entry.first)
 }

@@ -1,9 +1,9 @@
 //! The key-value store with all its revisions.
 //!
-//! [`Store`] owns the key index, the revision log and the leases' keys. It applies committed
-//! operations in log order, and its state depends on nothing else. A [`View`] is an immutable
-//! snapshot of the store, which any thread can read. Values that a checkpoint has saved may be on
-//! disk only; see [`block_file`](crate::block_file).
+//! [`Store`] owns the key index, the revision log, and the leases with their keys. It applies
+//! committed operations in log order, and its state depends only on these operations. A [`View`] is
+//! an immutable snapshot of the store, which any thread can read. Once a checkpoint has saved a
+//! value to disk, the value may be dropped from memory; see [`block_file`](crate::block_file).
 
 mod allowance;
 mod batch;

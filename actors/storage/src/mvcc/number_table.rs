@@ -7,8 +7,8 @@ const NUMBER_LEN: usize = size_of::<u64>();
 /// Rows of `N` numbers. Cloning copies one pointer.
 #[derive(Clone, Debug)]
 pub(super) struct NumberTable<const N: usize> {
-    /// The rows, little-endian, followed by [`NUMBER_LEN`] zeros so that any number can be read as
-    /// a whole `u64`.
+    /// The rows, with little-endian numbers. [`NUMBER_LEN`] zero bytes of padding follow the last
+    /// row, so that reading 8 bytes at any number stays in bounds.
     bytes: Arc<[u8]>,
     columns: [Column; N],
     row_len: u8,
@@ -26,6 +26,7 @@ struct Column {
 impl<const N: usize> NumberTable<N> {
     pub(super) fn new(rows: &[[u64; N]]) -> Self {
         const { assert!(N * NUMBER_LEN <= u8::MAX as usize, "the offsets fit into a byte") };
+        // For each column, the bitwise OR of its numbers. The highest set bit gives the width.
         let mut used_bits = [0u64; N];
         for row in rows {
             for (bits, number) in used_bits.iter_mut().zip(row) {
@@ -41,7 +42,8 @@ impl<const N: usize> NumberTable<N> {
         }
         let mut bytes = vec![0; rows.len() * usize::from(row_len) + NUMBER_LEN];
         for (at, row) in rows.iter().enumerate() {
-            // Each number is written as 8 bytes. The next number overwrites its unused high bytes.
+            // Each number is written as 8 bytes, even if its column is narrower. The excess bytes
+            // are zero, and the following numbers overwrite them.
             for (number, Column { offset, .. }) in row.iter().zip(columns) {
                 let start = at * usize::from(row_len) + usize::from(offset);
                 bytes[start..start + NUMBER_LEN].copy_from_slice(&number.to_le_bytes());
@@ -54,7 +56,9 @@ impl<const N: usize> NumberTable<N> {
         let Column { offset, width } = self.columns[column];
         let start = row * usize::from(self.row_len) + usize::from(offset);
         let word = self.bytes[start..].first_chunk().expect("the row exists");
-        u64::from_le_bytes(*word) & !u64::MAX.unbounded_shl(8 * u32::from(width))
+        // Keep only the low `width` bytes. The other bytes belong to the following numbers.
+        let mask = !u64::MAX.unbounded_shl(8 * u32::from(width));
+        u64::from_le_bytes(*word) & mask
     }
 
     pub(super) fn row(&self, row: usize) -> [u64; N] {

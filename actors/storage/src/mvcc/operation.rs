@@ -27,7 +27,8 @@ macro_rules! operation_names {
         }
 
         impl OperationName {
-            /// All names, each at the index of its discriminant.
+            /// All variants with their names as strings. A variant's discriminant is its index in
+            /// this list.
             pub const ALL: &'static [(Self, &'static str)] =
                 &[$((Self::$name, stringify!($name)),)*];
         }
@@ -78,19 +79,19 @@ pub enum OperationKind {
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
     Txn(TxnRequest),
-    /// A transaction with many operations.
+    /// A transaction with many operations, kept in a packed form that takes less memory.
     PackedTxn(PackedTxn),
     Compaction(CompactionRequest),
     LeaseGrant(LeaseGrantRequest),
     LeaseRevoke(LeaseRevokeRequest),
     LeaseCheckpoint(LeaseCheckpointRequest),
-    /// An operation that ApplyLoop has applied already. It passes through the store to keep replies
-    /// in order.
+    /// The result of an operation that the ApplyLoop actor has applied itself. The store returns
+    /// the result unchanged. It takes this path only so that replies stay in log order.
     Decided(Result<Outcome, Error>),
 }
 
 impl OperationKind {
-    /// The operation of a transaction, in the form that takes less memory.
+    /// Wraps a transaction as an operation. A long transaction is packed to save memory.
     pub fn of_txn(request: TxnRequest) -> Self {
         match PackedTxn::pack_if_long(&request) {
             Some(packed) => Self::PackedTxn(packed),
@@ -99,10 +100,11 @@ impl OperationKind {
     }
 }
 
-/// The pairs that are missing in the response to a write, and the view that has them.
+/// The key-value pairs that were too large for the response to a write. They are read from `view`
+/// while the response is sent.
 #[derive(Clone, Debug)]
 pub struct DeferredPairs {
-    /// The ranges of the pairs.
+    /// The key ranges from which the missing pairs are read.
     pub ranges: DeferredRanges,
     /// The first view after the write.
     pub view: Arc<View>,
@@ -119,7 +121,8 @@ impl PartialEq for DeferredPairs {
 pub struct Applied {
     /// The store's revision after the operation.
     pub revision: i64,
-    /// The applied term of the first view that includes the operation.
+    /// The raft term for the response header: the applied term of the first view that includes the
+    /// operation.
     pub term: Term,
     /// The response, without the outer header.
     pub outcome: Outcome,
@@ -140,7 +143,7 @@ pub enum Outcome {
     Alarm(AlarmResponse),
     /// The result of a request of the v2 API, which may be an error of that API.
     V2(Result<Option<Arc<Event>>, V2Error>),
-    /// A new simple token.
+    /// The new auth token, of etcd's token type `simple`.
     Authenticate(Secret),
     /// Success without a response.
     Done,
@@ -173,9 +176,11 @@ pub enum LeaseChange {
 }
 
 impl Store {
-    /// Applies an operation, and appends its changes of leases to `lease_changes`. Without an
-    /// `allowance`, the outcome has no key-value pairs. That is for operations for which no client
-    /// waits here: proposals of other members, and entries replayed after a restart.
+    /// Applies an operation, and appends the resulting lease changes to `lease_changes`.
+    ///
+    /// `allowance` limits the size of the key-value pairs in the outcome. With `None`, the outcome
+    /// has no pairs. Pass `None` if no client of this member waits for the response, as for
+    /// proposals of other members and for entries replayed after a restart.
     ///
     /// # Errors
     /// The errors of the [`Store`] method for that operation. After an error, nothing has changed.

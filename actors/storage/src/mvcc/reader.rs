@@ -20,8 +20,8 @@ use crate::{Error, KeyRange, Revision};
 pub enum ReadError<M> {
     /// The client gets this error.
     Refused(Error),
-    /// A value must be read from the disk, or many values must be copied from the page cache.
-    /// Repeat the read on a thread that may wait.
+    /// The read would block its thread, because a value must be read from the disk, or because many
+    /// values must be copied from the page cache. Repeat the read on a thread that may block.
     NotInMemory(M),
 }
 
@@ -31,7 +31,8 @@ impl<M> From<Error> for ReadError<M> {
     }
 }
 
-/// A read that may wait for the disk finds all values, so only the client's error remains.
+/// A read that may wait for the disk never fails with `NotInMemory`, so its error is always
+/// `Refused`.
 impl From<ReadError<Infallible>> for Error {
     fn from(error: ReadError<Infallible>) -> Self {
         let ReadError::Refused(error) = error;
@@ -39,20 +40,24 @@ impl From<ReadError<Infallible>> for Error {
     }
 }
 
-/// Most bytes of saved records that a read copies if it must not wait for the disk.
+/// A read that must not block copies at most this many bytes from block files, even if they are in
+/// the page cache.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// A read that touches this many blocks is probably one page of a paginated list. The next page
 /// usually needs the neighbouring values, so they are prefetched.
 const LIST_BLOCKS_MIN: usize = 4;
 
-/// Most pairs that a read with limited memory holds before it filters and sorts them.
+/// A read with a memory limit gives up when it has collected this many pairs, counted before
+/// filtering and sorting. The pairs are then read while the response is sent.
 const CANDIDATES_MAX: usize = 1 << 14;
 
-/// The search for a key's old revision costs as much as reading this many changes in order.
+/// Looking up one key at an old revision costs about as much as scanning this many records of the
+/// log.
 const CHANGES_PER_LOOKUP: usize = 8;
 
-/// Up to this many keys, looking up each key is cheaper than counting the changes since a revision.
+/// To count a range of up to this many keys at an old revision, each key is looked up. That is
+/// cheaper than scanning all changes since that revision.
 const FEW_KEYS: usize = if cfg!(test) { 2 } else { 64 };
 
 /// The data that a read needs. A transaction reads its own changes from `pending`, which is empty
@@ -62,7 +67,7 @@ pub(super) struct Reader<'a> {
     pub(super) index: &'a Index,
     pub(super) log: &'a RevisionLog,
     pub(super) shortcuts: &'a Shortcuts,
-    /// Records of the current batch, in revision order, not yet in the log.
+    /// The records of the current batch that are not in the log yet, in revision order.
     pub(super) pending: &'a [Record],
     pub(super) revision: i64,
     /// The last change that a read of the newest revision sees.
@@ -70,8 +75,9 @@ pub(super) struct Reader<'a> {
     pub(super) compact_revision: i64,
 }
 
-/// A record that a read has found. A record from the log has its block and slot in `at`, and its
-/// value is not read yet. A pending record has its value, and no `at`.
+/// A record that a read has found. For a record from the log, `at` is its block and slot, and its
+/// value is read later. For a record of the current batch, `at` is `None`, and the value is present
+/// already.
 pub(super) struct Found<'a> {
     pub(super) record: Record,
     at: Option<Slot<'a>>,
@@ -84,8 +90,9 @@ impl<'a> From<Slot<'a>> for Found<'a> {
 }
 
 impl Found<'_> {
-    /// About the size of the pair in a response.
+    /// Approximate size of the key-value pair in a response.
     fn size_bytes(&self, has_value: bool) -> usize {
+        /// An estimate for the pair's revisions, version and lease.
         const NUMBERS_BYTES: usize = 32;
         let value_bytes =
             self.at.map_or(self.record.value.len(), |(block, slot)| block.value_bytes(slot));
@@ -107,6 +114,8 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Looks up the record at `revision` in the current batch or in the log. Reads no value from
+    /// the disk.
     fn find(&self, revision: Revision) -> Option<Found<'a>> {
         if self.pending.first().is_some_and(|first| first.revision <= revision) {
             let at = self.pending.binary_search_by_key(&revision, |record| record.revision).ok()?;
@@ -116,8 +125,8 @@ impl<'a> Reader<'a> {
         Some((&*found.block, slot).into())
     }
 
-    /// The record that a read at `revision` finds for a key, given the key's newest entry;
-    /// `None` when the key did not exist then.
+    /// Given a key's `newest` index entry, returns the revision of the record that was current at
+    /// `revision`. Returns `None` if the key did not exist then.
     pub(super) fn find_at(&self, newest: Entry, revision: i64) -> Option<Revision> {
         self.find_upto(newest, Revision::end_of(revision))
     }
@@ -132,8 +141,9 @@ impl<'a> Reader<'a> {
         (record.revision <= upto && !record.is_tombstone()).then_some(record.revision)
     }
 
-    /// Walks a key's history backward, from its `newest` change to its last change up to `upto`. A
-    /// shortcut may skip changes in between.
+    /// Walks a key's history backward. Starts at the change `newest`, and ends with the first
+    /// change that is at or before `upto`, or with the oldest change that is left. The walk may
+    /// skip changes in between by taking a shortcut.
     pub(super) fn walk_back(
         &self,
         newest: Revision,
@@ -144,8 +154,11 @@ impl<'a> Reader<'a> {
             if later.revision <= upto || later.previous == Revision::ZERO {
                 return None;
             }
-            if later.revision == newest && later.previous > upto {
+            // In the first step, try to jump to the key's earliest shortcut after `upto`.
+            let is_first_step = later.revision == newest;
+            if is_first_step && later.previous > upto {
                 let listed = self.shortcuts.after(&later.key, upto).take_while(|it| *it < newest);
+                // Shortcuts are stored by the hash of the key, so some may belong to other keys.
                 let shortcut = listed.filter_map(record).find(|found| found.key == later.key);
                 if shortcut.is_some() {
                     return shortcut;
@@ -169,8 +182,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// As [`Self::check_revision`]. In a transaction, etcd also compares negative revisions with
-    /// the compact revision.
+    /// As [`Self::check_revision`], for a range inside a transaction. There, etcd also refuses a
+    /// negative revision that is below the compact revision.
     pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), Error> {
         if revision != 0 && revision < self.compact_revision {
             return Err(Error::Compacted);
@@ -178,7 +191,7 @@ impl<'a> Reader<'a> {
         self.check_revision(revision)
     }
 
-    /// The last change that a request sees.
+    /// The revision of the newest change that `request` may see.
     pub(super) fn last_visible(&self, request: &RangeRequest) -> Revision {
         if self.is_newest(request.revision) {
             self.last_change
@@ -187,10 +200,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Serves a range request in etcd's order: count the whole range, then filter, sort, and apply
-    /// the limit. Without a sort order, the limit is applied before the sort, whatever the sort
-    /// target. Subtracts the size of the pairs from `left_bytes`, or returns `None` if the pairs do
-    /// not fit. A `left_bytes` of `usize::MAX` stands for no limit.
+    /// Serves a range request within a memory limit. Subtracts the size of the returned pairs from
+    /// `left_bytes`, or returns `None` if the pairs do not fit. A `left_bytes` of `usize::MAX`
+    /// stands for no limit.
+    ///
+    /// As in etcd, `count` covers the whole range, and the pairs are filtered, then sorted, then
+    /// cut to the request's limit. If the request has neither a sort order nor filters, the limit
+    /// is applied before the sort, even if the request has a sort target.
     ///
     /// # Errors
     /// [`Error::FutureRevision`] or [`Error::Compacted`].
@@ -203,14 +219,14 @@ impl<'a> Reader<'a> {
         let Some(mut response) = self.page(request, left_bytes, wait)? else { return Ok(None) };
         let has_whole_range = request.limit <= 0 && !request.count_only && !has_filters(request);
         response.count = if has_whole_range {
-            clamp(response.kvs.len() as u64)
+            to_i64_saturating(response.kvs.len() as u64)
         } else {
             self.count(&KeyRange::new(&request.key, &request.range_end), request.revision)
         };
         Ok(Some(response))
     }
 
-    /// As [`Self::range_within`], without the count.
+    /// As [`Self::range_within`], but leaves the response's `count` at 0.
     fn page<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
@@ -222,6 +238,8 @@ impl<'a> Reader<'a> {
             return Ok(Some(RangeResponse::default()));
         }
         let is_limited = *left_bytes < usize::MAX;
+        // Give up at this number of pairs. Each pair takes at least one byte, so more than
+        // `left_bytes` pairs cannot fit.
         let too_many = if is_limited { CANDIDATES_MAX.min(*left_bytes + 1) } else { usize::MAX };
         let range = KeyRange::new(&request.key, &request.range_end);
         let mut found =
@@ -264,10 +282,11 @@ impl<'a> Reader<'a> {
         Ok(Some(RangeResponse { header: None, kvs, more, count: 0 }))
     }
 
-    /// Number of keys in `range` at `revision`. Costs O(log n) at the newest revision, otherwise
-    /// O(changes since then) or O(keys), whichever is less.
+    /// Number of keys in `range` at `revision`. Costs O(log n) at the newest revision. For an older
+    /// revision, it either scans the changes since that revision or looks up each key of the range,
+    /// whichever is cheaper.
     pub(super) fn count(&self, range: &KeyRange, revision: i64) -> i64 {
-        let newest = clamp(self.index.count(range));
+        let newest = to_i64_saturating(self.index.count(range));
         if self.is_newest(revision) {
             return newest;
         }
@@ -276,11 +295,14 @@ impl<'a> Reader<'a> {
             let blocks = self.log.blocks_from(Revision::start_of(revision + 1));
             self.pending.len() + blocks.map(|entry| entry.block.len()).sum::<usize>()
         };
-        if has_more_keys_than(FEW_KEYS) && has_more_keys_than(changes() / CHANGES_PER_LOOKUP) {
+        let is_scan_cheaper =
+            has_more_keys_than(FEW_KEYS) && has_more_keys_than(changes() / CHANGES_PER_LOOKUP);
+        if is_scan_cheaper {
             return newest - self.growth_since(range, revision);
         }
         let entries = self.index.iter_range(range);
-        clamp(entries.filter(|(_, entry)| self.has_existed(*entry, revision)).count() as u64)
+        let existing = entries.filter(|(_, entry)| self.has_existed(*entry, revision)).count();
+        to_i64_saturating(existing as u64)
     }
 
     /// Whether a key existed at `revision`, given its newest entry.
@@ -289,13 +311,13 @@ impl<'a> Reader<'a> {
         if newest.revision <= upto {
             return newest.is_live();
         }
-        // The create revision of a later put can prove that the key existed.
+        // The key existed at `revision` if the walk meets a put whose create revision is not above
+        // `revision`. A newer put often shows this, which ends the walk early.
         let proves_existence = |it: Record| !it.is_tombstone() && it.create_revision <= revision;
         self.walk_back(newest.revision, upto).any(proves_existence)
     }
 
-    /// Number of keys of `range` that were created after `revision`, minus the number of keys that
-    /// were deleted.
+    /// By how many keys `range` has grown since `revision`: creations minus deletions.
     fn growth_since(&self, range: &KeyRange, revision: i64) -> i64 {
         let from = Revision::start_of(revision + 1);
         let pending = self.pending.iter().filter(|record| record.revision >= from).cloned();
@@ -307,7 +329,7 @@ impl<'a> Reader<'a> {
             .sum()
     }
 
-    /// The first `max` pairs of `range`.
+    /// The first `max` pairs of `range` at `revision`, in key order.
     fn find_all(&self, range: &KeyRange, revision: i64, max: usize) -> Vec<Found<'a>> {
         if let KeyRange::Single(key) = range {
             let entry = self.index.get(key);
@@ -321,6 +343,8 @@ impl<'a> Reader<'a> {
         found.take(max).collect()
     }
 
+    /// Given a key's newest index `entry`, finds the key's record at `revision`; `None` if the key
+    /// did not exist then.
     fn find_pair(&self, entry: Entry, revision: i64) -> Option<Found<'a>> {
         if !self.is_newest(revision) {
             return self.find(self.find_at(entry, revision)?);
@@ -328,6 +352,8 @@ impl<'a> Reader<'a> {
         if entry.is_live() { self.find(entry.revision) } else { None }
     }
 
+    /// Whether a request's `revision` means the newest revision. As in etcd, 0 and negative numbers
+    /// do.
     fn is_newest(&self, revision: i64) -> bool {
         revision <= 0 || revision == self.revision
     }
@@ -340,10 +366,12 @@ pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Re
     {
         return Err(miss);
     }
+    // Fast path for a single record.
     if let [Found { record, at: Some((block, slot)) }] = found {
         record.value = block.value(*slot, wait)?;
         return Ok(());
     }
+    // Sort the indexes into `found` by revision, so that the records of each block are adjacent.
     let mut order: Vec<usize> = (0..found.len()).filter(|n| found[*n].at.is_some()).collect();
     order.sort_by_key(|n| found[*n].record.revision);
     let block_of = |n: usize| found[n].at.map(|(block, _)| std::ptr::from_ref(block));
@@ -351,6 +379,7 @@ pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Re
     let mut slots = Vec::new();
     for (number, in_block) in blocks.iter().enumerate() {
         let Some((block, _)) = found[in_block[0]].at else { continue };
+        // Prefetch a later block, if more than one of its values is needed.
         if wait.may_wait()
             && let Some(later) = blocks.get(number + BLOCKS_AHEAD)
             && let Some((block, _)) = found[later[0]].at
@@ -361,6 +390,7 @@ pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Re
         if wait.may_wait() && blocks.len() >= LIST_BLOCKS_MIN {
             block.read_surroundings();
         }
+        // Read all wanted values of this block with one call.
         slots.clear();
         slots.extend(in_block.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));
         for (n, value) in in_block.iter().zip(block.values_at(&slots, wait)?) {
@@ -377,8 +407,9 @@ fn saved_bytes(found: &[Found<'_>]) -> usize {
     saved.map(|(block, slot)| block.record_bytes(slot)).sum()
 }
 
-/// Number of pairs that a request examines. With a sort order or filters, the limit can only be
-/// applied afterwards.
+/// Maximum number of pairs to collect for a request. Normally this is the limit plus one, because
+/// the extra pair shows whether there are `more`. With a sort order or filters, all pairs are
+/// needed before the limit can be applied.
 pub(super) fn candidates_max(request: &RangeRequest) -> usize {
     let needs_all = request.sort_order != SortOrder::None as i32 || has_filters(request);
     match usize::try_from(request.limit) {
@@ -394,7 +425,8 @@ fn has_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// Whether a record is within the request's bounds. Calls `record` only if there are bounds.
+/// Whether a record passes the request's filters on the mod revision and the create revision. Calls
+/// `record` to get the record only if the request has such filters.
 pub(super) fn passes_filters<R: Borrow<Record>>(
     request: &RangeRequest,
     record: impl FnOnce() -> R,
@@ -430,7 +462,7 @@ fn sort(found: &mut [Found<'_>], request: &RangeRequest) {
     });
 }
 
-/// Converts a count to etcd's signed field.
-fn clamp(count: u64) -> i64 {
+/// Converts a count to `i64`, which etcd's responses use for counts.
+fn to_i64_saturating(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -12,7 +12,8 @@ use crate::codec;
 pub struct Record {
     /// The change's revision; `main` is the key's mod revision.
     pub revision: Revision,
-    /// The previous change of the same key, zero when there was none. It links a key's history.
+    /// The revision of the previous change of the same key; zero when there was none. Reads of old
+    /// revisions follow these links backward.
     pub previous: Revision,
     /// The revision that created the key; 0 for a deletion.
     pub create_revision: i64,
@@ -32,9 +33,10 @@ impl Record {
         self.version == 0
     }
 
-    /// The record that a restore with `--bump-revision` writes. In etcd's database its value is
-    /// empty. etcd indexes the record under the empty key, which no client can name. So the record
-    /// is hashed, and survives compactions until the next such restore.
+    /// The placeholder that a restore with `--bump-revision` writes at the new revision. In etcd's
+    /// database, the placeholder is an entry with an empty value, so etcd indexes it under the
+    /// empty key. Clients cannot write or delete the empty key. So the placeholder counts in
+    /// hashes, and survives compactions until the next such restore supersedes it.
     pub(crate) fn bump_pair(revision: i64) -> castd_proto::mvccpb::KeyValue {
         castd_proto::mvccpb::KeyValue {
             create_revision: revision,
@@ -55,7 +57,7 @@ impl Record {
         }
     }
 
-    /// As [`Self::into_key_value`], for a record that is still needed.
+    /// As [`Self::into_key_value`], without consuming the record.
     pub fn to_key_value(&self) -> castd_proto::mvccpb::KeyValue {
         self.clone().into_key_value()
     }
@@ -77,6 +79,8 @@ impl Record {
 
     /// The value of the record in etcd's database.
     pub(crate) fn database_value(&self) -> castd_proto::mvccpb::KeyValue {
+        // For a deletion, etcd stores only the key. The empty key is the placeholder of
+        // `bump_pair`, for which etcd stores an empty value.
         if self.is_tombstone() || self.key.is_empty() {
             castd_proto::mvccpb::KeyValue { key: self.key.clone(), ..Default::default() }
         } else {
@@ -85,8 +89,9 @@ impl Record {
     }
 }
 
-/// The key part of an encoded record after its revision: everything except the value. Revisions are
-/// stored as distances, because small numbers take one byte.
+/// The fields that follow the revision in an encoded record. The value is not among them. The
+/// previous revision and the create revision are stored as distances from the record's own
+/// revision, because bincode encodes small numbers in one byte.
 #[derive(bincode::Encode, bincode::BorrowDecode)]
 struct RecordKeys<'a> {
     previous_distance: u64,
@@ -101,14 +106,15 @@ struct RecordKeys<'a> {
 /// big-endian.
 const REVISION_LEN: usize = 12;
 
-/// The least size of an encoded record without its key and value: each of [`RecordKeys`]' six
-/// fields takes a byte.
+/// Minimum size of an encoded record, not counting the bytes of its key and value. Each of the six
+/// fields of [`RecordKeys`] takes at least one byte.
 pub(super) const FIELDS_BYTES_MIN: usize = REVISION_LEN + 6;
 
 /// Bytes of the checksum after each value.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
-/// The numeric fields of a record, as they are stored.
+/// The numeric fields of a record, as they are stored. See [`distance`] for the encoding of the two
+/// distances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fields {
     pub(super) revision: Revision,
@@ -131,8 +137,10 @@ impl Fields {
         }
     }
 
+    /// The revision of the key's previous change; zero when there was none.
     pub(super) fn previous(&self) -> Revision {
-        Revision::new(back(self.revision.main, self.previous_distance), self.previous_sub)
+        let main = revision_at_distance(self.revision.main, self.previous_distance);
+        Revision::new(main, self.previous_sub)
     }
 
     /// The record without its value.
@@ -140,7 +148,7 @@ impl Fields {
         Record {
             revision: self.revision,
             previous: self.previous(),
-            create_revision: back(self.revision.main, self.create_distance),
+            create_revision: revision_at_distance(self.revision.main, self.create_distance),
             version: self.version.cast_signed(),
             lease: self.lease,
             key,
@@ -162,8 +170,8 @@ impl Fields {
     /// The number of bytes that [`Self::encode`] appends.
     pub(super) fn encoded_bytes(&self, key: &[u8]) -> usize {
         let Self { previous_distance, previous_sub, create_distance, version, lease, .. } = *self;
-        // bincode moves the sign to the lowest bit.
-        let lease = (lease << 1 ^ lease >> 63).cast_unsigned();
+        // bincode uses zigzag encoding for signed numbers, which moves the sign to the lowest bit.
+        let lease = ((lease << 1) ^ (lease >> 63)).cast_unsigned();
         let numbers = [
             previous_distance,
             previous_sub.into(),
@@ -172,6 +180,7 @@ impl Fields {
             lease,
             key.len() as u64,
         ];
+        // The sizes of bincode's variable-length integers.
         let number_bytes = |number: u64| match number {
             0..=250 => 1,
             251..=0xffff => 3,
@@ -184,7 +193,7 @@ impl Fields {
     /// Decodes what [`Self::encode`] appended. Also returns the key.
     ///
     /// # Errors
-    /// When the bytes are not exactly the key part of one record.
+    /// When `bytes` is not exactly one encoded record without its value.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), codec::CodecError> {
         let revision = revision_of(bytes).ok_or(codec::CodecError::Truncated)?;
         let RecordKeys { previous_distance, previous_sub, create_distance, version, lease, key } =
@@ -211,6 +220,7 @@ pub(super) fn checked_value(revision: Revision, bytes: &[u8]) -> Option<&[u8]> {
     (u32::from_le_bytes(*found) == checksum(revision, value)).then_some(value)
 }
 
+/// The CRC-32C of `value`, seeded with a hash of the record's revision.
 fn checksum(revision: Revision, value: &[u8]) -> u32 {
     let seed = (revision.main as u32).wrapping_mul(0x9e37_79b9) ^ revision.sub;
     crc32c::crc32c_append(seed, value)
@@ -223,7 +233,8 @@ fn revision_of(bytes: &[u8]) -> Option<Revision> {
     Some(Revision::new(i64::from_be_bytes(main), u32::from_be_bytes(sub)))
 }
 
-/// The key of an encoded record; `None` when the bytes are too short. Further bytes may follow it.
+/// The key of the encoded record at the start of `bytes`; `None` when `bytes` is too short. Any
+/// bytes after the key are ignored.
 fn key_of(bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = bytes.get(REVISION_LEN..)?;
     for _ in 0..NUMBERS_BEFORE_KEY {
@@ -233,6 +244,7 @@ fn key_of(bytes: &[u8]) -> Option<&[u8]> {
     let (len, rest) = rest.split_at_checked(len_end)?;
     let len = match len {
         [len] => usize::from(*len),
+        // A width marker, followed by the length in little-endian order.
         [_, wide @ ..] => wide.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
         [] => return None,
     };
@@ -242,8 +254,8 @@ fn key_of(bytes: &[u8]) -> Option<&[u8]> {
 /// Number of fields of [`RecordKeys`] before the key.
 const NUMBERS_BEFORE_KEY: usize = 5;
 
-/// Encoded length of a number whose first byte is `first`. bincode writes a small number as one
-/// byte, and puts a width marker before a larger number.
+/// The size of a bincode integer whose first byte is `first`. A number up to 250 takes just that
+/// byte. A higher first byte is a marker that says whether 2, 4, 8 or 16 bytes follow.
 fn number_len(first: u8) -> usize {
     match first {
         0..=250 => 1,
@@ -254,26 +266,30 @@ fn number_len(first: u8) -> usize {
     }
 }
 
-/// Appends a value with its length to the key part of its record. Snapshots contain records in this
-/// form.
+/// Appends `value` with its length to `out`, which must end with the rest of the same record, as
+/// [`Fields::encode`] writes it. Snapshots contain records in this joined form.
 pub(super) fn join(value: &[u8], out: &mut Vec<u8>) {
     codec::append(&value, out);
 }
 
-/// Splits a record that [`join`] has completed into key part and value.
+/// Reverses [`join`]: returns the encoded record without its value, and the value.
 pub(super) fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), codec::CodecError> {
     let key = key_of(bytes).ok_or(codec::CodecError::Truncated)?;
+    // `key` is a slice of `bytes`, so the difference of the addresses is the offset at which the
+    // key ends.
     let keys_len = key.as_ptr_range().end as usize - bytes.as_ptr() as usize;
     let (keys, value) = bytes.split_at(keys_len);
     Ok((keys, codec::read_borrowed(value)?))
 }
 
-/// The distance from `main` back to `earlier`, plus one. 0 stands for no revision.
+/// Encodes the revision `earlier` relative to `main`, as `main - earlier + 1`. If there is no
+/// earlier revision (`earlier` is 0), the result is 0.
 fn distance(main: i64, earlier: i64) -> u64 {
     if earlier == 0 { 0 } else { main.abs_diff(earlier) + 1 }
 }
 
-fn back(main: i64, distance: u64) -> i64 {
+/// Reverses [`distance`]: returns the earlier revision, or 0 if there is none.
+fn revision_at_distance(main: i64, distance: u64) -> i64 {
     if distance == 0 { 0 } else { main.wrapping_sub_unsigned(distance - 1) }
 }
 

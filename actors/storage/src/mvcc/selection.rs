@@ -1,4 +1,5 @@
-//! Finds the pairs of a range request without keeping their keys or values in memory.
+//! Finds the key-value pairs that a range request selects. The results refer to records in the
+//! store, so no keys or values are copied.
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -12,10 +13,12 @@ use crate::block_file::MayWait;
 use crate::{KeyRange, Revision};
 
 impl Selection {
-    /// The highest compact revision that keeps all selected pairs.
+    /// The highest revision to which the store can be compacted without losing a selected pair.
     pub(super) fn required_revision(&self) -> i64 {
         let main = self.upto.main;
         let is_inside_transaction = self.upto != Revision::end_of(main);
+        // A later change of the same transaction may supersede a selected pair, and a compaction to
+        // `main` would free that pair.
         if is_inside_transaction { main - 1 } else { main }
     }
 
@@ -24,21 +27,24 @@ impl Selection {
             && self.request.sort_order() != SortOrder::Descend
     }
 
-    /// The request's range from `key` on.
+    /// The rest of the request's range, starting at `key`.
     pub(super) fn range_from(&self, key: &Bytes) -> KeyRange {
         KeyRange::new(key, &self.request.range_end)
     }
 
-    /// Number of keys in the range, whatever the filters and the limit.
+    /// Number of keys in the range, ignoring the request's filters and limit.
     pub(super) fn count(&self, view: &View) -> i64 {
         let range = self.range_from(&self.request.key);
-        if self.required_revision() == self.upto.main {
+        let sees_whole_transaction = self.required_revision() == self.upto.main;
+        if sees_whole_transaction {
             view.reader().count(&range, self.upto.main)
         } else {
             self.revisions(view, &range).count() as i64
         }
     }
 
+    /// For each key of `range` that exists at `self.upto`, the revision of the key's record at that
+    /// point.
     fn revisions<'a>(&self, view: &'a View, range: &'a KeyRange) -> impl Iterator<Item = Revision> {
         let reader = view.reader();
         let upto = self.upto;
@@ -68,7 +74,8 @@ impl Selection {
         let descends = self.request.sort_order() == SortOrder::Descend;
         let target = self.request.sort_target();
         if descends && target != SortTarget::Key {
-            // Together with the reversal below, this keeps the order of ties.
+            // A descending sort is an ascending sort followed by a reversal. Reverse the input too,
+            // so that ties end up in ascending key order.
             slots.reverse();
         }
         match target {

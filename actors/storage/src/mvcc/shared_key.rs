@@ -1,4 +1,4 @@
-//! A key that all its revisions share.
+//! A reference-counted key, so that all records of a key can share one allocation.
 
 use std::ops::Deref;
 
@@ -7,7 +7,8 @@ use triomphe::ThinArc;
 
 use super::index::is_long_key;
 
-/// One pointer to the bytes of a key.
+/// A reference-counted key. The struct is only one pointer wide, because the length is stored in
+/// the allocation.
 #[derive(Clone, Debug)]
 pub(super) struct SharedKey(ThinArc<(), u8>);
 
@@ -20,7 +21,7 @@ impl SharedKey {
         Self(ThinArc::from_header_and_slice((), key))
     }
 
-    /// Copies a short key, and shares a long one.
+    /// Converts the key to `Bytes`. A short key is copied; a long key shares its allocation.
     pub(super) fn to_bytes(&self) -> Bytes {
         if is_long_key(self) {
             Bytes::from_owner(self.clone())

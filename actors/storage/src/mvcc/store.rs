@@ -1,7 +1,8 @@
-//! The key-value state machine: writes.
+//! The write side of the key-value state machine.
 //!
-//! Owns the index, the revision log, the leases, and the newest and the compact revision. It
-//! applies decoded operations in log order, and its state is a pure function of these operations.
+//! [`Store`] owns the index, the revision log, the leases, the newest revision and the compact
+//! revision. It applies decoded operations in log order, and its state is a pure function of these
+//! operations.
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ const NEVER_COMPACTED: i64 = -1;
 /// The revision of an empty store.
 const FIRST_REVISION: i64 = 1;
 
-/// Keys of a deleted range that are collected at a time.
+/// A range deletion collects and deletes this many keys at a time, to bound its memory.
 const DELETED_KEYS_PER_STEP: usize = 1024;
 
 /// The state machine.
@@ -57,13 +58,18 @@ pub struct Store {
 pub(super) struct Batch {
     /// Records that are not in the log yet.
     pub(super) pending: Vec<Record>,
+    /// The memory of `pending` that does not come from raft entries, such as the tombstones of a
+    /// range deletion.
     pub(super) derived_bytes: usize,
+    /// Whether records were moved to the log before the end of the batch, because `derived_bytes`
+    /// exceeded its limit.
     pub(super) has_spilled: bool,
-    /// Without files, spilled records stay in memory as blocks.
+    /// The block files to which a batch that exceeds its memory limit writes its records. If
+    /// `None`, the records stay in memory.
     pub(super) files: Option<Arc<BlockFiles>>,
 }
 
-/// Number of writes, including the writes inside transactions.
+/// Counters of writes for the metrics. They include the writes inside transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
     /// Puts.
@@ -77,8 +83,8 @@ pub struct Writes {
     pub put_bytes: u64,
     /// Reads that the writes needed: comparisons, ranges and previous pairs.
     pub ranges: u64,
-    /// Transactions as etcd's metrics count them: several comparisons, or several reads and writes
-    /// that share a revision.
+    /// Transactions, counted as in etcd's metrics: one for a request that evaluates more than one
+    /// comparison, and one for a request that performs more than one read or write.
     pub txns: u64,
 }
 
@@ -104,19 +110,21 @@ impl Default for Store {
     }
 }
 
-/// A transaction in progress. All its changes share one main revision, which is used up only if
-/// there is a change.
+/// A transaction in progress. All its changes share one main revision. If it changes nothing, the
+/// store's revision does not advance.
 #[derive(Debug)]
 pub(super) struct Transaction<'a> {
     main: i64,
     changes: u32,
-    /// [`Writes::operations`] at the beginning.
+    /// The value of [`Writes::operations`] when the transaction began.
     operations_before: u64,
-    /// Limits the response. `None` if no client waits: then no pairs are read.
+    /// Limits the size of the key-value pairs in the response. `None` if no client waits for the
+    /// response; no pairs are read then.
     pub(super) allowance: Option<&'a mut Allowance>,
 }
 
 impl Transaction<'_> {
+    /// Allocates the revision for the transaction's next change.
     fn next(&mut self) -> Revision {
         let revision = Revision::new(self.main, self.changes);
         self.changes += 1;
@@ -150,7 +158,8 @@ impl Store {
         self.log.sizes()
     }
 
-    /// An existing allocation of `key`, from the index or from the key's `previous` record.
+    /// Finds an existing allocation of `key` for a new record to share. Looks in the index, and
+    /// then in the key's previous record, which is at revision `previous`.
     pub(super) fn shared_key(&self, key: &[u8], previous: Revision) -> Option<SharedKey> {
         if let Some(shared) = self.index.shared_key(key) {
             return Some(shared);
@@ -166,7 +175,8 @@ impl Store {
     }
 
     pub(super) fn commit(&mut self, transaction: &Transaction) {
-        self.writes.txns += u64::from(self.writes.operations() > transaction.operations_before + 1);
+        let has_several_operations = self.writes.operations() > transaction.operations_before + 1;
+        self.writes.txns += u64::from(has_several_operations);
         if transaction.changes > 0 {
             self.revision = transaction.main;
         }
@@ -175,8 +185,8 @@ impl Store {
     /// A reader of the current state, including the changes that `transaction` has made so far.
     pub(super) fn reader(&self, transaction: Option<&Transaction>) -> Reader<'_> {
         let last_change = match transaction {
-            Some(Transaction { main, changes: changes @ 1.., .. }) => {
-                Revision::new(*main, changes - 1)
+            Some(transaction) if transaction.changes > 0 => {
+                Revision::new(transaction.main, transaction.changes - 1)
             }
             _ => Revision::end_of(self.revision),
         };
@@ -239,8 +249,9 @@ impl Store {
         Ok(response)
     }
 
-    /// Checks that the caller may write the key and all keys of the lease, which revoking the
-    /// lease would delete together.
+    /// Checks the caller's permissions for a put. The caller must be allowed to write the key and,
+    /// with `prev_kv`, to read it. If the put has a lease, the caller must also be allowed to write
+    /// all keys of that lease, because revoking the lease deletes all of them together.
     pub(super) fn check_put_access(
         &self,
         request: &PutRequest,
@@ -266,6 +277,7 @@ impl Store {
         Ok(())
     }
 
+    /// Applies a put as part of `transaction`. The put must have passed [`Self::check_put`].
     pub(super) fn put_in(
         &mut self,
         transaction: &mut Transaction,
@@ -299,6 +311,8 @@ impl Store {
         let put_bytes = (request.key.len() + value.len()) as u64;
         self.writes.bytes += put_bytes;
         self.writes.put_bytes += put_bytes;
+        // With `ignore_value`, the value is a copy that was not in the raft entry, so it counts
+        // against the batch's memory limit.
         let derived_bytes = if request.ignore_value { value.len() } else { 0 };
         self.push_record(
             derived_bytes,
@@ -315,6 +329,7 @@ impl Store {
         PutResponse { header: None, prev_kv }
     }
 
+    /// Applies a range deletion as part of `transaction`.
     pub(super) fn delete_range_in(
         &mut self,
         transaction: &mut Transaction,
@@ -329,6 +344,7 @@ impl Store {
         loop {
             let live = self.index.iter_live(&range).take(DELETED_KEYS_PER_STEP);
             let keys: Vec<Bytes> = live.map(|(key, _)| Bytes::copy_from_slice(key)).collect();
+            // `None` if this step found fewer keys than it could take, so that no keys remain.
             let last = keys.get(DELETED_KEYS_PER_STEP - 1).cloned();
             response.deleted += keys.len() as i64;
             for key in keys {
@@ -399,12 +415,13 @@ impl Store {
         Ok(LeaseRevokeResponse::default())
     }
 
-    /// Sets a lease's remaining time.
+    /// Sets a lease's remaining time to live, as the leader checkpointed it.
     pub fn lease_checkpoint(&mut self, id: i64, remaining_s: i64) {
         self.leases.checkpoint(id, remaining_s);
     }
 
-    /// Makes history below `request.revision` unreadable. [`Store::scrub`] frees it later.
+    /// Makes the history below `request.revision` unreadable. [`Store::scrub`] frees its records
+    /// later.
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
@@ -422,32 +439,36 @@ impl Store {
     /// Runs one step of scrubbing, which frees records that compactions superseded. Processes
     /// about `records` records.
     pub fn scrub(&mut self, records: usize) -> ScrubProgress {
+        // A marking step writes nothing, so it need not query the free disk space.
         let disk_bytes = if self.is_marking() { 0 } else { self.room_to_rewrite() };
-        // A checkpoint begins at half of the limit, at the latest.
+        // Rewriting pauses when the unsaved bytes reach half of their limit. By then a checkpoint
+        // has been triggered, which will save them.
         let room = Room { disk_bytes, unsaved_bytes_max: self.unsaved_bytes_max() / 2 };
         let Self { log, index, shortcuts, compact_revision, compaction, .. } = self;
         compaction.scrub(log, index, shortcuts, *compact_revision, records, room)
     }
 
-    /// The bytes that the disk has room for, beyond the next checkpoint and a reserve.
+    /// The free disk space that rewritten blocks may take, in bytes. Excludes a reserve, and the
+    /// space that the next checkpoint needs.
     pub fn room_to_rewrite(&self) -> u64 {
         let files = self.batch.files.as_ref();
         files.map_or(u64::MAX, |files| files.room_to_rewrite(self.log.unsaved_bytes()))
     }
 
-    /// Whether the disk has room for an early checkpoint. Such a checkpoint removes unused block
-    /// files.
+    /// Whether the disk has room to write a checkpoint ahead of schedule. The purpose of such a
+    /// checkpoint is to remove block files that are no longer used.
     pub fn has_room_for_checkpoint(&self) -> bool {
         let files = self.batch.files.as_ref();
         files.is_none_or(|files| files.has_room_to_save(self.log.unsaved_bytes()))
     }
 
-    /// Whether the next scrub step marks dead records. Only such a step changes the index.
+    /// Whether the next call of [`Store::scrub`] marks dead records, rather than rewriting blocks.
+    /// Only marking changes the index.
     pub fn is_marking(&self) -> bool {
         self.compaction.must_mark(self.compact_revision)
     }
 
-    /// Number of records that compaction found dead since the start.
+    /// Number of records that compactions have marked dead since this store was created.
     pub fn dead_records_total(&self) -> u64 {
         self.compaction.dead_records_total()
     }
@@ -457,7 +478,7 @@ impl Store {
         self.compaction.rewrite_all(&self.log);
     }
 
-    /// Number of writes since the last call.
+    /// Returns the counters of writes, and resets them.
     pub fn take_writes(&mut self) -> Writes {
         std::mem::take(&mut self.writes)
     }
@@ -490,8 +511,8 @@ impl Store {
         self.view(last.applied_index, last.applied_term, Arc::clone(&last.cluster))
     }
 
-    /// Reads the pairs that a write is about to replace, if a client waits for the response and has
-    /// set `prev_kv`.
+    /// Reads the pairs that a write is about to replace or delete. Returns no pairs if `is_wanted`
+    /// (the request's `prev_kv`) is false, or if no client waits for the response.
     fn previous_pairs(
         &self,
         transaction: &mut Transaction<'_>,
@@ -502,6 +523,7 @@ impl Store {
         let reader = self.reader(Some(transaction));
         let Some(allowance) = &mut transaction.allowance else { return Vec::new() };
         if !is_wanted {
+            // The allowance numbers the results of a response, so it must count this one too.
             allowance.skip();
             return Vec::new();
         }

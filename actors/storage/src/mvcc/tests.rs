@@ -37,14 +37,14 @@ enum Step {
     Revoke(u8),
     /// Ends a batch: its records become a block.
     Finish,
-    /// Compacts to this share of history, in 255ths.
+    /// Compacts to the newest revision multiplied by this number and divided by 255.
     Compact(u8),
     Scrub,
     /// Writes a checkpoint, after which most values are on disk only.
     Save,
     /// Writes a checkpoint and loads it again.
     Restart,
-    /// Replaces the store by a copy that another member could have received.
+    /// Replaces the store by a copy, made in the same way as from a snapshot.
     Copy,
 }
 
@@ -230,7 +230,7 @@ pub(super) fn restart(store: &mut Store, disk: &SimDisk) -> Store {
     loaded
 }
 
-/// Encodes the live records of all blocks and decodes them.
+/// Copies the store by encoding and decoding the live records of all its blocks.
 fn copy(store: &Store) -> Store {
     let meta = meta(store);
     let mut copy = Store::default();

@@ -18,13 +18,15 @@ use crate::block_file::{MayWait, WaitPolicy};
 use crate::log_entry::{PackedTxn, choose_flat_branches};
 use crate::{Error, KeyRange};
 
-/// The branch that a transaction takes, and the branches of the transactions nested in it, in
-/// order. All comparisons are evaluated before anything changes.
+/// Which branch a transaction takes, and which branches its nested transactions take. This is
+/// decided up front, because all comparisons must see the state before the transaction's first
+/// write.
 #[derive(Debug)]
 struct Branch {
     succeeded: bool,
     /// Number of comparisons that were evaluated, including the comparisons of nested transactions.
     compared: u64,
+    /// One element for each transaction nested in the taken branch, in order.
     nested: Vec<Branch>,
 }
 
@@ -38,8 +40,8 @@ struct Evaluation {
 }
 
 impl Store {
-    /// Applies a transaction completely, or returns an error and changes nothing. Without
-    /// `needs_response`, the response has no results.
+    /// Applies a transaction completely, or returns an error and changes nothing. If
+    /// `needs_response` is false, the response's list of results stays empty.
     ///
     /// # Errors
     /// The errors of `access`, or the first error of an operation: [`Error::KeyNotFound`],
@@ -61,11 +63,13 @@ impl Store {
     ) -> Result<TxnResponse, Error> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let branch = self.choose(&request);
+        // etcd's metrics count each comparison as a range, and several comparisons as a
+        // transaction.
         self.writes.ranges += branch.compared;
         self.writes.txns += u64::from(branch.compared > 1);
-        self.check(&request, &branch)?;
+        self.check_branch(&request, &branch)?;
         let mut transaction = self.begin(allowance);
-        let response = self.run(&mut transaction, request, &branch)?;
+        let response = self.run_branch(&mut transaction, request, &branch)?;
         self.commit(&transaction);
         Ok(response)
     }
@@ -77,17 +81,19 @@ impl Store {
         allowance: Option<&mut Allowance>,
     ) -> Result<TxnResponse, Error> {
         let mut request = packed.unpack();
-        // Check access first: the check also covers the untaken branches, which are removed below.
+        // Check access before `choose_flat_branches` removes the branches that are not taken,
+        // because the caller needs permission for both branches.
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
-        let hold = |comparisons: &[Compare]| {
+        let comparisons_hold = |comparisons: &[Compare]| {
             let Ok(evaluation) = self.reader(None).evaluate(comparisons, MayWait::writer());
             evaluation.succeeded
         };
-        choose_flat_branches(&mut request, &hold);
+        choose_flat_branches(&mut request, &comparisons_hold);
         self.apply_txn(request, &Access::unrestricted(), allowance)
     }
 
-    /// Evaluates the comparisons.
+    /// Evaluates the comparisons of the transaction and of its nested transactions, and returns the
+    /// branches to take.
     fn choose(&self, request: &TxnRequest) -> Branch {
         let Ok(evaluation) = self.reader(None).evaluate(&request.compare, MayWait::writer());
         let Evaluation { succeeded, mut compared } = evaluation;
@@ -102,8 +108,8 @@ impl Store {
         Branch { succeeded, compared, nested }
     }
 
-    /// Returns the first error that the operations would cause.
-    fn check(&self, request: &TxnRequest, branch: &Branch) -> Result<(), Error> {
+    /// Returns the first error that the operations of `branch` would cause. Changes nothing.
+    fn check_branch(&self, request: &TxnRequest, branch: &Branch) -> Result<(), Error> {
         let mut nested = branch.nested.iter();
         for op in operations(request, branch.succeeded) {
             match &op.request {
@@ -112,7 +118,7 @@ impl Store {
                 }
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
                 Some(Request::RequestTxn(inner)) => {
-                    self.check(inner, nested.next().expect("choose() added one for each"))?;
+                    self.check_branch(inner, nested.next().expect("choose() added one for each"))?;
                 }
                 Some(Request::RequestDeleteRange(_)) | None => {}
             }
@@ -120,7 +126,8 @@ impl Store {
         Ok(())
     }
 
-    fn run(
+    /// Applies the operations of `branch`, which must have passed [`Self::check_branch`].
+    fn run_branch(
         &mut self,
         transaction: &mut Transaction,
         request: TxnRequest,
@@ -135,6 +142,7 @@ impl Store {
                 Some(Request::RequestRange(range)) => {
                     self.writes.ranges += u64::from(needs_response);
                     let reader = self.reader(Some(transaction));
+                    // Without an allowance, no client waits for the result, so skip the read.
                     let Some(allowance) = &mut transaction.allowance else { continue };
                     let mut response = allowance.read(&reader, &range, MayWait::writer())?;
                     response.header = self.header(transaction);
@@ -152,7 +160,8 @@ impl Store {
                 }
                 Some(Request::RequestTxn(inner)) => {
                     let branch = nested.next().expect("choose() added one for each");
-                    let mut response = self.run(transaction, inner, branch)?;
+                    let mut response = self.run_branch(transaction, inner, branch)?;
+                    // As in etcd, a nested transaction has an empty header.
                     response.header.get_or_insert_default();
                     Some(Response::ResponseTxn(response))
                 }
@@ -165,14 +174,16 @@ impl Store {
         Ok(TxnResponse { header: None, succeeded: branch.succeeded, responses })
     }
 
+    /// The header for the result of one operation, with the revision that `transaction` has reached
+    /// so far.
     fn header(&self, transaction: &Transaction) -> Option<ResponseHeader> {
         header_in_txn(self.reader(Some(transaction)).revision)
     }
 }
 
 impl View {
-    /// Serves a transaction of range operations only. Also returns the number of ranges that were
-    /// read, including one for each evaluated comparison.
+    /// Serves a read-only transaction, whose operations are all ranges. Returns the response and
+    /// the number of ranges that were read. Each evaluated comparison counts as one range.
     ///
     /// # Errors
     /// The errors of `access`, [`Error::Compacted`], [`Error::FutureRevision`], and
@@ -238,16 +249,17 @@ impl Reader<'_> {
         Ok(true)
     }
 
-    /// Compares one key. A missing key has zero revisions, version and lease, and no value
-    /// comparison holds for it.
+    /// Whether the comparison holds for one key. `entry` is `None` if the key does not exist. For
+    /// such a key, the revisions, the version and the lease count as 0, and every comparison of the
+    /// value fails.
     fn entry_holds<W: WaitPolicy>(
         &self,
         compare: &Compare,
         entry: Option<Entry>,
         wait: W,
     ) -> Result<bool, W::Miss> {
-        let number = |of: fn(&Entry) -> i64| entry.as_ref().map_or(0, of);
-        // As in etcd, an unknown target compares as equal, and an unknown result always holds.
+        let field_or_zero = |field: fn(&Entry) -> i64| entry.as_ref().map_or(0, field);
+        // As in etcd, if `compare.target` is an unknown enum value, both sides count as equal.
         let Ok(target) = CompareTarget::try_from(compare.target) else {
             return Ok(result_holds(compare, Ordering::Equal));
         };
@@ -266,35 +278,36 @@ impl Reader<'_> {
                     Some(TargetUnion::Version(wanted)) => *wanted,
                     _ => 0,
                 };
-                number(|entry| entry.version).cmp(&wanted)
+                field_or_zero(|entry| entry.version).cmp(&wanted)
             }
             (CompareTarget::Create, union) => {
                 let wanted = match union {
                     Some(TargetUnion::CreateRevision(wanted)) => *wanted,
                     _ => 0,
                 };
-                number(|entry| entry.create_revision).cmp(&wanted)
+                field_or_zero(|entry| entry.create_revision).cmp(&wanted)
             }
             (CompareTarget::Mod, union) => {
                 let wanted = match union {
                     Some(TargetUnion::ModRevision(wanted)) => *wanted,
                     _ => 0,
                 };
-                number(|entry| entry.revision.main).cmp(&wanted)
+                field_or_zero(|entry| entry.revision.main).cmp(&wanted)
             }
             (CompareTarget::Lease, union) => {
                 let wanted = match union {
                     Some(TargetUnion::Lease(wanted)) => *wanted,
                     _ => 0,
                 };
-                number(|entry| entry.lease).cmp(&wanted)
+                field_or_zero(|entry| entry.lease).cmp(&wanted)
             }
         };
         Ok(result_holds(compare, ordering))
     }
 }
 
-/// Checks the access to all comparisons and to both branches, whichever is taken.
+/// Checks the caller's permissions for all comparisons and for the operations of both branches,
+/// regardless of which branch is taken. `check_put` checks the permissions for a put.
 pub(crate) fn check_access(
     request: &TxnRequest,
     access: &Access,
@@ -317,17 +330,20 @@ pub(crate) fn check_access(
     Ok(())
 }
 
-/// Inside a transaction, etcd's headers have a revision only.
+/// The header of an operation's result inside a transaction. As in etcd, only its revision is set.
 fn header_in_txn(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
+/// Whether `ordering`, the result of comparing the actual with the wanted value, satisfies the
+/// comparison's operator.
 fn result_holds(compare: &Compare, ordering: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => ordering == Ordering::Equal,
         Ok(CompareResult::NotEqual) => ordering != Ordering::Equal,
         Ok(CompareResult::Greater) => ordering == Ordering::Greater,
         Ok(CompareResult::Less) => ordering == Ordering::Less,
+        // As in etcd, a comparison with an unknown operator always holds.
         Err(_) => true,
     }
 }

@@ -1,16 +1,17 @@
-//! Sorts records by their values, which may not fit into memory together.
+//! Sorts records by their values, without holding all values in memory at once.
 //!
-//! One pass reads each value once and keeps only its *rank*. The rank says how the value compares
-//! with a pivot value, and has the value's first bytes after the prefix that it shares with the
-//! pivot. Only records of equal rank need another pass. So equal values and long common prefixes
-//! cost no more than other values.
+//! A pass picks one value as the pivot, reads each value once, and keeps only a small *rank* for
+//! it. The rank consists of three things: whether the value is below or above the pivot, the length
+//! of the prefix that it shares with the pivot, and the next few bytes after that prefix. Records
+//! are sorted by rank, and only records of equal rank need another pass. So equal values and long
+//! common prefixes cost no more than other values.
 
 use std::cmp::{Ordering, Reverse};
 use std::ops::Range;
 
 use bytes::Bytes;
 
-/// Bytes of a value in its rank.
+/// Maximum number of a value's bytes that its rank stores.
 const HEAD_LEN: usize = 24;
 
 /// The first bytes of a value after the prefix that it shares with the pivot.
@@ -22,7 +23,9 @@ struct Head {
     len: u8,
 }
 
-/// The position of a value relative to the pivot. The number is the length of their common prefix.
+/// The position of a value relative to the pivot. The `u32` is the length of the prefix that the
+/// value shares with the pivot. A longer prefix means closer to the pivot, so `Above` reverses the
+/// order of that length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Below(u32, Head),
@@ -43,7 +46,8 @@ impl Rank {
         }
     }
 
-    /// Whether all values of this rank are equal.
+    /// Whether the rank determines the whole value, so that values with this rank are equal and
+    /// need no further pass.
     fn is_exact(self) -> bool {
         match self {
             Self::Below(_, head) | Self::Above(_, head) => usize::from(head.len) < HEAD_LEN,
@@ -53,6 +57,7 @@ impl Rank {
 }
 
 fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+    // For speed, compare whole chunks first, and only the rest byte by byte.
     const STEP: usize = 64;
     let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP)).take_while(|(a, b)| a == b).count();
     let rest = a[steps * STEP..].iter().zip(&b[steps * STEP..]);

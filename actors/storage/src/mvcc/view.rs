@@ -40,7 +40,7 @@ pub struct RecordSize<'a> {
     pub key: &'a [u8],
     /// The size of the whole record.
     pub bytes: u64,
-    /// Whether the record has the current value of its key. Otherwise a compaction frees the
+    /// Whether the record holds the current value of its key. If not, a compaction can free the
     /// record.
     pub is_current: bool,
 }
@@ -56,7 +56,8 @@ impl View {
         self.compact_revision
     }
 
-    /// False while the view has records that the last compaction is about to free.
+    /// Whether the background work of compactions and defragmentations, which frees dead records,
+    /// was complete when this view was made.
     pub fn is_scrubbed(&self) -> bool {
         self.is_scrubbed
     }
@@ -76,7 +77,7 @@ impl View {
         &self.cluster
     }
 
-    /// Serves a range request that was validated.
+    /// Serves a range request. The caller must have validated the request.
     ///
     /// # Errors
     /// The errors of `access`, `FutureRevision` or `Compacted`. [`ReadError::NotInMemory`] if
@@ -90,7 +91,9 @@ impl View {
         self.range_within(request, access, wait, &mut Allowance::new(usize::MAX))
     }
 
-    /// As [`Self::range`]. Defers the pairs if they exceed the allowance.
+    /// As [`Self::range`], with a memory limit. If the pairs exceed `allowance`, the response is
+    /// empty, and `allowance` records the range so that the pairs can be read while the response is
+    /// sent.
     ///
     /// # Errors
     /// As [`Self::range`].
@@ -125,8 +128,9 @@ impl View {
         self.log.sizes()
     }
 
-    /// [`Self::db_size`] and [`Self::db_size_in_use`] for status and metrics. Each is at least one
-    /// page, as in etcd, because tools and alerts divide one by the other.
+    /// [`Self::db_size`] and [`Self::db_size_in_use`] as the status and the metrics report them. As
+    /// in etcd, each size is at least one page. A size of 0 would break tools and alerts that
+    /// divide one size by the other.
     pub fn reported_db_sizes(&self) -> DbSizes {
         const PAGE_BYTES: u64 = 4096;
         DbSizes {
@@ -135,12 +139,12 @@ impl View {
         }
     }
 
-    /// Size of the values in bytes that are in no checkpoint yet.
+    /// Size in bytes of the values that no checkpoint has saved yet.
     pub fn unsaved_bytes(&self) -> u64 {
         self.log.unsaved_bytes()
     }
 
-    /// Size of the values in bytes that a checkpoint has saved.
+    /// Size in bytes of the values that a checkpoint has saved.
     pub fn saved_bytes(&self) -> u64 {
         self.log.saved_bytes()
     }
@@ -177,7 +181,8 @@ impl View {
         self.log.keys_from(from)
     }
 
-    /// All records that count in [`Self::db_size_in_use`]. Reads nothing from the disk.
+    /// The key and the size of each record that counts towards [`Self::db_size_in_use`]. Reads
+    /// nothing from the disk.
     pub fn record_sizes(&self) -> impl Iterator<Item = RecordSize<'_>> {
         self.log.blocks_from(Revision::ZERO).flat_map(move |entry| {
             entry.live_slots().map(move |slot| {

@@ -1,4 +1,5 @@
-//! A disk in memory that can lose power. Each sector that was not synced survives by chance.
+//! An in-memory disk that simulates power loss. After a power loss, a random choice decides for
+//! each unsynced sector whether its new content survives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -20,33 +21,34 @@ type Names = BTreeMap<String, u64>;
 struct Directory {
     current: Names,
     durable: Names,
-    /// The names after each change since the last sync.
-    since: Vec<Names>,
+    /// A copy of `current` after each change since the last sync, oldest first.
+    unsynced: Vec<Names>,
 }
 
 impl Directory {
     fn record_change(&mut self) {
-        self.since.push(self.current.clone());
+        self.unsynced.push(self.current.clone());
     }
 
     fn sync(&mut self) {
-        if let Some(last) = self.since.pop() {
+        if let Some(last) = self.unsynced.pop() {
             self.durable = last;
-            self.since.clear();
+            self.unsynced.clear();
         }
     }
 
-    /// Keeps a random prefix of the unsynced changes.
+    /// Simulates a power failure: a random number of the oldest unsynced changes survives, and the
+    /// later changes are lost.
     fn crash(&mut self, rng: &mut StdRng) {
-        let kept = rng.random_range(0..=self.since.len());
-        self.since.truncate(kept);
+        let kept = rng.random_range(0..=self.unsynced.len());
+        self.unsynced.truncate(kept);
         self.sync();
         self.current = self.durable.clone();
     }
 
     /// All inodes that have a name here, or may have one after a power failure.
     fn inodes(&self) -> impl Iterator<Item = u64> {
-        let all = self.since.iter().chain([&self.current, &self.durable]);
+        let all = self.unsynced.iter().chain([&self.current, &self.durable]);
         all.flat_map(|names| names.values().copied())
     }
 }
@@ -56,7 +58,8 @@ struct State {
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     directories: BTreeMap<PathBuf, Directory>,
-    /// Number of operations that still succeed. All later operations fail.
+    /// Number of further operations that succeed before all operations fail. `None` if no failure
+    /// is scheduled.
     operations_left: Option<u64>,
     /// Size of all files in bytes.
     used: u64,
@@ -67,7 +70,7 @@ struct State {
 }
 
 impl State {
-    /// Counts an operation, and fails when no more may succeed.
+    /// Counts down `operations_left`. Returns a simulated failure if it is 0 already.
     fn begin_operation(&mut self) -> io::Result<()> {
         match &mut self.operations_left {
             Some(0) => Err(io::Error::other("simulated failure")),
@@ -79,19 +82,21 @@ impl State {
         }
     }
 
+    /// The parent directory of `path`, and the file name in that directory.
     fn directory(&mut self, path: &Path) -> io::Result<(&mut Directory, String)> {
         let (parent, name) = split(path)?;
         let directory = self.directories.get_mut(parent).ok_or(ErrorKind::NotFound)?;
         Ok((directory, name))
     }
 
+    /// The inode number of the file at `path`.
     fn find(&self, path: &Path) -> io::Result<u64> {
         let (parent, name) = split(path)?;
         let found = self.directories.get(parent).and_then(|directory| directory.current.get(&name));
         found.copied().ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// An inode that has a name or is open.
+    /// The inode with this number. It must be in use: listed in a directory, or open.
     fn inode(&mut self, number: u64) -> &mut Inode {
         self.inodes.get_mut(&number).expect("an inode in use is never freed")
     }
@@ -110,7 +115,8 @@ impl State {
         }
     }
 
-    /// Frees inodes that are not open and have no name, not even after a power failure.
+    /// Frees each inode that is not open, has no name, and cannot get a name back through a power
+    /// failure. Then recomputes `used`.
     fn free_unreachable(&mut self) {
         let named: BTreeSet<u64> = self.directories.values().flat_map(Directory::inodes).collect();
         self.inodes.retain(|number, inode| inode.is_open() || named.contains(number));
@@ -141,11 +147,15 @@ pub struct IoCounts {
 
 /// The simulated disk; clones share it.
 ///
-/// The content of a file is durable after a sync of the file. A changed name is durable after a
-/// sync of its directory. Before the sync, a power failure leaves each sector with any content that
-/// the sector had since the last sync, and each directory with a random prefix of its changes.
+/// The content of a file is durable after a sync of the file. A created, renamed or removed name is
+/// durable after a sync of its directory.
+///
+/// In a power failure, each unsynced sector keeps a random one of the contents that it has had
+/// since the last sync. Each directory keeps a random number of its oldest unsynced changes.
 #[derive(Clone, Default)]
-pub struct SimDisk(Arc<Mutex<State>>);
+pub struct SimDisk {
+    state: Arc<Mutex<State>>,
+}
 
 impl std::fmt::Debug for SimDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -164,7 +174,7 @@ impl SimDisk {
     /// afterwards. A size limit remains.
     pub fn crash(&self, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         for inode in state.inodes.values_mut() {
             inode.crash(&mut rng);
         }
@@ -178,46 +188,47 @@ impl SimDisk {
     /// Simulates the end of the process without a power failure: all writes survive, synced or
     /// not. Operations succeed again afterwards. A size limit remains.
     pub fn kill(&self) {
-        self.0.lock().operations_left = None;
+        self.state.lock().operations_left = None;
     }
 
-    /// Makes all operations after the next `operations` fail, until [`crash`](Self::crash) or
-    /// [`kill`](Self::kill). A failed write may have written a part of its data.
+    /// Lets the next `operations` operations succeed, and fails all later operations until
+    /// [`crash`](Self::crash) or [`kill`](Self::kill) is called. A failed write may have written a
+    /// part of its data.
     pub fn fail_after(&self, operations: u64) {
-        self.0.lock().operations_left = Some(operations);
+        self.state.lock().operations_left = Some(operations);
     }
 
     /// Whether operations fail now or will fail later.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        self.0.lock().operations_left.is_some()
+        self.state.lock().operations_left.is_some()
     }
 
     /// Limits the free space to `bytes`. The space of removed files is free after a sync of their
     /// directory.
     pub fn limit_bytes(&self, bytes: u64) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.capacity = Some(state.used.saturating_add(bytes));
     }
 
     /// Removes the size limit.
     pub fn lift_limit(&self) {
-        self.0.lock().capacity = None;
+        self.state.lock().capacity = None;
     }
 
     /// Size of all files in bytes, including removed files that are open or may reappear after a
     /// power failure.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.0.lock().used
+        self.state.lock().used
     }
 
-    /// Flips one bit of one file, in its current and its durable content. In three of four cases it
-    /// picks a non-zero byte, if the file has such bytes. Returns the position, or `None` when all
-    /// files are empty.
+    /// Flips one random bit of a random file, in both the current and the durable content. With a
+    /// probability of 3/4, the bit is in a non-zero byte, if the file has one. Returns a
+    /// description of the bit's position, or `None` when all files are empty.
     pub fn flip_bit(&self, seed: u64) -> Option<String> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let has_content =
             |(_, number): &(PathBuf, u64)| state.inodes.get(number).is_some_and(|i| i.len() > 0);
         let mut files: Vec<_> = state.files().filter(has_content).collect();
@@ -232,14 +243,14 @@ impl SimDisk {
     /// Number of syncs and writes of files so far.
     #[must_use]
     pub fn syncs_and_writes(&self) -> IoCounts {
-        let state = self.0.lock();
+        let state = self.state.lock();
         IoCounts { syncs: state.syncs, writes: state.writes }
     }
 
     /// The current content of a file; `None` if it does not exist.
     #[must_use]
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let number = state.find(path).ok()?;
         Some(state.inode(number).content().to_vec())
     }
@@ -249,17 +260,17 @@ impl SimDisk {
     /// # Errors
     /// When the file does not exist.
     pub fn set_content(&self, path: &Path, bytes: Vec<u8>) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let number = state.find(path)?;
         state.inode(number).replace(bytes);
         state.free_unreachable();
         Ok(())
     }
 
-    /// A copy of the disk that never fails and has no size limit.
+    /// Copies the disk. The copy has no scheduled failure and no size limit.
     #[must_use]
     pub fn fork(&self) -> Self {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let mut copy = State {
             inodes: state.inodes.iter().map(|(number, inode)| (*number, inode.copy())).collect(),
             next_inode: state.next_inode,
@@ -267,13 +278,13 @@ impl SimDisk {
             ..State::default()
         };
         copy.free_unreachable();
-        Self(Arc::new(Mutex::new(copy)))
+        Self { state: Arc::new(Mutex::new(copy)) }
     }
 
     /// The paths of all files that end in `suffix`, in order.
     #[must_use]
     pub fn files(&self, suffix: &str) -> Vec<PathBuf> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let paths = state.files().map(|(path, _)| path);
         paths.filter(|path| path.to_string_lossy().ends_with(suffix)).collect()
     }
@@ -286,7 +297,7 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         for dir in dir.ancestors() {
             state.directories.entry(dir.to_path_buf()).or_default();
@@ -295,7 +306,7 @@ impl Disk for SimDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         let number = state.next_inode;
         let (directory, name) = state.directory(path)?;
@@ -310,7 +321,7 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         let number = state.find(path)?;
         Ok(self.open_inode(&mut state, number))
@@ -319,7 +330,7 @@ impl Disk for SimDisk {
     /// Supports renames within one directory only. Other renames would have to be atomic over two
     /// directories.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         if from.parent() != to.parent() {
             return Err(ErrorKind::CrossesDevices.into());
@@ -333,7 +344,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         let (directory, name) = state.directory(path)?;
         directory.current.remove(&name).ok_or(ErrorKind::NotFound)?;
@@ -342,14 +353,14 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         let directory = state.directories.get(dir).ok_or(ErrorKind::NotFound)?;
         Ok(directory.current.keys().cloned().collect())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.begin_operation()?;
         state.directories.get_mut(dir).ok_or(ErrorKind::NotFound)?.sync();
         state.free_unreachable();
@@ -364,17 +375,17 @@ struct SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        self.disk.0.lock().inode(self.number).close();
+        self.disk.state.lock().inode(self.number).close();
     }
 }
 
 impl DiskFile for SimFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.disk.0.lock().inode(self.number).len() as u64)
+        Ok(self.disk.state.lock().inode(self.number).len() as u64)
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut state = self.disk.0.lock();
+        let mut state = self.disk.state.lock();
         let start = offset as usize;
         let content = state.inode(self.number).content();
         let bytes = content.get(start..start + buffer.len()).ok_or(ErrorKind::UnexpectedEof)?;
@@ -383,7 +394,7 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut state = self.disk.0.lock();
+        let mut state = self.disk.state.lock();
         state.writes += 1;
         let start = offset as usize;
         let number = self.number;
@@ -402,7 +413,7 @@ impl DiskFile for SimFile {
 
     /// Checks that there is space, but does not reserve it.
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
-        let mut state = self.disk.0.lock();
+        let mut state = self.disk.state.lock();
         state.begin_operation()?;
         let length = state.inode(self.number).len() as u64;
         state.check_space(bytes.saturating_sub(length))
@@ -411,7 +422,7 @@ impl DiskFile for SimFile {
     fn forget_cache(&self) {}
 
     fn sync_data(&mut self) -> io::Result<()> {
-        let mut state = self.disk.0.lock();
+        let mut state = self.disk.state.lock();
         state.syncs += 1;
         state.begin_operation()?;
         state.inode(self.number).sync();

@@ -7,7 +7,8 @@ use rand::rngs::StdRng;
 
 const SECTOR: usize = 512;
 
-/// The current and the durable content of a file. They differ only in dirty sectors and in length.
+/// The current content of a file, and the durable content that is sure to survive a power failure.
+/// The two differ only in length and in the sectors listed in `dirty`.
 #[derive(Default)]
 pub(super) struct Inode {
     current: Vec<u8>,
@@ -26,7 +27,8 @@ pub(super) struct FlippedBit {
     pub(super) bit: u32,
 }
 
-/// A sector of `content`; shorter or empty at the end of the file.
+/// Sector `number` of `content`. The last sector may be short, and sectors beyond the end are
+/// empty.
 fn sector(content: &[u8], number: usize) -> &[u8] {
     let start = (number * SECTOR).min(content.len());
     &content[start..(start + SECTOR).min(content.len())]
@@ -98,12 +100,13 @@ impl Inode {
         }
     }
 
-    /// Simulates a power failure: each dirty sector keeps its durable content, or its content after
-    /// a random one of the unsynced writes.
+    /// Simulates a power failure. For each dirty sector, a random choice keeps either the durable
+    /// content, or the content after one of the unsynced writes.
     pub(super) fn crash(&mut self, rng: &mut StdRng) {
         let dirty = std::mem::take(&mut self.dirty);
         for (number, versions) in &dirty {
             let pick = rng.random_range(0..=versions.len());
+            // 0 stands for the durable content.
             if pick == 0 {
                 continue;
             }
@@ -115,6 +118,7 @@ impl Inode {
             }
             self.durable[start..end].copy_from_slice(content);
         }
+        // Reset the current content to the content that has survived.
         self.current.truncate(self.durable.len());
         for number in dirty.into_keys() {
             let content = sector(&self.durable, number);
@@ -123,13 +127,14 @@ impl Inode {
         }
     }
 
-    /// Flips a bit of a file that is not empty.
+    /// Flips a random bit. The file must not be empty. With a probability of 3/4, the bit is in a
+    /// non-zero byte, if the file has one.
     pub(super) fn flip_bit(&mut self, rng: &mut StdRng) -> FlippedBit {
         let from = rng.random_range(0..self.current.len());
         let bit = rng.random_range(0..8);
         let is_not_zero = |offset: &usize| self.current[*offset] != 0;
-        let next = (from..self.current.len()).chain(0..from).find(is_not_zero);
-        let offset = if rng.random_ratio(3, 4) { next.unwrap_or(from) } else { from };
+        let next_non_zero = (from..self.current.len()).chain(0..from).find(is_not_zero);
+        let offset = if rng.random_ratio(3, 4) { next_non_zero.unwrap_or(from) } else { from };
         for content in [&mut self.current, &mut self.durable] {
             if let Some(byte) = content.get_mut(offset) {
                 *byte ^= 1 << bit;

@@ -1,4 +1,5 @@
-//! For the simulator of a whole cluster: a disk in memory that loses power, and checkpoints on it.
+//! Storage for the cluster simulator: an in-memory disk that simulates power loss, and checkpoint
+//! files on that disk.
 //!
 //! Production code does not use this module. Nothing in it depends on time or threads; a seed
 //! determines all random choices.

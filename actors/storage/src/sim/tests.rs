@@ -49,8 +49,9 @@ impl Model {
         self.0.drain(..self.0.len() - 1);
     }
 
-    /// Whether a power failure may leave `left`: each sector must have its content at some time
-    /// since the sync, with zeros after the end of the file.
+    /// Whether `left` is a possible content of the file after a power failure. Each sector must
+    /// equal a content that the sector has had since the last sync. Bytes beyond the end of the
+    /// file count as zeros.
     fn allows(&self, left: &[u8]) -> bool {
         let padded = |content: &[u8], start: usize| {
             let end = (start + SECTOR).min(content.len()).max(start);
@@ -118,7 +119,7 @@ fn run(disk: &SimDisk, steps: &[Step]) {
         }
         assert_eq!(disk.bytes(), bytes);
     }
-    // Synced content survives with any seed.
+    // Synced content must survive a power failure, regardless of the random seed.
     for file in &mut files {
         file.sync_data().unwrap();
     }

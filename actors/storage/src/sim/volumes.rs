@@ -1,4 +1,5 @@
-//! Checkpoints on a simulated disk. A volume is a plain file of length-prefixed pieces.
+//! Checkpoints on a simulated disk. On a real disk, a checkpoint's volume is a sled database. Here
+//! a volume is a plain file of length-prefixed pieces.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use crate::checkpoint::volume::{
 use crate::checkpoint::volume_store::VolumeStore;
 use crate::checkpoint::{CheckpointStore, StoreError};
 
-/// Small, so that a state of a few hundred keys has several files.
+/// The limits are small, so that even a few hundred keys need several files.
 const LIMITS: Limits = Limits { file_bytes: 16 << 10, rewrite_bytes: 64 << 10, files_max: 16 };
 
-/// Memory for values: a few blocks, so that most reads need the disk.
+/// Size of the value cache. It holds only a few blocks, so that most reads go to the disk.
 const VALUES_BYTES_MAX: u64 = 16 << 10;
 
 /// Bytes of the length before each piece.
@@ -40,24 +41,26 @@ pub fn open_checkpoints(
     let checkpoints = CheckpointDir::new(Arc::clone(&disk) as Arc<_>, dir);
     checkpoints.create()?;
     let files = BlockFiles::new(disk, dir, cache, options).map_err(StoreError::io("list", dir))?;
-    let volumes = Box::new(PlainVolumes(checkpoints.clone()));
+    let volumes = Box::new(PlainVolumes { dir: checkpoints.clone() });
     Ok(Box::new(VolumeStore::open(checkpoints, volumes, Arc::new(files), LIMITS)?))
 }
 
-/// Each volume is one file.
+/// Stores each volume as one file in `dir`.
 #[derive(Debug)]
-struct PlainVolumes(CheckpointDir);
+struct PlainVolumes {
+    dir: CheckpointDir,
+}
 
 impl Volumes for PlainVolumes {
     fn create(&self, number: u64, _: &VolumeLayout) -> Result<Box<dyn NewVolume>, StoreError> {
         let name = name_of(number);
-        Ok(Box::new(NewFile { dir: self.0.clone(), name, content: Vec::new() }))
+        Ok(Box::new(NewFile { dir: self.dir.clone(), name, content: Vec::new() }))
     }
 
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError> {
         let name = name_of(entry.number);
-        let path = self.0.path(&name);
-        let content = self.0.read(&name)?;
+        let path = self.dir.path(&name);
+        let content = self.dir.read(&name)?;
         let missing = || StoreError::damaged(&path, None, "it is missing");
         let mut rest = Bytes::from(content.ok_or_else(missing)?);
         check_file(&path, entry.db, checksum_of(&rest))?;
@@ -65,7 +68,7 @@ impl Volumes for PlainVolumes {
     }
 
     fn remove(&self, number: u64) -> Result<(), StoreError> {
-        self.0.remove(&name_of(number))
+        self.dir.remove(&name_of(number))
     }
 
     fn remove_temporary(&self) -> Result<(), StoreError> {
@@ -78,6 +81,8 @@ fn checksum_of(content: &[u8]) -> Checksum {
     Checksum { length: content.len() as u64, crc: crc32c::crc32c(content) }
 }
 
+/// Removes the next length-prefixed piece from `rest`, and returns it without its length. Returns
+/// `None` if `rest` has no complete piece.
 fn next_piece(rest: &mut Bytes) -> Option<Bytes> {
     let length = u32::from_le_bytes(*rest.first_chunk::<LENGTH_BYTES>()?) as usize;
     if rest.len() - LENGTH_BYTES < length {
@@ -105,7 +110,8 @@ impl NewVolume for NewFile {
 
     fn finish(self: Box<Self>) -> Result<VolumeFiles, StoreError> {
         self.dir.write(&self.name, &self.content)?;
-        // There is no configuration and no segment size, but the manifest requires valid values.
+        // The manifest describes a sled database, with a configuration file and a segment size. A
+        // plain file has neither, so use placeholders that the manifest accepts.
         let db = checksum_of(&self.content);
         let conf = checksum_of(&[]);
         Ok(VolumeFiles { segment_bytes: SEGMENT_BYTES_MIN, db, conf })

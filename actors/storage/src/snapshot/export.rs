@@ -10,7 +10,7 @@ use super::stream::{Encoder, Header};
 use crate::mvcc::{LogBlock, StoreMeta, View};
 use crate::{LogIndex, Term};
 
-/// Blocks that are read into the page cache before they are sent.
+/// Number of blocks that are prefetched into the page cache before they are sent.
 const BLOCKS_AHEAD: usize = 8;
 
 /// An [`Export`] is older than the snapshot that raft asked for.
@@ -23,8 +23,9 @@ pub struct StaleExport {
     pub requested: LogIndex,
 }
 
-/// The state at one applied index. The state stays in memory until the export and its pieces are
-/// dropped. Writes continue meanwhile.
+/// A member's state at one applied index, ready to be sent as a snapshot. The export keeps that
+/// state in memory until the export, or the iterator from [`Export::into_pieces`], is dropped. It
+/// does not block writes to the store.
 #[derive(Clone, Debug)]
 pub struct Export {
     meta: StoreMeta,
@@ -32,12 +33,13 @@ pub struct Export {
 }
 
 impl Export {
-    /// An export of `view` and the rest of the state.
+    /// Creates an export. `view` has the keys and their history, and `meta` has the rest of the
+    /// state.
     pub fn new(meta: StoreMeta, view: Arc<View>) -> Self {
         Self { meta, view }
     }
 
-    /// The part of the state that is not in records.
+    /// The state apart from the keys and their history, such as leases and members.
     pub fn meta(&self) -> &StoreMeta {
         &self.meta
     }
@@ -61,13 +63,13 @@ impl Export {
         self.view.applied_term()
     }
 
-    /// Raft's configuration at that index.
+    /// Raft's configuration at [`Self::index`].
     pub fn conf_state(&self) -> ConfState {
         self.view.cluster().conf_state()
     }
 
-    /// Sets the metadata of raft's snapshot message to this state. The state may be newer than the
-    /// snapshot that raft asked for.
+    /// Writes this state's index, term and configuration into raft's snapshot `message`, and clears
+    /// the message's data. The state may be newer than the snapshot that raft asked for.
     ///
     /// # Errors
     /// When this state is older than the snapshot that raft asked for.

@@ -1,9 +1,10 @@
-//! Snapshots that members send to each other: a view encoded as a byte stream, and the stream
-//! decoded to a state.
+//! Snapshots that members send to each other. The sender encodes a view of its store as a byte
+//! stream, and the receiver decodes the stream into a new store.
 //!
-//! Owns the format of the stream. An [`Export`] encodes a view in pieces. A [`SnapshotReceiver`]
-//! checks and decodes the stream as it is received; the result is a [`ReceivedSnapshot`], which can
-//! be installed. Never writes a snapshot to disk: its state becomes a checkpoint.
+//! This module owns the format of the stream. An [`Export`] encodes a view in pieces. A
+//! [`SnapshotReceiver`] checks and decodes the pieces as they arrive. Its result is a
+//! [`ReceivedSnapshot`], which can be installed. The stream itself is never written to disk: the
+//! received state is saved as an ordinary checkpoint.
 
 mod export;
 mod receive;

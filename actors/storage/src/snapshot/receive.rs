@@ -19,7 +19,8 @@ pub struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Writes the values to `dir` instead of keeping them in memory.
+    /// A receiver that writes the values to block files in `dir`. Without `dir`, all values stay in
+    /// memory.
     pub fn with_files(dir: Option<Arc<BlockFiles>>) -> Self {
         Self { loader: Loader::new(dir), ..Self::default() }
     }
@@ -27,7 +28,8 @@ impl SnapshotReceiver {
     /// Decodes the next piece of the stream.
     ///
     /// # Errors
-    /// At the first damaged byte, or when records cannot be written. Drop the receiver then.
+    /// When the stream is damaged, or records cannot be written. After an error, the receiver must
+    /// be dropped.
     pub fn take(&mut self, piece: &[u8]) -> Result<(), SnapshotError> {
         self.bytes += piece.len() as u64;
         let mut blocks = Vec::new();
@@ -42,7 +44,8 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Must be called after the last piece.
+    /// Checks that the stream is complete, and returns the received state. Call this after the last
+    /// piece.
     ///
     /// # Errors
     /// When the stream is incomplete, or records cannot be written.
@@ -69,7 +72,8 @@ pub struct ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
-    /// The state after the entry `applied`, with some of its values in `dir`.
+    /// Wraps a `store` that has applied all entries up to `applied`. `dir` has the store's block
+    /// files.
     pub(crate) fn new(
         applied: EntryId,
         store: Store,
@@ -90,21 +94,24 @@ impl ReceivedSnapshot {
         self.applied.term
     }
 
-    /// The part of the state that is not in records. Its member id is the sender's.
+    /// The state apart from the keys and their history, such as leases and members. Its `member_id`
+    /// is the id of the sender.
     pub fn meta(&self) -> &StoreMeta {
-        &self.state.1
+        let (_store, meta) = &*self.state;
+        meta
     }
 
-    /// Takes the state. Its block files are no longer removed on drop: the next checkpoint lists
-    /// them.
+    /// Returns the state for installation. Dropping a snapshot normally removes its block files.
+    /// After this call the files stay, because the next checkpoint refers to them.
     pub fn into_state(mut self) -> (Store, StoreMeta) {
         self.files.numbers.clear();
         *self.state
     }
 }
 
-/// Fuzz target: decodes any bytes as a stream, first unchanged and then as payloads of frames with
-/// valid checksums, to reach the code after the checks. Must return for every input.
+/// Fuzz target, which must not panic or hang for any input. The first byte is the size of the
+/// pieces. The other bytes are decoded twice: first as a raw stream, and then wrapped in frames
+/// with valid checksums, so that the fuzzer also reaches the code behind the checksum checks.
 pub fn fuzz_stream(data: &[u8]) {
     let Some((&piece_bytes, rest)) = data.split_first() else { return };
     let piece_bytes = usize::from(piece_bytes).max(1);
@@ -115,6 +122,7 @@ pub fn fuzz_stream(data: &[u8]) {
     let mut rest = rest;
     while let Some(([kind, low, high], more)) = rest.split_first_chunk() {
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(more.len());
+        // Kinds 1 to 3 are valid, and 0 and 4 are unknown.
         encoder.frame(kind % 5, &more[..length], &mut stream);
         rest = &more[length..];
     }

@@ -1,13 +1,16 @@
-//! The format of the stream. It can be divided into pieces at any byte.
+//! The format of a snapshot stream. The sender may divide the stream into pieces at any byte.
 //!
 //! ```text
 //!   "castsnap" │ version u8 │ frame │ frame │ … │ end
 //!   frame: kind u8 │ length u32 │ CRC of payload u32 │ CRC of head u32 │ payload
 //! ```
-//! Numbers are little-endian, checksums are CRC32C. The checksum of a frame's head is chained to
-//! the previous head's checksum, so a missing, repeated or misplaced frame is detected at once. No
-//! length is used before its checksum was verified. The first frame is the [`Header`], then there
-//! is one frame for each block, and the last frame has the numbers of blocks and records.
+//! Numbers are little-endian, and checksums are CRC32C. A frame's *head* is everything before its
+//! payload. The checksum of each head continues from the checksum of the previous head, so a
+//! missing, repeated or misplaced frame is detected at once. The decoder uses a length only after
+//! it has verified the head's checksum.
+//!
+//! The first frame is the [`Header`]. One frame for each block follows. The last frame has the
+//! total numbers of blocks and records.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -17,21 +20,23 @@ use crate::mvcc::{Block, LogBlock, StoreMeta};
 use crate::{LogIndex, Revision, Term};
 
 const MAGIC: &[u8; 8] = b"castsnap";
-/// The format that this program writes, and the newest that it reads.
+/// The format version that this program writes. It cannot read newer versions.
 const VERSION: u8 = 1;
 const PREAMBLE_BYTES: usize = MAGIC.len() + 1;
 
 const FRAME_META: u8 = 1;
 const FRAME_BLOCK: u8 = 2;
 const FRAME_END: u8 = 3;
-/// Bytes of a frame's head that its checksum covers.
+/// Size of the fields that a head's checksum covers: kind, length, and the payload's checksum.
 const HEAD_CHECKED_BYTES: usize = 9;
 const HEAD_BYTES: usize = HEAD_CHECKED_BYTES + 4;
-/// Most bytes of a payload, as for a block of a checkpoint.
+/// Maximum size of a payload. It equals the limit for a block in a checkpoint.
 const PAYLOAD_BYTES_MAX: usize = 1 << 30;
-/// Most bytes to allocate for a payload before it is received.
+/// Maximum number of bytes that are allocated for a payload in advance. Beyond this, the buffer
+/// grows only as data arrives.
 const PAYLOAD_BYTES_RESERVED: usize = 1 << 20;
-/// Bytes of index and term, before the encoded [`StoreMeta`].
+/// Size of two `u64`s: the index and the term at the start of the header, or the two counts in the
+/// last frame.
 const POSITION_BYTES: usize = 16;
 
 /// Why a received snapshot cannot be installed.
@@ -71,7 +76,8 @@ pub(super) struct Header {
     pub(super) index: LogIndex,
     /// Raft term of the last entry in the state.
     pub(super) term: Term,
-    /// The rest of the state. Its member id is the sender's.
+    /// Leases, members and the other state apart from the records. Its `member_id` is the id of the
+    /// sender.
     pub(super) meta: StoreMeta,
 }
 
@@ -108,6 +114,7 @@ fn numbers(bytes: &[u8; POSITION_BYTES]) -> [u64; 2] {
 /// Encodes a stream, frame by frame.
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
+    /// The checksum of the previous frame's head, from which the next head's checksum continues.
     chain: u32,
     blocks: u64,
     records: u64,
@@ -142,6 +149,7 @@ impl Encoder {
         self.frame(FRAME_END, &counts, out);
     }
 
+    /// Encodes one frame: its head, then `payload`.
     pub(super) fn frame(&mut self, kind: u8, payload: &[u8], out: &mut BytesMut) {
         let length = u32::try_from(payload.len()).expect("payloads are smaller than 4 GiB");
         let start = out.len();
@@ -162,7 +170,7 @@ pub(super) enum Item {
     Block(Block),
 }
 
-/// The next part of the stream.
+/// The part of the stream that the decoder expects next.
 #[derive(Clone, Copy, Debug)]
 enum Expect {
     Preamble,
@@ -179,9 +187,11 @@ pub(super) struct Decoder {
     pending: Vec<u8>,
     /// Offset of the expected part in the stream.
     offset: u64,
+    /// The checksum of the previous frame's head, from which the next head's checksum continues.
     chain: u32,
     /// The newest revision in the state; `None` before the header.
     revision: Option<i64>,
+    /// The revision of the last record received so far.
     last: Revision,
     blocks: u64,
     records: u64,
@@ -206,18 +216,18 @@ impl Decoder {
     /// Decodes the next bytes, and passes all completed items to `take`.
     ///
     /// # Errors
-    /// When the stream is damaged. Drop the decoder then.
+    /// When the stream is damaged. After an error, the decoder must be dropped.
     pub(super) fn push(
         &mut self,
         mut bytes: &[u8],
         take: &mut impl FnMut(Item),
     ) -> Result<(), SnapshotError> {
         loop {
-            let missing = self.needed() - self.pending.len();
-            let (now, rest) = bytes.split_at(missing.min(bytes.len()));
-            self.pending.extend_from_slice(now);
+            let missing = self.expected_bytes() - self.pending.len();
+            let (taken, rest) = bytes.split_at(missing.min(bytes.len()));
+            self.pending.extend_from_slice(taken);
             bytes = rest;
-            if now.len() < missing {
+            if taken.len() < missing {
                 return Ok(());
             }
             if matches!(self.expect, Expect::Nothing) {
@@ -226,13 +236,13 @@ impl Decoder {
                     more => Err(self.damaged(format!("{more} bytes follow the end"))),
                 };
             }
-            if let Some(item) = self.complete()? {
+            if let Some(item) = self.decode_pending()? {
                 take(item);
             }
         }
     }
 
-    /// Must be called after the last bytes.
+    /// Checks that the stream is complete. Call this after the last bytes.
     ///
     /// # Errors
     /// [`SnapshotError::CutShort`] when the stream is incomplete.
@@ -244,7 +254,7 @@ impl Decoder {
     }
 
     /// Length of the expected part.
-    fn needed(&self) -> usize {
+    fn expected_bytes(&self) -> usize {
         match self.expect {
             Expect::Preamble => PREAMBLE_BYTES,
             Expect::FrameHead => HEAD_BYTES,
@@ -253,8 +263,8 @@ impl Decoder {
         }
     }
 
-    /// Decodes the expected part, which is complete.
-    fn complete(&mut self) -> Result<Option<Item>, SnapshotError> {
+    /// Decodes the expected part once `pending` has all its bytes, and advances to the next part.
+    fn decode_pending(&mut self) -> Result<Option<Item>, SnapshotError> {
         let bytes = std::mem::take(&mut self.pending);
         let (next, item) = match self.expect {
             Expect::Preamble => (self.preamble(&bytes)?, None),
@@ -262,7 +272,7 @@ impl Decoder {
             Expect::Payload { kind, crc, .. } => self.payload(kind, crc, &bytes.into())?,
             Expect::Nothing => (Expect::Nothing, None),
         };
-        self.offset += self.needed() as u64;
+        self.offset += self.expected_bytes() as u64;
         if let Expect::Payload { length, .. } = next {
             self.pending.reserve_exact(length.min(PAYLOAD_BYTES_RESERVED));
         }
@@ -270,6 +280,7 @@ impl Decoder {
         Ok(item)
     }
 
+    /// Checks the magic bytes and the format version. Returns the part to expect next.
     fn preamble(&self, bytes: &[u8]) -> Result<Expect, SnapshotError> {
         match bytes.strip_prefix(MAGIC) {
             Some([VERSION]) => Ok(Expect::FrameHead),
@@ -278,22 +289,26 @@ impl Decoder {
         }
     }
 
+    /// Verifies and decodes a frame's head. Returns the payload to expect next.
     fn frame_head(&mut self, head: &[u8]) -> Result<Expect, SnapshotError> {
         let (checked, crc) = head.split_at(HEAD_CHECKED_BYTES);
-        let word = |bytes: &[u8]| bytes.iter().rev().fold(0, |n, b| (n << 8) | u32::from(*b));
+        let little_endian =
+            |bytes: &[u8]| bytes.iter().rev().fold(0, |n, b| (n << 8) | u32::from(*b));
         self.chain = crc32c::crc32c_append(self.chain, checked);
-        if self.chain != word(crc) {
+        if self.chain != little_endian(crc) {
             return Err(self.damaged("the checksum of a frame's head does not match".to_owned()));
         }
         let kind = checked[0];
-        let length = word(&checked[1..5]) as usize;
-        let crc = word(&checked[5..]);
+        let length = little_endian(&checked[1..5]) as usize;
+        let crc = little_endian(&checked[5..]);
         if length > PAYLOAD_BYTES_MAX {
             return Err(self.damaged(format!("a frame of {length} bytes is too long")));
         }
         Ok(Expect::Payload { kind, crc, length })
     }
 
+    /// Verifies and decodes a frame's payload. Returns the part to expect next, and the decoded
+    /// item if the frame has one.
     fn payload(
         &mut self,
         kind: u8,
@@ -303,6 +318,8 @@ impl Decoder {
         if crc32c::crc32c(payload) != crc {
             return Err(self.damaged("the checksum of a frame does not match".to_owned()));
         }
+        // `self.revision` is `None` until the header has arrived. The header must come first, and
+        // only once.
         match (kind, self.revision) {
             (FRAME_META, None) => {
                 let header =

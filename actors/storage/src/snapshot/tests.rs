@@ -1,4 +1,5 @@
-//! Complete, divided, incomplete and damaged streams.
+//! Tests the decoding of snapshot streams that are complete, divided into pieces, cut short or
+//! damaged.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -164,7 +165,8 @@ proptest! {
             loaded.defragment();
             while !loaded.scrub(50).done {}
         }
-        // There are no older copies of deleted keys, so all compacted deletions are freed.
+        // The snapshot has no records from before a compacted deletion, so no tombstone below the
+        // compact revision may remain.
         let compacted = loaded.compact_revision();
         let deletions = view(&loaded).records_from(Revision::ZERO, WAIT)
             .filter(Record::is_tombstone)

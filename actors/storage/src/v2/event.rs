@@ -28,7 +28,7 @@ pub struct Event {
     pub previous: Option<NodeInfo>,
     /// Whether only the TTL was renewed. Such an event notifies no watch.
     pub(super) is_refresh: bool,
-    /// The paths that a deletion has removed, in order.
+    /// The paths of all nodes that a deletion has removed, sorted.
     pub(super) removed: Vec<Arc<[u8]>>,
 }
 
@@ -49,8 +49,8 @@ impl Event {
         values.chain(self.removed.iter().map(|path| path.len())).sum()
     }
 
-    /// How many times this event notifies a watch that began before the event. As in etcd, a watch
-    /// on the deleted path itself is notified twice.
+    /// How many notifications this event sends to a watch on `path` that was waiting when the event
+    /// happened. As in etcd, a deletion notifies a watch on the deleted path twice.
     pub fn notifications(&self, path: &[u8], is_recursive: bool) -> usize {
         if self.is_refresh {
             return 0;
@@ -66,9 +66,10 @@ impl Event {
         usize::from(is_notified) + usize::from(is_removed)
     }
 
-    /// Whether this event matches a watch that began after the event and reads the history. As in
-    /// etcd, such a watch also gets the events of hidden keys, and the deletion of a directory
-    /// whose path is a prefix of the watched path.
+    /// Whether this event from the history matches a watch on `path` that starts at a past index.
+    /// As in etcd, such a watch matches more events than a waiting watch. It also gets the events
+    /// of hidden keys, and the deletion of any directory whose path is a string prefix of the
+    /// watched path.
     pub(super) fn matches_past_watch(&self, path: &[u8], is_recursive: bool) -> bool {
         if self.is_refresh {
             return false;
@@ -78,7 +79,7 @@ impl Event {
         let is_deleted_directory = matches!(self.action, Action::Delete | Action::Expire)
             && self.previous.as_ref().is_some_and(|previous| previous.is_directory);
         *self.node.path == *path
-            || is_recursive && self.node.path.starts_with(&directory)
-            || is_deleted_directory && watched.starts_with(&self.node.path)
+            || (is_recursive && self.node.path.starts_with(&directory))
+            || (is_deleted_directory && watched.starts_with(&self.node.path))
     }
 }

@@ -1,5 +1,5 @@
-//! The store of etcd's v2 API: a tree of directories and files with one index for all changes, and
-//! the newest events.
+//! The store of etcd's v2 API: a tree of directories and files, and a history of the newest events.
+//! Each change increments one store-wide counter, which etcd calls the *index*.
 //!
 //! A request in the raft log contains all timestamps that it needs, so that it has the same effect
 //! on each member. Copies of a store share their unchanged nodes.
@@ -29,7 +29,8 @@ pub const KEYS: &str = "/1";
 /// The parent of the directories for users and for roles.
 const AUTH: &str = "/2";
 
-/// The directory of the members. Its changes also advance the index.
+/// The directory in which etcd keeps the members. Changes of the members also advance the store's
+/// index.
 const CLUSTER: &str = "/0";
 
 /// Maximum number of events that are kept for watches from a past index.
@@ -103,10 +104,10 @@ impl Counter {
 /// The store of the v2 API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct V2Store {
-    /// The number of changes; 0 before the first request.
+    /// The number of changes so far; 0 before the first request.
     index: u64,
     root: Arc<Node>,
-    /// Expirations with their paths.
+    /// The expiration time and the path of each node that expires, earliest first.
     expirations: SharedMap<(i64, Arc<[u8]>), ()>,
     history: VecDeque<Arc<Event>>,
     history_bytes: usize,
@@ -118,14 +119,17 @@ pub struct V2Store {
 }
 
 impl V2Store {
-    /// An empty store of a cluster. Its index counts the additions of `members` members, the
-    /// attributes that `starts` of them published at their start, and the cluster version.
+    /// A store without keys. etcd records changes of the cluster in its v2 store, so the index does
+    /// not start at 0. It starts with one change for each of the `members` that were added, one for
+    /// each of the `starts` at which a member published its attributes, and one if the cluster
+    /// version is set.
     pub(crate) fn new(members: u64, starts: u64, has_version: bool) -> Self {
         let index = members + starts + u64::from(has_version);
         let mut store = Self { index, ..Self::default() };
         store.counters.create.succeeded = members;
         store.counters.set.succeeded = starts + u64::from(has_version);
-        // The directory of the keys has existed from the start, so its index is 0.
+        // As in etcd, the directory of the keys exists from the start, so it has index 0. Its name
+        // is `KEYS` without the leading slash.
         Arc::make_mut(&mut store.root).insert(&KEYS[1..], Node::default());
         store.bytes = KEYS.len();
         store
@@ -151,25 +155,28 @@ impl V2Store {
         Self { index, root, expirations, bytes, forgotten: index, ..Self::default() }
     }
 
-    /// Whether there are keys, users or roles. Directories of deleted users and roles do not count.
+    /// Whether there are keys, users or roles. The empty directories that remain after all users or
+    /// roles were deleted do not count.
     pub fn has_keys(&self) -> bool {
-        self.first_names().next().is_some()
+        self.top_level_names().next().is_some()
     }
 
-    /// As [`Self::has_keys`], without hidden keys. etcd 3.6 refuses such a store.
+    /// As [`Self::has_keys`], but ignores hidden keys, whose names start with `_`. etcd 3.6 refuses
+    /// a store for which this is true.
     pub fn has_visible_keys(&self) -> bool {
-        self.first_names().any(|name| !name.starts_with(b"_"))
+        self.top_level_names().any(|name| !name.starts_with(b"_"))
     }
 
     /// The names of users, of roles, and of the clients' top-level keys.
-    fn first_names(&self) -> impl Iterator<Item = &[u8]> {
+    fn top_level_names(&self) -> impl Iterator<Item = &[u8]> {
         let keys = self.get(KEYS.as_bytes()).ok();
         let auth = self.get(AUTH.as_bytes()).into_iter().flat_map(Node::children);
         let directories = keys.into_iter().chain(auth.map(|(_, directory)| directory));
         directories.flat_map(Node::children).map(|(name, _)| name)
     }
 
-    /// Whether there has been a request, or the index comes from etcd.
+    /// Whether the store is in use: it has served a v2 request, or has taken over its index from
+    /// etcd.
     pub fn is_used(&self) -> bool {
         self.index > 0
     }
@@ -184,7 +191,7 @@ impl V2Store {
         self.bytes
     }
 
-    /// The last index whose event is not kept any more.
+    /// The highest index whose event is no longer in the history.
     pub fn forgotten(&self) -> u64 {
         self.forgotten
     }
@@ -210,6 +217,7 @@ impl V2Store {
     /// `KeyNotFound`, `NotDirectory`.
     pub fn get(&self, path: &[u8]) -> Result<&Node, V2Error> {
         let mut node = &*self.root;
+        // `path[..end]` is the part of the path that was walked so far.
         let mut end = 0;
         for name in names(path) {
             let Content::Directory(children) = &node.content else {
@@ -228,14 +236,15 @@ impl V2Store {
     /// such event yet.
     ///
     /// # Errors
-    /// `EventCleared` when events from this index on are not kept any more.
+    /// `EventCleared` when the history no longer reaches back to `index`.
     pub fn event_since(
         &self,
         index: u64,
         path: &[u8],
         is_recursive: bool,
     ) -> Result<Option<&Arc<Event>>, V2Error> {
-        // The cluster's first changes are not in the history, but count against its capacity.
+        // etcd keeps the events of the last `HISTORY_EVENTS` indexes. The changes that set up the
+        // cluster have indexes but no events here, so compute that limit from the store's index.
         let oldest =
             (self.forgotten + 1).max((self.index + 1).saturating_sub(HISTORY_EVENTS as u64));
         if index < oldest {
@@ -251,12 +260,14 @@ impl V2Store {
         self.history.range(first..)
     }
 
-    /// Carries out a request. The result is `None` after the removal of expired keys.
+    /// Applies a request and returns its event. Returns `None` for a `SYNC` request, which only
+    /// removes expired keys.
     ///
     /// # Errors
     /// When the request was refused.
     pub fn apply(&mut self, request: &V2Request) -> Result<Option<Arc<Event>>, V2Error> {
-        // etcd names the directories of users and roles with a slash at the end.
+        // Remove trailing slashes. etcd's requests for the directories of users and roles have
+        // them.
         let end = request.path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
         let request = &V2Request { path: request.path.slice(..end), ..request.clone() };
         let is_conditional = request.prev_index > 0 || !request.prev_value.is_empty();
@@ -267,7 +278,8 @@ impl V2Store {
             }
             "DELETE" if is_conditional => {
                 let result = self.compare_and_delete(request);
-                // As in etcd, which counts failed comparisons as successes.
+                // As in etcd, only a missing key counts as a failure. A failed comparison counts as
+                // a success.
                 let is_failure =
                     matches!(&result, Err(error) if error.code == ErrorCode::KeyNotFound);
                 self.counters.compare_and_delete.count(is_failure);
@@ -279,28 +291,40 @@ impl V2Store {
                 result?
             }
             "POST" => self.create(request, true)?,
-            _ if request.prev_exist == Some(false) => self.create(request, false)?,
-            _ if is_conditional => {
-                let result = self.compare_and_swap(request);
-                self.counters.compare_and_swap.count(result.is_err());
-                result?
-            }
-            _ if request.prev_exist == Some(true) => {
-                let result = self.update(request);
-                let is_failure = matches!(&result, Err(error) if error.code != ErrorCode::NotFile);
-                self.counters.update.count(is_failure);
-                result?
-            }
-            _ => {
-                let result = self.set(request);
-                self.counters.set.count(result.is_err());
-                result?
-            }
+            _ => self.apply_put_method(request, is_conditional)?,
         };
         Ok(Some(self.record(event)))
     }
 
-    /// Refuses the update of a directory, as only etcd 3.5 does.
+    /// Applies a `PUT` request. Its conditions decide whether it is a create, a compare-and-swap,
+    /// an update or a set. `is_conditional` says whether it has a `prev_index` or a `prev_value`.
+    fn apply_put_method(
+        &mut self,
+        request: &V2Request,
+        is_conditional: bool,
+    ) -> Result<Event, V2Error> {
+        if request.prev_exist == Some(false) {
+            return self.create(request, false);
+        }
+        if is_conditional {
+            let result = self.compare_and_swap(request);
+            self.counters.compare_and_swap.count(result.is_err());
+            return result;
+        }
+        if request.prev_exist == Some(true) {
+            let result = self.update(request);
+            // As in etcd, the error `NotFile` counts as a success.
+            let is_failure = matches!(&result, Err(error) if error.code != ErrorCode::NotFile);
+            self.counters.update.count(is_failure);
+            return result;
+        }
+        let result = self.set(request);
+        self.counters.set.count(result.is_err());
+        result
+    }
+
+    /// Refuses an update of a directory, with the error that etcd 3.5 returns. Other etcd versions
+    /// allow such an update, so this check applies only in a cluster with etcd 3.5 members.
     pub(crate) fn check_as_3_5(&self, request: &V2Request) -> Result<(), V2Error> {
         let is_plain_update = request.method == "PUT"
             && request.prev_exist == Some(true)
@@ -321,6 +345,8 @@ impl V2Store {
         self.record(Event::new(Action::Set, node, None));
     }
 
+    /// Advances the store's index to the event's index, and adds the event to the history. Drops
+    /// the oldest events if the history exceeds its limits.
     fn record(&mut self, event: Event) -> Arc<Event> {
         self.index = event.index();
         let event = Arc::new(event);
@@ -347,6 +373,9 @@ impl V2Store {
         }
     }
 
+    /// Creates a node that must not exist yet. With `is_in_order`, the request's path is a
+    /// directory, and the new node in it is named after the next index, as for etcd's in-order
+    /// keys.
     fn create(&mut self, request: &V2Request, is_in_order: bool) -> Result<Event, V2Error> {
         let mut path = request.path.to_vec();
         if is_in_order {
@@ -357,13 +386,15 @@ impl V2Store {
         result
     }
 
+    /// Creates or replaces a node. A refresh keeps the file's value, and requires that the node
+    /// exists.
     fn set(&mut self, request: &V2Request) -> Result<Event, V2Error> {
         let is_refresh = request.refresh == Some(true);
         let previous = match self.get(&request.path) {
             Ok(node) => Some(node.clone()),
-            Err(error) if error.code == ErrorCode::KeyNotFound && !is_refresh => None,
             Err(error) if is_refresh => return Err(error),
-            // `put` below fails with the same error, and counts it.
+            // A missing key is created below. For any other error, `put` fails in the same way and
+            // counts the failure.
             Err(_) => None,
         };
         let value = match &previous {
@@ -394,9 +425,11 @@ impl V2Store {
                 self.set_expiration(path, expiration, 0);
             }
             Err(error) if error.code == ErrorCode::NotDirectory => {
+                // As in etcd, this counts as a failed set, in addition to the caller's own count.
                 self.counters.set.failed += 1;
                 return Err(error);
             }
+            // The node does not exist yet.
             Err(_) => {}
         }
         let index = self.index + 1;
@@ -466,12 +499,12 @@ impl V2Store {
             }
             node.modified = index;
         }
-        // As in etcd, a directory keeps its own index.
+        // The event always has the new index. As in etcd, a directory's own `modified` index does
+        // not change.
         let info = NodeInfo { modified: index, ..node.info(&request.path, 0) };
-        let bytes = size(&request.path, node);
-        self.bytes = self.bytes + bytes
-            - request.path.len()
-            - previous.value.as_ref().map_or(0, |value| value.len());
+        let new_bytes = size(&request.path, node);
+        let old_bytes = request.path.len() + previous.value.as_ref().map_or(0, |value| value.len());
+        self.bytes = self.bytes + new_bytes - old_bytes;
         self.set_expiration(&request.path, previous.expiration, expiration);
         Event { is_refresh, ..Event::new(action, info, Some(previous)) }
     }
@@ -530,8 +563,8 @@ impl V2Store {
         Event { removed, ..Event::new(action, info, Some(node.info(path, 0))) }
     }
 
-    /// The children of a directory, which is created if it is missing. No component of the path may
-    /// be a file.
+    /// The children of the directory at `path`. Creates that directory and its parents if they are
+    /// missing. No component of the path may be a file.
     fn children_mut(&mut self, path: &[u8]) -> &mut Children {
         let index = self.index + 1;
         let mut children = Arc::make_mut(&mut self.root).children_mut();
@@ -548,6 +581,8 @@ impl V2Store {
         children
     }
 
+    /// Changes the entry of `path` in `expirations` from the time `previous` to the time `next`. 0
+    /// stands for no expiration.
     fn set_expiration(&mut self, path: &[u8], previous: i64, next: i64) {
         if previous == next {
             return;
@@ -566,10 +601,12 @@ fn expiration(request: &V2Request) -> i64 {
     if request.expiration < EXPIRATION_MIN { 0 } else { request.expiration }
 }
 
+/// The bytes that a node adds to the store's size: its path and its value.
 fn size(path: &[u8], node: &Node) -> usize {
     path.len() + node.value().map_or(0, <[u8]>::len)
 }
 
+/// The components of a path.
 fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
 }

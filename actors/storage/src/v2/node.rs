@@ -1,4 +1,4 @@
-//! Files and directories.
+//! The nodes of the v2 store's tree: files (keys with a value) and directories.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ pub(super) type Children = SharedMap<Arc<[u8]>, Arc<Node>>;
 /// A file or a directory.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Node {
-    /// The index at which the node was created.
+    /// The v2 store's index at which the node was created.
     pub(crate) created: u64,
-    /// The index of the node's last change.
+    /// The v2 store's index at the node's last change.
     pub(crate) modified: u64,
-    /// Unix time in nanoseconds; 0 if the node does not expire.
+    /// When the node expires, as Unix time in nanoseconds; 0 if the node does not expire.
     pub(crate) expiration: i64,
     pub(super) content: Content,
 }
@@ -45,15 +45,16 @@ impl Node {
         self.children_mut().insert_mut(name.as_bytes().into(), Arc::new(child));
     }
 
-    /// Adds a node at a path below this directory. Returns false if a parent directory is missing,
-    /// or the node exists.
+    /// Adds `node` at `path`, which begins with `/` and is relative to this directory. Returns
+    /// false if a parent directory is missing, or if the path already had a node. In the second
+    /// case, the old node is replaced.
     pub(crate) fn insert_at(&mut self, path: &[u8], node: Self) -> bool {
         let Content::Directory(children) = &mut self.content else { return false };
         let Some(path) = path.strip_prefix(b"/") else { return false };
         match path.iter().position(|byte| *byte == b'/') {
-            Some(end) => {
-                let Some(child) = children.get_mut(&path[..end]) else { return false };
-                Arc::make_mut(child).insert_at(&path[end..], node)
+            Some(slash) => {
+                let Some(child) = children.get_mut(&path[..slash]) else { return false };
+                Arc::make_mut(child).insert_at(&path[slash..], node)
             }
             None => {
                 let is_new = !children.contains_key(path);
@@ -68,12 +69,12 @@ impl Node {
         matches!(self.content, Content::Directory(_))
     }
 
-    /// The index of the last change.
+    /// The v2 store's index at the node's last change.
     pub fn modified(&self) -> u64 {
         self.modified
     }
 
-    /// The value of a file.
+    /// The value of a file; `None` for a directory.
     pub fn value(&self) -> Option<&[u8]> {
         match &self.content {
             Content::File(value) => Some(value),
@@ -81,9 +82,10 @@ impl Node {
         }
     }
 
-    /// The children of a directory with their names. Stored data can have an empty directory with
-    /// an empty name, next to the directories of users and roles. That directory is skipped,
-    /// because etcd panics on it.
+    /// The children of a directory with their names. A file has no children.
+    ///
+    /// Skips a child whose name is empty, because etcd panics on such a node. Stored data can
+    /// contain an empty directory with that name, next to the directories of users and roles.
     pub fn children(&self) -> impl Iterator<Item = (&[u8], &Self)> {
         let children = match &self.content {
             Content::File(_) => None,
@@ -101,7 +103,8 @@ impl Node {
         }
     }
 
-    /// Describes the node and `levels` levels of its descendants. Hidden children are left out.
+    /// Describes the node, which is at `path`, and `levels` levels of its descendants. Leaves out
+    /// hidden children, whose names begin with `_`.
     pub fn info(&self, path: &[u8], levels: usize) -> NodeInfo {
         let mut info = NodeInfo {
             value: match &self.content {
@@ -123,7 +126,8 @@ impl Node {
         info
     }
 
-    /// Calls `visitor` with the node and all its descendants.
+    /// Calls `visitor` for this node, which is at `path`, and for each descendant with its own
+    /// path.
     pub(crate) fn visit(&self, path: &[u8], visitor: &mut impl FnMut(&[u8], &Self)) {
         visitor(path, self);
         for (name, child) in self.children() {
@@ -136,22 +140,22 @@ fn join(path: &[u8], name: &[u8]) -> Vec<u8> {
     [path, b"/", name].concat()
 }
 
-/// A node at one moment, as clients see it.
+/// A copy of a node's state, as clients see it in responses and events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct NodeInfo {
     /// The node's whole path.
     pub path: Arc<[u8]>,
-    /// The value of a file. Events of deletions have none.
+    /// The value of a file. `None` for a directory, and in the event of a deletion.
     pub value: Option<Arc<[u8]>>,
     /// Whether the node is a directory.
     pub is_directory: bool,
-    /// Unix time in nanoseconds; 0 if the node does not expire.
+    /// When the node expires, as Unix time in nanoseconds; 0 if the node does not expire.
     pub expiration: i64,
     /// The children of a directory, if the request asked for them.
     pub children: Vec<Self>,
-    /// The index of the node's last change.
+    /// The v2 store's index at the node's last change.
     pub modified: u64,
-    /// The index at which the node was created.
+    /// The v2 store's index at which the node was created.
     pub created: u64,
 }
 

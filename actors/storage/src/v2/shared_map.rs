@@ -1,5 +1,5 @@
-//! A persistent ordered map: copies share their unchanged nodes, so that a write after a copy costs
-//! O(log n).
+//! An ordered map that is cheap to clone. Clones share their unchanged tree nodes, so a write after
+//! a clone costs only O(log n).
 
 use std::ops::{Deref, DerefMut};
 
@@ -9,7 +9,8 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Decode, Encode};
 use rpds::RedBlackTreeMapSync;
 
-/// The map is encoded like a `BTreeMap`. With `()` as its values, it is encoded like a `BTreeSet`.
+/// A copy-on-write ordered map. Its bincode encoding equals the encoding of a `BTreeMap`, or of a
+/// `BTreeSet` if `V` is `()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SharedMap<K: Ord, V>(RedBlackTreeMapSync<K, V>);
 
@@ -46,7 +47,8 @@ impl<K: Ord + Encode, V: Encode> Encode for SharedMap<K, V> {
 impl<C, K: Ord + Decode<C>, V: Decode<C>> Decode<C> for SharedMap<K, V> {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let mut map = Self::default();
-        for _ in 0..u64::decode(decoder)? {
+        let pair_count = u64::decode(decoder)?;
+        for _ in 0..pair_count {
             map.insert_mut(K::decode(decoder)?, V::decode(decoder)?);
         }
         Ok(map)

@@ -89,7 +89,7 @@ fn large_events_leave_the_history_earlier() {
     for _ in 0..4 {
         store.apply(&request("PUT", "/1/a", &value)).unwrap();
     }
-    // All but the first event also have the previous value.
+    // Each event except the first also holds the key's previous value, which doubles its size.
     assert_eq!((store.index(), store.forgotten()), (7, 5));
     assert!(store.bytes() < value.len() + 100);
     store.apply(&request("DELETE", "/1/a", "")).unwrap();
@@ -102,7 +102,7 @@ fn watches_below_a_deleted_directory_are_notified_if_their_key_existed() {
     store.apply(&request("PUT", "/1/d/a", "")).unwrap();
     let delete = V2Request { recursive: true, ..request("DELETE", "/1/d", "") };
     let event = store.apply(&delete).unwrap().unwrap();
-    let told = |path: &str| event.notifications(path.as_bytes(), false);
-    assert_eq!([told("/1/d"), told("/1/d/a"), told("/1/d/b"), told("/1")], [2, 1, 0, 0]);
+    let notifications = |path: &str| event.notifications(path.as_bytes(), false);
+    assert_eq!(["/1/d", "/1/d/a", "/1/d/b", "/1"].map(notifications), [2, 1, 0, 0]);
     assert_eq!(event.notifications(b"/1", true), 1);
 }

@@ -1,9 +1,10 @@
-//! Encodes values with bincode. Decoding has a limit and rejects trailing bytes.
+//! Encodes and decodes values with bincode. Decoding limits the memory that it allocates, and
+//! `decode` rejects trailing bytes.
 
 use super::WalError;
 
-/// Maximum number of bytes that decoding one value may allocate. Without a limit, bincode would
-/// allocate for a damaged length until the process aborts.
+/// Maximum number of bytes that decoding one value may allocate. Without a limit, a damaged length
+/// field could make bincode allocate so much memory that the process aborts.
 const LIMIT_BYTES: usize = 1 << 20;
 
 fn config() -> impl bincode::config::Config {
@@ -25,7 +26,7 @@ pub(super) fn decode_front<T: bincode::Decode<()>>(bytes: &[u8]) -> Result<(T, &
     Ok((value, rest))
 }
 
-/// Decodes a value that takes all of `bytes`.
+/// Decodes one value from `bytes`. Fails if any bytes are left over.
 pub(super) fn decode<T: bincode::Decode<()>>(bytes: &[u8]) -> Result<T, String> {
     let (value, rest) = decode_front(bytes)?;
     if !rest.is_empty() {

@@ -26,14 +26,14 @@ pub enum WalError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// Data that was acknowledged, or must have been synced, is damaged or missing.
+    /// Data is damaged or missing, although it is known to have been synced or acknowledged.
     #[error("WAL file {} is damaged at offset {offset}: {detail}", path.display())]
     Damaged {
         /// The damaged file.
         path: PathBuf,
         /// Offset of the first damaged record in bytes.
         offset: u64,
-        /// The damage and its consequence.
+        /// Describes what is damaged, and which data is lost as a result.
         detail: String,
     },
     /// The log was written by another version of castd.
@@ -55,7 +55,7 @@ pub enum WalError {
     MissingSegment {
         /// The directory of the log.
         dir: PathBuf,
-        /// The sequence of the missing segment.
+        /// The sequence number of the missing segment.
         sequence: u64,
     },
     /// The log ends before an index that is known to be committed, although no record is damaged.
@@ -73,7 +73,7 @@ pub enum WalError {
         last: LogIndex,
         /// The index that must be in the log.
         needed: LogIndex,
-        /// What needs that index: the hard state or the checkpoint.
+        /// Names the source of `needed`: the hard state's commit index, or the checkpoint.
         needed_by: &'static str,
     },
     /// The log begins after the first index that the checkpoint needs.
@@ -90,13 +90,14 @@ pub enum WalError {
         /// The last index in the checkpoint.
         after: LogIndex,
     },
-    /// The directory for a new log has a log already.
+    /// A new log cannot be created, because the directory already contains a log.
     #[error("a WAL exists in {}", .0.display())]
     Exists(PathBuf),
     /// The directory has no log.
     #[error("there is no WAL in {}", .0.display())]
     NotFound(PathBuf),
-    /// The caller violated raft's rules: a gap before an entry, or a committed entry overwritten.
+    /// The caller violated raft's rules, for example by leaving a gap before an entry, or by
+    /// overwriting a committed entry.
     #[error("refused to write to the WAL: {0}")]
     OutOfOrder(String),
     /// A value could not be encoded.
@@ -108,7 +109,7 @@ pub enum WalError {
 }
 
 impl WalError {
-    /// An I/O error, or [`WalError::NoSpace`] for a full disk.
+    /// Wraps `source` in [`WalError::Io`], or returns [`WalError::NoSpace`] if the disk is full.
     pub fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
         let path = path.to_path_buf();
         if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
@@ -117,7 +118,7 @@ impl WalError {
         Self::Io { action, path, source }
     }
 
-    /// Damage at `offset` of the file at `path`.
+    /// Creates a [`WalError::Damaged`] for `offset` of the file at `path`.
     pub(super) fn damaged(path: &Path, offset: u64, detail: impl Into<String>) -> Self {
         Self::Damaged { path: path.to_path_buf(), offset, detail: detail.into() }
     }

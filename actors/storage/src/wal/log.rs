@@ -17,10 +17,12 @@ use super::segment_writer::{RecordStart, SegmentWriter};
 use crate::LogIndex;
 use crate::disk::Disk;
 
-/// An entries record is closed when its payload has this size.
+/// Consecutive entries share one record, called a batch. A batch takes no more entries once its
+/// payload has reached this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The next segment is prepared once this many bytes of the current segment are written: early
-/// enough to be ready in time, but not on a member that hardly ever writes.
+/// The next segment is prepared once this many bytes of the current segment are written. That is
+/// early enough for the next segment to be ready in time, and a member that hardly ever writes does
+/// not prepare a segment needlessly.
 const PREPARE_AFTER_BYTES: u64 = 1 << 20;
 /// Space reserved for a hard state at the end of a group.
 const HARD_STATE_BYTES_MAX: u64 = 64;
@@ -44,9 +46,9 @@ pub struct WalOptions {
 impl WalOptions {
     /// The defaults: segments of 16 MiB, four spares, syncs on.
     ///
-    /// Opening a log reads its last segment completely to tell a torn tail from damage, and
-    /// creating a log fills a segment with zeros. So small segments make starts fast, but each roll
-    /// to a new segment costs about one extra sync.
+    /// Small segments make the start fast, because opening a log reads its whole last segment (to
+    /// tell a torn tail from damage), and creating a log fills a segment with zeros. On the other
+    /// hand, each switch to a new segment costs about one extra sync.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), segment_bytes: 16 << 20, spare_segments: 4, unsafe_no_fsync: false }
     }
@@ -55,27 +57,29 @@ impl WalOptions {
 /// A request to write entries and a hard state.
 #[derive(Clone, Debug, Default)]
 pub struct Append {
-    /// The number that is reported when the request is persisted.
+    /// The number of raft's `Ready`. The WAL writer reports this number back to raft once the
+    /// request is persisted.
     pub ready_number: u64,
     /// Entries to append. Each index is at most the last index plus one. An entry with a lower
     /// index replaces the entry at that index and all later entries.
     pub entries: Vec<Entry>,
     /// The hard state if it changed. Its commit index must be in the log.
     pub hard_state: Option<HardState>,
-    /// Whether the request is persisted only after a sync.
+    /// Whether the log must be synced before the request is reported as persisted.
     pub must_sync: bool,
 }
 
-/// A full segment.
+/// A segment that is full, and is no longer written.
 #[derive(Debug)]
 pub(super) struct ClosedSegment {
     pub(super) path: PathBuf,
-    /// The highest index of an entry in the segment that was not replaced.
+    /// The segment's highest entry index, not counting entries that later writes have replaced.
     pub(super) max_index: LogIndex,
 }
 
 /// The state of a new or reopened log.
 pub(super) struct LogState {
+    /// The segments before the current segment, oldest first.
     pub(super) closed: VecDeque<ClosedSegment>,
     /// The last index in the log.
     pub(super) last_index: LogIndex,
@@ -85,7 +89,7 @@ pub(super) struct LogState {
     pub(super) hard_state: HardState,
 }
 
-/// The raft log on disk. The caller decides on which thread it runs.
+/// The raft log on disk. Its methods block on file I/O, on the caller's thread.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     allocator: Box<dyn SegmentAllocator>,
@@ -93,9 +97,11 @@ pub struct Wal {
     identity: Identity,
     writer: SegmentWriter,
     state: LogState,
-    /// The unfinished entries record, to which the next entry is added.
-    open: Option<RecordStart>,
-    /// The commit index for the hard state at the end of the group.
+    /// The start of the unfinished batch (a record of consecutive entries), to which the next entry
+    /// is added. `None` if no batch is open.
+    open_batch: Option<RecordStart>,
+    /// The newest commit index from the caller. `write` stores it in a hard state after the
+    /// entries.
     commit: LogIndex,
     /// Whether the next segment is being prepared.
     is_next_prepared: bool,
@@ -140,16 +146,20 @@ impl Wal {
             writer,
             commit: LogIndex::new(state.hard_state.commit),
             state,
-            open: None,
+            open_batch: None,
             is_next_prepared: false,
         }
     }
 
-    /// Starts a new epoch with a synced hard state. The remains of a torn write after the end of
-    /// the log can then never be read together with new records, even if a later torn write leaves
-    /// old and new sectors in one record.
+    /// Increments the epoch that each record's header carries, and syncs a hard state with the new
+    /// epoch. Recovery ignores records of older epochs after that hard state.
+    ///
+    /// An earlier torn write may have left bytes after the end of the log. With the new epoch,
+    /// those bytes can never become a valid record, even if a second torn write mixes old and new
+    /// sectors.
     pub(super) fn begin_epoch(&mut self) -> Result<(), WalError> {
-        // Cannot overflow: each epoch takes a record, and a segment ends before 2^35 bytes.
+        // The `u32` cannot overflow: each epoch adds a record to the segment, and a segment is
+        // smaller than 2^35 bytes, so it holds fewer than 2^32 records.
         self.writer.epoch += 1;
         self.put_hard_state(self.state.hard_state)?;
         self.write()?;
@@ -166,8 +176,8 @@ impl Wal {
         self.state.closed.len() + 1
     }
 
-    /// Adds a request to the current group. It is written by [`Wal::write`] and made durable by
-    /// [`Wal::sync`].
+    /// Adds a request's records to the write buffer. [`Wal::write`] writes them, and [`Wal::sync`]
+    /// makes them durable.
     ///
     /// A new term or vote is written before the entries, and the commit index after them. So a
     /// truncated log never has entries of a later term than the hard state, nor a commit index
@@ -192,8 +202,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Restarts the log after a snapshot. Like [`Wal::append`], this only adds to the current
-    /// group.
+    /// Appends a marker that discards all entries, so that the log continues after the snapshot's
+    /// index. Like [`Wal::append`], this only adds to the write buffer.
     ///
     /// # Errors
     /// When the snapshot is older than the commit index, or as for [`Wal::append`].
@@ -216,8 +226,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Restarts the log after a snapshot, writes a matching hard state, and syncs. Returns the hard
-    /// state. The vote is kept if the term does not change.
+    /// Appends a snapshot marker and a hard state that commits the snapshot's index, and syncs
+    /// both. Returns that hard state. If the snapshot has a higher term than the log, the hard
+    /// state takes the snapshot's term and has no vote.
     ///
     /// # Errors
     /// As for [`Wal::append_snapshot_marker`].
@@ -233,15 +244,16 @@ impl Wal {
         Ok(state)
     }
 
-    /// Size of the current group in bytes.
+    /// Number of buffered bytes that [`Wal::write`] has not written yet.
     pub fn staged_bytes(&self) -> usize {
         self.writer.staged_bytes()
     }
 
-    /// Writes the group with one system call and returns its size in bytes.
+    /// Writes the buffered records with one system call, without a sync. Returns their size in
+    /// bytes.
     ///
     /// # Errors
-    /// Drop the log after any error.
+    /// When a segment cannot be written, synced or prepared. The log must not be used afterwards.
     pub fn write(&mut self) -> Result<u64, WalError> {
         self.close_batch()?;
         debug_assert!(self.commit <= self.state.last_index, "the commit index is beyond the log");
@@ -258,10 +270,11 @@ impl Wal {
         Ok(bytes)
     }
 
-    /// Makes all written records durable and starts a new group.
+    /// Makes all written records durable. Later records belong to a new group (the records of one
+    /// sync).
     ///
     /// # Errors
-    /// Drop the log after any error.
+    /// When the sync fails. The log must not be used afterwards.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.writer.sync()
     }
@@ -271,12 +284,15 @@ impl Wal {
         self.writer.is_dirty()
     }
 
-    /// Releases segments whose entries are all at or below `index`, in order, except the current
-    /// segment. Syncs first: an entry may be released only after the entry that replaced it is
-    /// durable.
+    /// Releases the segments whose entries are all at or below `index`, oldest first. The current
+    /// segment is never released.
+    ///
+    /// Syncs the log first, because a segment may contain replaced entries, which may be deleted
+    /// only after their replacements are durable.
     ///
     /// # Errors
-    /// Drop the log after any error.
+    /// When the log cannot be written or synced, or a segment cannot be recycled. The log must not
+    /// be used afterwards.
     pub fn release(&mut self, index: LogIndex) -> Result<(), WalError> {
         while self.state.closed.front().is_some_and(|segment| segment.max_index <= index) {
             if self.is_dirty() {
@@ -294,6 +310,8 @@ impl Wal {
         Ok(())
     }
 
+    /// Rejects a hard state whose commit index is beyond the log, or whose commit index or term
+    /// goes backwards.
     fn check_hard_state(&self, new: &HardState, request: &Append) -> Result<(), WalError> {
         let last = match request.entries.last() {
             Some(entry) => LogIndex::new(entry.index),
@@ -322,6 +340,8 @@ impl Wal {
         Ok(())
     }
 
+    /// Adds an entry to the open batch, or to a new batch. An entry at or below the last index
+    /// replaces the log from that index on.
     fn put_entry(&mut self, entry: &Entry) -> Result<(), WalError> {
         let index = LogIndex::new(entry.index);
         let last = self.state.last_index;
@@ -331,13 +351,17 @@ impl Wal {
             return Err(WalError::OutOfOrder(detail));
         }
         let is_full = |start| self.writer.payload_bytes(start) >= BATCH_BYTES_MAX;
-        if index != last + 1 || self.open.is_some_and(is_full) {
+        // A batch stores only its first index, so its entries must be consecutive.
+        let is_consecutive = index == last + 1;
+        if !is_consecutive || self.open_batch.is_some_and(is_full) {
             self.close_batch()?;
         }
         let size = entry.data.len();
+        // A new batch also needs a record header and its first index. `ENTRY_HEADER_BYTES_MAX`
+        // is counted twice: for that index, and for the entry's header.
         self.ensure_space((size + HEADER_BYTES + 2 * ENTRY_HEADER_BYTES_MAX) as u64)?;
-        if self.open.is_none() {
-            self.open = Some(self.writer.begin_record());
+        if self.open_batch.is_none() {
+            self.open_batch = Some(self.writer.begin_record());
             record::encode_batch_start(index, self.writer.payload())?;
         }
         record::encode_entry(entry, self.writer.payload())?;
@@ -356,14 +380,16 @@ impl Wal {
         }
     }
 
+    /// Completes the open record of entries, if there is one.
     fn close_batch(&mut self) -> Result<(), WalError> {
-        match self.open.take() {
+        match self.open_batch.take() {
             Some(start) => self.writer.end_record(start, Kind::Entries),
             None => Ok(()),
         }
     }
 
-    /// Rolls to the next segment unless `bytes` and a hard state fit into the current segment.
+    /// Switches to a new segment if the current segment has no room for `bytes` bytes plus a hard
+    /// state.
     fn ensure_space(&mut self, bytes: u64) -> Result<(), WalError> {
         let needed = bytes + HARD_STATE_BYTES_MAX;
         if self.writer.free_bytes() < needed { self.roll(needed) } else { Ok(()) }

@@ -1,13 +1,14 @@
 //! The write-ahead log of raft.
 //!
-//! A [`Wal`] appends entries, hard states and snapshot markers in groups, and releases old
-//! segments. It never retries a failed write or fsync, and never returns a log with a gap.
+//! A [`Wal`] appends entries, hard states and snapshot markers, and releases old segments. The
+//! records that one fdatasync makes durable are called a *group*. The log never retries a failed
+//! write or fsync, and recovery never returns a log with a gap.
 //!
 //! # Format
 //! A segment is a file `<sequence>-<first index>.wal`, with both numbers as 16 hex digits. A
-//! segment has a fixed size. It is written completely and synced before it is renamed to this name,
-//! so that a sync of new records changes no file metadata. Released segments become spares and are
-//! overwritten.
+//! segment has a fixed size. The file is filled to that size and synced before it gets this name,
+//! so syncing new records later changes no file metadata. Released segments are kept as *spares*,
+//! which are overwritten when the log needs a new segment.
 //!
 //! Each record has a header of 24 bytes and a payload, and starts at a multiple of 8:
 //!
@@ -21,20 +22,23 @@
 //! | 16-19 | CRC32C of the payload |
 //! | 20-23 | CRC32C of the segment's sequence, the file offset and header bytes 0-19 |
 //!
-//! Numbers are little-endian. The header's CRC includes sequence and offset, so old records of a
-//! recycled segment are never valid after its reuse. The epoch likewise invalidates the remains of
-//! a torn write after the end of the log: opening a log first writes and syncs a hard state of the
-//! next epoch, and only records of that epoch are valid after this hard state.
+//! Numbers are little-endian. The header's CRC includes the sequence and the offset, so the old
+//! records in a reused segment are never valid.
+//!
+//! The epoch invalidates bytes that a torn write left after the end of the log. Opening a log first
+//! writes and syncs a hard state with the next epoch. After that hard state, records of earlier
+//! epochs are invalid.
 //!
 //! The first record of a segment is its metadata: format version, cluster, member, sequence, size
-//! of the segment, index of the next entry, and the *chain* (a checksum over all checksums) of the
-//! previous segment. The second record is the current hard state.
+//! of the segment, index of the next entry, and the *chain* of the previous segment. A segment's
+//! chain is a checksum over the checksums of all its records. The second record is the current hard
+//! state.
 //!
 //! # Recovery
-//! A *group* is the data of one fdatasync. Everything before a group was synced before the group
-//! was written, and a segment is synced before the next segment gets its name. So an invalid record
-//! means that acknowledged data is damaged, and opening the log fails with file and offset, if one
-//! of these conditions holds:
+//! Everything before a group was synced before the group was written, and a segment is synced
+//! before the next segment gets its name. So a crash can tear only the last group of the last
+//! segment. Recovery reads records up to the first invalid record. It concludes that acknowledged
+//! data is damaged, and fails with the file and the offset, if one of these conditions holds:
 //!
 //! - a later valid record in the segment belongs to a group that starts after the invalid record;
 //! - there is a next segment (its metadata has the chain with which the damaged segment must end);

@@ -15,12 +15,13 @@ pub struct Identity {
     pub member_id: MemberId,
 }
 
-/// Restarts the log after a snapshot: the next entry is `index + 1`. Written when a snapshot of
-/// another member replaces the log, not for local checkpoints.
+/// A record that discards all earlier entries, so that the log continues at `index + 1`. It is
+/// written when a snapshot from another member replaces the log, and not for local checkpoints.
 ///
 /// Write the snapshot's checkpoint first, with [`Origin::Installed`](crate::mvcc::Origin), and then
-/// this marker and the next `Append`. After a crash between checkpoint and marker, the log does not
-/// reach the checkpoint's index, and the next start restarts the log.
+/// this marker and the next `Append`. If the member crashes between the checkpoint and the marker,
+/// the log does not reach the checkpoint's index. The member then writes the missing marker when it
+/// starts again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMarker {
     /// Last index in the snapshot.
@@ -33,12 +34,13 @@ pub struct SnapshotMarker {
 
 /// Size of the header that precedes each payload.
 pub(super) const HEADER_BYTES: usize = 24;
-/// Bytes of the header that its checksum, the last field, covers.
+/// Number of leading header bytes that the header's checksum covers. The checksum itself follows
+/// these bytes.
 const HEADER_CHECKED_BYTES: usize = 20;
-/// Records start at multiples of this.
+/// Each record starts at a file offset that is a multiple of this number of bytes.
 pub(super) const ALIGN: usize = 8;
-/// The format that this program writes, in which entries have etcd's encoding. The program also
-/// reads format 1.
+/// The WAL format version that this program writes. In this version, the data of entries is encoded
+/// as in etcd. The program can also read version 1.
 pub(super) const FORMAT_VERSION: u32 = 2;
 
 /// The kind of a payload. The discriminants are part of the file format.
@@ -70,11 +72,12 @@ pub(super) struct Metadata {
     pub(super) cluster_id: ClusterId,
     pub(super) member_id: MemberId,
     pub(super) sequence: u64,
-    /// The chain at the end of the previous segment; 0 in the log's first segment.
+    /// The previous segment's chain: a checksum over the checksums of all its records. 0 in the
+    /// log's first segment.
     pub(super) previous_chain: u32,
-    /// Index of the next entry when the segment began.
+    /// The log's last index plus one, at the time when the segment was created.
     pub(super) first_index: LogIndex,
-    /// Size of the file. A shorter file was truncated.
+    /// Size of the segment's file. If recovery finds a shorter file, the file was truncated.
     pub(super) segment_bytes: u64,
 }
 
@@ -92,7 +95,8 @@ struct SnapshotRecord {
     conf_state: Vec<u8>,
 }
 
-/// Precedes each entry's data. castd does not use raft's other fields.
+/// Precedes each entry's data in a record. The index follows from the entry's position, and castd
+/// does not use the remaining fields of raft's `Entry`.
 #[derive(bincode::Encode, bincode::Decode)]
 struct EntryHeader {
     entry_type: i32,
@@ -100,10 +104,12 @@ struct EntryHeader {
     data_bytes: u32,
 }
 
-/// Upper bound of the encoded size of an [`EntryHeader`] and of the first index of a batch.
+/// Upper bound of the encoded size of an [`EntryHeader`]. It is also large enough for the index
+/// that begins an entries record.
 pub(super) const ENTRY_HEADER_BYTES_MAX: usize = 32;
 
-/// Largest configuration in a snapshot marker: half of what decoding may allocate.
+/// Maximum size of the raft configuration in a snapshot marker. It is half of the allocation limit
+/// for decoding, so that every written marker can be read again.
 const CONF_STATE_BYTES_MAX: usize = 512 << 10;
 
 /// Rounds up to the next offset at which a record may start.
@@ -113,23 +119,24 @@ pub(super) fn align(bytes: usize) -> usize {
 
 /// The checksum of a header and its position. The header includes the payload's checksum.
 fn header_checksum(sequence: u64, offset: u64, header: &[u8; HEADER_BYTES]) -> u32 {
-    let mut front = [0u8; 36];
-    front[..8].copy_from_slice(&sequence.to_le_bytes());
-    front[8..16].copy_from_slice(&offset.to_le_bytes());
-    front[16..].copy_from_slice(&header[..HEADER_CHECKED_BYTES]);
-    crc32c::crc32c(&front)
+    let mut input = [0u8; 16 + HEADER_CHECKED_BYTES];
+    input[..8].copy_from_slice(&sequence.to_le_bytes());
+    input[8..16].copy_from_slice(&offset.to_le_bytes());
+    input[16..].copy_from_slice(&header[..HEADER_CHECKED_BYTES]);
+    crc32c::crc32c(&input)
 }
 
-/// The position of a record, as in its header.
+/// Where a record is written. Each field is stored in the record's header, or covered by the
+/// header's checksum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
-    /// The segment's sequence.
+    /// The segment's sequence number.
     pub(super) sequence: u64,
     /// Number of times that the segment was opened before the record was written.
     pub(super) epoch: u32,
     /// The record's offset in the file.
     pub(super) offset: u64,
-    /// Offset of the record's group.
+    /// File offset of the first record in this record's group. A group is the records of one sync.
     pub(super) group_start: u64,
 }
 
@@ -145,6 +152,7 @@ pub(super) fn write_header(
     let payload_bytes = record.len() - HEADER_BYTES;
     let length = u32::try_from(payload_bytes).map_err(|_| too_large("payload"))?;
     let group = u32::try_from(group_start / ALIGN as u64).map_err(|_| too_large("offset"))?;
+    // The docs of the `wal` module have a table of the header's fields.
     let mut header = [0u8; HEADER_BYTES];
     header[..4].copy_from_slice(&length.to_le_bytes());
     header[4] = kind as u8;
@@ -174,19 +182,20 @@ pub(super) struct Record<'a> {
 /// Why there is no valid record at an offset.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NoRecord {
-    /// Zeros, bytes of a recycled segment or of an older epoch, or the end of the file.
+    /// No record was written here in the current use of the segment. The offset has zeros,
+    /// leftovers from before the segment was reused or reopened, or is at the end of the file.
     Unwritten,
-    /// A header of this segment with a wrong checksum.
+    /// The header names this segment, but its checksum is wrong.
     BrokenHeader,
     /// A valid header with a payload that does not match the header.
     BrokenPayload {
-        /// Length of the payload in the header.
+        /// The payload's length according to the header.
         length: usize,
     },
 }
 
-/// Reads the record at `offset` of a segment. Ignores records of an epoch before `epoch_min`: they
-/// are the remains of a torn write before the log was opened again.
+/// Reads the record at `offset` of a segment. A record whose epoch is below `epoch_min` counts as
+/// unwritten, because it is left over from a torn write that happened before the log was reopened.
 pub(super) fn read_at(
     segment: &[u8],
     sequence: u64,
@@ -197,30 +206,35 @@ pub(super) fn read_at(
     let Some(header) = segment.get(at..).and_then(|s| s.first_chunk::<HEADER_BYTES>()) else {
         return Err(NoRecord::Unwritten);
     };
-    let field =
+    // The docs of the `wal` module have a table of the header's fields.
+    let u32_at =
         |i: usize| u32::from_le_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
-    let length = field(0) as usize;
-    let epoch = field(8);
-    if header[4] == 0 || header[5..8] != sequence.to_le_bytes()[..3] || epoch < epoch_min {
+    let length = u32_at(0) as usize;
+    let epoch = u32_at(8);
+    let kind_byte = header[4];
+    let sequence_low_bytes = &header[5..8];
+    if kind_byte == 0 || *sequence_low_bytes != sequence.to_le_bytes()[..3] || epoch < epoch_min {
         return Err(NoRecord::Unwritten);
     }
-    let crc = field(20);
+    let crc = u32_at(20);
     if crc != header_checksum(sequence, offset, header) {
         return Err(NoRecord::BrokenHeader);
     }
-    let group_start = u64::from(field(12)) * ALIGN as u64;
+    let group_start = u64::from(u32_at(12)) * ALIGN as u64;
     let start = at + HEADER_BYTES;
     let Some(payload) = start.checked_add(length).and_then(|end| segment.get(start..end)) else {
         return Err(NoRecord::BrokenPayload { length });
     };
-    if crc32c::crc32c(payload) != field(16) || group_start > offset {
+    let payload_crc = u32_at(16);
+    if crc32c::crc32c(payload) != payload_crc || group_start > offset {
         return Err(NoRecord::BrokenPayload { length });
     }
     let next = (start + align(length)) as u64;
-    Ok(Record { kind: Kind::from_byte(header[4]), epoch, group_start, payload, crc, next })
+    Ok(Record { kind: Kind::from_byte(kind_byte), epoch, group_start, payload, crc, next })
 }
 
-/// Appends a record's checksum to the chain of its segment.
+/// Returns `chain` extended by one record's checksum. A segment's chain is a checksum over the
+/// checksums of all its records.
 pub(super) fn extend_chain(chain: u32, crc: u32) -> u32 {
     crc32c::crc32c_append(chain, &crc.to_le_bytes())
 }
@@ -234,7 +248,7 @@ pub(super) fn encode_metadata(metadata: &Metadata, out: &mut Vec<u8>) -> Result<
 pub(super) enum MetadataError {
     /// The segment has this format version, which this program cannot read.
     OtherFormat(u32),
-    /// The payload is invalid, for this reason.
+    /// The payload is invalid. The string gives the reason.
     Damaged(String),
 }
 
@@ -257,12 +271,12 @@ pub(super) fn decode_hard_state(payload: &[u8]) -> Result<HardState, String> {
     Ok(HardState { term, vote, commit })
 }
 
-pub(super) fn encode_snapshot(m: &SnapshotMarker, out: &mut Vec<u8>) -> Result<(), WalError> {
-    if m.conf_state.len() > CONF_STATE_BYTES_MAX {
+pub(super) fn encode_snapshot(marker: &SnapshotMarker, out: &mut Vec<u8>) -> Result<(), WalError> {
+    if marker.conf_state.len() > CONF_STATE_BYTES_MAX {
         return Err(WalError::Encode("the configuration is larger than 512 KiB".into()));
     }
-    let conf_state = m.conf_state.to_vec();
-    codec::encode(&SnapshotRecord { index: m.index, term: m.term, conf_state }, out)
+    let conf_state = marker.conf_state.to_vec();
+    codec::encode(&SnapshotRecord { index: marker.index, term: marker.term, conf_state }, out)
 }
 
 pub(super) fn decode_snapshot(payload: &[u8]) -> Result<SnapshotMarker, String> {
@@ -276,7 +290,8 @@ pub(super) fn encode_batch_start(first_index: LogIndex, out: &mut Vec<u8>) -> Re
     codec::encode(&first_index, out)
 }
 
-/// Appends one entry to the payload of an entries record. Its index follows from its position.
+/// Appends one entry to the payload of an entries record. The entry's index is not stored, because
+/// it follows from the entry's position in the record.
 pub(super) fn encode_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), WalError> {
     let data_bytes = u32::try_from(entry.data.len())
         .map_err(|_| WalError::Encode("entry of 4 GiB or more".into()))?;
@@ -286,8 +301,8 @@ pub(super) fn encode_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), WalEr
     Ok(())
 }
 
-/// Decodes an entries record. Returns only the entries after `after_index`; they share one copy of
-/// the payload. `version` is the format of the segment.
+/// Decodes an entries record, and keeps only the entries after `after_index`. Their data fields are
+/// slices of one shared copy of `payload`. `version` is the segment's format version.
 pub(super) fn decode_entries(
     payload: &[u8],
     version: u32,
@@ -299,6 +314,7 @@ pub(super) fn decode_entries(
     let mut index = first;
     while !rest.is_empty() {
         let (header, body): (EntryHeader, _) = codec::decode_front(rest)?;
+        // Format 1 also stored raft's `context` after the entry's data. The context is skipped.
         let (context_bytes, body): (u32, _) = match version {
             format1::VERSION => codec::decode_front(body)?,
             _ => (0, body),
@@ -312,13 +328,13 @@ pub(super) fn decode_entries(
             batch.after_term = Some(Term::new(header.term));
         }
         if index > after_index {
-            let all = shared.get_or_insert_with(|| Bytes::copy_from_slice(payload));
+            let payload_copy = shared.get_or_insert_with(|| Bytes::copy_from_slice(payload));
             let start = payload.len() - body.len();
             batch.entries.push(Entry {
                 entry_type: header.entry_type,
                 term: header.term,
                 index: index.get(),
-                data: all.slice(start..start + data_bytes),
+                data: payload_copy.slice(start..start + data_bytes),
                 ..Entry::default()
             });
         }
@@ -329,7 +345,8 @@ pub(super) fn decode_entries(
         index += 1;
         rest = &body[end..];
     }
-    if first == LogIndex::ZERO || index == first {
+    let is_empty = index == first;
+    if first == LogIndex::ZERO || is_empty {
         return Err("a batch of entries is empty or begins at index 0".into());
     }
     if version == format1::VERSION {
@@ -349,9 +366,10 @@ pub(super) struct EntryBatch {
     pub(super) first: LogIndex,
     /// Index of the last entry in the record.
     pub(super) last: LogIndex,
-    /// Term of the entry at `after_index` if the record has it.
+    /// Term of the entry at the `after_index` passed to [`decode_entries`], if the record contains
+    /// that entry.
     pub(super) after_term: Option<Term>,
-    /// The entries after `after_index`.
+    /// The entries after the `after_index` passed to [`decode_entries`].
     pub(super) entries: Vec<Entry>,
 }
 

@@ -18,13 +18,13 @@ use super::segment_writer::{SegmentEnd, SegmentWriter};
 use crate::disk::{Disk, DiskFile, RealDisk};
 use crate::{LogIndex, Term};
 
-/// A torn group at the end of the log that was truncated when the log was opened. No part of the
-/// group was ever acknowledged.
+/// The remains of an interrupted write at the end of the log, which were erased when the log was
+/// opened. The write's sync never returned, so none of its records was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment's file.
     pub path: PathBuf,
-    /// Offset of the torn group in bytes.
+    /// File offset of the first invalid record, in bytes.
     pub offset: u64,
     /// Number of bytes that were overwritten with zeros.
     pub bytes: u64,
@@ -37,15 +37,15 @@ pub struct TornTail {
 pub struct Recovered {
     /// The member that the log belongs to.
     pub identity: Identity,
-    /// The last hard state. Its commit index is raised to at least the snapshot's index and
-    /// `after_index`: commit indexes are written without a sync, so the latest may be missing on
-    /// disk.
+    /// The last hard state. Commit indexes are written without a sync, so the newest commit index
+    /// may be missing on disk. Therefore the commit index is raised to at least the snapshot's
+    /// index and the checkpoint's index (`after_index` of [`open_on`]).
     pub hard_state: HardState,
     /// The last snapshot marker in the remaining segments.
     pub snapshot: Option<SnapshotMarker>,
-    /// The entries after `after_index` and after the snapshot, without a gap.
+    /// The entries that follow both the checkpoint's index and the snapshot's index, without a gap.
     pub entries: Vec<Entry>,
-    /// Term of the entry at `after_index` if it is still in the log.
+    /// Term of the entry at the checkpoint's index, if that entry is still in the log.
     pub after_term: Option<Term>,
     /// The torn tail that was truncated, if there was one.
     pub cut: Option<TornTail>,
@@ -63,7 +63,7 @@ pub fn exists(dir: &Path) -> Result<bool, WalError> {
     exists_on(&RealDisk { unsafe_no_fsync: false }, dir)
 }
 
-/// As [`exists`], on any disk.
+/// Like [`exists`], but uses `disk`, which may be simulated.
 ///
 /// # Errors
 /// When the directory cannot be read.
@@ -77,8 +77,8 @@ pub fn exists_on(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     }
 }
 
-/// Fuzz target: reads `bytes` as a segment and as the payload of each kind of record. Must return
-/// for every input.
+/// Fuzz target: reads `bytes` as a segment, and as the payload of each kind of record. No input may
+/// make this function panic or hang.
 #[doc(hidden)]
 pub fn fuzz_segment(bytes: &[u8]) {
     let mut reader = Reader::new(LogIndex::ZERO);
@@ -130,29 +130,35 @@ pub fn create_on(
     Wal::create(disk, allocator(pool)?, options, identity)
 }
 
-/// Opens a log, truncates a torn tail, and returns the log with its content after `after_index`.
-/// `after_index` is the last index in the checkpoint, and must not be below the last released
-/// index.
+/// Opens a log, erases a torn write at its end, and returns the log together with its content after
+/// `after_index`. `after_index` is the last index in the checkpoint. It must not be below the last
+/// index that was passed to [`Wal::release`].
 ///
 /// # Errors
-/// [`WalError::Damaged`], [`WalError::EndsTooEarly`], [`WalError::StartsTooLate`] and
-/// [`WalError::MissingSegment`] when acknowledged data is lost, [`WalError::OtherFormat`],
-/// [`WalError::NotFound`] when there is no log. Nothing on disk has changed then.
+/// - [`WalError::Damaged`], [`WalError::EndsTooEarly`], [`WalError::StartsTooLate`] or
+///   [`WalError::MissingSegment`] when acknowledged data is lost.
+/// - [`WalError::OtherFormat`] when a segment has an unsupported format version.
+/// - [`WalError::NotFound`] when there is no log.
+///
+/// After any of these errors, nothing on disk has changed.
 pub fn open_on(
     disk: Arc<dyn Disk>,
     options: WalOptions,
     after_index: LogIndex,
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
-    open_unless(disk, options, after_index, |_| false, allocator)
+    open_log(disk, options, after_index, |_| false, allocator)
 }
 
-/// Opens a log that a snapshot may have replaced. If the log does not have the entry at `marker`,
-/// the log is durably restarted after the marker, and keeps its term and vote. The result is as for
-/// [`open_on`].
+/// Like [`open_on`], for a member that has installed the snapshot that `marker` describes.
+///
+/// If the log ends before the snapshot's index, or has another term at that index, the snapshot
+/// replaces the log: this function appends and syncs the marker, as [`Wal::restart_at_snapshot`]
+/// does. The log keeps its term and vote, unless the snapshot's term is higher.
 ///
 /// # Errors
-/// As for [`open_on`]; also when entries after the snapshot are committed in the log.
+/// As for [`open_on`]. Also fails if replacing the log would discard committed entries that follow
+/// the snapshot.
 pub fn open_at_snapshot_on(
     disk: Arc<dyn Disk>,
     options: WalOptions,
@@ -165,8 +171,7 @@ pub fn open_at_snapshot_on(
             || found.after_term.is_some_and(|term| term != marker.term);
         must_restart
     };
-    let (mut wal, mut recovered) =
-        open_unless(disk, options, marker.index, is_replaced, allocator)?;
+    let (mut wal, mut recovered) = open_log(disk, options, marker.index, is_replaced, allocator)?;
     if must_restart {
         recovered.hard_state = wal.restart_at_snapshot(marker)?;
         recovered.snapshot = Some(marker.clone());
@@ -176,8 +181,9 @@ pub fn open_at_snapshot_on(
     Ok((wal, recovered))
 }
 
-/// Opens a log. The log must reach `after_index`, unless `is_replaced` returns true.
-fn open_unless(
+/// Reads all segments, and opens the log for writing. The log must reach `after_index`, unless
+/// `is_replaced` returns true, which means that a snapshot replaces the log's entries.
+fn open_log(
     disk: Arc<dyn Disk>,
     options: WalOptions,
     after_index: LogIndex,
@@ -203,7 +209,8 @@ fn open_unless(
     if let Some(torn) = &torn {
         truncate(file.as_mut(), torn)?;
     }
-    // The records may be in the page cache only, if the last process died before its sync.
+    // If the previous process died before its sync, the records just read may exist only in the
+    // page cache. Sync them before they are treated as durable.
     file.sync_data().map_err(|e| WalError::io("syncing", &end.path, e))?;
     let failed = |e| WalError::io("syncing the directory of", &options.dir, e);
     disk.sync_dir(&options.dir).map_err(failed)?;
@@ -218,6 +225,7 @@ fn open_unless(
     let mut closed: Vec<_> = std::iter::zip(segments, &replay.segment_max)
         .map(|((_, path), &max_index)| ClosedSegment { path, max_index })
         .collect();
+    // The last segment is not closed: the log continues to write to it.
     let max_index = closed.pop().map_or(LogIndex::ZERO, |current| current.max_index);
     let recovered = Recovered {
         identity,
@@ -239,12 +247,14 @@ fn open_unless(
     let mut wal = Wal::resume(disk, allocator, options, identity, writer, state);
     wal.begin_epoch()?;
     if replay.version != FORMAT_VERSION {
-        // All entries of a segment have the format that its metadata names.
+        // The last segment has an old format, and formats cannot be mixed within a segment. So new
+        // entries go to a new segment.
         wal.roll(0)?;
     }
     Ok((wal, recovered))
 }
 
+/// Rounds the segment size up to a whole number of pages, at least one.
 fn whole_pages(options: WalOptions) -> WalOptions {
     let segment_bytes = options.segment_bytes.max(PAGE_BYTES).next_multiple_of(PAGE_BYTES);
     WalOptions { segment_bytes, ..options }
@@ -270,9 +280,11 @@ fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, WalEr
     }
     segments.sort();
     for pair in segments.windows(2) {
-        let sequence = pair[0].0.saturating_add(1);
-        if pair[1].0 != sequence {
-            return Err(WalError::MissingSegment { dir: dir.to_path_buf(), sequence });
+        let (previous, _) = &pair[0];
+        let (next, _) = &pair[1];
+        let expected = previous.saturating_add(1);
+        if *next != expected {
+            return Err(WalError::MissingSegment { dir: dir.to_path_buf(), sequence: expected });
         }
     }
     Ok(segments)
@@ -288,14 +300,14 @@ fn read_file(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> Result<(), Wa
     Ok(())
 }
 
-/// Overwrites a torn tail with zeros, so that its records can never be read after new records. The
-/// caller syncs.
+/// Overwrites a torn tail with zeros, so that a later recovery cannot find the tail's records
+/// behind newer records. The caller must sync the file.
 fn truncate(file: &mut dyn DiskFile, torn: &TornTail) -> Result<(), WalError> {
     let zeros = vec![0u8; torn.bytes as usize];
     file.write_at(&zeros, torn.offset).map_err(|e| WalError::io("truncating", &torn.path, e))
 }
 
-/// The last segment that was read.
+/// How the most recently read segment ends.
 struct Tail {
     end: SegmentEnd,
     /// The torn records after `end`.
@@ -307,7 +319,7 @@ struct Reader {
     replay: Replay,
     identity: Option<Identity>,
     tail: Option<Tail>,
-    /// Bytes of records read.
+    /// Total size of the records read so far, in bytes.
     bytes: u64,
 }
 
@@ -318,6 +330,7 @@ impl Reader {
 
     /// Reads the next segment. `bytes` is the content of the file.
     fn read(&mut self, path: &Path, sequence: u64, bytes: &[u8]) -> Result<(), WalError> {
+        // Only the last segment may end in a torn write.
         if let Some(torn) = self.tail.as_ref().and_then(|tail| tail.torn.as_ref()) {
             let detail = format!(
                 "{}; the segment was synced before the next one ({}) began, so acknowledged \
@@ -354,13 +367,13 @@ impl Reader {
         sequence: u64,
         bytes: &[u8],
     ) -> Result<SegmentEnd, WalError> {
-        let head = |offset| {
+        let read_record = |offset| {
             record::read_at(bytes, sequence, 0, offset).map_err(|fault| {
                 let detail = format!("{}: the start of the segment is damaged", describe(&fault));
                 WalError::damaged(path, offset, detail)
             })
         };
-        let first = head(0)?;
+        let first = read_record(0)?;
         let metadata = record::decode_metadata(first.payload).map_err(|e| match e {
             MetadataError::OtherFormat(found) => {
                 let supported = FORMAT_VERSION;
@@ -372,7 +385,7 @@ impl Reader {
         if first.kind != Some(Kind::Metadata) {
             return Err(WalError::damaged(path, 0, "the first record is not metadata"));
         }
-        let second = head(first.next)?;
+        let second = read_record(first.next)?;
         let damaged = |detail| WalError::damaged(path, first.next, detail);
         self.replay.begin_segment(metadata.first_index, metadata.version).map_err(damaged)?;
         if second.kind != Some(Kind::HardState) {
@@ -389,6 +402,8 @@ impl Reader {
         })
     }
 
+    /// Checks a segment's metadata against the file's name and size, and against the previous
+    /// segment. Remembers the segment's identity, to check the next segment.
     fn check_metadata(
         &mut self,
         path: &Path,
@@ -396,14 +411,14 @@ impl Reader {
         bytes: &[u8],
         metadata: &Metadata,
     ) -> Result<(), WalError> {
-        let here = |detail: String| Err(WalError::damaged(path, 0, detail));
+        let damaged = |detail: String| Err(WalError::damaged(path, 0, detail));
         let Metadata { cluster_id, member_id, .. } = *metadata;
         let identity = Identity { cluster_id, member_id };
         if metadata.sequence != sequence {
-            return here(format!("the file is segment {:016x}", metadata.sequence));
+            return damaged(format!("the file is segment {:016x}", metadata.sequence));
         }
         if self.identity.is_some_and(|known| known != identity) {
-            return here(format!("it belongs to member {member_id} of cluster {cluster_id}"));
+            return damaged(format!("it belongs to member {member_id} of cluster {cluster_id}"));
         }
         if (bytes.len() as u64) < metadata.segment_bytes {
             let length = bytes.len() as u64;
@@ -424,8 +439,9 @@ impl Reader {
         Ok(())
     }
 
-    /// Checks that the log begins at or before `after`, the last index in the checkpoint, and
-    /// reaches both the commit index and `after`.
+    /// Checks that no needed entry is missing. The log must reach its own commit index. If `after`
+    /// (the last index in the checkpoint) is given, the log must also reach `after`, and must begin
+    /// at `after + 1` or earlier.
     fn check_range(
         &self,
         dir: &Path,
@@ -478,6 +494,8 @@ fn find_torn_tail(
 ) -> Result<Option<TornTail>, WalError> {
     let &SegmentEnd { ref path, sequence, epoch, offset, .. } = end;
     let later = segment::find_later_records(bytes, sequence, epoch, offset);
+    // A group (the records of one sync) starts only after all earlier bytes are synced. So a later
+    // group proves that the invalid record had been synced, and is not a torn write.
     if let Some(group) = later.group_start_max
         && group > offset
     {
@@ -492,7 +510,8 @@ fn find_torn_tail(
         let detail = format!("{}, and the bytes after it are ambiguous", describe(fault));
         return Err(WalError::damaged(path, offset, detail));
     }
-    if *fault == NoRecord::Unwritten && later.end == 0 {
+    let has_later_records = later.end != 0;
+    if *fault == NoRecord::Unwritten && !has_later_records {
         return Ok(None);
     }
     let header_end = offset + HEADER_BYTES as u64;

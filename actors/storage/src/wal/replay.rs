@@ -8,9 +8,9 @@ use crate::{LogIndex, Term};
 /// The state after the records that were read so far.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    /// Entries up to this index are not needed.
+    /// The last index in the checkpoint. Entries up to this index are not kept in `entries`.
     after_index: LogIndex,
-    /// The format of the current segment.
+    /// The format version of the segment that is being read.
     pub(super) version: u32,
     /// The log has every entry from this index on.
     pub(super) first_index: LogIndex,
@@ -22,7 +22,8 @@ pub(super) struct Replay {
     pub(super) entries: Vec<Entry>,
     /// Term of the entry at `after_index`.
     pub(super) after_term: Option<Term>,
-    /// For each segment, the highest index of its entries that were not replaced.
+    /// The highest entry index of each segment read so far, not counting entries that later records
+    /// have replaced.
     pub(super) segment_max: Vec<LogIndex>,
 }
 
@@ -31,8 +32,8 @@ impl Replay {
         Self { after_index, ..Self::default() }
     }
 
-    /// Starts the next segment. `first_index` is the index of the next entry when the segment
-    /// began.
+    /// Begins to replay the next segment. `first_index` comes from the segment's metadata: it is
+    /// the log's last index plus one at the time when the segment was created.
     pub(super) fn begin_segment(
         &mut self,
         first_index: LogIndex,
@@ -43,7 +44,8 @@ impl Replay {
             return Err("the segment begins with index 0".into());
         }
         let last = first_index - 1;
-        if self.segment_max.is_empty() {
+        let is_first_segment = self.segment_max.is_empty();
+        if is_first_segment {
             self.first_index = first_index;
             self.last_index = last;
         } else if last != self.last_index {

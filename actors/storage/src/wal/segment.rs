@@ -24,7 +24,7 @@ pub(super) fn name(sequence: u64, first_index: LogIndex) -> String {
 pub(super) struct SegmentName {
     /// The segment's position in the log; the first segment has 1.
     pub(super) sequence: u64,
-    /// Index of the next entry when the segment began.
+    /// The log's last index plus one, at the time when the segment was created.
     pub(super) first_index: LogIndex,
 }
 
@@ -45,35 +45,39 @@ fn parse_hex(digits: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// The valid records after a damaged record.
+/// Summarizes the valid records that follow a damaged record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LaterRecords {
-    /// Offset of the latest group that has a valid record.
+    /// The highest group offset in the headers of the valid records. A group is the records of one
+    /// sync.
     pub(super) group_start_max: Option<u64>,
     /// End of the last valid record; 0 if there is none.
     pub(super) end: u64,
-    /// Whether the search was abandoned, because too many valid headers had invalid payloads. Only
-    /// forged bytes look like that.
+    /// Whether the search gave up, because too many valid headers had invalid payloads. A torn
+    /// write cannot cause this; only deliberately crafted data can.
     pub(super) undecided: bool,
 }
 
 /// Searches for valid records whose epoch is at least `epoch_min`, at every aligned offset after
-/// `damaged`.
+/// `damaged_offset`.
 ///
-/// Bytes that are not a record cost one check of a header. A valid header with a damaged payload
-/// costs a checksum of that payload, so the search checks such payloads only up to eight times the
-/// segment's size in total. A torn write leaves only a few such headers.
+/// The search takes linear time. Most offsets are rejected by a cheap check of the header. But a
+/// valid header with a damaged payload costs a checksum of the whole payload. So the search gives
+/// up once such payloads add up to eight times the segment's size. A torn write leaves only a few
+/// such headers, and stays below this limit.
 pub(super) fn find_later_records(
     segment: &[u8],
     sequence: u64,
     epoch_min: u32,
-    damaged: u64,
+    damaged_offset: u64,
 ) -> LaterRecords {
     let mut found = LaterRecords::default();
     let mut budget = segment.len().saturating_mul(8);
-    let mut at = damaged as usize + ALIGN;
+    let mut at = damaged_offset as usize + ALIGN;
     while let Some(header) = segment.get(at..).and_then(|s| s.first_chunk::<8>()) {
-        if header[4] == 0 {
+        // No record has kind 0, so zero-filled space is skipped quickly.
+        let kind_byte = header[4];
+        if kind_byte == 0 {
             at += ALIGN;
             continue;
         }

@@ -1,4 +1,5 @@
-//! Spare segments: filled with zeros in advance, or recycled after their release.
+//! Spare segments: files that are ready to become the log's next segment. A spare is either a new
+//! file filled with zeros, or an old segment that the log has released.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,13 +9,13 @@ use super::WalError;
 use super::segment::{SPARE_SUFFIX, TEMPORARY_SUFFIX};
 use crate::disk::{Disk, DiskFile, leave_disk_to_log};
 
-/// Bytes of one write while a segment is filled with zeros.
+/// Size of each write that fills a new segment with zeros.
 const FILL_BYTES: usize = 1 << 20;
-/// Writes between two syncs while a segment is filled. Longer syncs would delay the log's own syncs
-/// on the same device.
+/// While a segment is filled with zeros, it is synced after this many writes. Syncing more data at
+/// once would delay the log's own syncs on the same device.
 const FILLS_PER_SYNC: u64 = 8;
 
-/// A file whose blocks are all written and synced.
+/// A file that is ready to become a segment: all its blocks are already written and synced.
 pub struct SpareSegment {
     /// The path of the file.
     pub path: PathBuf,
@@ -29,8 +30,8 @@ pub trait SegmentAllocator: Send {
     /// Hints that a segment will be needed soon.
     ///
     /// # Errors
-    /// An error is fatal for the log. If a segment could not be prepared, an implementation may
-    /// instead return `Ok` and try again in `allocate`.
+    /// When the segment cannot be prepared. Any error is fatal for the log, so an implementation
+    /// may return `Ok` instead, and try again in `allocate`.
     fn prepare(&mut self) -> Result<(), WalError>;
     /// Returns a segment of at least `bytes` bytes, and blocks until such a segment is ready.
     ///
@@ -44,21 +45,23 @@ pub trait SegmentAllocator: Send {
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError>;
 }
 
-/// The spare segments in the log's directory. Prepares them on the caller's thread.
+/// Manages the spare segments in the log's directory. The pool does its file I/O on the caller's
+/// thread.
 pub struct SegmentPool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
     /// Maximum number of spare segments to keep.
     keep: usize,
+    /// The spares that are ready for use.
     ready: Vec<PathBuf>,
-    /// Number in the next spare's name.
+    /// The number from which the next file name is formed.
     next_number: u64,
 }
 
 impl SegmentPool {
-    /// Finds the spares in the directory. Removes incomplete files, spares of another size, and
-    /// spares beyond `keep`.
+    /// Creates a pool with the spares that are already in `dir`, up to `keep` of them. Removes any
+    /// further spares, spares whose size is not `segment_bytes`, and incomplete files.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -75,8 +78,8 @@ impl SegmentPool {
             if let Some(number) = spare.and_then(|n| u64::from_str_radix(n, 16).ok()) {
                 pool.next_number = pool.next_number.max(number.saturating_add(1));
             }
-            let keep = spare.is_some() && pool.is_reusable(&path)?;
-            if keep {
+            let is_usable_spare = spare.is_some() && pool.is_reusable(&path)?;
+            if is_usable_spare {
                 pool.ready.push(path);
             } else if spare.is_some() || name.ends_with(TEMPORARY_SUFFIX) {
                 pool.disk.remove(&path).map_err(|e| WalError::io("removing", &path, e))?;
@@ -118,12 +121,13 @@ impl SegmentPool {
         path
     }
 
-    /// Creates a spare. The file gets its name after it was written completely and synced. With
-    /// `is_paced`, the writes pause to leave half of the disk's time to the log.
+    /// Creates a spare under a temporary name, and renames it once it is filled and synced. If
+    /// `is_paced` is set, pauses between writes, so that the log gets half of the disk's time.
     fn create(&mut self, bytes: u64, is_paced: bool) -> Result<PathBuf, WalError> {
         let temporary = self.next_path(TEMPORARY_SUFFIX);
         if let Err(error) = self.fill(&temporary, bytes, is_paced) {
-            // Ignore errors: the next start removes the file.
+            // A failed removal is ignored, because `SegmentPool::new` removes temporary files at
+            // the next start.
             let _ = self.disk.remove(&temporary);
             return Err(error);
         }
@@ -133,6 +137,7 @@ impl SegmentPool {
         Ok(path)
     }
 
+    /// Creates a file of `bytes` zeros, and syncs it.
     fn fill(&self, path: &Path, bytes: u64, is_paced: bool) -> Result<(), WalError> {
         let failed = |action| move |e| WalError::io(action, path, e);
         let mut file = self.disk.create(path).map_err(failed("creating"))?;
@@ -145,15 +150,17 @@ impl SegmentPool {
             file.write_through(&zeros[..length as usize], offset)
                 .map_err(failed("filling with zeros"))?;
             offset += length;
-            if offset % (FILL_BYTES as u64 * FILLS_PER_SYNC) == 0 || offset == bytes {
+            let sync_interval_bytes = FILL_BYTES as u64 * FILLS_PER_SYNC;
+            if offset % sync_interval_bytes == 0 || offset == bytes {
                 file.sync_data().map_err(failed("syncing"))?;
             }
             if is_paced && offset < bytes {
                 leave_disk_to_log(started);
             }
         }
-        // Without direct writes, the page cache would keep the zeros in folios of up to a megabyte,
-        // and each small write would make a whole folio dirty.
+        // Drop the zeros from the page cache. If the writes above did not bypass the cache, Linux
+        // holds the zeros in folios (groups of pages) of up to a megabyte. Each small write of the
+        // log would then make a whole folio dirty.
         file.forget_cache();
         Ok(())
     }
@@ -180,8 +187,8 @@ impl SegmentAllocator for SegmentPool {
         Ok(SpareSegment { path, file, bytes })
     }
 
-    /// Syncs the directory each time, so that segments disappear in order and a power failure
-    /// leaves no gap between the remaining segments.
+    /// Syncs the directory after each segment, so that segments disappear from the disk in order.
+    /// Otherwise a power failure could leave a gap between the remaining segments.
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
         if self.is_reusable(&path)? {
             let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;

@@ -7,14 +7,14 @@ use super::record::{self, HEADER_BYTES, Kind, Position};
 use super::segment::PAGE_BYTES;
 use crate::disk::DiskFile;
 
-/// The buffer is shrunk to this size after a larger group.
+/// After each write, the buffer's capacity is reduced to at most this size.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// Offset of an unfinished record in the buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecordStart(usize);
 
-/// A segment that was read, and the end of its records.
+/// The position after the last valid record of a segment, where writing can resume.
 pub(super) struct SegmentEnd {
     pub(super) path: PathBuf,
     pub(super) sequence: u64,
@@ -22,26 +22,27 @@ pub(super) struct SegmentEnd {
     pub(super) epoch: u32,
     /// End of the records in bytes.
     pub(super) offset: u64,
+    /// Checksum over the checksums of the segment's records.
     pub(super) chain: u32,
 }
 
 /// Collects records for one segment and writes them with one system call.
 ///
-/// Only whole pages are written: the last page that is partly on disk stays in the buffer and is
-/// written again, and the rest of the last page is filled with zeros. So the kernel never has to
-/// read a page of a recycled segment in order to change a part of the page.
+/// Only whole pages are written, so the kernel never has to read a page in order to change a part
+/// of it. A partly filled last page is padded with zeros. Its records stay in the buffer, and the
+/// next write writes that page again.
 pub(super) struct SegmentWriter {
     file: Box<dyn DiskFile>,
     pub(super) path: PathBuf,
     pub(super) sequence: u64,
-    /// Number of times that the segment was opened; in the header of each record.
+    /// Number of times that the segment was reopened. Each record's header stores this number.
     pub(super) epoch: u32,
-    /// Usable size of the file in bytes, whole pages.
+    /// Usable size of the file in bytes: its size rounded down to whole pages.
     pub(super) capacity: u64,
     buffer: Vec<u8>,
     /// File offset of the buffer's first byte: a page boundary.
     buffer_offset: u64,
-    /// Bytes of the buffer that are written already.
+    /// Number of bytes at the start of the buffer that are already written to the file.
     written: usize,
     /// Checksum over the checksums of all records of the segment.
     pub(super) chain: u32,
@@ -105,7 +106,8 @@ impl SegmentWriter {
         self.synced < self.position()
     }
 
-    /// Starts a record. Append its payload to [`Self::payload`].
+    /// Starts a record by reserving space for its header. The caller then appends the payload to
+    /// the buffer that [`Self::payload`] returns.
     pub(super) fn begin_record(&mut self) -> RecordStart {
         let start = RecordStart(self.buffer.len());
         self.buffer.resize(start.0 + HEADER_BYTES, 0);
@@ -122,7 +124,7 @@ impl SegmentWriter {
         self.buffer.len() - start.0 - HEADER_BYTES
     }
 
-    /// Completes the current record.
+    /// Completes the current record: fills in its header, and pads the record to the alignment.
     pub(super) fn end_record(&mut self, start: RecordStart, kind: Kind) -> Result<(), WalError> {
         let position = Position {
             sequence: self.sequence,
@@ -148,11 +150,12 @@ impl SegmentWriter {
         self.file
             .write_through(&self.buffer, self.buffer_offset)
             .map_err(|e| WalError::io("writing", &self.path, e))?;
-        let page = end - end % PAGE_BYTES as usize;
-        self.buffer.copy_within(page..end, 0);
-        self.buffer.truncate(end - page);
+        // Keep only the partly filled last page, which the next write continues.
+        let last_page_start = end - end % PAGE_BYTES as usize;
+        self.buffer.copy_within(last_page_start..end, 0);
+        self.buffer.truncate(end - last_page_start);
         self.buffer.shrink_to(BUFFER_BYTES_MAX);
-        self.buffer_offset += page as u64;
+        self.buffer_offset += last_page_start as u64;
         self.written = self.buffer.len();
         Ok(staged as u64)
     }

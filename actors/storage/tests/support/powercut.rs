@@ -1,5 +1,5 @@
-//! A disk that can lose power: an ext4 file system on a loop device, shut down without flushing its
-//! journal.
+//! Simulates power failures on a real file system. An ext4 file system on a loop device is shut
+//! down without flushing its journal.
 //!
 //! Data that was fsynced before survives; other writes may be lost completely or in part. The loop
 //! device itself loses nothing, so a disk that ignores cache flushes is not simulated.
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 /// `EXT4_IOC_SHUTDOWN`, which is `_IOR('X', 125, u32)`.
 const SHUTDOWN: libc::c_ulong = 0x8004_587D;
-/// Flush neither data nor the journal.
+/// Flag for `SHUTDOWN`: flush neither the data nor the journal.
 const WITHOUT_LOG_FLUSH: u32 = 2;
 
 /// A mounted file system; unmounted and removed when dropped.
@@ -28,9 +28,10 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Creates a sparse image with a file system, and mounts it. Only this thread, and the threads
-    /// and processes that it starts, see the mount. Otherwise any new mount namespace, such as a
-    /// container's, would keep the dead file system mounted.
+    /// Creates a sparse image with a file system, and mounts it in a private mount namespace. Only
+    /// this thread, and the threads and processes that it starts, see the mount. A global mount
+    /// would be copied into any new mount namespace, such as a container's, and that copy would
+    /// keep the file system mounted after the power cut.
     ///
     /// # Errors
     /// When a tool is missing or fails, for example without root.
@@ -79,7 +80,7 @@ impl Disk {
     pub(crate) fn cut_power(&self) -> io::Result<()> {
         let root = File::open(self.path())?;
         if root.metadata()?.dev() == self.dir.path().metadata()?.dev() {
-            // The call would end the file system of this machine.
+            // Without the mount, the ioctl below would shut down the host's own file system.
             return Err(io::Error::other("the disk is not mounted"));
         }
         let flags = WITHOUT_LOG_FLUSH;
@@ -88,10 +89,11 @@ impl Disk {
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Mounts the file system again, as after a restart of the machine. No process may use it.
+    /// Unmounts and mounts the file system, as a restart of the machine would. No process may be
+    /// using the file system during this call.
     ///
     /// # Errors
-    /// When it is in use or cannot be mounted.
+    /// When the file system is in use or cannot be mounted.
     pub(crate) fn power_on(&mut self) -> io::Result<()> {
         self.unmount()?;
         self.mount()

@@ -1,5 +1,6 @@
-//! Takes a client's events from the shared watch, or from a dedicated watch while the client is
-//! behind.
+//! A [`Feed`] produces the responses for a client's watch. It normally takes them from the shared
+//! watch. While the client is behind the shared watch, it takes them from a dedicated watch, which
+//! serves only that client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -12,32 +13,37 @@ use prost::Message;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::hub::{Key, Shared, SharedWatch, WatchHub, event_revision, next_revision};
+use super::hub::{SharedResponse, SharedWatch, WatchHub, WatchKey, event_revision, next_revision};
 use super::resume;
 use super::subscription::Subscription;
 
 /// The output of a [`Feed`].
 pub(super) enum Item {
-    /// A response without a watch id, and the revision of its last event.
+    /// An encoded response with events, and the revision of its last event. The response has no
+    /// watch id yet.
     Response(Bytes, i64),
-    /// All events up to this revision were sent.
+    /// The feed has produced all events up to this revision.
     Progress(i64),
-    /// As `Progress`, with the response for a watch that has `progress_notify`.
+    /// Like `Progress`, but for a watch with `progress_notify`. It also carries the encoded
+    /// progress notification to send to the client.
     Notification(Bytes, i64),
-    /// The last response.
+    /// An encoded `canceled` response, which ends the watch.
     End(Bytes),
     /// The cluster has refused the watch, or has ended its stream with an error.
     Failed(Status),
 }
 
-/// The source of the responses for a group of equal watches of one client.
+/// Produces the responses for one watch of a client, or for several identical watches of that
+/// client.
 pub(super) struct Feed {
     hub: Arc<WatchHub>,
-    key: Key,
+    key: WatchKey,
     request: WatchCreateRequest,
-    /// The first revision whose events were not sent; 0 if the watch begins now.
-    next: i64,
-    /// Copy of `next` for the session; 0 while the shared watch is not used.
+    /// The first revision whose events this feed has not produced yet. For a watch without a start
+    /// revision, it is 0 until the watch has begun.
+    next_revision: i64,
+    /// A copy of `next_revision` that the session can read. It is 0 while this feed does not use
+    /// the shared watch.
     pub(super) position: Arc<AtomicI64>,
     source: Source,
     is_ended: bool,
@@ -45,8 +51,10 @@ pub(super) struct Feed {
     pub(super) progress: Arc<Notify>,
 }
 
+/// Where a [`Feed`] currently takes its responses from.
 enum Source {
-    /// The watch has not begun, or begins before the position of the shared watch.
+    /// There is no source yet. Either the feed has not begun, or it starts at a revision that the
+    /// shared watch has already passed, and still has to open a dedicated watch.
     None,
     Shared {
         watch: Arc<SharedWatch>,
@@ -58,16 +66,17 @@ enum Source {
 /// A watch on the cluster that serves only one [`Feed`].
 pub(super) struct DedicatedWatch {
     watcher: Watcher,
-    /// The first response, if it was received and not handled yet.
+    /// The `created` response, if [`Self::open`] has received it and [`Self::next`] has not
+    /// returned it yet.
     created: Option<WatchResponse>,
 }
 
 impl DedicatedWatch {
-    /// Opens a watch at `start`, and waits for its `created` response. `None` if the request fails,
-    /// or the cluster refuses the watch.
+    /// Opens a watch that begins at revision `start`, and waits for its `created` response. Returns
+    /// `None` if the request fails, or the cluster refuses the watch.
     pub(super) async fn open(
         hub: &WatchHub,
-        key: &Key,
+        key: &WatchKey,
         request: &WatchCreateRequest,
         start: i64,
     ) -> Option<Box<Self>> {
@@ -80,9 +89,9 @@ impl DedicatedWatch {
         Some(watch)
     }
 
-    fn new(hub: &WatchHub, key: &Key, request: &WatchCreateRequest, start: i64) -> Box<Self> {
+    fn new(hub: &WatchHub, key: &WatchKey, request: &WatchCreateRequest, start: i64) -> Box<Self> {
         let request = WatchCreateRequest { start_revision: start, ..request.clone() };
-        Box::new(Self { watcher: key.0.client(&hub.client).watch(request), created: None })
+        Box::new(Self { watcher: key.caller.client(&hub.client).watch(request), created: None })
     }
 
     async fn next(&mut self) -> Result<WatchResponse, Status> {
@@ -94,18 +103,30 @@ impl DedicatedWatch {
 }
 
 impl Feed {
-    /// `next` is the start revision, which is not part of `request`.
+    /// Creates a feed whose events begin at `start_revision`, or now if that is 0. `request` itself
+    /// must have no start revision, because it is also used for the shared watch.
     pub(super) fn new(
         hub: Arc<WatchHub>,
-        key: Key,
+        key: WatchKey,
         request: WatchCreateRequest,
-        next: i64,
+        start_revision: i64,
     ) -> Self {
         let position = Arc::default();
         let progress = Arc::default();
-        Self { hub, key, request, next, position, source: Source::None, is_ended: false, progress }
+        Self {
+            hub,
+            key,
+            request,
+            next_revision: start_revision,
+            position,
+            source: Source::None,
+            is_ended: false,
+            progress,
+        }
     }
 
+    /// Waits for the next item; `None` after the watch has ended. Takes and returns the feed by
+    /// value, as `stream::unfold` requires.
     pub(super) async fn next(mut self) -> Option<(Item, Self)> {
         if self.is_ended {
             return None;
@@ -118,9 +139,10 @@ impl Feed {
 
     fn publish_next_revision(&self) {
         let is_shared = matches!(self.source, Source::Shared { .. });
-        self.position.store(if is_shared { self.next } else { 0 }, Ordering::Relaxed);
+        self.position.store(if is_shared { self.next_revision } else { 0 }, Ordering::Relaxed);
     }
 
+    /// Waits for the next item from the current source, and switches the source when necessary.
     async fn receive(&mut self) -> Result<Item, Status> {
         loop {
             match &mut self.source {
@@ -134,15 +156,18 @@ impl Feed {
                         }
                     };
                     let Some(shared) = shared else {
-                        // This client was too slow, or the watch has ended.
-                        self.next = self.next.max(responses.first_discarded());
-                        // A watch that starts at a future revision has missed nothing.
-                        let again = {
+                        // The subscription has ended, because this client was too slow or because
+                        // the shared watch has ended.
+                        self.next_revision = self.next_revision.max(responses.first_discarded());
+                        // Subscribe again if the client has missed no events. That happens when its
+                        // watch starts at a revision that the shared watch has not reached yet.
+                        let resubscribed = {
                             let mut position = watch.position.lock();
-                            if self.next >= position.next { position.subscribe() } else { None }
+                            let has_missed_nothing = self.next_revision >= position.next_revision;
+                            if has_missed_nothing { position.subscribe() } else { None }
                         };
-                        match again {
-                            Some(again) => *responses = again,
+                        match resubscribed {
+                            Some(resubscribed) => *responses = resubscribed,
                             None => self.open_dedicated_watch(),
                         }
                         continue;
@@ -162,65 +187,73 @@ impl Feed {
                     };
                     let is_live = !response.canceled;
                     if is_live && (response.created || !response.events.is_empty()) {
-                        // The progress response comes after all events that are known now.
+                        // The member answers a progress request only after it has sent all existing
+                        // events. The answer therefore shows when this feed has caught up.
                         watch.watcher.request_progress();
                     }
                     if !response.created {
                         return self.handle_dedicated_response(response).await;
                     }
-                    // A watch may begin at a revision that the cluster has never had.
-                    let reached = self.hub.latest.lock().revision.min(self.next - 1);
-                    let client = self.key.0.client(&self.hub.client);
-                    let last = resume::check(&client, &self.request.key, response, reached).await?;
-                    if let Some(last) = last {
-                        return self.handle_dedicated_response(last).await;
+                    // `reached` is a revision that the cluster is known to have had. `next_revision
+                    // - 1` alone would not do, because a watch may start at a future revision.
+                    let reached = self.hub.latest.lock().revision.min(self.next_revision - 1);
+                    let client = self.key.caller.client(&self.hub.client);
+                    let final_response =
+                        resume::check(&client, &self.request.key, response, reached).await?;
+                    if let Some(final_response) = final_response {
+                        return self.handle_dedicated_response(final_response).await;
                     }
                 }
             }
         }
     }
 
-    /// Drops the events that the client has received already.
-    fn handle_shared_response(&mut self, shared: &Shared) -> Option<Item> {
-        let Shared { response, encoded, next } = shared;
+    /// Converts a response of the shared watch to an item, leaving out the events before this
+    /// feed's `next_revision`. Returns `None` if that leaves out all events of the response.
+    fn handle_shared_response(&mut self, shared: &SharedResponse) -> Option<Item> {
+        let SharedResponse { response, encoded, next_revision: next } = shared;
         if response.canceled {
             return Some(Item::End(encoded.clone()));
         }
         if response.events.is_empty() {
-            // A notification from before the start revision would make the client resume too early.
-            let has_started = *next >= self.next;
-            self.next = self.next.max(*next);
+            // Do not send a progress notification for a revision before the watch's start. After a
+            // reconnect, the client would resume from there, and get events that it did not ask
+            // for.
+            let has_started = *next >= self.next_revision;
+            self.next_revision = self.next_revision.max(*next);
             if self.request.progress_notify && has_started {
                 return Some(Item::Notification(encoded.clone(), next - 1));
             }
             return Some(Item::Progress(next - 1));
         }
-        if *next <= self.next {
+        if *next <= self.next_revision {
             return None;
         }
-        let has_received = |event: &Event| event_revision(event) < self.next;
-        let item = if response.events.first().is_some_and(has_received) {
+        let has_received = |event: &Event| event_revision(event) < self.next_revision;
+        let new_events = if response.events.first().is_some_and(has_received) {
             let mut response = response.clone();
             response.events.retain(|event| !has_received(event));
             response.encode_to_vec().into()
         } else {
             encoded.clone()
         };
-        self.next = *next;
-        Some(Item::Response(item, next - 1))
+        self.next_revision = *next;
+        Some(Item::Response(new_events, next - 1))
     }
 
-    /// A progress response means that the client has caught up and may join the shared watch.
+    /// Converts a response of the dedicated watch to an item. A response without events reports
+    /// progress, which means that the client has caught up. The feed then tries to switch to the
+    /// shared watch.
     async fn handle_dedicated_response(
         &mut self,
         mut response: WatchResponse,
     ) -> Result<Item, Status> {
         self.hub.record_header(response.header);
-        self.next = self.next.max(next_revision(&response));
+        self.next_revision = self.next_revision.max(next_revision(&response));
         if response.events.is_empty() && !response.canceled {
-            // If a new shared watch is refused, the dedicated watch continues.
+            // If the shared watch cannot be started, the feed keeps using the dedicated watch.
             let _ = self.try_join_shared_watch().await;
-            return Ok(Item::Progress(self.next - 1));
+            return Ok(Item::Progress(self.next_revision - 1));
         }
         self.hub.namespace.strip_watch(&mut response);
         response.watch_id = 0;
@@ -228,41 +261,46 @@ impl Feed {
         if response.canceled {
             Ok(Item::End(encoded))
         } else {
-            Ok(Item::Response(encoded, self.next - 1))
+            Ok(Item::Response(encoded, self.next_revision - 1))
         }
     }
 
-    /// Begins the watch at `start` or later, and returns its first revision.
+    /// Joins the shared watch if possible, and makes the feed skip all revisions before `start`.
+    /// Returns the first revision whose events the feed will produce.
     pub(super) async fn begin(&mut self, start: i64) -> Result<i64, Status> {
         self.try_join_shared_watch().await?;
-        self.next = self.next.max(start);
+        self.next_revision = self.next_revision.max(start);
         self.publish_next_revision();
-        Ok(self.next)
+        Ok(self.next_revision)
     }
 
-    /// Continues with a dedicated watch that was opened at the start revision, unless the feed
-    /// already uses the shared watch. Returns the first revision that may have events: castd's
-    /// `created` response tells up to which revision there are none.
+    /// Makes the feed read from `watch`, a dedicated watch that was opened at the feed's start
+    /// revision. If the feed already uses the shared watch, `watch` is dropped instead.
+    ///
+    /// Returns the first revision that may have events. It can be later than the start revision,
+    /// because a castd member guarantees that the watch has no events up to the revision in its
+    /// `created` response.
     pub(super) fn continue_with(&mut self, watch: Box<DedicatedWatch>) -> i64 {
         self.hub.record_header(watch.created.as_ref().and_then(|created| created.header));
-        self.next = self.next.max(watch.watcher.next_revision());
+        self.next_revision = self.next_revision.max(watch.watcher.next_revision());
         if matches!(self.source, Source::None) {
             self.source = Source::Dedicated(watch);
         }
         self.publish_next_revision();
-        self.next
+        self.next_revision
     }
 
-    /// Joins the shared watch if the client has all events before the shared watch's position, or
-    /// if the client's watch begins now.
+    /// Subscribes to the shared watch, unless the client still needs events from revisions that the
+    /// shared watch has already passed. A watch without a start revision needs no such events.
     async fn try_join_shared_watch(&mut self) -> Result<(), Status> {
         let watch = self.hub.join(&self.key, &self.request).await?;
         let responses = {
             let mut position = watch.position.lock();
-            if self.next != 0 && self.next < position.next {
+            let begins_now = self.next_revision == 0;
+            if !begins_now && self.next_revision < position.next_revision {
                 return Ok(());
             }
-            self.next = self.next.max(position.next);
+            self.next_revision = self.next_revision.max(position.next_revision);
             position.subscribe()
         };
         if let Some(responses) = responses {
@@ -271,9 +309,9 @@ impl Feed {
         Ok(())
     }
 
-    /// Begins a dedicated watch at the client's position.
+    /// Switches to a new dedicated watch that begins at `next_revision`.
     fn open_dedicated_watch(&mut self) {
-        let watch = DedicatedWatch::new(&self.hub, &self.key, &self.request, self.next);
+        let watch = DedicatedWatch::new(&self.hub, &self.key, &self.request, self.next_revision);
         self.source = Source::Dedicated(watch);
     }
 }

@@ -1,4 +1,5 @@
-//! The shared watches: one watch of the cluster for all clients with the same request.
+//! Manages the shared watches. A shared watch is a single watch of the cluster that serves all
+//! clients with the same watch request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -22,44 +23,56 @@ use crate::proxy::grpc::metrics::Metrics;
 /// Interval of checking whether a shared watch still has clients.
 const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Identifies a shared watch: the caller, and the encoded create request without `start_revision`
-/// and `watch_id`.
-pub(super) type Key = (Caller, Bytes);
+/// Identifies a shared watch. Clients share a watch if their `WatchKey`s are equal.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct WatchKey {
+    pub(super) caller: Caller,
+    /// The encoded create request, with `start_revision`, `watch_id` and `fragment` cleared.
+    pub(super) encoded_request: Bytes,
+}
 
 /// All shared watches.
 pub(in crate::proxy::grpc) struct WatchHub {
     pub(super) client: Client,
     pub(super) namespace: Namespace,
-    shared: Mutex<HashMap<Key, Weak<SharedWatch>>>,
-    /// The header with the highest revision that was received. Go clients need a header in each
-    /// response.
+    shared: Mutex<HashMap<WatchKey, Weak<SharedWatch>>>,
+    /// Of all response headers received from members, the header with the highest revision. The
+    /// proxy uses it for the responses that it builds itself, because Go clients need a header in
+    /// every response.
     pub(super) latest: Mutex<ResponseHeader>,
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// A watch on the cluster that has missed no events. It stays open as long as a client uses it.
+/// A watch of the cluster whose responses go to all subscribed clients. It begins at the current
+/// revision, and passes on every later event. It stays open as long as a client uses it.
 #[derive(Default)]
 pub(super) struct SharedWatch {
     pub(super) position: Mutex<Position>,
+    /// Initialized once a member has created the watch.
     started: OnceCell<()>,
-    /// Wakes the task that asks the cluster for the progress of this watch.
+    /// Notifying this makes the watch send a progress request to the cluster.
     pub(super) progress: Arc<Notify>,
 }
 
+/// How far a shared watch has got, and which clients are subscribed to it. One lock guards both, so
+/// that a new subscriber knows exactly which events it will receive.
 #[derive(Default)]
 pub(super) struct Position {
-    /// The first revision whose events were not sent.
-    pub(super) next: i64,
-    /// The clients; `None` after the watch was canceled.
+    /// The first revision whose events have not been passed to the subscribers yet.
+    pub(super) next_revision: i64,
+    /// The queues of the subscribed clients; `None` before the watch has started, and after it has
+    /// ended.
     subscribers: Option<Vec<Subscriber>>,
 }
 
 impl Position {
-    /// Adds a client, which gets the responses from `next` on. `None` after the watch was canceled.
+    /// Subscribes a client, which will receive the events from `next_revision` on. Returns `None`
+    /// if the watch has ended.
     pub(super) fn subscribe(&mut self) -> Option<Subscription> {
         let subscribers = self.subscribers.as_mut()?;
         let (subscriber, subscription) = subscribe();
-        // A watch without events would never remove the clients that have gone.
+        // Subscribers whose client has gone are normally removed when a response is sent, but an
+        // idle watch sends none. So also remove them here, whenever the `Vec` is full.
         if subscribers.len() == subscribers.capacity() {
             subscribers.retain(|subscriber| !subscriber.is_closed());
             subscribers.reserve(subscribers.len());
@@ -69,13 +82,13 @@ impl Position {
     }
 }
 
-/// A response for all clients of a shared watch.
-pub(super) struct Shared {
+/// A response of a shared watch. It is encoded once, and sent to all clients of the watch.
+pub(super) struct SharedResponse {
     pub(super) response: WatchResponse,
     /// The encoded response, without a watch id.
     pub(super) encoded: Bytes,
     /// The first revision whose events are not in this response or in an earlier response.
-    pub(super) next: i64,
+    pub(super) next_revision: i64,
 }
 
 impl WatchHub {
@@ -93,10 +106,11 @@ impl WatchHub {
         })
     }
 
-    /// The shared watch for a request.
+    /// Returns the shared watch for `key`. If no such watch is running, starts a new watch with
+    /// `request`.
     pub(super) async fn join(
         self: &Arc<Self>,
-        key: &Key,
+        key: &WatchKey,
         request: &WatchCreateRequest,
     ) -> Result<Arc<SharedWatch>, Status> {
         let watch = {
@@ -104,8 +118,8 @@ impl WatchHub {
             match shared.get(key).and_then(Weak::upgrade).filter(|watch| !watch.has_ended()) {
                 Some(watch) => watch,
                 None => {
-                    // Remove unused entries only when the table is full, for amortized constant
-                    // cost.
+                    // Remove the entries of dropped watches only when the map is full, so that the
+                    // cost per insertion stays constant on average.
                     if shared.len() == shared.capacity() {
                         shared.retain(|_, watch| watch.strong_count() > 0);
                         let used = shared.len();
@@ -118,11 +132,11 @@ impl WatchHub {
             }
         };
         if !watch.started.initialized() {
-            // Started in a separate task: several clients may wait for the start, and each of them
-            // may stop polling at any time.
+            // Start the watch in a separate task. Several clients may be waiting for the start, and
+            // it has to continue even if this client's future is no longer polled.
             let hub = Arc::clone(self);
             let watch = Arc::clone(&watch);
-            let caller = key.0.clone();
+            let caller = key.caller.clone();
             let request = request.clone();
             let start = async move {
                 watch
@@ -136,6 +150,8 @@ impl WatchHub {
         Ok(watch)
     }
 
+    /// Creates the watch at a member, and spawns the task that passes its responses on to the
+    /// clients.
     async fn start(
         self: &Arc<Self>,
         watch: &Arc<SharedWatch>,
@@ -145,7 +161,8 @@ impl WatchHub {
         let client = caller.client(&self.client);
         let key = request.key.clone();
         let (watcher, revision) = self.open(&caller, request).await?;
-        *watch.position.lock() = Position { next: revision + 1, subscribers: Some(Vec::new()) };
+        *watch.position.lock() =
+            Position { next_revision: revision + 1, subscribers: Some(Vec::new()) };
         let progress = Arc::clone(&watch.progress);
         tokio::spawn(Arc::clone(self).follow(
             watcher,
@@ -172,26 +189,35 @@ impl WatchHub {
         Ok((watcher, revision(&created)))
     }
 
-    /// Checks that the caller may join an existing watch. Members check permissions only when a
-    /// watch is created, and the permissions may have changed since. Returns the member's revision,
-    /// or 0 without such a watch.
+    /// Checks that the caller may join the existing shared watch for `key`. This is needed because
+    /// members check permissions only when a watch is created, and the caller's permissions may
+    /// have changed since.
+    ///
+    /// Returns the member's current revision. If no shared watch exists for `key`, checks nothing
+    /// and returns 0.
     pub(super) async fn check_permission(
         &self,
-        key: &Key,
+        key: &WatchKey,
         request: &WatchCreateRequest,
     ) -> Result<i64, Status> {
-        let Some(next) = self.position(key) else { return Ok(0) };
+        let Some(next_revision) = self.position(key) else { return Ok(0) };
         let revision = self.read_revision(key, request).await?;
-        if revision < next - 1 {
-            // The member lags or was restored. The shared watch would skip its next events, so new
-            // clients get a new shared watch.
+        if revision < next_revision - 1 {
+            // The member is behind the shared watch, because the member lags or was restored from a
+            // backup. The shared watch would skip the member's next events. Remove it from the map,
+            // so that new clients get a new shared watch.
             self.shared.lock().remove(key);
         }
         Ok(revision)
     }
 
-    /// The member's revision, if the caller may read the keys of the watch.
-    async fn read_revision(&self, key: &Key, request: &WatchCreateRequest) -> Result<i64, Status> {
+    /// Returns the member's current revision. Fails if the caller may not read the keys that
+    /// `request` watches.
+    async fn read_revision(
+        &self,
+        key: &WatchKey,
+        request: &WatchCreateRequest,
+    ) -> Result<i64, Status> {
         let count = RangeRequest {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
@@ -199,18 +225,20 @@ impl WatchHub {
             count_only: true,
             ..RangeRequest::default()
         };
-        match key.0.client(&self.client).call(count).await {
+        match key.caller.client(&self.client).call(count).await {
             Ok(counted) => {
                 self.record_header(counted.header);
                 Ok(counted.header.unwrap_or_default().revision)
             }
-            // Retry with a real watch, which waits for a connection and returns the exact cancel
-            // reason.
-            Err(_) => self.open(&key.0, request.clone()).await.map(|(_, revision)| revision),
+            // If the read fails, try creating the watch instead. Unlike the read, a watch waits for
+            // a connection. And if the watch is refused, the client gets the exact `cancel_reason`
+            // of the member.
+            Err(_) => self.open(&key.caller, request.clone()).await.map(|(_, revision)| revision),
         }
     }
 
-    /// Passes on the responses of a shared watch, until no client needs them.
+    /// Passes the responses of a shared watch on to its clients, until the watch ends or no client
+    /// uses it any more.
     async fn follow(
         self: Arc<Self>,
         mut watcher: Watcher,
@@ -219,7 +247,9 @@ impl WatchHub {
         watch: Weak<SharedWatch>,
         progress: Arc<Notify>,
     ) {
-        // One future for all checks, so that a check does not interrupt a slow attempt to connect.
+        // Resolves once no client uses the watch. The periodic check runs inside this one future,
+        // outside of the loop below. A timer in the `select!` would cancel `watcher.next()` at
+        // every tick, and so interrupt a slow attempt to connect.
         let mut unused = std::pin::pin!(async {
             while watch.strong_count() > 0 {
                 tokio::time::sleep(UNUSED_INTERVAL).await;
@@ -236,15 +266,18 @@ impl WatchHub {
             };
             let Some(watch) = watch.upgrade() else { return };
             let response = match response {
+                // Another `created` response means that the watch was created again, for example
+                // after a lost connection.
                 Ok(created) if created.created => {
                     self.record_header(created.header);
-                    let reached = watch.position.lock().next - 1;
+                    let reached = watch.position.lock().next_revision - 1;
                     resume::check(&client, &key, created, reached).await
                 }
                 other => other.map(Some),
             };
             let Ok(response) = response else {
-                // Each client tries a dedicated watch, and gets the error from that watch.
+                // End all subscriptions. Each client then opens a dedicated watch, and gets the
+                // error from there if the problem persists.
                 watch.position.lock().subscribers = None;
                 return;
             };
@@ -253,7 +286,8 @@ impl WatchHub {
             if !self.pass_on(response, &watch) {
                 return;
             }
-            // In a burst, the clients' tasks get their turns before their queues fill.
+            // Yield from time to time, so that during a burst of events the clients' tasks can
+            // empty their queues before the queues overflow.
             tokio::task::coop::consume_budget().await;
         }
     }
@@ -265,10 +299,10 @@ impl WatchHub {
         let encoded = response.encode_to_vec().into();
         let is_last = response.canceled;
         let mut position = watch.position.lock();
-        let next = position.next.max(next_revision(&response));
-        position.next = next;
+        let next = position.next_revision.max(next_revision(&response));
+        position.next_revision = next;
         if let Some(subscribers) = &mut position.subscribers {
-            let shared = Arc::new(Shared { response, encoded, next });
+            let shared = Arc::new(SharedResponse { response, encoded, next_revision: next });
             subscribers.retain(|subscriber| subscriber.offer(&shared));
             if !shared.response.events.is_empty() {
                 self.metrics.merged_events.inc_by(subscribers.len().saturating_sub(1) as u64);
@@ -280,6 +314,8 @@ impl WatchHub {
         !is_last
     }
 
+    /// Stores `header` as the latest header, unless its revision is lower than that of the stored
+    /// header.
     pub(super) fn record_header(&self, header: Option<ResponseHeader>) {
         let mut latest = self.latest.lock();
         if let Some(header) = header
@@ -290,22 +326,24 @@ impl WatchHub {
     }
 
     /// The next revision that the shared watch for `key` sends; `None` if no such watch is running.
-    pub(super) fn position(&self, key: &Key) -> Option<i64> {
+    pub(super) fn position(&self, key: &WatchKey) -> Option<i64> {
         let watch = self.shared.lock().get(key).and_then(Weak::upgrade)?;
         let position = watch.position.lock();
-        position.subscribers.is_some().then_some(position.next)
+        position.subscribers.is_some().then_some(position.next_revision)
     }
 
-    /// The `created` response for a watch that gets events from `next` on.
-    pub(super) fn created(&self, next: i64, revision: CreatedRevision) -> Bytes {
+    /// Builds an encoded `created` response for a watch that receives the events from
+    /// `next_revision` on. `choice` selects which revision the header contains.
+    pub(super) fn created(&self, next_revision: i64, choice: CreatedRevision) -> Bytes {
         let latest = *self.latest.lock();
-        let header =
-            Some(ResponseHeader { revision: revision.of(next, latest.revision), ..latest });
+        let revision = choice.of(next_revision, latest.revision);
+        let header = Some(ResponseHeader { revision, ..latest });
         let created = WatchResponse { header, created: true, ..WatchResponse::default() };
         created.encode_to_vec().into()
     }
 
-    /// The `canceled` response for a watch that has ended, or was refused.
+    /// Builds an encoded `canceled` response. `created` is true if the response refuses a create
+    /// request, and false if it ends a running watch.
     pub(super) fn canceled(&self, created: bool, reason: &str) -> Bytes {
         let response = WatchResponse {
             header: Some(*self.latest.lock()),
@@ -335,7 +373,7 @@ pub(super) fn event_revision(event: &Event) -> i64 {
 /// The first revision whose events are not in this response or in an earlier response.
 pub(super) fn next_revision(response: &WatchResponse) -> i64 {
     match response.events.last().map(event_revision) {
-        // The rest of the revision follows.
+        // The response is a fragment, so the next response may have more events of this revision.
         Some(revision) if response.fragment => revision,
         Some(revision) => revision + 1,
         None => revision(response) + 1,

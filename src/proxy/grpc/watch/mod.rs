@@ -1,7 +1,8 @@
 //! Merges watches: all clients that watch the same keys share one watch of the cluster.
 //!
-//! A client that starts at a past revision, or reads its events too slowly, gets a dedicated watch
-//! until it has caught up with the shared watch.
+//! A client that starts at a past revision, or reads its events too slowly, is behind the shared
+//! watch. The proxy then opens a separate watch of the cluster for that client alone, called a
+//! dedicated watch. The client returns to the shared watch once it has caught up.
 
 mod feed;
 mod hub;

@@ -1,34 +1,43 @@
-//! The encoded responses that wait for one stream. An idle stream keeps no buffer.
+//! The buffer of encoded responses that wait to be sent on a client's watch stream. An idle stream
+//! holds no buffer memory.
 
 use std::mem;
 
 use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-/// The field `watch_id` of a response: number 2, a varint.
+/// The protobuf tag of `WatchResponse.watch_id`: field number 2, with wire type 0 (varint).
 const WATCH_ID_TAG: u8 = 2 << 3;
-/// Responses of at least this size are not copied: all streams share their memory. Each such
-/// response ends an HTTP/2 frame.
+/// A response of at least this size is not copied into the buffer. All streams refer to the same
+/// memory instead. Smaller responses are copied, because a shared response is sent as a separate
+/// part, which ends an HTTP/2 frame.
 const SHARED_BYTES_MIN: usize = 4 << 10;
+/// The prefix of a gRPC message consists of a compression flag and a 32-bit length.
+const PREFIX_BYTES: usize = 5;
+/// The compression flag of a message that is not compressed.
+const UNCOMPRESSED: u8 = 0;
 
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
+    /// The finished parts of the output, in order.
     parts: Vec<Bytes>,
-    /// The bytes after `parts`.
+    /// The output that follows `parts`. Small responses are appended here.
     tail: Vec<u8>,
     pub(super) size_bytes: usize,
 }
 
 impl Outgoing {
-    /// Adds a response, with gRPC's message prefix before it and the watch id after it. protobuf
-    /// allows fields in any order.
+    /// Adds a response for the watch `id`, as a gRPC message. `response` is encoded without a watch
+    /// id. The id is appended after it, which works because protobuf allows fields in any order.
     pub(super) fn push(&mut self, id: i64, response: &Bytes) {
+        // protobuf omits a field whose value is 0. Any other id takes one tag byte and a varint.
         let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
         let message_bytes = id_bytes + response.len();
         let is_shared = response.len() >= SHARED_BYTES_MIN;
-        self.size_bytes += 5 + message_bytes;
-        self.tail.reserve(5 + if is_shared { id_bytes } else { message_bytes });
-        self.tail.put_u8(0);
+        self.size_bytes += PREFIX_BYTES + message_bytes;
+        let copied_bytes = if is_shared { id_bytes } else { message_bytes };
+        self.tail.reserve(PREFIX_BYTES + copied_bytes);
+        self.tail.put_u8(UNCOMPRESSED);
         // gRPC's length prefix has 32 bits.
         self.tail.put_u32(message_bytes as u32);
         if is_shared {
@@ -42,10 +51,11 @@ impl Outgoing {
         }
     }
 
-    /// Removes all bytes.
+    /// Empties the buffer, and returns its content as a sequence of parts.
     pub(super) fn take(&mut self) -> impl Iterator<Item = Bytes> + use<> {
         let Self { parts, tail, .. } = mem::take(self);
-        parts.into_iter().chain((!tail.is_empty()).then(|| tail.into()))
+        let last_part = (!tail.is_empty()).then(|| Bytes::from(tail));
+        parts.into_iter().chain(last_part)
     }
 }
 

@@ -1,6 +1,7 @@
-//! Decides whether a watch on the cluster can continue after it was created again, for example
-//! after a lost connection. Its clients already have their `created` response, and would ignore a
-//! second `created` response.
+//! Decides whether a watch of the cluster can continue after the proxy has created it again, for
+//! example after a lost connection. The member's new `created` response cannot simply be passed on,
+//! even if it reports an error: the clients already have a `created` response, and would ignore a
+//! second one.
 
 use std::time::Duration;
 
@@ -9,16 +10,21 @@ use castd_client::{Client, is_connection_lost};
 use castd_proto::etcdserverpb::{RangeRequest, WatchResponse};
 use tonic::Status;
 
-/// Attempts to read the revision of the cluster, which may still be electing a leader.
+/// How many times to try reading the cluster's revision. Retries are needed because the cluster may
+/// still be electing a leader.
 const READ_ATTEMPTS: usize = 10;
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
-/// Checks the `created` response of a watch of `key` that has seen the cluster at revision
-/// `reached`. Returns the last response for its clients if the watch has to end.
+/// Checks the `created` response of a watch of `key`. `reached` is the highest revision that the
+/// watch had seen before it was created again.
+///
+/// Returns `None` if the watch can continue. If the watch has to end, returns the final response to
+/// send to its clients.
 ///
 /// # Errors
-/// When the member has refused the watch, usually because a restart has invalidated the token.
-/// After the code `Unavailable`, clients log in and create their watches again.
+/// When the member has refused the watch, usually because a restart has invalidated the auth token.
+/// The error has the code `Unavailable`, which makes clients log in again and recreate their
+/// watches.
 pub(super) async fn check(
     client: &Client,
     key: &Bytes,
@@ -35,9 +41,10 @@ pub(super) async fn check(
     if created.header.unwrap_or_default().revision >= reached {
         return Ok(None);
     }
-    // Either this member lags, or the cluster was restored from a backup. After a restore, the
-    // watch would miss all events up to `reached`. Clients answer a compaction by reading their
-    // keys again.
+    // The member's revision is below `reached`. Either this member lags, which is harmless, or the
+    // cluster was restored from a backup. A linearizable read tells which. After a restore, the
+    // watch would miss all new events up to `reached`. So it is ended as if it were compacted,
+    // which makes clients read their keys again.
     let Some(current) = cluster_revision(client, key).await else { return Ok(None) };
     if current >= reached {
         return Ok(None);
@@ -51,9 +58,10 @@ pub(super) async fn check(
     }))
 }
 
-/// The revision of a linearizable read; `None` if the cluster does not answer the read.
+/// Finds the cluster's current revision with a linearizable read. Returns `None` if the read fails.
 async fn cluster_revision(client: &Client, key: &Bytes) -> Option<i64> {
-    // Only a watch accepts the empty key as the lowest key. A range request needs `\0`.
+    // In a watch, an empty key means the lowest possible key. A range request refuses an empty key,
+    // and uses `\0` for that purpose.
     let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
     let count = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     for _ in 0..READ_ATTEMPTS {

@@ -1,4 +1,5 @@
-//! A client's watch stream: its watch ids, progress requests, and the encoding of its responses.
+//! Serves one client's watch stream. Assigns watch ids, answers progress requests, and encodes the
+//! responses.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,26 +24,34 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::feed::{DedicatedWatch, Feed, Item};
-use super::hub::{Key, WatchHub, event_revision};
+use super::hub::{WatchHub, WatchKey, event_revision};
 use super::outgoing::Outgoing;
 use crate::proxy::grpc::caller::Caller;
 
-/// The most chunks of responses that wait to be sent to a client.
+/// The capacity of the channel that carries chunks of encoded responses to the client's connection.
 const CHUNKS_MAX: usize = 2;
-/// No more responses are added to a chunk of this size.
+/// Responses that are ready are collected until they reach this size, and are then sent together.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Interval of repeating progress requests: a request is lost when its connection fails, and etcd
-/// drops some requests.
+/// How often an unanswered progress request to the cluster is repeated. A request is lost when its
+/// connection fails, and etcd members also drop some progress requests.
 const PROGRESS_RETRY: Duration = Duration::from_millis(200);
 
-/// The most bytes of responses that wait for the answer to a progress request.
+/// While a client's progress request is unanswered, its responses are held back; see [`Progress`].
+/// They are sent anyway once their total size exceeds this limit.
 const HELD_BYTES_MAX: usize = 4 << 20;
-/// The longest time that responses wait for that answer. A member does not answer for a watch that
-/// is ahead of it.
+/// The longest time for which responses are held back for a progress request. The answer may take
+/// very long, because a member does not answer while it is behind the revision of a watch.
 const HELD_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Serves a client's stream of requests. The responses are encoded, with gRPC's message prefixes.
+/// The watch id of a response that belongs to no watch, such as the answer to a progress request.
+const NO_WATCH_ID: i64 = -1;
+/// Stands in for the revision of a response that ends a watch. It is higher than any real revision,
+/// so a held response of this kind is sent after the answer to a progress request.
+const END_OF_WATCH: i64 = i64::MAX;
+
+/// Spawns a task that serves a client's watch requests, and returns the stream of responses. The
+/// responses are already encoded as gRPC messages, including their length prefixes.
 pub(in crate::proxy::grpc) fn serve(
     hub: Arc<WatchHub>,
     caller: Caller,
@@ -61,64 +70,74 @@ pub(in crate::proxy::grpc) fn serve(
         next_group: 0,
         next_id: 0,
         progress: None,
-        sent: 0,
+        sent_revision: 0,
         outgoing: Outgoing::default(),
     };
     tokio::spawn(async move {
         let result = session.run(requests, &sender).await;
         session.hub.metrics.merged_watchers.sub(session.group_of_id.len() as i64);
         if let Err(status) = result {
-            // Fails when the client has gone.
+            // Sending fails only if the client has disconnected, so the failure is ignored.
             let _ = sender.send(Err(status)).await;
         }
     });
     ReceiverStream::new(responses)
 }
 
-/// A client's stream.
+/// The state of one client's watch stream.
 struct Session {
     hub: Arc<WatchHub>,
     caller: Caller,
     created_revision: CreatedRevision,
+    /// The items of the feeds of all groups, each tagged with the number of its group.
     watches: SelectAll<BoxStream<'static, (u64, Item)>>,
+    /// The groups of identical watches, by group number.
     groups: HashMap<u64, Group>,
+    /// The group number of each running watch, by watch id.
     group_of_id: HashMap<i64, u64>,
-    /// The watches that the cluster has ended. A request to cancel one of them is answered.
+    /// The ids of the watches that the cluster has ended. If the client cancels such a watch, it
+    /// still gets a `canceled` response, which it would not get for an unknown id.
     ended_ids: HashSet<i64>,
     next_group: u64,
     next_id: i64,
     progress: Option<Progress>,
-    /// The highest revision whose events were sent.
-    sent: i64,
+    /// The highest revision whose events have been sent to the client, on any of its watches.
+    sent_revision: i64,
     /// Responses to send, with gRPC's message prefixes.
     outgoing: Outgoing,
 }
 
-/// Watches of a client that have the same options and have received the same events.
+/// Watches of one client that have the same options and have received the same events. They share
+/// one [`Feed`].
 struct Group {
-    key: Key,
+    key: WatchKey,
     ids: Vec<i64>,
-    /// The start revision that the client has named; 0 for none.
+    /// The start revision in the client's create request; 0 if the request had none.
     start: i64,
-    /// The first revision whose events were not sent; 0 if the group is behind the shared watch.
+    /// The first revision whose events the group's feed has not produced yet; 0 while the feed does
+    /// not use the shared watch.
     next: Arc<AtomicI64>,
     /// The highest revision that the group's feed has delivered, in a response or as progress.
     delivered: i64,
+    /// Stops the group's feed.
     watch: AbortHandle,
     /// Makes the group's feed send a progress request.
     progress: Arc<Notify>,
 }
 
-/// A client's unanswered progress request, which covers all its watches. The answer's revision must
-/// not be below the revision of any event sent before, so events are held back until the answer is
-/// known.
+/// The state of a client's progress request that has not been answered yet.
+///
+/// The request covers all watches of the client, so the answer has to wait until every group has
+/// reported its revision. The revision in the answer must not be below that of any event sent
+/// earlier. To ensure this, responses are held back until the answer is known.
 #[derive(Default)]
 struct Progress {
-    /// The revisions that the groups have reached since they were asked.
+    /// For each group that has answered, by group number, the revision that the group has reached.
     reached: HashMap<u64, i64>,
-    /// The length of `reached` when a retry was last due.
+    /// How many groups had answered at the previous tick of the retry timer.
     answers_at_retry: Option<usize>,
-    /// The client has asked again: there has to be another answer.
+    /// Whether the client has sent another progress request in the meantime, which needs an answer
+    /// of its own.
     is_repeated: bool,
     /// The responses that wait for the answer, in order.
     held: Vec<HeldResponse>,
@@ -129,13 +148,14 @@ struct Progress {
 /// A response that is held back until a progress request is answered.
 struct HeldResponse {
     watch_id: i64,
-    /// The last revision that the response covers; `i64::MAX` if it ends the watch.
+    /// The last revision that the response covers; [`END_OF_WATCH`] if the response ends the watch.
     revision: i64,
     /// The encoded response, without the watch id.
     response: Bytes,
 }
 
 impl Progress {
+    /// Whether the held responses take too much memory, or have waited too long.
     fn is_over_limit(&self) -> bool {
         self.held_bytes > HELD_BYTES_MAX
             || self.held_since.is_some_and(|since| since.elapsed() > HELD_TIME_MAX)
@@ -143,19 +163,21 @@ impl Progress {
 }
 
 impl Session {
+    /// Handles requests and sends responses, until the client disconnects or an error ends the
+    /// stream.
     async fn run(
         &mut self,
         mut requests: Streaming<WatchRequest>,
         sender: &mpsc::Sender<Result<Bytes, Status>>,
     ) -> Result<(), Status> {
-        let mut is_open = true;
+        let mut has_more_requests = true;
         let mut retry = tokio::time::interval(PROGRESS_RETRY);
         retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                request = requests.message(), if is_open => match request? {
+                request = requests.message(), if has_more_requests => match request? {
                     Some(request) => self.handle(request).await?,
-                    None => is_open = false,
+                    None => has_more_requests = false,
                 },
                 Some((group, item)) = self.watches.next() => self.pass_on(group, item)?,
                 _ = retry.tick(), if self.progress.is_some() => {
@@ -164,6 +186,7 @@ impl Session {
                 }
                 () = sender.closed() => return Ok(()),
             }
+            // Add the responses that are ready now, so that they are sent together.
             while self.outgoing.size_bytes < CHUNK_BYTES
                 && let Some(Some((group, item))) = self.watches.next().now_or_never()
             {
@@ -183,11 +206,12 @@ impl Session {
                 let (id, created) = match self.create(request).await {
                     Ok(created) => created,
                     Err(status) if status.code() == Code::Cancelled => {
-                        (-1, self.hub.canceled(true, status.message()))
+                        (NO_WATCH_ID, self.hub.canceled(true, status.message()))
                     }
                     Err(status) => return Err(status),
                 };
-                // The `canceled` of an earlier watch with this id must come first.
+                // An earlier watch may have had the same id. If its `canceled` response is still
+                // held back, send that response before the new `created` response.
                 self.flush_held_responses_if(|progress| {
                     progress.held.iter().any(|held| held.watch_id == id)
                 });
@@ -198,7 +222,7 @@ impl Session {
                     return Ok(());
                 }
                 let canceled = self.hub.canceled(false, "");
-                self.send(watch_id, i64::MAX, &canceled);
+                self.send(watch_id, END_OF_WATCH, &canceled);
                 self.answer_progress();
             }
             Some(RequestUnion::ProgressRequest(_)) => match &mut self.progress {
@@ -220,13 +244,14 @@ impl Session {
         }
     }
 
-    /// Repeats the progress request for the groups that have not answered, unless answers are still
-    /// arriving. With many groups, requests would otherwise pile up faster than the member answers
-    /// them.
+    /// Repeats the progress request for the groups that have not answered. Skips this if any group
+    /// has answered since the previous call. With many groups, the repeated requests would
+    /// otherwise pile up faster than the member can answer them.
     fn retry_progress(&mut self) {
         let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
         let previous_answers = answers_at_retry.replace(reached.len());
-        if previous_answers != Some(reached.len()) {
+        let are_answers_arriving = previous_answers != Some(reached.len());
+        if are_answers_arriving {
             return;
         }
         for (number, group) in &self.groups {
@@ -236,7 +261,8 @@ impl Session {
         }
     }
 
-    /// Sends a response, or holds it back while a progress request is unanswered.
+    /// Sends a response for the watch `id`, or holds it back while a progress request is
+    /// unanswered. `revision` is the last revision that the response covers.
     fn send(&mut self, id: i64, revision: i64, response: &Bytes) {
         match &mut self.progress {
             Some(progress) => {
@@ -249,26 +275,33 @@ impl Session {
                 });
             }
             None => {
-                self.sent = self.sent.max(if revision == i64::MAX { 0 } else { revision });
+                let covered_revision = if revision == END_OF_WATCH { 0 } else { revision };
+                self.sent_revision = self.sent_revision.max(covered_revision);
                 self.outgoing.push(id, response);
             }
         }
     }
 
-    /// Begins a watch. Returns its id and the `created` response: clients expect `created`
-    /// responses in the order of their requests. An error with the code `Cancelled` refuses only
-    /// this watch. Other errors end the stream.
+    /// Begins a watch, and returns its id and its `created` response. The caller queues that
+    /// response before it handles the next request, because clients expect `created` responses in
+    /// the order of their requests.
+    ///
+    /// # Errors
+    /// An error with the code `Cancelled` means that only this watch is refused. Any other error
+    /// ends the whole stream.
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(i64, Bytes), Status> {
         if request.start_revision < 0 {
             return Err(Status::cancelled(Error::Compacted.to_string()));
         }
         let id = match request.watch_id {
+            // The client leaves the choice of the id to the proxy.
             0 => {
                 while self.group_of_id.contains_key(&self.next_id) {
                     self.next_id += 1;
                 }
+                let unused_id = self.next_id;
                 self.next_id += 1;
-                self.next_id - 1
+                unused_id
             }
             id if self.group_of_id.contains_key(&id) => {
                 return Err(Status::cancelled(
@@ -278,22 +311,28 @@ impl Session {
             id => id,
         };
         self.hub.namespace.add_to_watch(&mut request);
-        let next = request.start_revision;
+        let requested_start = request.start_revision;
         let request =
             WatchCreateRequest { start_revision: 0, watch_id: 0, fragment: false, ..request };
-        let key = (self.caller.clone(), Bytes::from(request.encode_to_vec()));
-        let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request.clone(), next);
+        let key = WatchKey {
+            caller: self.caller.clone(),
+            encoded_request: Bytes::from(request.encode_to_vec()),
+        };
+        let mut feed =
+            Feed::new(Arc::clone(&self.hub), key.clone(), request.clone(), requested_start);
         let progress = Arc::clone(&feed.progress);
         let position = Arc::clone(&feed.position);
-        let first = if next == 0 {
-            // The position of an idle shared watch may be compacted by now.
+        let first_revision = if requested_start == 0 {
+            // Start after the member's current revision. The position of the shared watch is not
+            // good enough: if that watch is idle, its position may be so old that it has been
+            // compacted.
             let start = self.hub.check_permission(&key, &request).await? + 1;
-            if let Some(first) = self.join_group(&key, id, start) {
-                return Ok((id, self.hub.created(first, self.created_revision)));
+            if let Some(first_revision) = self.join_group(&key, id, start) {
+                return Ok((id, self.hub.created(first_revision, self.created_revision)));
             }
             feed.begin(start).await?
         } else {
-            self.resume(&mut feed, &key, &request, next).await?
+            self.resume(&mut feed, &key, &request, requested_start).await?
         };
         let items = stream::unfold(feed, Feed::next);
         if self.progress.is_some() {
@@ -305,7 +344,7 @@ impl Session {
         let group = Group {
             key,
             ids: vec![id],
-            start: next,
+            start: requested_start,
             next: position,
             delivered: 0,
             watch,
@@ -314,16 +353,19 @@ impl Session {
         self.groups.insert(number, group);
         self.add_id(id, number);
         self.watches.push(items.map(move |item| (number, item)).boxed());
-        Ok((id, self.hub.created(first, self.created_revision)))
+        Ok((id, self.hub.created(first_revision, self.created_revision)))
     }
 
-    /// Begins a watch at `start`. Returns the first revision that may have events. For a start in
-    /// the past, a dedicated watch tells that revision. The dedicated watch is opened concurrently
-    /// if it is already known to be needed.
+    /// Begins a watch for which the client has requested the start revision `start`. Returns the
+    /// first revision that may have events.
+    ///
+    /// If `start` is in the past, the proxy learns that revision by opening a dedicated watch. To
+    /// save a round trip, the dedicated watch is opened concurrently with the permission check
+    /// whenever it is likely to be needed.
     async fn resume(
         &mut self,
         feed: &mut Feed,
-        key: &Key,
+        key: &WatchKey,
         request: &WatchCreateRequest,
         start: i64,
     ) -> Result<i64, Status> {
@@ -336,18 +378,21 @@ impl Session {
             hub.check_permission(key, request).await?;
             feed.begin(start).await
         };
-        let (first, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
-        let first = first?;
+        let (first_revision, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
+        let first_revision = first_revision?;
         let dedicated = match dedicated {
+            // The responses that have just arrived from the member show that `start` is in the past
+            // after all.
             None if is_past() => DedicatedWatch::open(hub, key, request, start).await,
             opened => opened.flatten(),
         };
-        Ok(dedicated.map_or(first, |watch| feed.continue_with(watch)))
+        Ok(dedicated.map_or(first_revision, |watch| feed.continue_with(watch)))
     }
 
-    /// Adds a watch that begins now to an equal group that has received all events so far. Returns
-    /// the first revision of the watch.
-    fn join_group(&mut self, key: &Key, id: i64, start: i64) -> Option<i64> {
+    /// Tries to add the watch `id`, which has no start revision, to an existing group. The group
+    /// must have the same `key`, and must have received all events so far. Returns the first
+    /// revision whose events the watch will receive, or `None` if there is no such group.
+    fn join_group(&mut self, key: &WatchKey, id: i64, start: i64) -> Option<i64> {
         let current = self.hub.position(key)?.max(start);
         let is_current =
             |group: &&mut Group| group.key == *key && group.next.load(Ordering::Relaxed) == current;
@@ -359,7 +404,8 @@ impl Session {
         Some(current)
     }
 
-    /// Removes a watch. Returns whether the client had it.
+    /// Removes the watch `id`. Returns whether the id was known, either as a running watch or as a
+    /// watch that the cluster has ended.
     fn remove_id(&mut self, id: i64) -> bool {
         let Some(number) = self.group_of_id.remove(&id) else { return self.ended_ids.remove(&id) };
         self.hub.metrics.merged_watchers.dec();
@@ -388,7 +434,7 @@ impl Session {
                 self.send_to_group(number, revision, &response);
             }
             Item::End(response) => {
-                self.send_to_group(number, i64::MAX, &response);
+                self.send_to_group(number, END_OF_WATCH, &response);
                 if let Some(group) = self.groups.remove(&number) {
                     for id in group.ids {
                         self.group_of_id.remove(&id);
@@ -409,20 +455,23 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the held responses, for example if they take too much memory or time. The progress
-    /// request then needs a later revision for its answer.
+    /// If `condition` is true for the unanswered progress request, sends the held responses without
+    /// waiting for its answer. The request then starts over, because its answer must now cover the
+    /// revisions of those responses too.
     fn flush_held_responses_if(&mut self, condition: impl FnOnce(&Progress) -> bool) {
-        if let Some(full) = self.progress.take_if(|progress| condition(progress)) {
-            for held in &full.held {
+        if let Some(flushed) = self.progress.take_if(|progress| condition(progress)) {
+            for held in &flushed.held {
                 self.send(held.watch_id, held.revision, &held.response);
             }
-            self.progress = Some(Progress { is_repeated: full.is_repeated, ..Progress::default() });
+            self.progress =
+                Some(Progress { is_repeated: flushed.is_repeated, ..Progress::default() });
         }
     }
 
     fn send_to_group(&mut self, number: u64, revision: i64, response: &Bytes) {
         let Some(group) = self.groups.get_mut(&number) else { return };
         group.delivered = group.delivered.max(revision);
+        // Take the ids out of the group for a moment, because `send` needs `&mut self`.
         let ids = std::mem::take(&mut group.ids);
         for id in &ids {
             self.send(*id, revision, response);
@@ -441,7 +490,9 @@ impl Session {
         }
     }
 
-    /// Answers the client's progress request once all groups have answered.
+    /// Answers the client's progress request, if all groups have reported their revision. The
+    /// answer has the lowest of these revisions. Held events up to that revision are sent before
+    /// the answer, and later events after it.
     fn answer_progress(&mut self) {
         let Some(progress) = &mut self.progress else { return };
         if progress.reached.len() < self.groups.len()
@@ -450,16 +501,18 @@ impl Session {
             return;
         }
         let reached = std::mem::take(&mut progress.reached);
-        let revision = reached.into_values().min().unwrap_or(self.sent);
-        // Watches that have ended do not count: they may be from before a restore.
+        let revision = reached.into_values().min().unwrap_or(self.sent_revision);
+        // Only the events of running watches count as sent. A watch that has ended may have
+        // received revisions from before a restore, which the cluster has not reached again.
         let delivered = self.groups.values().map(|group| group.delivered).max();
-        self.sent = self.sent.min(delivered.unwrap_or(0));
-        if revision < self.sent {
+        self.sent_revision = self.sent_revision.min(delivered.unwrap_or(0));
+        if revision < self.sent_revision {
+            // The client already has events of a later revision, so this answer is outdated.
             self.ask_for_progress();
             return;
         }
         let Progress { held, is_repeated, .. } = self.progress.take().unwrap_or_default();
-        let mut after = Vec::new();
+        let mut after_answer = Vec::new();
         for held in held {
             if held.revision <= revision {
                 self.send(held.watch_id, held.revision, &held.response);
@@ -469,15 +522,16 @@ impl Session {
             if let Some(earlier) = earlier {
                 self.send(held.watch_id, revision, &earlier);
             }
-            after.push(HeldResponse { response: later, ..held });
+            after_answer.push(HeldResponse { response: later, ..held });
         }
-        // As a member does, drop the request while a watch starts in the future.
+        // Like a member, leave the request unanswered if the start revision of any watch is still
+        // in the future.
         if self.groups.values().all(|group| group.start <= revision + 1) {
             let header = Some(ResponseHeader { revision, ..*self.hub.latest.lock() });
             let answer = WatchResponse { header, ..WatchResponse::default() };
-            self.send(-1, revision, &answer.encode_to_vec().into());
+            self.send(NO_WATCH_ID, revision, &answer.encode_to_vec().into());
         }
-        for held in &after {
+        for held in &after_answer {
             self.send(held.watch_id, held.revision, &held.response);
         }
         if is_repeated {
@@ -487,7 +541,8 @@ impl Session {
     }
 }
 
-/// Separates the events up to a revision from later ones, if there are both.
+/// Splits an encoded response in two. The first part has the events up to and including `revision`,
+/// and is `None` if there are no such events. The second part has the later events.
 fn split(encoded: Bytes, revision: i64) -> (Option<Bytes>, Bytes) {
     let mut later = WatchResponse::decode(encoded.clone()).expect("the proxy encoded it");
     let count = later.events.partition_point(|event| event_revision(event) <= revision);

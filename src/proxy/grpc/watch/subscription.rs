@@ -1,8 +1,8 @@
-//! The responses of a shared watch that one client has not taken yet.
+//! The queue that carries the responses of a shared watch to one client.
 //!
-//! The shared watch never waits. A client that falls too far behind loses its subscription with the
-//! queued responses, and continues with a dedicated watch. So all queues of a watch hold the same
-//! newest responses.
+//! The shared watch never waits for a slow client. If a client falls too far behind, its queue is
+//! discarded and closed, and the client continues with a dedicated watch. As a result, the queues
+//! of one shared watch all refer to the same recent responses, which bounds their total memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,14 +10,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::hub::{Shared, event_revision};
+use super::hub::{SharedResponse, event_revision};
 
-/// How far a client may be behind. The byte limit does not include the client's next response,
-/// which may be of any size.
+/// A queue is discarded when a response is offered while it already holds this many responses.
 const RESPONSES_MAX: usize = 8192;
+/// A queue is also discarded when a response is offered while it already holds this many bytes. The
+/// oldest queued response is not counted, so a single response of any size can be delivered.
 const BYTES_MAX: usize = 16 << 20;
 
-/// The capacity that an empty queue keeps.
+/// When a queue becomes empty, its capacity is shrunk to this number of responses.
 const IDLE_CAPACITY: usize = 16;
 
 #[derive(Default)]
@@ -28,61 +29,69 @@ struct Channel {
 
 #[derive(Default)]
 struct Queue {
-    responses: VecDeque<Arc<Shared>>,
+    responses: VecDeque<Arc<SharedResponse>>,
     size_bytes: usize,
     /// No further response will be added.
     is_closed: bool,
-    /// The discarded responses have no event before this revision; 0 if there are none.
+    /// The revision from which the client has to continue after its queue was discarded. None of
+    /// the discarded responses had an event before this revision. 0 if nothing was discarded.
     first_discarded: i64,
 }
 
 /// The sending end of a client's queue, held by the shared watch.
-pub(super) struct Subscriber(Arc<Channel>);
+pub(super) struct Subscriber {
+    channel: Arc<Channel>,
+}
 
 /// The receiving end of a client's queue.
-pub(super) struct Subscription(Arc<Channel>);
+pub(super) struct Subscription {
+    channel: Arc<Channel>,
+}
 
 pub(super) fn subscribe() -> (Subscriber, Subscription) {
     let channel = Arc::new(Channel::default());
-    (Subscriber(Arc::clone(&channel)), Subscription(channel))
+    (Subscriber { channel: Arc::clone(&channel) }, Subscription { channel })
 }
 
 impl Subscriber {
-    /// Queues a response. Returns false if the client has gone or is too far behind.
-    pub(super) fn offer(&self, shared: &Arc<Shared>) -> bool {
-        let mut queue = self.0.queue.lock();
+    /// Adds a response to the queue. Returns false if the client has dropped its [`Subscription`],
+    /// or is too far behind. A client that is too far behind also loses the responses that were
+    /// queued before.
+    pub(super) fn offer(&self, shared: &Arc<SharedResponse>) -> bool {
+        let mut queue = self.channel.queue.lock();
         if queue.is_closed {
             return false;
         }
-        let next_bytes = queue.responses.front().map_or(0, |next| next.encoded.len());
-        if queue.responses.len() >= RESPONSES_MAX || queue.size_bytes - next_bytes >= BYTES_MAX {
+        let oldest_bytes = queue.responses.front().map_or(0, |oldest| oldest.encoded.len());
+        if queue.responses.len() >= RESPONSES_MAX || queue.size_bytes - oldest_bytes >= BYTES_MAX {
             queue.discard();
             return false;
         }
         queue.size_bytes += shared.encoded.len();
         queue.responses.push_back(Arc::clone(shared));
-        self.0.changed.notify_one();
+        self.channel.changed.notify_one();
         true
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.0.queue.lock().is_closed
+        self.channel.queue.lock().is_closed
     }
 }
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.0.queue.lock().is_closed = true;
-        self.0.changed.notify_one();
+        self.channel.queue.lock().is_closed = true;
+        self.channel.changed.notify_one();
     }
 }
 
 impl Subscription {
-    /// The next response; `None` if the shared watch sends no more. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Arc<Shared>> {
+    /// Waits for the next response. Returns `None` once the queue is closed and empty. This method
+    /// is cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Arc<SharedResponse>> {
         loop {
             {
-                let mut queue = self.0.queue.lock();
+                let mut queue = self.channel.queue.lock();
                 if let Some(shared) = queue.responses.pop_front() {
                     queue.size_bytes -= shared.encoded.len();
                     return Some(shared);
@@ -92,29 +101,33 @@ impl Subscription {
                 }
                 queue.responses.shrink_to(IDLE_CAPACITY);
             }
-            self.0.changed.notified().await;
+            self.channel.changed.notified().await;
         }
     }
 
-    /// After the last response, the first revision that may have a discarded event; 0 if there is
-    /// none. The client must continue there: the revisions before it may be compacted.
+    /// The first revision whose events may have been discarded; 0 if nothing was discarded. Call
+    /// this after [`Self::next`] has returned `None`. The client must continue at this revision and
+    /// no earlier, because earlier revisions may be compacted by now.
     pub(super) fn first_discarded(&self) -> i64 {
-        self.0.queue.lock().first_discarded
+        self.channel.queue.lock().first_discarded
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.0.queue.lock().discard();
+        self.channel.queue.lock().discard();
     }
 }
 
 impl Queue {
+    /// Drops all queued responses, closes the queue, and records where the client has to continue.
     fn discard(&mut self) {
-        let first = self.responses.iter().find_map(|shared| shared.response.events.first());
-        let first_discarded = match first {
+        let first_event = self.responses.iter().find_map(|shared| shared.response.events.first());
+        let first_discarded = match first_event {
             Some(event) => event_revision(event),
-            None => self.responses.back().map_or(0, |last| last.next),
+            // The queue holds no events, so the client can continue after the last queued progress
+            // response.
+            None => self.responses.back().map_or(0, |last| last.next_revision),
         };
         *self = Self { is_closed: true, first_discarded, ..Self::default() };
     }
@@ -128,11 +141,11 @@ mod tests {
 
     use super::*;
 
-    fn response(size: usize) -> Arc<Shared> {
+    fn response(size: usize) -> Arc<SharedResponse> {
         let kv = Some(KeyValue { mod_revision: 7, ..KeyValue::default() });
         let events = vec![Event { kv, ..Event::default() }];
         let response = WatchResponse { events, ..WatchResponse::default() };
-        Arc::new(Shared { response, encoded: vec![0; size].into(), next: 8 })
+        Arc::new(SharedResponse { response, encoded: vec![0; size].into(), next_revision: 8 })
     }
 
     #[test]
@@ -156,7 +169,8 @@ mod tests {
     #[test]
     fn client_continues_after_discarded_progress_responses() {
         let response = WatchResponse::default();
-        let progress = Arc::new(Shared { response, encoded: bytes::Bytes::new(), next: 9 });
+        let progress =
+            Arc::new(SharedResponse { response, encoded: bytes::Bytes::new(), next_revision: 9 });
         let (subscriber, subscription) = subscribe();
         while subscriber.offer(&progress) {}
         assert_eq!(subscription.first_discarded(), 9);

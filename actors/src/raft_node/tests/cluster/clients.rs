@@ -39,7 +39,7 @@ pub(super) struct Clients {
     reads: Vec<Read>,
     /// Ids of acknowledged writes, in order.
     pub(super) acknowledged: Vec<u64>,
-    /// Ids of writes whose error promises that they are never applied.
+    /// Ids of writes that failed with an error which guarantees that they will never be applied.
     pub(super) rejected: BTreeSet<u64>,
     /// Ids and errors of failed writes.
     pub(super) failures: Vec<(u64, Error)>,
@@ -157,7 +157,8 @@ impl Sim {
         }
     }
 
-    /// Membership changes are not among the writes of a state.
+    /// Whether the request `id` is a membership change. Such ids are not recorded in
+    /// `State::writes`.
     fn is_membership_change(&self, id: u64) -> bool {
         self.clients.changes.contains(&id)
     }

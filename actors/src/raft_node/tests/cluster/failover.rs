@@ -1,4 +1,4 @@
-//! Clusters whose members are told that their leader is gone, truly or falsely.
+//! Tests in which members are told that their leader is gone. The report may be true or false.
 
 use raft::eraftpb::{Message, MessageType};
 use rand::Rng;
@@ -20,7 +20,8 @@ impl Sim {
         });
     }
 
-    /// Sends a write to a follower, and takes its proposal out of the network.
+    /// Sends a write to a follower, and intercepts the proposal that the follower forwards to the
+    /// leader. Returns the write's id and the intercepted message.
     fn delayed_write(&mut self, follower: u64) -> (u64, Message) {
         let write = self.write(follower);
         let proposal = self.network.pop_back().unwrap();
@@ -40,7 +41,8 @@ impl Sim {
     }
 }
 
-/// A cluster whose members know their connections, and its leader.
+/// Starts a cluster, and runs it until it has a leader and each member knows which peers are
+/// connected. Returns the cluster and the leader's id.
 fn settled(seed: u64, size: u64) -> (Sim, u64) {
     let mut sim = Sim::new(seed, &Vec::from_iter(1..=size));
     let leader = sim.wait_for_leader();

@@ -101,13 +101,14 @@ impl Sim {
         if kind != ConfChangeType::RemoveNode && !self.members.contains_key(&node) {
             self.start_new_member(node);
         }
-        // Only known members are removed.
+        // Do not propose to remove a member that was never started.
         if kind != ConfChangeType::RemoveNode || self.members.contains_key(&node) {
             self.change_members(through, kind, node);
         }
     }
 
-    /// Ends all faults, and checks that the cluster serves and all members catch up.
+    /// Ends all faults. Then checks that the cluster serves requests again, and that all members
+    /// catch up.
     fn recover(&mut self) {
         self.heal();
         let ids: Vec<u64> = self.members.keys().copied().collect();
@@ -154,7 +155,7 @@ fn any_profile() -> impl Strategy<Value = FaultProfile> {
     )
 }
 
-/// Runs `events` random events, then recovers.
+/// Runs a cluster for `events` random events, then ends all faults and checks that it recovers.
 fn run_with_faults(seed: u64, profile: FaultProfile, events: usize, pre_vote: bool) -> Sim {
     let mut sim = Sim::with_short_logs(seed, &[1, 2, 3]);
     sim.pre_vote = pre_vote;
@@ -204,7 +205,7 @@ fn any_message() -> impl Strategy<Value = Message> {
     )
 }
 
-/// 48 cases, unless `PROPTEST_CASES` sets the number.
+/// The proptest configuration: 48 cases, unless `PROPTEST_CASES` sets another number.
 fn cases() -> ProptestConfig {
     let default = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
     let cases = std::env::var("PROPTEST_CASES").map_or(48, |_| default.cases);
@@ -227,7 +228,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases().cases * 8, ..cases() })]
 
-    /// The messages may damage the log, since raft trusts its members.
+    /// This test checks only that raft does not panic. The messages may still damage the log, since
+    /// raft trusts its peers.
     #[test]
     fn random_messages_do_not_make_raft_panic(
         seed in 0..100u64,

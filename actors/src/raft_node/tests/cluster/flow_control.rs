@@ -26,7 +26,8 @@ fn follower_drops_entries_beyond_its_backlog_when_its_disk_stalls() {
         }
         sim.run_tick();
         let bytes = log_bytes(&sim, slow);
-        // One message is accepted above the limit, with up to one tick's entries.
+        // The follower can exceed its limit by one message, which holds at most the entries that
+        // were proposed in one tick.
         assert!(bytes <= BACKLOG_BYTES_MAX + 16 * VALUE_BYTES as u64, "{bytes} bytes");
     }
     assert!(sim.status(slow).refused_appends > 0, "the status counts them");
@@ -76,7 +77,8 @@ fn log_bytes(sim: &Sim, id: u64) -> u64 {
     log.store.bytes() + log.unstable.entries_size as u64
 }
 
-/// A former leader that was cut off, with more uncommitted entries than its backlog may hold.
+/// Creates a cluster whose former leader is cut off, and has more uncommitted entries than a
+/// follower's backlog limit allows. Returns the cluster and the former leader's id.
 fn with_overloaded_former_leader(seed: u64) -> (Sim, u64) {
     let mut sim = Sim::new(seed, &[1, 2, 3]);
     let old = sim.wait_for_leader();

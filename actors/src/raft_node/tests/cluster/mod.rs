@@ -34,7 +34,7 @@ const BACKLOG_BYTES_MAX: u64 = 64 << 10;
 struct Member {
     /// `None` while the member is down.
     core: Option<RaftCore<State>>,
-    /// Number of starts.
+    /// Number of times that this member has been started.
     run: u64,
     disk: Disk,
     is_disk_stalled: bool,
@@ -48,14 +48,14 @@ struct Member {
     fatal: Option<String>,
 }
 
-/// The cluster. It names members by the plain numbers in raft-rs's messages.
+/// The simulated cluster. Member ids are plain integers here, as in raft-rs's messages.
 struct Sim {
     rng: StdRng,
     seed: u64,
     members: BTreeMap<u64, Member>,
     /// Messages that were sent and not delivered.
     network: VecDeque<Message>,
-    /// Links that lose all messages: from and to.
+    /// Links that lose all messages, each as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
     /// Data of the entries that any member has applied, by index.
     applied: BTreeMap<LogIndex, Bytes>,
@@ -186,7 +186,8 @@ impl Sim {
         }
     }
 
-    /// Ends a member's process; the disk still carries out `completed` of its writes.
+    /// Ends a member's process. The first `completed` of its pending writes still reach the disk,
+    /// and the others are lost.
     fn crash(&mut self, id: u64, completed: usize) {
         let member = self.members.get_mut(&id).unwrap();
         for write in member.writes.drain(..).take(completed) {
@@ -217,7 +218,8 @@ impl Sim {
         }
     }
 
-    /// Delivers the sender's current state, which may be newer than the message's snapshot.
+    /// Delivers a snapshot message together with the sender's current state. That state may be
+    /// newer than the index in the message, so the message's metadata is updated to match.
     fn deliver_snapshot(&mut self, mut message: Message, arrives: bool) {
         let from = message.from;
         let to = message.to;
@@ -376,7 +378,7 @@ impl Sim {
         self.leader().unwrap()
     }
 
-    /// A running member other than these.
+    /// The id of a running member that is not in `excluded`.
     fn other_than(&self, excluded: &[u64]) -> u64 {
         self.running().into_iter().find(|id| !excluded.contains(id)).unwrap()
     }

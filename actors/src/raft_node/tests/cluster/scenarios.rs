@@ -121,7 +121,7 @@ fn forwarded_write_waits_for_the_request_timeout_when_its_leader_is_silent() {
     let leader = sim.wait_for_leader();
     let follower = sim.other_than(&[leader]);
     sim.isolate(leader);
-    // Forwarded to a leader that is cut off.
+    // The follower forwards this write to the leader, which is cut off.
     let lost = sim.write(follower);
     sim.run_ticks(REQUEST_TIMEOUT_TICKS as usize - 1);
     assert_eq!(sim.clients.failure(lost), None);
@@ -183,7 +183,8 @@ fn overwritten_write_is_acknowledged_when_another_leader_restores_it() {
     let ally = sim.other_than(&[old]);
     let others: Vec<u64> =
         sim.running().into_iter().filter(|id| ![old, ally].contains(id)).collect();
-    // The write reaches one other member, which is not enough.
+    // The write reaches only the ally. Two of five members are not a quorum, so it is not
+    // committed.
     for (from, to) in
         others.iter().flat_map(|id| [(old, *id), (*id, old), (ally, *id), (*id, ally)])
     {
@@ -316,7 +317,7 @@ fn leader_with_stalled_disk_steps_down_when_transfer_fails() {
     let leader = sim.wait_for_leader();
     sim.members.get_mut(&leader).unwrap().is_disk_stalled = true;
     sim.write(leader);
-    // Only `MsgTimeoutNow` is lost.
+    // Drop each `MsgTimeoutNow`, so that the transfer fails. All other messages are delivered.
     for _ in 0..3 * ELECTION_TICKS {
         sim.run_tick_dropping(|message| message.msg_type() == MessageType::MsgTimeoutNow);
     }

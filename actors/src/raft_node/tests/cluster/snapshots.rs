@@ -4,8 +4,9 @@ use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::{ELECTION_TICKS, Sim};
 
-/// A cluster with a crashed follower whose missing entries are compacted; returns the leader and
-/// the follower.
+/// Creates a cluster with a crashed follower that needs a snapshot, because the leader has
+/// compacted the entries that the follower lacks. Returns the cluster, the leader's id and the
+/// follower's id.
 fn with_follower_behind(seed: u64) -> (Sim, u64, u64) {
     let mut sim = Sim::with_short_logs(seed, &[1, 2, 3]);
     let leader = sim.wait_for_leader();

@@ -43,7 +43,7 @@ pub(super) enum ApplyTask {
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     pub(super) checkpoint: State,
-    /// The checkpoint is an installed snapshot, whose marker is not in the log yet.
+    /// Whether the checkpoint is an installed snapshot whose marker is not in the log yet.
     is_ahead_of_log: bool,
     hard_state: HardState,
     /// Index and term of the entry before `entries`.
@@ -52,7 +52,8 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// The disk of a member of a new cluster, as if entry 1 had added the members.
+    /// Creates the disk of a member of a new cluster. Its state is as if log entry 1 had added all
+    /// `voters`.
     pub(super) fn bootstrapped(voters: &[u64]) -> Self {
         let conf = ConfState { voters: voters.to_vec(), ..ConfState::default() };
         let base = EntryId { index: LogIndex::new(1), term: Term::new(1) };
@@ -65,8 +66,8 @@ impl Disk {
         self.base.index.get() + self.entries.len() as u64
     }
 
-    /// Carries out a write and checks the rules of the WAL; returns the ready number of an
-    /// append.
+    /// Carries out a write, and asserts that it follows the rules of the WAL. If the write is an
+    /// append, returns the number of its raft `Ready`.
     pub(super) fn write(&mut self, write: Write) -> Option<u64> {
         match write {
             Write::Append(append) => {
@@ -125,7 +126,7 @@ impl Disk {
         self.is_ahead_of_log = true;
     }
 
-    /// The log that a start recovers.
+    /// Returns the log that the member recovers from this disk when it starts.
     pub(super) fn recover(&mut self) -> LogStore {
         let checkpoint = &self.checkpoint;
         if std::mem::take(&mut self.is_ahead_of_log) {
@@ -141,8 +142,9 @@ impl Disk {
 }
 
 impl Sim {
-    /// Applies entries as ApplyLoop and Mvcc do: raft receives the membership changes before the
-    /// batch is applied and answered.
+    /// Applies a batch of entries in the same order of steps as ApplyLoop and Mvcc: raft first
+    /// receives the membership changes, and only then is the batch reported as applied and
+    /// answered.
     pub(super) fn apply(&mut self, id: u64, entries: Vec<CommittedEntry>) {
         let mut replies = Vec::new();
         let mut changes = Vec::new();
@@ -179,8 +181,8 @@ impl Sim {
 }
 
 impl State {
-    /// Applies a valid membership change; returns the change for raft, with node id 0 if it was
-    /// rejected.
+    /// Applies a membership change if it is valid. Returns the change to pass to raft, which has
+    /// node id 0 if the change was rejected.
     fn change(&mut self, data: &Bytes) -> ConfChange {
         let change = ConfChange::decode(data.clone()).unwrap();
         let id = change.node_id;

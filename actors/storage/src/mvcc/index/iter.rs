@@ -6,10 +6,13 @@ use super::node::{Inner, Leaf, Node};
 /// Iterates over all keys from a start key on.
 #[derive(Debug)]
 pub struct Iter<'a> {
-    /// The path from the root to the leaf, each node with the index of the next child.
+    /// The inner nodes from the root to the current leaf, each with the index of its next child to
+    /// visit.
     path: Vec<(&'a Inner, usize)>,
+    /// The current leaf and the index of its next key; `None` after the last key.
     leaf: Option<(&'a Leaf, usize)>,
-    /// Skip nodes without live keys. A visited leaf may still contain deleted keys.
+    /// Whether to skip nodes that have only deleted keys. The iterator still yields the deleted
+    /// keys of the leaves that it visits.
     live_only: bool,
 }
 
@@ -32,7 +35,7 @@ impl<'a> Iter<'a> {
         }
     }
 
-    /// Moves to the first key of the next leaf.
+    /// Moves to the first key of the next leaf. Returns `None` if there is no further leaf.
     fn next_leaf(&mut self) -> Option<()> {
         loop {
             let (inner, next) = self.path.last_mut()?;

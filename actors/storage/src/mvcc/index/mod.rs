@@ -1,10 +1,14 @@
 //! The key index: a persistent, counted B+ tree from keys to their newest change.
 //!
-//! *Persistent*: cloning copies one pointer, and a clone never changes. A node that is shared with
-//! a clone is copied on write, and other nodes are changed in place, so a batch copies each node at
-//! most once. *Counted*: each inner node has the number of live keys below every child, so ranks
-//! and counts cost O(log n). A leaf keeps all its keys in one buffer: copying a leaf takes three
-//! memory copies. A *long* key is not in that buffer: the leaf shares it with the key's records.
+//! *Persistent*: cloning the index copies one pointer, and later writes do not affect the clone. A
+//! write copies a node that is shared with a clone, and changes other nodes in place. So a batch of
+//! writes copies each node at most once.
+//!
+//! *Counted*: each inner node stores the number of live (not deleted) keys below each child. So
+//! counting the keys of a range costs O(log n).
+//!
+//! A leaf keeps its keys in one buffer, so copying a leaf takes only three memory copies. *Long*
+//! keys are the exception: the leaf and the key's records point to one shared allocation.
 
 mod iter;
 mod node;
@@ -29,12 +33,13 @@ pub(super) fn is_long_key(key: &[u8]) -> bool {
 /// Memory of keys in an index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct IndexMemory {
-    /// The leaves. A write copies a leaf that is shared with a view.
+    /// Memory of the leaves. A write may need this memory again, because it copies each changed
+    /// leaf that a view still uses.
     pub(super) leaves_bytes: u64,
     /// The allocations of the long keys.
     pub(super) long_keys_bytes: u64,
-    /// The allocations of the short keys that records share. The index does not hold these
-    /// allocations.
+    /// Memory of the short keys outside the index: all records of a key share one allocation, while
+    /// the index has its own copy in a leaf.
     pub(super) short_keys_bytes: u64,
 }
 
@@ -44,7 +49,7 @@ impl IndexMemory {
         let shared_bytes = key.len() as u64 + SharedKey::OVERHEAD_BYTES;
         let is_long = is_long_key(key);
         let in_leaf = if is_long { size_of::<SharedKey>() } else { key.len() };
-        // Spare capacity and the nodes themselves add a quarter.
+        // Add 25 % for the spare capacity of vectors and for the node structs.
         let leaves_bytes = (in_leaf + size_of::<u32>() + size_of::<Entry>()) as u64 * 5 / 4;
         if is_long {
             Self { leaves_bytes, long_keys_bytes: shared_bytes, short_keys_bytes: 0 }
@@ -53,12 +58,12 @@ impl IndexMemory {
         }
     }
 
-    /// The memory that the index holds.
+    /// The memory of the index itself: its leaves and its long keys.
     pub(super) fn own_bytes(self) -> u64 {
         self.leaves_bytes + self.long_keys_bytes
     }
 
-    /// Applies `operation` to each pair of fields.
+    /// Combines `self` and `other` field by field with `operation`, such as an addition.
     pub(super) fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
         Self {
             leaves_bytes: operation(self.leaves_bytes, other.leaves_bytes),
@@ -106,24 +111,24 @@ impl Index {
         self.root.find(key).map(|(leaf, at)| leaf.entries[at])
     }
 
-    /// The newest change of each key of `range` that has changed since revision `from`. Skips
-    /// unchanged subtrees, so the size of the range does not matter. `None` if more than about
-    /// `max` keys have changed.
+    /// Finds the keys of `range` that changed at or after revision `from`, and returns the revision
+    /// of each key's newest change. Returns `None` if more than about `max` keys have changed.
+    /// Unchanged subtrees are skipped, so the cost does not depend on the size of the range.
     pub(super) fn changed_since(
         &self,
         range: &KeyRange,
         from: i64,
         max: usize,
     ) -> Option<Vec<Revision>> {
-        // The first and the last leaf use up budget even if their changes are all outside of the
-        // range.
+        // Add 2 for the leaves at both ends of the range. Each of them takes one unit of the budget
+        // even if all its changed keys are outside of the range.
         let mut found = Vec::new();
         let mut budget = max.saturating_add(2);
         self.root.find_changed(range, from, &mut budget, &mut found)?;
         Some(found)
     }
 
-    /// The index's own copy of a long key.
+    /// The index's shared allocation of `key`; `None` if the key is short or not in the index.
     pub(super) fn shared_key(&self, key: &[u8]) -> Option<SharedKey> {
         if !is_long_key(key) {
             return None;
@@ -170,7 +175,7 @@ impl Index {
         Some(before)
     }
 
-    /// Number of live keys below `key`.
+    /// Number of live keys that sort before `key`.
     pub fn rank(&self, key: &[u8]) -> u64 {
         self.root.rank(key)
     }
@@ -200,8 +205,9 @@ impl Index {
             .filter(|(key, _)| range.contains(key))
     }
 
-    /// The live keys of `range` in order. Skips a long run of deleted keys in O(log n): clients
-    /// that use a range as a queue leave such a run at its front until the next compaction.
+    /// The live keys of `range` in order. Skips a long run of deleted keys in O(log n). This
+    /// matters for clients that use a range as a queue: the keys that they delete stay at the front
+    /// of the range until the next compaction.
     pub fn iter_live<'a>(
         &'a self,
         range: &'a KeyRange,

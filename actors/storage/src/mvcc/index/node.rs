@@ -7,9 +7,9 @@ use super::packed::{PackedKeys, make_room};
 use crate::mvcc::shared_key::SharedKey;
 use crate::{KeyRange, Revision};
 
-/// Most entries in a leaf.
+/// Maximum number of entries in a leaf.
 pub(super) const LEAF_MAX: usize = 64;
-/// Most children of an inner node.
+/// Maximum number of children of an inner node.
 pub(super) const INNER_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
@@ -22,23 +22,22 @@ pub(super) enum Node {
 pub(super) struct Leaf {
     pub(super) keys: PackedKeys,
     pub(super) entries: Vec<Entry>,
-    /// See [`Node::newest`].
+    /// An upper bound of the mod revisions of all keys in or below this node.
     newest: i64,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Inner {
-    /// `separators[i]` is above every key of `children[i]` and not above any key of
-    /// `children[i + 1]`.
+    /// For each `i`: all keys of `children[i]` < `separators[i]` <= all keys of `children[i + 1]`.
     pub(super) separators: PackedKeys,
     pub(super) children: Vec<Arc<Node>>,
     /// Number of live keys below each child.
     pub(super) live: Vec<u64>,
-    /// See [`Node::newest`].
+    /// An upper bound of the mod revisions of all keys in or below this node.
     newest: i64,
 }
 
-/// The new right half of a node that was split, with the key that separates it from the left.
+/// If a node was split: the key that separates its two halves, and the new right half.
 type Split = Option<(SharedKey, Arc<Node>)>;
 
 /// The result of an update.
@@ -70,8 +69,9 @@ impl Node {
         *newest
     }
 
-    /// See [`super::Index::changed_since`]. Each key that is found, and each visited leaf without
-    /// such a key, takes one unit of `budget`. Returns `None` when the budget is exceeded.
+    /// Appends to `found` the newest revision of each key of `range` that changed at or after
+    /// revision `from`. Each such key takes one unit of `budget`, and a visited leaf takes at least
+    /// one unit. Returns `None` when the budget is exceeded.
     pub(super) fn find_changed(
         &self,
         range: &KeyRange,
@@ -90,7 +90,8 @@ impl Node {
                         found.push(entry.revision);
                     }
                 }
-                *budget = budget.checked_sub((found.len() - before).max(1))?;
+                let cost = (found.len() - before).max(1);
+                *budget = budget.checked_sub(cost)?;
             }
             Self::Inner(inner) => {
                 let last = match range {
@@ -105,6 +106,7 @@ impl Node {
         Some(())
     }
 
+    /// Number of live keys in or below this node.
     pub(super) fn live(&self) -> u64 {
         match self {
             Self::Leaf(leaf) => leaf.live_before(leaf.entries.len()),
@@ -123,6 +125,7 @@ impl Node {
         }
     }
 
+    /// Number of live keys in or below this node that sort before `key`.
     pub(super) fn rank(&self, key: &[u8]) -> u64 {
         match self {
             Self::Leaf(leaf) => leaf.live_before(leaf.keys.lower_bound(key)),
@@ -159,6 +162,7 @@ impl Node {
         }
     }
 
+    /// Number of entries of a leaf, or of children of an inner node.
     fn size(&self) -> usize {
         match self {
             Self::Leaf(leaf) => leaf.entries.len(),
@@ -168,11 +172,14 @@ impl Node {
 }
 
 impl Leaf {
+    /// As `binary_search`: `Ok` with the index of `key`, or `Err` with the index at which it would
+    /// be inserted.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let at = self.keys.lower_bound(key);
         if at < self.keys.len() && self.keys.get(at) == key { Ok(at) } else { Err(at) }
     }
 
+    /// Number of live keys among the first `at` entries.
     fn live_before(&self, at: usize) -> u64 {
         self.entries[..at].iter().filter(|entry| entry.is_live()).count() as u64
     }
@@ -196,6 +203,7 @@ impl Leaf {
         Updated { before: None, after, split: self.split(at) }
     }
 
+    /// Splits the leaf if it has too many entries. `inserted` is the index of the entry just added.
     fn split(&mut self, inserted: usize) -> Split {
         if self.entries.len() <= LEAF_MAX {
             return None;
@@ -219,7 +227,7 @@ impl Leaf {
 }
 
 impl Inner {
-    /// The child that contains `key` or would contain it.
+    /// Index of the child that contains `key` or would contain it.
     pub(super) fn child_of(&self, key: &[u8]) -> usize {
         self.separators.upper_bound(key)
     }
@@ -239,13 +247,16 @@ impl Inner {
         updated
     }
 
+    /// Splits the node if it has too many children. `inserted` is the index of the new child.
     fn split(&mut self, inserted: usize) -> Split {
         if self.children.len() <= INNER_MAX {
             return None;
         }
-        // A single child would have no neighbour to merge with when it becomes small.
+        // The right half gets at least two children. An only child would have no neighbour to merge
+        // with when it becomes small.
         let middle = split_point(inserted, self.children.len()).min(self.children.len() - 2);
         let right_separators = self.separators.split_off(middle);
+        // The separator between the two halves moves up to the parent.
         let separator = self.separators.to_shared(middle - 1);
         self.separators.remove(middle - 1);
         let right = Inner {
@@ -265,9 +276,9 @@ impl Inner {
         Some(before)
     }
 
-    /// Merges a child that became small with a neighbour. If the two do not fit into one node,
-    /// their entries are divided evenly. Otherwise deletions in key order would leave many almost
-    /// empty leaves next to full leaves.
+    /// Merges the child at `at` with a neighbour if the child is less than a quarter full. If the
+    /// merged node is too large, it is split again in the middle. Without this rebalancing,
+    /// deletions in key order would leave many almost empty leaves next to full leaves.
     fn merge_if_small(&mut self, at: usize) {
         let max = match *self.children[at] {
             Node::Leaf(_) => LEAF_MAX,
@@ -276,6 +287,7 @@ impl Inner {
         if self.children[at].size() >= max / 4 || self.children.len() == 1 {
             return;
         }
+        // Merge the children `left` and `left + 1`. The last child merges with its left neighbour.
         let left = at.min(self.children.len() - 2);
         let right = self.children.remove(left + 1);
         let right_live = self.live.remove(left + 1);
@@ -314,8 +326,9 @@ impl Inner {
     }
 }
 
-/// Where to split a node of `len` after an insertion at `inserted`: in the middle, or near the end
-/// after an append, so that keys inserted in order leave full leaves.
+/// The index at which to split a node of `len` items after an insertion at index `inserted`.
+/// Normally this is the middle. After an append, only the last item is split off, so that keys
+/// inserted in ascending order produce full leaves.
 fn split_point(inserted: usize, len: usize) -> usize {
     if inserted + 1 == len { len - 1 } else { len / 2 }
 }

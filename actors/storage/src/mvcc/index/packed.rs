@@ -3,13 +3,16 @@
 use super::is_long_key;
 use crate::mvcc::shared_key::SharedKey;
 
-/// The keys and their end offsets.
+/// A sorted list of keys. Short keys are stored back to back in one buffer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedKeys {
+    /// The short keys, concatenated.
     bytes: Vec<u8>,
+    /// For each key, the offset in `bytes` at which it ends.
     ends: Vec<u32>,
-    /// The long keys at their indexes, and `None` for short keys. A long key takes no room in
-    /// `bytes`. This vector may be shorter than `ends`, and is usually empty.
+    /// `long[i]` is key `i` if that key is long, and `None` if it is short. A long key takes no
+    /// room in `bytes`. Missing elements at the end count as `None`, so this vector is usually
+    /// empty.
     long: Vec<Option<SharedKey>>,
 }
 
@@ -20,12 +23,13 @@ impl PackedKeys {
 
     pub(super) fn get(&self, at: usize) -> &[u8] {
         match &self.bytes[self.start(at)..self.ends[at] as usize] {
+            // A key without bytes in the buffer is either a long key or the empty key.
             [] => self.long_key(at).map_or(&[], |key| key),
             key => key,
         }
     }
 
-    /// Copies a short key, and shares a long one.
+    /// Returns the key at `at`. A short key is copied; a long key shares its allocation.
     pub(super) fn to_shared(&self, at: usize) -> SharedKey {
         self.long_key(at).cloned().unwrap_or_else(|| SharedKey::new(self.get(at)))
     }
@@ -63,17 +67,19 @@ impl PackedKeys {
         }
     }
 
-    /// As [`Self::insert`], without a copy of a long key.
+    /// As [`Self::insert`], but a long key keeps its existing allocation instead of being copied.
     pub(super) fn insert_shared(&mut self, at: usize, key: &SharedKey) {
         if !is_long_key(key) {
             self.insert_packed(at, key);
             return;
         }
+        // A long key has an empty placeholder in the buffer.
         self.insert_packed(at, b"");
         self.long.resize(self.long.len().max(at + 1), None);
         self.long[at] = Some(key.clone());
     }
 
+    /// Copies `key` into the buffer as key number `at`, and shifts the later keys.
     fn insert_packed(&mut self, at: usize, key: &[u8]) {
         if at < self.long.len() {
             self.long.insert(at, None);
@@ -133,6 +139,7 @@ impl PackedKeys {
         self.ends.extend(other.ends.iter().map(|end| base + end));
     }
 
+    /// The offset in `bytes` at which key `at` begins.
     fn start(&self, at: usize) -> usize {
         match at {
             0 => 0,
@@ -141,15 +148,17 @@ impl PackedKeys {
     }
 }
 
-/// If capacity is lacking, reserves it for `more` elements and `spare` further elements. By default
-/// a vector doubles its capacity, and with hundreds of thousands of nodes the unused halves add up.
+/// Makes sure that `vector` can take `more` elements. If it has to grow, it gets room for exactly
+/// `more + spare` elements. The default growth doubles the capacity, which would waste much memory
+/// over hundreds of thousands of nodes.
 pub(super) fn make_room<T>(vector: &mut Vec<T>, more: usize, spare: usize) {
     if vector.capacity() - vector.len() < more {
         vector.reserve_exact(more + spare);
     }
 }
 
-/// 32 bits are enough: a node has fewer than 100 short keys.
+/// Converts a byte count to an offset. 32 bits are enough, because a node's buffer has fewer than
+/// 100 keys, and all of them are short.
 fn offset(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("the keys of one node stay below 4 GiB")
 }

@@ -19,7 +19,7 @@ fn entry(main: i64, live: bool) -> Entry {
 enum Step {
     Set(Vec<u8>, bool),
     Remove(Vec<u8>),
-    /// Keeps a clone, which must not change.
+    /// Clones the index. Later steps must not affect the clone.
     Clone,
 }
 

@@ -1,4 +1,4 @@
-//! The events of one revision as a part of a plan.
+//! Encodes the watch events of one revision piece by piece, as a part of a [`MessagePlan`].
 
 use castd_proto::mvccpb::Event;
 use castd_proto::mvccpb::event::EventType;
@@ -14,7 +14,7 @@ use crate::{KeyRange, Revision};
 /// Field `events` of `WatchResponse`.
 const EVENTS: u32 = 11;
 
-/// The events of one revision that a watcher receives.
+/// Selects the events of one revision that a watcher receives.
 #[derive(Clone, Debug)]
 pub struct EventFilter {
     /// The revision.
@@ -29,6 +29,8 @@ pub struct EventFilter {
     pub prev_kv: bool,
 }
 
+/// The events of one fragment: the first `count` events that pass `filter`, from revision `first`
+/// on.
 #[derive(Debug)]
 pub(super) struct Events {
     filter: EventFilter,
@@ -58,8 +60,9 @@ impl EventFilter {
         self.find(view, Revision::start_of(self.revision)).count()
     }
 
-    /// Plans the field `events` of watch responses, one plan for each fragment. A fragment has at
-    /// most `fragment_bytes`, unless it has a single event.
+    /// Divides the events into fragments, and returns for each fragment a plan that encodes the
+    /// `events` field of a `WatchResponse`. A fragment takes at most `fragment_bytes`, unless it
+    /// consists of a single larger event.
     pub fn plan(&self, view: &View, fragment_bytes: u64) -> Vec<MessagePlan> {
         let mut fragments: Vec<(u64, Events)> = Vec::new();
         for event in self.find(view, Revision::start_of(self.revision)) {
@@ -78,12 +81,14 @@ impl EventFilter {
         let plan = |(size_bytes, events)| MessagePlan {
             parts: vec![Part::Events(Box::new(events))],
             size_bytes,
-            // A compaction at the revision itself frees the previous pairs.
+            // A compaction to `self.revision` would free the pairs that the events need for
+            // `prev_kv`.
             required_revision: self.revision - 1,
         };
         fragments.into_iter().map(plan).collect()
     }
 
+    /// The events that pass this filter, in order, starting at the change `from`.
     fn find<'a>(&'a self, view: &'a View, from: Revision) -> impl Iterator<Item = FoundEvent<'a>> {
         let slots = move |LogBlock { block, .. }: &'a LogBlock| {
             (block.lower_bound(from)..block.len()).map(move |slot| (&**block, slot))
@@ -115,7 +120,8 @@ impl EventFilter {
 }
 
 impl Events {
-    /// Appends events until the piece is full. Returns whether all events are read.
+    /// Appends events to `piece` until it is full, and advances `at`. Returns true once the last
+    /// event is appended.
     pub(super) fn read(
         &self,
         view: &View,

@@ -1,8 +1,10 @@
 //! Large responses, encoded piece by piece while they are sent.
 //!
-//! gRPC needs the length of a message before its first byte. Keys and the lengths of values are in
-//! memory, so a [`MessagePlan`] knows that length without reading a value. History never changes:
-//! each piece can be read from any view that still has the plan's revisions, and read again.
+//! gRPC sends the length of a message before its content. A [`MessagePlan`] computes that length
+//! without reading any value, because keys and value lengths are always in memory.
+//!
+//! Past revisions never change. So a piece can be read, even repeatedly, from any view in which the
+//! plan's revisions are not compacted.
 
 mod events;
 mod pairs;
@@ -27,16 +29,18 @@ use crate::block_file::MayWait;
 use events::Events;
 use pairs::Pairs;
 
-/// A piece ends with the first pair or event that reaches this size. Larger pieces would save
-/// little CPU time, and clients that read slowly would delay other responses for longer.
+/// The target size of a piece. A piece ends after the pair or event with which it reaches this
+/// size. Larger pieces would save little CPU time, and would let slow clients delay other responses
+/// for longer.
 pub const PIECE_BYTES: usize = 256 << 10;
 
-/// Describes an encoded message. It refers to pairs in the store instead of holding them.
+/// A recipe for encoding a protobuf message piece by piece. It refers to key-value pairs in the
+/// store instead of holding copies.
 #[derive(Debug)]
 pub struct MessagePlan {
     parts: Vec<Part>,
     size_bytes: u64,
-    /// The highest compact revision that keeps all pairs.
+    /// The highest revision to which the store can be compacted without losing a pair of this plan.
     required_revision: i64,
 }
 
@@ -50,13 +54,14 @@ enum Part {
 /// Where a piece begins. The default is the beginning of the plan.
 #[derive(Clone, Debug, Default)]
 pub struct Position {
+    /// Index of the current part of the plan.
     part: usize,
     /// Number of the part's pairs or events that are in earlier pieces.
     done: usize,
     /// For pairs in the order of keys: the smallest key that the next pair can have.
     next_key: Option<Bytes>,
-    /// For sorted pairs: a cached part of the sort order. It has the position of its first pair,
-    /// and the revisions of the pairs from that position on.
+    /// For pairs in any other order: a cached window of the sorted result. The tuple has the index
+    /// of the window's first pair in the result, and the revisions of the window's pairs.
     sorted: Option<(usize, Arc<[Revision]>)>,
     /// For events: the smallest revision that the next event can have.
     next_revision: Option<Revision>,
@@ -97,7 +102,8 @@ impl MessagePlan {
         self.size_bytes
     }
 
-    /// Whether a view that is newer than the plan still has all its pairs.
+    /// Whether the plan can be read from `view`, which is newer than the plan. False if a
+    /// compaction may have freed some of the plan's pairs.
     pub fn is_readable_in(&self, view: &View) -> bool {
         view.compact_revision() <= self.required_revision
     }
@@ -111,17 +117,18 @@ impl MessagePlan {
         self
     }
 
-    /// This message as the field `number` of another message.
+    /// Wraps this message as field `number` of an enclosing message, by prepending the protobuf tag
+    /// and length.
     #[must_use]
     pub fn into_field(self, number: u32) -> Self {
-        let mut key = Vec::new();
-        encode_key(number, WireType::LengthDelimited, &mut key);
-        encode_varint(self.size_bytes, &mut key);
-        Self::from_encoded(key).chain(self)
+        let mut tag_and_length = Vec::new();
+        encode_key(number, WireType::LengthDelimited, &mut tag_and_length);
+        encode_varint(self.size_bytes, &mut tag_and_length);
+        Self::from_encoded(tag_and_length).chain(self)
     }
 
-    /// Reads the piece at a position. `view` is the view of the plan, or a newer view in which the
-    /// plan [is readable](Self::is_readable_in).
+    /// Encodes the piece that begins at `at`. `view` must be the view from which the plan was made,
+    /// or a newer view in which the plan [is readable](Self::is_readable_in).
     pub fn read_piece(&self, view: &View, mut at: Position, wait: MayWait) -> Piece {
         let mut bytes = Vec::new();
         while bytes.len() < PIECE_BYTES
@@ -143,7 +150,8 @@ impl MessagePlan {
     }
 }
 
-/// Encoded size of a field with a number below 16 and this many bytes of content.
+/// Encoded size of a length-delimited protobuf field: tag, length and content. The field number
+/// must be below 16, so that the tag takes one byte.
 fn field_bytes(content_bytes: usize) -> usize {
     1 + encoded_len_varint(content_bytes as u64) + content_bytes
 }
@@ -151,6 +159,7 @@ fn field_bytes(content_bytes: usize) -> usize {
 /// Encoded size of a record as a field of type `KeyValue`.
 fn pair_bytes((block, slot): Slot<'_>, has_value: bool) -> usize {
     let value_bytes = match block.value_bytes(slot) {
+        // Protobuf omits an empty value.
         bytes if bytes > 0 && has_value => field_bytes(bytes),
         _ => 0,
     };

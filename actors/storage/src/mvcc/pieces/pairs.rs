@@ -1,4 +1,4 @@
-//! The pairs of a range as a part of a plan.
+//! Encodes the key-value pairs of a range piece by piece, as a part of a [`MessagePlan`].
 
 use std::sync::Arc;
 
@@ -14,10 +14,12 @@ use crate::mvcc::reader::{Found, read_values};
 use crate::mvcc::view::View;
 use crate::{Error, Revision};
 
-/// Most times that a range is sorted while it is sent. Each sort keeps only 1/`SORTS_MAX` of the
-/// order in memory.
+/// To save memory, a sorted response caches only a window of 1/`SORTS_MAX` of its order, and sorts
+/// the range again for the next window. So a range is sorted at most this many times while it is
+/// sent.
 const SORTS_MAX: usize = 4;
-/// Each sort keeps the order of at least this many pairs in memory.
+/// Minimum number of pairs in the cached window of a sorted response. Smaller results are sorted
+/// only once while they are sent.
 const SORTED_PAIRS_MIN: usize = 1 << 16;
 
 /// Field `kvs` of `RangeResponse`.
@@ -31,7 +33,7 @@ pub(super) struct Pairs {
     count: usize,
 }
 
-/// What a plan has found in a range.
+/// A summary of the pairs that a plan has selected from a range.
 #[derive(Debug, Default)]
 pub struct RangeSummary {
     /// Number of pairs.
@@ -43,7 +45,8 @@ pub struct RangeSummary {
 }
 
 impl View {
-    /// Plans the field `kvs` of the response to a range request.
+    /// Returns a plan that encodes the `kvs` field of the response to a range request, and a
+    /// summary of the selected pairs.
     ///
     /// # Errors
     /// As [`Self::range`].
@@ -65,6 +68,8 @@ impl View {
 }
 
 impl Pairs {
+    /// Returns a plan that encodes the selected pairs as the protobuf field number `field`, and a
+    /// summary of these pairs.
     pub(super) fn plan(
         view: &View,
         selection: Selection,
@@ -73,7 +78,8 @@ impl Pairs {
     ) -> (MessagePlan, RangeSummary) {
         let request = &selection.request;
         let range = selection.range_from(&selection.request.key);
-        // Without a limit, the order does not change the size.
+        // The sort order decides which pairs are within the limit. Without a limit, all pairs are
+        // sent, so their total size can be computed without sorting.
         let (size_bytes, summary) = if selection.is_in_key_order() || request.limit <= 0 {
             measure(selection.candidates(view, &range), request)
         } else {
@@ -84,7 +90,8 @@ impl Pairs {
         (MessagePlan { parts, size_bytes, required_revision }, summary)
     }
 
-    /// Appends pairs until the piece is full. Returns whether all pairs are read.
+    /// Appends pairs to `piece` until it is full, and advances `at`. Returns true once the last
+    /// pair is appended.
     pub(super) fn read(
         &self,
         view: &View,
@@ -94,19 +101,22 @@ impl Pairs {
     ) -> bool {
         let range =
             self.selection.range_from(at.next_key.as_ref().unwrap_or(&self.selection.request.key));
-        let left = self.count - at.done;
+        let pairs_left = self.count - at.done;
         let slots = if self.selection.is_in_key_order() {
-            let slots = self.take_for(piece, self.selection.candidates(view, &range).take(left));
+            let slots =
+                self.take_for(piece, self.selection.candidates(view, &range).take(pairs_left));
             at.next_key = slots.last().copied().map(key_after);
             slots
         } else {
+            // Drop the cached window of the sort order if all its pairs are sent, so that the next
+            // window is computed.
             at.sorted.take_if(|(first, revisions)| *first + revisions.len() == at.done);
             let (first, revisions) =
                 at.sorted.get_or_insert_with(|| (at.done, self.sort(view, at.done, wait)));
             let revisions = revisions[at.done - *first..].iter();
             self.take_for(piece, revisions.filter_map(|revision| view.slot(*revision)))
         };
-        assert!(!slots.is_empty() || left == 0, "the view has all pairs of the plan");
+        assert!(!slots.is_empty() || pairs_left == 0, "the view has all pairs of the plan");
         at.done += slots.len();
         let mut found: Vec<Found<'_>> = slots.into_iter().map(Found::from).collect();
         if !self.selection.request.keys_only {
@@ -118,26 +128,27 @@ impl Pairs {
         at.done == self.count
     }
 
-    /// Sorts the range, and returns the revisions of the next part of the order, beginning at
-    /// position `first`.
+    /// Sorts the whole range, and returns one window of the result: the revisions of the pairs from
+    /// index `first` on.
     fn sort(&self, view: &View, first: usize, wait: MayWait) -> Arc<[Revision]> {
         let range = self.selection.range_from(&self.selection.request.key);
         let sorted = self.selection.sorted(view, &range, wait);
-        let kept = self.count.div_ceil(SORTS_MAX).max(SORTED_PAIRS_MIN);
+        let window_len = self.count.div_ceil(SORTS_MAX).max(SORTED_PAIRS_MIN);
         sorted[first..self.count]
             .iter()
-            .take(kept)
+            .take(window_len)
             .map(|(block, slot)| block.revision(*slot))
             .collect()
     }
 
-    /// Takes the pairs that fill the piece, and allocates room for them.
+    /// Takes as many pairs from `slots` as are needed to fill `piece`, and reserves capacity for
+    /// them in `piece`.
     fn take_for<'a>(
         &self,
         piece: &mut Vec<u8>,
         mut slots: impl Iterator<Item = Slot<'a>>,
     ) -> Vec<Slot<'a>> {
-        /// Room for the short fields after the last pair.
+        /// Capacity for the response's small fields that follow the last pair, such as `count`.
         const SPARE_BYTES: usize = 32;
         let mut taken = Vec::new();
         let mut bytes = 0;
@@ -170,6 +181,7 @@ fn measure<'a>(
     (bytes, RangeSummary { pairs, more, next_key: last.map(key_after).unwrap_or_default() })
 }
 
+/// The smallest possible key after the record's key: the same key with a zero byte appended.
 fn key_after((block, slot): Slot<'_>) -> Bytes {
     [block.key(slot), b"\0"].concat().into()
 }

@@ -1,4 +1,5 @@
-//! Plans the responses of the KV service. Fields stay in the order of their numbers.
+//! Builds a [`MessagePlan`] for each kind of response of the KV service. The plans encode protobuf
+//! fields in ascending order of their field numbers.
 
 use castd_proto::etcdserverpb::RangeResponse;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -17,8 +18,9 @@ const DELETED_PAIRS: u32 = 3;
 const TXN_RESULTS: u32 = 3;
 
 impl View {
-    /// Plans a response together with its deferred pairs. `self` must be the view that the response
-    /// was read from or, for a write, the first view after that write.
+    /// Returns a plan that encodes `response` and fills in the pairs that were too large to be read
+    /// into it. `deferred` lists these pairs. `self` must be the view that the response was read
+    /// from or, for a write, the first view after that write.
     pub fn plan_response(
         &self,
         response: Response,
@@ -63,7 +65,7 @@ impl View {
     }
 }
 
-/// The number of a result's field in `ResponseOp`.
+/// The protobuf field number that `ResponseOp` uses for this kind of result.
 fn field_in_op(result: &Response) -> u32 {
     match result {
         Response::ResponseRange(_) => 1,

@@ -1,4 +1,4 @@
-//! A response that is read in pieces equals the response that is read at once.
+//! Tests that a response encoded piece by piece equals the same response encoded at once.
 
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -55,7 +55,9 @@ fn request() -> impl Strategy<Value = Request> {
     })
 }
 
-/// Applies the transactions to two stores, and reads all pieces from the last view.
+/// Applies the transactions to two stores. One store returns complete responses, and the other
+/// defers the pairs beyond `allowance_bytes`. Checks that the pieces, read after the last
+/// transaction, add up to the complete responses.
 fn assert_same_responses(txns: Vec<Vec<Request>>, allowance_bytes: usize) {
     let mut whole = Store::default();
     let mut store = Store::default();

@@ -1,5 +1,6 @@
-//! Flipped bits, truncated files, missing files, and a newer format. Opening the log must fail, or
-//! return all groups except at most the last group.
+//! Tests with damaged logs: flipped bits, truncated files, missing files, and a newer format.
+//! Opening such a log must either fail, or lose at most the last group (the records of the last
+//! sync).
 
 use super::*;
 use crate::wal::record::{self, Kind, Position};
@@ -22,7 +23,8 @@ fn three_groups() -> (SimDisk, PathBuf, [u64; 3]) {
     (disk, path, ends)
 }
 
-/// Checks the result of damage at one `offset` of the last segment.
+/// Opens a log from `three_groups` that is damaged at `offset`. Checks that opening either reports
+/// the damage, or loses at most the last group, which starts at offset `last_group`.
 fn check_damaged(disk: &SimDisk, offset: u64, last_group: u64, what: &str) {
     let fork = disk.fork();
     match try_open(&fork, 0) {
@@ -86,8 +88,9 @@ fn zeros_at_the_end_drop_at_most_the_last_group() {
         let mut bytes = good.clone();
         bytes[from as usize..].fill(0);
         disk.set_content(&path, bytes).unwrap();
-        // A log that is valid up to the end of a record looks as if it ended there, unless
-        // something needs the lost entries: here the checkpoint at index 4.
+        // If the zeros begin at a record boundary, the log looks as if it ended there. The loss is
+        // detected only if the lost entries are needed. Here, the checkpoint needs the entries up
+        // to index 4.
         match try_open(&disk.fork(), 4) {
             Ok((wal, recovered)) => {
                 assert_eq!(recovered.after_term, Some(Term::new(1)), "zeros from {from}");
@@ -117,7 +120,7 @@ fn log_that_ends_before_the_checkpoint_is_an_error() {
     assert!(text.contains("0000000000000001-0000000000000001.wal"), "{text}");
 }
 
-/// A log of several segments, 10 entries.
+/// Writes 10 entries to a log of several segments. Returns the disk and the segments' paths.
 fn segments() -> (SimDisk, Vec<PathBuf>) {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 4096);
@@ -215,7 +218,8 @@ fn other_format_is_reported() {
     assert!(text.contains("format version 250") && text.contains("reads version 2"), "{text}");
 }
 
-/// Opens a log after appending a record with valid checksums and any payload.
+/// Appends a record with the given payload and valid checksums to a log. Returns the error from
+/// opening that log.
 fn open_with_record(kind: Kind, payload: &[u8]) -> WalError {
     let (disk, path, [_, _, end]) = three_groups();
     let mut bytes = disk.content(&path).unwrap();

@@ -10,12 +10,12 @@ enum Step {
     /// A group of requests, each with a number of entries and their size. The first entry replaces
     /// the last `back` uncommitted entries.
     Group { requests: Vec<(u64, usize)>, back: u64, commit: bool, sync: bool },
-    /// Releases a share of the committed entries.
+    /// Releases the oldest `percent` percent of the committed entries.
     Release { percent: u64 },
-    /// Restarts the log after a snapshot, `ahead` indexes beyond its end.
+    /// Writes a snapshot marker whose index is `ahead` beyond the log's last index.
     Snapshot { ahead: u64 },
-    /// Cuts the power, or does so after some disk operations of the next group. `seed` selects the
-    /// sectors that survive.
+    /// Cuts the power. With `in_group`, a new group is written first, and the disk fails after that
+    /// many operations. `seed` selects the unsynced sectors that survive.
     PowerFailure { seed: u64, in_group: Option<u64> },
     /// Kills the process; the page cache survives.
     Kill,
@@ -101,7 +101,8 @@ struct World {
     wal: Option<Wal>,
     /// The log at the last sync.
     durable: Model,
-    /// The log after each later change. A power failure may leave any of these states.
+    /// The state of the log after each change since the last sync. A power failure may leave any of
+    /// these states.
     since: Vec<Model>,
     term: u64,
 }
@@ -122,7 +123,7 @@ impl World {
         self.since.clear();
     }
 
-    /// Adds every prefix of the request that a power failure may leave.
+    /// Adds to `since` each state that a power failure can leave while `request` is written.
     fn expect(&mut self, request: &Append) {
         let mut model = self.now();
         if let Some(state) = &request.hard_state {
@@ -200,7 +201,8 @@ impl World {
         self.finish(sync);
     }
 
-    /// Writes the group, and syncs it if `sync` is set. A failure ends the process.
+    /// Writes the group, and syncs it if `sync` is set. After an error, drops the log to simulate
+    /// the end of the process.
     fn finish(&mut self, sync: bool) {
         let Some(wal) = &mut self.wal else { return };
         let written = wal.write();
@@ -231,8 +233,8 @@ impl World {
         }
     }
 
-    /// Writes and syncs a snapshot marker in a group of its own, as after the checkpoint of an
-    /// installed snapshot.
+    /// Writes and syncs a snapshot marker in a group of its own, as a member does after it has
+    /// saved a snapshot from the leader.
     fn snapshot(&mut self, ahead: u64) {
         self.finish(true);
         let index = self.now().last() + ahead;
@@ -263,8 +265,8 @@ impl World {
     fn recover(&mut self) {
         let allowed: Vec<Model> =
             std::iter::once(&self.durable).chain(&self.since).cloned().collect();
-        // A snapshot marker may or may not have survived. Assume the checkpoint that matches the
-        // log.
+        // An unsynced snapshot marker may or may not have survived. So try each possible checkpoint
+        // index, highest first, and use the first index at which the log opens.
         let starts: std::collections::BTreeSet<u64> = allowed.iter().map(|m| m.start).collect();
         let opened = starts.iter().rev().find_map(|&start| {
             let found = try_open(&self.disk, start).ok()?;

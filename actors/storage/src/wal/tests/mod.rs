@@ -1,4 +1,4 @@
-//! The log on a simulated disk.
+//! Tests of the log on a simulated disk.
 
 mod damage;
 mod history;
@@ -69,13 +69,14 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term, vote, commit }
 }
 
-/// Writes and syncs one group.
+/// Appends entries and a hard state, and writes and syncs them as one group.
 fn put(wal: &mut Wal, entries: Vec<Entry>, state: Option<HardState>) {
     stage(wal, entries, state);
     wal.write().unwrap();
     wal.sync().unwrap();
 }
 
+/// Appends entries and a hard state to the log's buffer, without writing them.
 fn stage(wal: &mut Wal, entries: Vec<Entry>, hard_state: Option<HardState>) {
     let request = Append { ready_number: 1, entries, hard_state, must_sync: true };
     wal.append(&request).unwrap();

@@ -1,4 +1,5 @@
-//! The rules of the log.
+//! Tests of the log's rules for appending, snapshots, releasing segments and recovering from
+//! crashes.
 
 use super::*;
 use crate::sim::IoCounts;
@@ -260,8 +261,10 @@ fn torn_tail_is_overwritten_and_reported() {
 }
 
 /// A torn write leaves the second half of a record. After a restart, another torn write leaves the
-/// first half of a record at the same offset. The two halves must not form a valid record. The
-/// record is at the end of a page, because the rest of the page is overwritten at the restart.
+/// first half of a record at the same offset. The two halves must not form a valid record.
+///
+/// The test places the record across a page boundary. The restart rewrites the log's last page, so
+/// the second half can survive only in the next page.
 #[test]
 fn remains_of_two_torn_writes_never_form_a_record() {
     for (padding, seed) in (0..40).flat_map(|p| (0..64).map(move |s| (p, s))) {
