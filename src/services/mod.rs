@@ -43,7 +43,7 @@ pub use budget::ServiceBudgets;
 pub(crate) use call::Call;
 pub use castd_actors::mvcc::KeyBudget;
 pub(crate) use pieces::PREVIEW_MARK;
-pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
+pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, grpc_message_header};
 pub(crate) use state::{LeaderMonitor, MESSAGE_OVERHEAD_BYTES, Phase};
 pub use state::{ServiceOptions, Services};
 

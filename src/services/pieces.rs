@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::budget::Reservation;
 use super::compacted_views::KeptView;
 use super::read_threads::Cost;
-use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, prefix};
+use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, grpc_message_header};
 use super::{Responses, ServiceError, Services};
 use crate::threads::acquire;
 
@@ -62,7 +62,7 @@ pub(super) fn send_all(
     let responses = messages.len() as u32;
     let mut plan = MessagePlan::default();
     for message in messages {
-        let prefix = MessagePlan::from_encoded(prefix(message.size_bytes())?);
+        let prefix = MessagePlan::from_encoded(grpc_message_header(message.size_bytes())?);
         plan = plan.chain(prefix).chain(message);
     }
     let services = Arc::clone(services);

@@ -43,7 +43,7 @@ impl<M: Message + Default> Reply<M> {
         if length <= SMALL_RESPONSE_BYTES {
             return Ok(Self::Message(message));
         }
-        let mut frame = prefix(length as u64)?;
+        let mut frame = grpc_message_header(length as u64)?;
         frame.reserve_exact(length);
         let mut encoder = Encoder::new(frame);
         message.encode_raw(&mut encoder);
@@ -78,7 +78,7 @@ impl<M: Message> From<M> for Reply<M> {
 ///
 /// # Errors
 /// `ResourceExhausted` when the message is longer than [`SEND_BYTES_MAX`].
-pub(crate) fn prefix(length: u64) -> Result<Vec<u8>, ServiceError> {
+pub(crate) fn grpc_message_header(length: u64) -> Result<Vec<u8>, ServiceError> {
     if length > SEND_BYTES_MAX as u64 {
         let text =
             format!("grpc: trying to send message larger than max ({length} vs. {SEND_BYTES_MAX})");

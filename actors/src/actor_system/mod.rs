@@ -11,9 +11,10 @@
 //!                                   Compactor              LeaseManager
 //! ```
 //!
-//! RaftNode, ApplyLoop, LeaseManager, Compactor, ClusterMonitor and PeerTransport share an arbiter
-//! (a thread of actix), so that messages between them wake no thread. WatchHub runs on separate
-//! arbiters, so that a burst of watch events does not delay consensus.
+//! RaftNode, ApplyLoop, LeaseManager, Compactor and ClusterMonitor share an arbiter (a thread of
+//! actix), so that messages between them wake no thread. On a small machine, WatchHub and
+//! PeerTransport run there too. With more cores they get separate arbiters, so that their work does
+//! not delay consensus.
 
 mod assemble;
 mod config;

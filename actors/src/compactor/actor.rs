@@ -261,8 +261,8 @@ impl Compactor {
         context.run_when_ready(compact, |_, _, ()| {});
     }
 
-    /// Starts a defragmentation if enough space is unused. Mvcc then sends this actor a `Compacted`,
-    /// and the following scrub steps rewrite the blocks.
+    /// Starts a defragmentation if enough space is unused. Mvcc then sends this actor a
+    /// `Compacted`, and the following scrub steps rewrite the blocks.
     fn defragment_if_due(&mut self, context: &mut Context<Self>) {
         let sizes = self.edges.view.get().db_sizes();
         let is_paused = context.now_ms() < self.next_defragmentation_ms;

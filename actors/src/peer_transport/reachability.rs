@@ -72,8 +72,8 @@ struct LinkState {
     directions: Directions,
 }
 
-/// Decides which peers are reachable; see the [module](self). Events about a peer without a link
-/// are ignored.
+/// Decides which peers are reachable; see the [module](self). Connection events about a peer
+/// without a link are ignored.
 #[derive(Debug)]
 pub(super) struct Reachability {
     /// See [`PeerSettings::lane_timeout`](super::PeerSettings::lane_timeout).

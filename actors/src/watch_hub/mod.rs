@@ -214,7 +214,7 @@ pub enum CreatedRevision {
 impl CreatedRevision {
     /// Returns the revision for the header of the `created` response. `next_event_revision` is the
     /// earliest revision at which the watcher may have an event.
-    pub fn of(self, next_event_revision: i64, store_revision: i64) -> i64 {
+    pub fn header_revision(self, next_event_revision: i64, store_revision: i64) -> i64 {
         match self {
             Self::BeforeFirstEvent => store_revision.min(next_event_revision - 1),
             Self::Newest => store_revision,

@@ -137,7 +137,7 @@ impl HubCore {
             stream.progress_requests = None;
             self.request_progress(slot, newest);
         }
-        let header = Some(self.header(created_revision.of(start, newest)));
+        let header = Some(self.header(created_revision.header_revision(start, newest)));
         WatchResponse { header, watch_id: id, ..created }
     }
 

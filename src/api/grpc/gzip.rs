@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::services::uploads::{Received, Uploads};
-use crate::services::{PREFIX_BYTES, ServiceError, prefix};
+use crate::services::{PREFIX_BYTES, ServiceError, grpc_message_header};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
@@ -152,6 +152,6 @@ fn inflate(compressed: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
             format!("grpc: received message after decompression larger than max {max_bytes}");
         return Err(Status::resource_exhausted(text));
     }
-    message[..PREFIX_BYTES].copy_from_slice(&prefix(length as u64)?);
+    message[..PREFIX_BYTES].copy_from_slice(&grpc_message_header(length as u64)?);
     Ok(message.into())
 }

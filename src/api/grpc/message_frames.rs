@@ -71,10 +71,10 @@ impl MessageFrames {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::prefix;
+    use crate::services::grpc_message_header;
 
     fn message(length: usize) -> Vec<u8> {
-        let mut message = prefix(length as u64).unwrap();
+        let mut message = grpc_message_header(length as u64).unwrap();
         message.extend((0..length).map(|at| (at % 251) as u8));
         message
     }

@@ -19,7 +19,7 @@ use super::json_values::JsonValues;
 use super::routes::Route;
 use super::transcode::{JsonPiece, Output, Transcoder};
 use crate::api::grpc;
-use crate::services::{Services, prefix};
+use crate::services::{Services, grpc_message_header};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -86,7 +86,7 @@ impl Responses {
         };
         let frames = requests.map(|message| {
             let message = message?;
-            let frame = [&prefix(message.len() as u64)?[..], &message].concat();
+            let frame = [&grpc_message_header(message.len() as u64)?[..], &message].concat();
             Ok::<_, Status>(Frame::data(Bytes::from(frame)))
         });
         let mut request = http::Request::new(Body::new(StreamBody::new(frames)));

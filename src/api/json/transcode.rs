@@ -370,7 +370,7 @@ mod tests {
 
     use super::super::routes::Route;
     use super::*;
-    use crate::services::prefix;
+    use crate::services::grpc_message_header;
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
@@ -390,7 +390,7 @@ mod tests {
             let responses = ranges.into_iter().map(result).collect();
             let header = Some(Default::default());
             let message = TxnResponse { header, succeeded: true, responses }.encode_to_vec();
-            let body = [prefix(message.len() as u64).unwrap(), message.clone()].concat().repeat(2);
+            let body = [grpc_message_header(message.len() as u64).unwrap(), message.clone()].concat().repeat(2);
             let preview = [&PREVIEW_MARK[..], &body, &PREVIEW_MARK].concat();
             let body = if has_preview { [preview, body].concat() } else { body };
             let descriptor = Route::find("/v3/kv/txn").unwrap().method.output();

@@ -25,7 +25,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "snapshot-count",
         Kind::Uint,
         "10000",
-        "Applied entries between two truncations of the raft log in memory. A value above 100 counts as 100.",
+        "Applied entries between two truncations of the raft log in memory. As in etcd since 3.6, the log is truncated at least every 100 entries, so only a value below 100 has an effect.",
     ),
     flag36(
         "snapshot-catchup-entries",

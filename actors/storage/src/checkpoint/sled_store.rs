@@ -20,7 +20,8 @@ pub struct SledStoreOptions {
     /// Size of a full block file.
     pub file_bytes: u64,
     /// Maximum number of bytes that one checkpoint copies to free disk space, when it uses
-    /// [`Reclaim::Paced`](super::Reclaim::Paced).
+    /// [`Reclaim::Paced`](super::Reclaim::Paced) or
+    /// [`Reclaim::Stepwise`](super::Reclaim::Stepwise).
     pub rewrite_bytes: u64,
     /// Whether checkpoints pause between writes, to leave half of the disk's time to the WAL.
     /// Urgent checkpoints never pause.

@@ -336,7 +336,7 @@ impl WatchHub {
     /// `next_revision` on. `choice` selects which revision the header contains.
     pub(super) fn created(&self, next_revision: i64, choice: CreatedRevision) -> Bytes {
         let latest = *self.latest.lock();
-        let revision = choice.of(next_revision, latest.revision);
+        let revision = choice.header_revision(next_revision, latest.revision);
         let header = Some(ResponseHeader { revision, ..latest });
         let created = WatchResponse { header, created: true, ..WatchResponse::default() };
         created.encode_to_vec().into()
