@@ -18,9 +18,9 @@ impl ServiceError {
         Self::Other(code as i32, text.into())
     }
 
-    /// Wraps a temporary login failure in an error that clients retry. The message deliberately
-    /// differs from all of etcd's error messages, because those make etcd's Go client cancel a
-    /// watch permanently.
+    /// Wraps a temporary login failure in an `Unavailable` error, so that the client retries. The
+    /// message must not equal any of etcd's error messages. When etcd's Go client recognizes such a
+    /// message, it cancels a watch permanently.
     pub(crate) fn retry_login(cause: Error) -> Self {
         Self::new(Code::Unavailable, format!("castd: try to log in again: {cause}"))
     }

@@ -26,7 +26,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The value of the metrics' label `grpc_type`.
+    /// The value of the label `grpc_type` in metrics.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unary => "unary",
@@ -57,12 +57,12 @@ macro_rules! methods {
                 }
             }
 
-            /// The service's full name.
+            /// The full name of the method's service, such as `etcdserverpb.KV`.
             pub fn service(self) -> &'static str {
                 match self { $(Self::$variant => $service,)* }
             }
 
-            /// The name within the service.
+            /// The method name without the service, such as `Put`.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -82,11 +82,11 @@ macro_rules! methods {
                 matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity)
             }
 
-            /// Whether the method reads or changes keys. A member refuses such methods while it is
-            /// quarantined because its data may be corrupt.
+            /// Whether the method reads or changes keys. A quarantined member, whose data may be
+            /// corrupt, refuses these methods.
             pub(crate) fn uses_keys(self) -> bool {
                 match self {
-                    // The leader renews leases, so this member's data is not involved.
+                    // A keep-alive is handled by the leader, and does not use this member's data.
                     Self::LeaseKeepAlive => false,
                     Self::Compact | Self::LeaseGrant | Self::LeaseRevoke | Self::LeaseLeases => true,
                     method => method.rule() == Rule::Keys,

@@ -14,12 +14,13 @@ const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 use mimalloc as _;
 
 unsafe extern "C" {
-    /// Function of mimalloc that returns freed memory to the system.
+    /// mimalloc's function for returning freed memory to the operating system.
     safe fn mi_collect(force: bool);
 }
 
-/// Runs the command line of this process. The global allocator must be mimalloc.
+/// Runs the command that the process's arguments specify. The global allocator must be mimalloc.
 pub fn run() -> ExitCode {
+    // As process 1 of a container, the program would otherwise ignore SIGINT and SIGTERM.
     castd_common::signals::end_process_one_on_signals();
     // Disable transparent huge pages. With them, even a partially received request occupies 2 MiB,
     // and the event loop is blocked while the kernel zeroes those pages. The call fails on old
@@ -45,8 +46,11 @@ pub fn run() -> ExitCode {
 fn health(target: &str) -> ExitCode {
     let (name, result) = match target {
         "--container" => {
-            let without_member = || node::probe_without_member().map_err(|error| error.to_string());
-            ("the container", node::probe_container().unwrap_or_else(without_member))
+            let result = match node::probe_container() {
+                Some(member_health) => member_health,
+                None => node::probe_without_member().map_err(|error| error.to_string()),
+            };
+            ("the container", result)
         }
         url => (url, node::probe(url)),
     };
@@ -64,8 +68,8 @@ fn health(target: &str) -> ExitCode {
 
 /// Runs `castd check`, and prints its report.
 fn check() -> ExitCode {
-    // `load` ignores its first argument, which is normally the program's name. Skipping the real
-    // name makes `load` ignore the word `check` instead.
+    // `load` expects the program's name as the first argument, and ignores it. After `skip(1)`, the
+    // word `check` is in that position, so `load` sees only the flags.
     let config = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
         Outcome::Run(config) => config,
         Outcome::Exit(exit) => return print_and_exit(&exit),
@@ -75,6 +79,8 @@ fn check() -> ExitCode {
     if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Prints the output of a command line that starts no member, such as `--help` or an invalid flag.
+/// Returns the exit code.
 fn print_and_exit(exit: &Exit) -> ExitCode {
     print!("{}", exit.stdout);
     eprint!("{}", exit.stderr);
@@ -131,9 +137,9 @@ async fn purge_memory() {
 /// expects to see that the signal has killed the process.
 fn exit_by_signal(signal: i32) -> ExitCode {
     // A build that is instrumented for profile-guided optimization (`packaging/optimize`) must end
-    // with `exit`, because `exit` writes the profile. `black_box` keeps the check for such a build
-    // in the optimized build too. Without it the control flow of the two builds would differ, and
-    // the compiler would discard this function's profile.
+    // with `exit`, because `exit` writes the profile. `black_box` stops the compiler from
+    // optimizing this check away. The instrumented and the final build must have the same control
+    // flow, or the compiler would discard the profile of this function.
     let is_instrumented = std::hint::black_box(cfg!(instrumented));
     // Process 1 of a container cannot be ended this way, because signals have no default action for
     // it. It exits with code 0 instead, as etcd does. It calls `exit` directly, because returning

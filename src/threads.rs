@@ -22,7 +22,7 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    /// Creates a pool of at most `max` threads with this name.
+    /// Creates a pool of at most `max` threads. Each thread is named `name`.
     pub(crate) fn new(name: &str, max: usize) -> Self {
         let runtime = Builder::new_current_thread()
             .thread_name(name)

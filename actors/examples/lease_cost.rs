@@ -1,6 +1,6 @@
-//! Measures how long the operations of `LeaseCore` block RaftNode's thread, on which they run. Uses
-//! LEASES leases with a TTL of ten minutes:
-//! `cargo run --release -p castd-actors --example lease_cost -- LEASES`.
+//! Measures how long each operation of `LeaseCore` takes. These operations run on RaftNode's
+//! thread, and block it. The argument LEASES is the number of leases, each with a TTL of ten
+//! minutes: `cargo run --release -p castd-actors --example lease_cost -- LEASES`.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,8 @@ fn list(core: &LeaseCore) -> usize {
     let mut total = Duration::ZERO;
     loop {
         let start = Instant::now();
-        let page = core.list(leases.last().map(|lease| lease.id), LEASES_PER_PAGE);
+        let last_id = leases.last().map(|lease| lease.id);
+        let page = core.list(last_id, LEASES_PER_PAGE);
         let duration = start.elapsed();
         longest = longest.max(duration);
         total += duration;
@@ -64,38 +65,44 @@ fn list(core: &LeaseCore) -> usize {
 }
 
 fn main() {
-    let leases = std::env::args().nth(1).and_then(|text| text.parse().ok()).unwrap_or(1_000_000);
+    let lease_count =
+        std::env::args().nth(1).and_then(|text| text.parse().ok()).unwrap_or(1_000_000);
+    // The largest `stall_ms` turns off the detection of process pauses.
     let settings = LeaseSettings { stall_ms: u64::MAX, ..LeaseSettings::default() };
     let new_leases = || {
-        (1..=leases)
+        (1..=lease_count)
             .map(|id: i64| LeaseMeta { id, ttl_s: TTL_S, remaining_s: 0 })
             .collect::<Vec<_>>()
     };
-    let first = new_leases();
-    let mut core = measure("new", || LeaseCore::new(settings, first, 0));
+
+    // The last argument of each call to `LeaseCore` is a made-up current time, in milliseconds.
+    let leases = new_leases();
+    let mut core = measure("new", || LeaseCore::new(settings, leases, 0));
     measure("lead in term 1", || core.set_leader_term(Some(Term::new(1)), 1));
     finish_steps(&mut core);
     let renewed = measure("renew all", || {
         let mut renewed = 0;
-        for id in 1..=leases {
+        for id in 1..=lease_count {
             if matches!(core.keep_alive(id, 2), KeepAliveOutcome::Renewed(_)) {
                 renewed += 1;
             }
         }
         renewed
     });
-    assert_eq!(renewed, leases, "all leases exist");
+    assert_eq!(renewed, lease_count, "all leases exist");
     measure("lead in term 3", || core.set_leader_term(Some(Term::new(3)), 3));
     finish_steps(&mut core);
-    assert_eq!(list(&core) as i64, leases, "all leases exist");
+    assert_eq!(list(&core) as i64, lease_count, "all leases exist");
     measure("step down", || core.set_leader_term(None, 4));
     finish_steps(&mut core);
-    let second = new_leases();
-    measure("reset as a follower", || core.reset(second, 5));
+
+    let leases = new_leases();
+    measure("reset as a follower", || core.reset(leases, 5));
     finish_steps(&mut core);
     measure("lead in term 5", || core.set_leader_term(Some(Term::new(5)), 6));
     finish_steps(&mut core);
-    let third = new_leases();
-    measure("reset as a leader", || core.reset(third, 7));
+
+    let leases = new_leases();
+    measure("reset as a leader", || core.reset(leases, 7));
     finish_steps(&mut core);
 }

@@ -29,8 +29,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 
-/// A stub that refuses all requests for snapshots and all questions from peers. This example needs
-/// neither.
+/// A stub that refuses all requests for snapshots and all non-raft requests from peers. This
+/// example needs neither.
 struct Refuse;
 
 impl SnapshotSource for Refuse {
@@ -60,25 +60,29 @@ async fn member(member_id: MemberId) -> Member {
     let (raft, inbound) = registry.mailbox("raft_inbound", 256);
     let (transport, messages) = registry.mailbox("peer_transport", 1024);
     let identity = Identity { cluster_id: ClusterId::new(1), member_id };
-    let tick = Duration::from_millis(100);
-    let settings = PeerSettings::new(identity, "3.7.0", tick, 10 * tick);
+    let heartbeat = Duration::from_millis(100);
+    let election_timeout = 10 * heartbeat;
+    let settings = PeerSettings::new(identity, "3.7.0", heartbeat, election_timeout);
     let known_callers = Publisher::new(Default::default());
     let metrics =
         PeerMetrics::new(&Registry::new(), known_callers.reader()).expect("the names are free");
+    let empty_view = || Store::default().view(LogIndex::new(1), Term::new(1), Arc::default());
+
     let edges = PeerEdges {
         raft: raft.clone(),
         transport: transport.clone(),
         status: Publisher::new(PeerStatus::default()),
         known_callers,
-        view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
+        view: Published::new(empty_view()),
         snapshots: Arc::new(Refuse),
     };
     let actor = PeerTransport::new(settings.clone(), edges, messages, metrics.clone());
     Driver::new(actor, &Runtime::default()).start();
+
     let service_edges = ServiceEdges {
         raft,
         transport: transport.clone(),
-        view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
+        view: Published::new(empty_view()),
         status: Published::new(PeerStatus::default()),
         questions: Arc::new(Refuse),
     };
@@ -116,18 +120,23 @@ async fn follow(mut follower: Member) {
     }
 }
 
+/// Sends `batches` appends with `entries` entries each from the leader to the follower, and prints
+/// the throughput and the CPU cost. At most `window` appends are unacknowledged at a time.
 async fn run(batches: u64, entries: u64, window: u64) {
     let mut leader = member(LEADER).await;
     let follower = member(FOLLOWER).await;
     let urls = [(LEADER, leader.url.clone()), (FOLLOWER, follower.url.clone())];
-    let info = |(id, url)| (id, MemberInfo { id, peer_urls: vec![url], ..MemberInfo::default() });
-    let cluster = ClusterState { members: urls.map(info).into(), ..ClusterState::default() };
+    let member_entry =
+        |(id, url)| (id, MemberInfo { id, peer_urls: vec![url], ..MemberInfo::default() });
+    let cluster =
+        ClusterState { members: urls.map(member_entry).into(), ..ClusterState::default() };
     for side in [&leader, &follower] {
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         side.transport.send(members).await.expect("the transport runs");
     }
     actix::spawn(follow(follower));
     let entry = Entry { term: 3, data: Bytes::from(vec![7; 300]), ..Entry::default() };
+
     let cpu_before = cpu_time();
     let started = Instant::now();
     let mut sent = 0;
@@ -145,6 +154,7 @@ async fn run(batches: u64, entries: u64, window: u64) {
             }
         }
     }
+
     let cpu = cpu_time() - cpu_before;
     let elapsed = started.elapsed();
     println!(
@@ -156,9 +166,12 @@ async fn run(batches: u64, entries: u64, window: u64) {
     );
 }
 
+/// The CPU time that all threads of this process have used.
 fn cpu_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
+    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
+    let nanoseconds = u32::try_from(now.tv_nsec).unwrap_or(0);
+    Duration::new(seconds, nanoseconds)
 }
 
 fn main() {

@@ -27,18 +27,23 @@ fn main() {
     actix::System::new().block_on(run(std::path::Path::new(&dir), puts, clients));
 }
 
+/// Starts a cluster of one member in `dir`, sends `puts` puts in total from `clients` concurrent
+/// clients, and prints the throughput and the CPU cost.
 async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
     let member_id = MemberId::new(7);
     let member = MemberInfo { id: member_id, ..MemberInfo::default() };
     let cluster = ClusterState { members: [(member_id, member)].into(), ..ClusterState::default() };
     let identity = Identity { cluster_id: ClusterId::new(1), member_id };
     let wal = WalOptions::new(dir.join("wal"));
-    let values = Arc::new(castd_actors::block_file::ValueCache::without_metrics(1 << 20));
+    let value_cache = Arc::new(castd_actors::block_file::ValueCache::without_metrics(1 << 20));
+    let initial_state = InitialState::Bootstrap(cluster);
+    let force_new_cluster = false;
     let opened =
-        open(wal, &dir.join("snap"), values, identity, &InitialState::Bootstrap(cluster), false)
+        open(wal, &dir.join("snap"), value_cache, identity, &initial_state, force_new_cluster)
             .expect("the directory is usable");
     let (actors, running) = start(opened, &config()).expect("the actors start");
     actors.read_index().await.expect("the only voter leads");
+
     let cpu_before = cpu_time();
     let started = Instant::now();
     let puts_per_client = puts / clients;
@@ -48,6 +53,7 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
     for task in tasks {
         task.await.expect("a client does not panic");
     }
+
     let cpu = cpu_time() - cpu_before;
     let elapsed = started.elapsed();
     let done = puts_per_client * clients;
@@ -61,8 +67,9 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
 
 async fn client_loop(actors: ActorSystem, client: u64, puts: u64) {
     for n in 0..puts {
-        // The multiplication scatters consecutive numbers over the whole key space.
-        let key = (client * puts + n).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+        let put_number = client * puts + n;
+        // Multiplying by a large odd constant scatters consecutive numbers over the key space.
+        let key = put_number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         let request = PutRequest {
             key: key.to_vec().into(),
             value: vec![b'v'; 256].into(),
@@ -90,7 +97,7 @@ fn config() -> ActorSystemConfig {
         scrub: ScrubPace { records: 1000, pause: Duration::from_millis(10) },
         hash_compactions: false,
         monitor: Default::default(),
-        watch_threads: WatchThreads::Own(NonZeroUsize::MIN.saturating_add(1)),
+        watch_threads: WatchThreads::Own(const { NonZeroUsize::new(2).unwrap() }),
         watch_progress: Duration::from_secs(600),
         watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: 2 << 20,

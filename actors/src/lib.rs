@@ -56,7 +56,7 @@ pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
 pub use castd_storage::{disk, pinned, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
-// Keeps `castd_actors::shared` working, which was the path of `framework` in castd 0.2.
+// castd 0.2 called this module `shared`. The alias keeps the path `castd_actors::shared` working.
 pub use framework as shared;
 pub use framework::{Code, Error, MailboxStats};
 pub use mvcc::{Applied, HashKv, Outcome, View};

@@ -107,7 +107,7 @@ fn pairs(actors: &ActorSystem) -> Vec<(String, String, i64)> {
     response.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value), kv.mod_revision)).collect()
 }
 
-/// Waits for the first election, writes, and returns the revision of the write.
+/// Waits until a leader is elected, and then proposes `op`. Returns the resulting revision.
 async fn write(actors: &ActorSystem, op: Op) -> i64 {
     actors.read_index().await.expect("the only member leads");
     actors.propose(&Caller::default(), op).await.expect("the only member applies it").revision
@@ -261,8 +261,9 @@ async fn canceled_requests_do_not_fill_mvcc_mailbox() {
     stop(running);
 }
 
-/// Proposes puts until one fails because the quota is exceeded. The puts skip the quota check that
-/// precedes a client's proposal, like writes that come from other members.
+/// Proposes puts until a put fails because the quota is exceeded. A client's put is normally
+/// checked against the quota before it is proposed. These puts skip that check, like writes that
+/// come from other members.
 async fn fill(actors: &ActorSystem) {
     let value = "v".repeat(500);
     let refused = loop {

@@ -24,7 +24,7 @@ use x509_parser::parse_x509_certificate;
 /// The settings of `--auth-token=jwt`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtOptions {
-    /// The name of the algorithm, such as `RS256` (`sign-method`).
+    /// The name of the signature algorithm (`sign-method`), such as `RS256`.
     pub method: String,
     /// The file with the key that verifies tokens (`pub-key`). Optional if `private_key` is set.
     pub public_key: Option<PathBuf>,
@@ -89,13 +89,14 @@ impl Signer {
         let signer = match (method, &key) {
             (Method::Rsa(encoding, _), PrivateKeyDer::Pkcs1(key)) => {
                 RsaKeyPair::from_der(key.secret_pkcs1_der())
-                    .map(|pair| Self::Rsa(Box::new(pair), encoding))
+                    .map(|key_pair| Self::Rsa(Box::new(key_pair), encoding))
             }
             (Method::Rsa(encoding, _), key) => RsaKeyPair::from_pkcs8(key.secret_der())
-                .map(|pair| Self::Rsa(Box::new(pair), encoding)),
+                .map(|key_pair| Self::Rsa(Box::new(key_pair), encoding)),
             (Method::Ecdsa(algorithm, _), key) => {
                 EcdsaKeyPair::from_private_key_der(algorithm, key.secret_der()).map(Self::Ecdsa)
             }
+            // Only `Method::Ed25519` is left, because HMAC was handled above.
             (_, key) => Ed25519KeyPair::from_pkcs8(key.secret_der()).map(Self::Ed25519),
         };
         signer.map_err(|_| invalid_key(method, path))
@@ -105,13 +106,13 @@ impl Signer {
         let random = SystemRandom::new();
         match self {
             Self::Hmac(key) => Ok(hmac::sign(key, message).as_ref().to_vec()),
-            Self::Rsa(pair, encoding) => {
-                let mut signature = vec![0; pair.public_modulus_len()];
-                pair.sign(*encoding, &random, message, &mut signature)?;
+            Self::Rsa(key_pair, encoding) => {
+                let mut signature = vec![0; key_pair.public_modulus_len()];
+                key_pair.sign(*encoding, &random, message, &mut signature)?;
                 Ok(signature)
             }
-            Self::Ecdsa(pair) => Ok(pair.sign(&random, message)?.as_ref().to_vec()),
-            Self::Ed25519(pair) => Ok(pair.sign(message).as_ref().to_vec()),
+            Self::Ecdsa(key_pair) => Ok(key_pair.sign(&random, message)?.as_ref().to_vec()),
+            Self::Ed25519(key_pair) => Ok(key_pair.sign(message).as_ref().to_vec()),
         }
     }
 
@@ -119,9 +120,9 @@ impl Signer {
     fn verifier(&self, method: Method) -> Verifier {
         match self {
             Self::Hmac(key) => Verifier::Hmac(key.clone()),
-            Self::Rsa(pair, _) => Verifier::new(method, pair.public_key().as_ref()),
-            Self::Ecdsa(pair) => Verifier::new(method, pair.public_key().as_ref()),
-            Self::Ed25519(pair) => Verifier::new(method, pair.public_key().as_ref()),
+            Self::Rsa(key_pair, _) => Verifier::new(method, key_pair.public_key().as_ref()),
+            Self::Ecdsa(key_pair) => Verifier::new(method, key_pair.public_key().as_ref()),
+            Self::Ed25519(key_pair) => Verifier::new(method, key_pair.public_key().as_ref()),
         }
     }
 }
@@ -147,14 +148,18 @@ impl Verifier {
 
     /// Creates a verifier from the first usable public key or certificate in a PEM file.
     fn load(method: Method, KeyFile { path, text }: &KeyFile<'_>) -> Result<Self, String> {
-        let blocks = pem::blocks(text, path).into_iter();
-        let mut verifiers = blocks.map(|block| match parse_x509_certificate(&block.contents) {
-            Ok((_, certificate)) => Self::new(method, certificate.public_key().raw),
-            Err(_) => Self::new(method, &block.contents),
-        });
-        let is_usable =
-            |verifier: &Self| matches!(verifier, Self::PublicKey(key) if key.parse().is_ok());
-        verifiers.find(is_usable).ok_or_else(|| invalid_key(method, path))
+        for block in pem::blocks(text, path) {
+            let verifier = match parse_x509_certificate(&block.contents) {
+                Ok((_, certificate)) => Self::new(method, certificate.public_key().raw),
+                // The block is not a certificate, so try it as a bare public key.
+                Err(_) => Self::new(method, &block.contents),
+            };
+            let is_usable = matches!(&verifier, Self::PublicKey(key) if key.parse().is_ok());
+            if is_usable {
+                return Ok(verifier);
+            }
+        }
+        Err(invalid_key(method, path))
     }
 
     fn is_valid(&self, message: &[u8], signature: &[u8]) -> bool {
@@ -170,7 +175,7 @@ pub struct JwtKey {
     /// The name of the signature algorithm, such as `RS256`.
     name: String,
     ttl: Duration,
-    /// `None` for a member that only verifies tokens.
+    /// Signs tokens. `None` if the member has no private key, and so can only verify tokens.
     signer: Option<Signer>,
     verifier: Verifier,
 }
@@ -217,12 +222,13 @@ impl JwtKey {
         })?;
         let private_key = KeyFile::read(options.private_key.as_deref())?;
         let signer = private_key.map(|file| Signer::load(method, &file)).transpose()?;
-        let public_key = match method {
+        let public_key_path = match method {
             // HMAC signs and verifies with the same secret, so a public key is ignored.
             Method::Hmac(_) => None,
             _ => options.public_key.as_deref(),
         };
-        let verifier = match (KeyFile::read(public_key)?, &signer) {
+        let public_key = KeyFile::read(public_key_path)?;
+        let verifier = match (public_key, &signer) {
             (Some(file), _) => Verifier::load(method, &file)?,
             (None, Some(signer)) => signer.verifier(method),
             (None, None) => return Err("auth: missing key data in --auth-token".to_owned()),
@@ -281,8 +287,8 @@ struct KeyFile<'a> {
 }
 
 impl<'a> KeyFile<'a> {
-    /// Reads the key file at `path`. Returns `None` if there is no path or, as in etcd, if the file
-    /// is empty. This also rules out an empty HMAC secret.
+    /// Reads the key file at `path`. Returns `None` if there is no path. As in etcd, an empty file
+    /// also counts as no key, so an HMAC secret is never empty.
     fn read(path: Option<&'a Path>) -> Result<Option<Self>, String> {
         let Some(path) = path else { return Ok(None) };
         let text =
@@ -291,6 +297,7 @@ impl<'a> KeyFile<'a> {
     }
 }
 
+/// Returns the error message for a key file that contains no usable key for `method`.
 fn invalid_key(method: Method, path: &Path) -> String {
     let kind = match method {
         Method::Hmac(_) => "HMAC",
@@ -301,17 +308,17 @@ fn invalid_key(method: Method, path: &Path) -> String {
     format!("{} has no {kind} key of the length that --auth-token needs", path.display())
 }
 
-/// Seconds since 1970.
+/// The current Unix time in seconds.
 fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-/// Encodes the header or the claims of a token as JSON in base64.
+/// Encodes the header or the claims of a token as base64-encoded JSON.
 fn encode(part: &serde_json::Value) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(part.to_string())
 }
 
-/// Decodes the header or the claims of a token from JSON in base64.
+/// Decodes the header or the claims of a token, which are base64-encoded JSON.
 fn decode<T: for<'a> Deserialize<'a>>(part: &str) -> Option<T> {
     let json = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
     // Parse into a JSON object first. Parsing directly into `T` would also accept a JSON array.

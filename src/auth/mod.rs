@@ -15,7 +15,7 @@ pub(crate) use verifier::LoginLimits;
 /// How tokens are made and verified.
 #[derive(Debug)]
 pub enum Tokens {
-    /// Random tokens that all members know.
+    /// etcd's simple tokens: random strings that are replicated to all members.
     Simple,
     /// Signed JSON web tokens, which contain the user's name.
     Jwt(JwtKey),

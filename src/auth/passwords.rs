@@ -29,7 +29,7 @@ const PASSWORD_BYTES_MAX: usize = 72;
 pub struct Passwords {
     cost: u32,
     threads: Threads,
-    hashing: Arc<Semaphore>,
+    hashing_permit: Arc<Semaphore>,
     verifier: Arc<Verifier>,
 }
 
@@ -52,8 +52,9 @@ impl Passwords {
 
         Self {
             cost: if is_valid { cost } else { DEFAULT_COST },
+            // One thread hashes new passwords, one at a time. The verifier has its own threads.
             threads: Threads::new("bcrypt", 1),
-            hashing: Arc::new(Semaphore::new(1)),
+            hashing_permit: Arc::new(Semaphore::new(1)),
             verifier: Arc::new(Verifier::new(limits)),
         }
     }
@@ -78,11 +79,11 @@ impl Passwords {
             return Err(ServiceError::new(Code::Unknown, text));
         }
         let cost = self.cost;
-        let hashing = move || bcrypt::hash_with_result(password.reveal(), cost);
-        let parts = self.threads.run(acquire(&self.hashing).await, hashing).await?;
-        let parts = parts.map_err(|error| ServiceError::new(Code::Unknown, error.to_string()))?;
+        let compute_hash = move || bcrypt::hash_with_result(password.reveal(), cost);
+        let result = self.threads.run(acquire(&self.hashing_permit).await, compute_hash).await?;
+        let hash = result.map_err(|error| ServiceError::new(Code::Unknown, error.to_string()))?;
         // Use the prefix `$2a$`, like Go's bcrypt package.
-        Ok(BASE64_STANDARD.encode(parts.format_for_version(Version::TwoA)))
+        Ok(BASE64_STANDARD.encode(hash.format_for_version(Version::TwoA)))
     }
 
     /// Whether `password` matches the bcrypt hash `hash`.

@@ -24,12 +24,12 @@ use crate::threads::{Threads, acquire};
 
 /// The capacity of the cache of correct passwords.
 const VERIFIED_MAX: usize = 20_000;
-/// The maximum number of distinct passwords that may wait for verification for one user. With this
-/// limit, an attacker who guesses one user's password leaves room for the logins of other users.
+/// The maximum number of distinct passwords that may wait for verification for one user. This limit
+/// keeps a flood of password guesses for one user from crowding out the logins of other users.
 const PASSWORDS_MAX: usize = 256;
 
-/// Identifies a pair of a password and a stored bcrypt hash. It is an HMAC of both, so the cache
-/// holds no passwords.
+/// The HMAC of a stored bcrypt hash and a password. The cache of correct passwords uses it as its
+/// key, and so holds no plain-text passwords.
 type Tag = [u8; 32];
 type Verification = BoxFuture<'static, Result<bool, ServiceError>>;
 
@@ -55,22 +55,24 @@ pub(super) struct Verifier {
     free_threads: Arc<Semaphore>,
     /// Each login holds one permit while it waits for its verification.
     waiting: Semaphore,
-    /// The random key with which each `Tag` is computed.
+    /// The random HMAC key for computing the cache keys (`Tag`).
     key: hmac::Key,
-    /// The tags of passwords that were found to be correct.
+    /// The cache of correct passwords. Each key is an HMAC of the password and its stored hash.
     verified: Cache<Tag, ()>,
-    /// The queue of each user, keyed by the user's stored hash.
+    /// The pending verifications of each user, keyed by the user's stored password hash.
     queues: Mutex<HashMap<Arc<[u8]>, UserQueue>>,
 }
 
 #[derive(Debug, Default)]
 struct UserQueue {
-    /// Held by the user's one verification that is running or waiting for a thread.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// A verification holds this lock while it waits for a thread and while it runs. So the
+    /// verifications of one user run one at a time.
+    user_lock: Arc<tokio::sync::Mutex<()>>,
     verifications: HashMap<Tag, WeakShared<Verification>>,
 }
 
-/// Removes a verification from its queue when it ends or is dropped.
+/// A guard that removes a verification from its user's queue when the verification ends or is
+/// cancelled.
 struct QueueEntry {
     verifier: Arc<Verifier>,
     hash: Arc<[u8]>,
@@ -90,24 +92,27 @@ impl Verifier {
         }
     }
 
+    /// Whether `password` matches the stored bcrypt `hash`. Runs bcrypt only if the cache of
+    /// correct passwords has no entry for this password and hash.
     pub(super) async fn verify(
         self: &Arc<Self>,
         password: Secret,
         hash: &[u8],
     ) -> Result<bool, ServiceError> {
-        // The length prefix marks where the hash ends and the password begins.
+        // The cache key `tag` is an HMAC of the hash and the password. The length prefix marks
+        // where the hash ends and the password begins.
         let text = [&hash.len().to_le_bytes(), hash, password.reveal().as_bytes()].concat();
         let tag =
             Tag::try_from(hmac::sign(&self.key, &text).as_ref()).expect("SHA-256 has 32 bytes");
         if self.verified.get(&tag).is_some() {
             return Ok(true);
         }
-        let _waiting = self.waiting.try_acquire().map_err(|_| Error::TooManyRequests)?;
+        let _waiting_permit = self.waiting.try_acquire().map_err(|_| Error::TooManyRequests)?;
         self.join_or_enqueue(password, hash.into(), tag)?.await
     }
 
-    /// Returns the pending verification for `tag`. If there is none, adds a new verification to the
-    /// user's queue.
+    /// Returns the pending verification of this password and hash, which `tag` identifies. If there
+    /// is none, adds a new verification to the user's queue.
     fn join_or_enqueue(
         self: &Arc<Self>,
         password: Secret,
@@ -123,7 +128,9 @@ impl Verifier {
             return Err(Error::TooManyRequests);
         }
         let entry = QueueEntry { verifier: Arc::clone(self), hash, tag };
-        let verification = entry.verify(password, Arc::clone(&queue.turn)).boxed().shared();
+        let verification = entry.verify(password, Arc::clone(&queue.user_lock)).boxed().shared();
+        // The queue holds only a weak reference, so the verification is dropped together with the
+        // last login that awaits it.
         if let Some(weak) = verification.downgrade() {
             queue.verifications.insert(tag, weak);
         }
@@ -132,14 +139,15 @@ impl Verifier {
 }
 
 impl QueueEntry {
-    /// Waits for the user's turn and for a free thread, and then runs bcrypt on that thread.
+    /// Verifies `password` with bcrypt. First waits for `user_lock`, which admits one verification
+    /// per user, and then for a free thread.
     async fn verify(
         self,
         password: Secret,
-        turn: Arc<tokio::sync::Mutex<()>>,
+        user_lock: Arc<tokio::sync::Mutex<()>>,
     ) -> Result<bool, ServiceError> {
-        let _turn = turn.lock().await;
-        let thread = acquire(&self.verifier.free_threads).await;
+        let _user_guard = user_lock.lock().await;
+        let thread_permit = acquire(&self.verifier.free_threads).await;
         let verifier = Arc::clone(&self.verifier);
         let hash = Arc::clone(&self.hash);
         let tag = self.tag;
@@ -155,7 +163,7 @@ impl QueueEntry {
             }
             is_valid
         };
-        self.verifier.threads.run(thread, work).await
+        self.verifier.threads.run(thread_permit, work).await
     }
 }
 
@@ -181,7 +189,7 @@ mod tests {
         (Arc::new(Verifier::new(LoginLimits::default())), bcrypt::hash("right", 4).unwrap())
     }
 
-    /// Starts a login, and returns its future once it waits in the queue.
+    /// Starts a login, polls it once so that it enters the queue, and returns its future.
     fn queued<'a>(
         verifier: &'a Arc<Verifier>,
         password: &str,
@@ -228,8 +236,8 @@ mod tests {
         assert!(verifier.verify("more".to_owned().into(), hash.as_bytes()).await.is_err());
         logins.push(queued(&verifier, "right", &other));
         drop(busy);
-        // The other user's correct password is verified second. The third verification starts only
-        // after that password is cached, so wait for three results.
+        // The verifications run in this order: a guess, the other user's correct password, another
+        // guess. Once the third has finished, the correct password is certain to be cached.
         assert_eq!(logins.take(3).count().await, 3);
         assert_eq!(verifier.verified.len(), 1);
     }

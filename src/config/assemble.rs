@@ -16,7 +16,6 @@ use super::model::{
 use super::settings::Settings;
 use super::table::{self, Support};
 use super::tls;
-use super::url::Url;
 use super::value::Value;
 use super::{checks, gates};
 use castd_client::Credentials;
@@ -27,7 +26,7 @@ use std::time::Duration;
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// A `--max-request-bytes` above this size causes a warning, as in etcd.
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
-/// The shortest interval of progress notifications, as in etcd.
+/// The minimum of `--watch-progress-notify-interval`, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Builds the [`Config`] from validated settings, and appends warnings to `notices`. `has_data`
@@ -52,7 +51,7 @@ pub(crate) fn assemble(
         result => result?,
     };
     let gates = gates::parse(settings.text("feature-gates"))?;
-    let is_enabled = |name| gates.get(name).is_some_and(|is_enabled| *is_enabled);
+    let is_enabled = |name| gates.get(name).is_some_and(|value| *value);
     let config = Config {
         name: settings.text("name").to_owned(),
         data_dir,
@@ -121,18 +120,19 @@ pub(crate) fn assemble(
     Ok(config)
 }
 
-/// Returns `--watch-progress-notify-interval`. A value below the minimum is raised, with a warning.
+/// Returns `--watch-progress-notify-interval`. A value below the minimum is replaced by the
+/// minimum, with a warning.
 fn progress_interval(settings: &Settings, notices: &mut Vec<Notice>) -> Duration {
     let interval = duration_or_default(settings, "watch-progress-notify-interval");
     if interval < PROGRESS_INTERVAL_MIN {
         let notice = Notice::warn("adjusting watch progress notify interval to minimum period");
-        notices.push(
-            notice.with("min-watch-progress-notify-interval", format!("{PROGRESS_INTERVAL_MIN:?}")),
-        );
+        let minimum = format!("{PROGRESS_INTERVAL_MIN:?}");
+        notices.push(notice.with("min-watch-progress-notify-interval", minimum));
     }
     interval.max(PROGRESS_INTERVAL_MIN)
 }
 
+/// Returns the options for exporting traces, or `None` if distributed tracing is disabled.
 fn traces(settings: &Settings) -> Result<Option<TraceOptions>, String> {
     if !settings.bool("enable-distributed-tracing") {
         return Ok(None);
@@ -175,6 +175,7 @@ fn max_concurrent_streams(settings: &Settings) -> u32 {
     u32::try_from(settings.uint("max-concurrent-streams")).unwrap_or(u32::MAX)
 }
 
+/// Returns the value of `--cores`. The value 0 becomes `None`, which means all available cores.
 fn cores(settings: &Settings) -> Result<Option<usize>, String> {
     const CORES_MAX: u64 = 1024;
     match settings.uint("cores") {
@@ -242,11 +243,11 @@ fn discovery(settings: &Settings) -> Result<Discovery, String> {
 /// Reads the credentials for the discovery service. They are given either as
 /// `--discovery-user=user:password`, or as `--discovery-user` and `--discovery-password`.
 fn credentials(settings: &Settings) -> Result<Option<Credentials>, String> {
-    let user = settings.text("discovery-user");
-    let password = settings.text("discovery-password");
-    let (user, password) = match (user.split_once(':'), password) {
-        (Some((user, password)), "") => (user, password),
-        _ => (user, password),
+    let user_flag = settings.text("discovery-user");
+    let password_flag = settings.text("discovery-password");
+    let (user, password) = match user_flag.split_once(':') {
+        Some((user, password)) if password_flag.is_empty() => (user, password),
+        _ => (user_flag, password_flag),
     };
     match (user, password) {
         ("", _) => Ok(None),
@@ -290,10 +291,11 @@ fn bootstrap(settings: &Settings) -> Result<(Discovery, InitialCluster), String>
 
 fn max_learners(settings: &Settings) -> Result<u32, String> {
     const NAME: &str = "max-learners";
-    match settings.int(NAME) {
-        given @ ..0 => Err(format!("--{NAME} must not be negative (set to {given})")),
-        given => Ok(u32::try_from(given).unwrap_or(u32::MAX)),
+    let given = settings.int(NAME);
+    if given < 0 {
+        return Err(format!("--{NAME} must not be negative (set to {given})"));
     }
+    Ok(u32::try_from(given).unwrap_or(u32::MAX))
 }
 
 /// Derives the values of settings that still have their defaults:
@@ -304,11 +306,11 @@ fn fill_derived_defaults(
     system: &System<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<(), String> {
-    let pairs = [
+    let url_flags = [
         ("listen-peer-urls", "initial-advertise-peer-urls"),
         ("listen-client-urls", "advertise-client-urls"),
     ];
-    for (listen, advertise) in pairs {
+    for (listen, advertise) in url_flags {
         if !wants_default_host(settings, listen, advertise) {
             continue;
         }
@@ -325,24 +327,26 @@ fn fill_derived_defaults(
             }
         }
     }
+    // The default of `--initial-cluster` fits only a member that is named `default`.
     let default_cluster = table::find("initial-cluster").map_or("", |flag| flag.default);
     let name = settings.text("name");
     if name != "default" && settings.text("initial-cluster") == default_cluster {
         let name = if name.is_empty() { "default" } else { name };
-        let part = |url: &Url| format!("{name}={url}");
-        let parts: Vec<String> =
-            settings.urls("initial-advertise-peer-urls").iter().map(part).collect();
-        settings.replace("initial-cluster", Value::Text(parts.join(",")));
+        let peer_urls = settings.urls("initial-advertise-peer-urls");
+        let entries: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
+        settings.replace("initial-cluster", Value::Text(entries.join(",")));
     }
     Ok(())
 }
 
-/// Whether the member listens on all addresses and still advertises the default URL.
+/// Whether the member listens on `0.0.0.0` and still advertises the default URL. `listen` and
+/// `advertise` are the names of the two URL flags.
 fn wants_default_host(settings: &Settings, listen: &str, advertise: &str) -> bool {
-    let all_addresses = settings.urls(listen).first().is_some_and(|url| url.host() == "0.0.0.0");
+    let listens_everywhere =
+        settings.urls(listen).first().is_some_and(|url| url.host() == "0.0.0.0");
     let default = table::find(advertise).map_or("", |flag| flag.default);
     let advertised = settings.urls(advertise);
-    all_addresses && advertised.len() == 1 && advertised[0].as_str() == default
+    listens_everywhere && advertised.len() == 1 && advertised[0].as_str() == default
 }
 
 fn data_dir(settings: &Settings) -> PathBuf {
@@ -410,12 +414,11 @@ fn uint_or_default(settings: &Settings, name: &str) -> u64 {
     }
 }
 
+/// Returns `--compaction-batch-limit`, or the default if the value is not positive.
 fn batch_limit(settings: &Settings) -> u64 {
     const DEFAULT_BATCH_LIMIT: u64 = 1000;
-    match settings.int("compaction-batch-limit") {
-        ..=0 => DEFAULT_BATCH_LIMIT,
-        limit => limit.unsigned_abs(),
-    }
+    let limit = settings.int("compaction-batch-limit");
+    if limit > 0 { limit.unsigned_abs() } else { DEFAULT_BATCH_LIMIT }
 }
 
 /// Replaces negative durations and a negative `--compaction-batch-limit` by 0, with a warning.
@@ -423,8 +426,10 @@ fn batch_limit(settings: &Settings) -> u64 {
 fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
     for flag in table::all().filter(|flag| flag.support == Support::Works) {
         let zero = match settings.get(flag.name).value {
-            Value::Duration(GoDuration(..0)) => Value::Duration(GoDuration(0)),
-            Value::Int(..0) if flag.name == "compaction-batch-limit" => Value::Int(0),
+            Value::Duration(GoDuration(nanos)) if nanos < 0 => Value::Duration(GoDuration(0)),
+            Value::Int(number) if number < 0 && flag.name == "compaction-batch-limit" => {
+                Value::Int(0)
+            }
             _ => continue,
         };
         settings.replace(flag.name, zero);

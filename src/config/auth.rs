@@ -36,7 +36,8 @@ fn token_kind(text: &str, notices: &mut Vec<Notice>) -> Result<TokenKind, String
     let kind = parts.next().unwrap_or_default();
     let mut options = BTreeMap::new();
     for part in parts {
-        let [key, value] = part.split('=').collect::<Vec<_>>()[..] else {
+        let pieces: Vec<&str> = part.split('=').collect();
+        let [key, value] = pieces[..] else {
             return Err(invalid(&format!("{} is not key=value", quote(part))));
         };
         if options.insert(key, value).is_some() {
@@ -47,6 +48,8 @@ fn token_kind(text: &str, notices: &mut Vec<Notice>) -> Result<TokenKind, String
         "simple" => Ok(TokenKind::Simple),
         "" => Ok(TokenKind::Disabled),
         "jwt" => {
+            // Removes an option from the map and returns its value. An empty value counts as
+            // missing.
             let mut take = |key| options.remove(key).filter(|value| !value.is_empty());
             let ttl = match take("ttl") {
                 Some(ttl) => parse_duration(ttl).map_err(|error| invalid(&error))?.to_std(),

@@ -21,8 +21,9 @@ impl Config {
     /// `resolve` must be able to resolve the URLs from [`Self::urls_to_resolve`].
     ///
     /// # Errors
-    /// When the initial cluster lacks this member, lists other URLs for it than the advertised peer
-    /// URLs, or contains a URL twice. The messages match etcd's.
+    /// When this member is missing from the initial cluster, when its URLs there differ from its
+    /// advertised peer URLs, or when the initial cluster contains a URL twice. The messages match
+    /// etcd's.
     pub(crate) fn check_bootstrap(&self, resolve: &ResolveUrl<'_>) -> Result<(), String> {
         let own = self.own_urls()?;
         if let Err(reason) = check_same_urls(&self.advertise_peer_urls, own, resolve) {
@@ -57,40 +58,40 @@ impl Config {
         })
     }
 
-    /// The error text for advertised URLs that differ from this member's URLs in the initial
-    /// cluster.
-    fn url_mismatch_message(&self, own: &[Url], reason: &str) -> String {
+    /// Builds the error message for a mismatch between the advertised peer URLs and `cluster_urls`,
+    /// which are this member's URLs in `--initial-cluster`.
+    fn url_mismatch_message(&self, cluster_urls: &[Url], reason: &str) -> String {
         let advertised = url::join(&self.advertise_peer_urls);
         let name = &self.name;
-        let pairs = |urls: &[&Url]| {
+        let as_initial_cluster = |urls: &[&Url]| {
             urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
         };
         let advertised_urls: Vec<&Url> = self.advertise_peer_urls.iter().collect();
         let not_advertised: Vec<&Url> =
-            own.iter().filter(|url| !self.advertise_peer_urls.contains(url)).collect();
+            cluster_urls.iter().filter(|url| !self.advertise_peer_urls.contains(url)).collect();
         if !not_advertised.is_empty() {
             return format!(
                 "--initial-cluster has {} but missing from \
                  --initial-advertise-peer-urls={advertised} ({reason})",
-                pairs(&not_advertised)
+                as_initial_cluster(&not_advertised)
             );
         }
         let not_in_cluster: Vec<&str> = self
             .advertise_peer_urls
             .iter()
-            .filter(|url| !own.contains(url))
+            .filter(|url| !cluster_urls.contains(url))
             .map(Url::as_str)
             .collect();
         if !not_in_cluster.is_empty() {
             return format!(
                 "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
                 not_in_cluster.join(","),
-                pairs(&advertised_urls)
+                as_initial_cluster(&advertised_urls)
             );
         }
         format!(
             "failed to resolve {advertised} to match --initial-cluster={} ({reason})",
-            pairs(&advertised_urls)
+            as_initial_cluster(&advertised_urls)
         )
     }
 }
@@ -119,7 +120,7 @@ pub(crate) fn check_same_urls(
     if a == b {
         return Ok(());
     }
-    let resolved = |url: &Url| -> Result<String, String> {
+    let resolve_one = |url: &Url| -> Result<String, String> {
         if !needs_lookup(url) {
             return Ok(url.to_string());
         }
@@ -128,14 +129,16 @@ pub(crate) fn check_same_urls(
         })?;
         Ok(format!("{}://{address}", url.scheme().as_str()))
     };
-    let all_resolved = |urls: &[Url]| -> Result<Vec<String>, String> {
-        let mut urls = urls.iter().map(resolved).collect::<Result<Vec<_>, _>>()?;
+    let resolve_and_sort = |urls: &[Url]| -> Result<Vec<String>, String> {
+        let mut urls = urls.iter().map(resolve_one).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
         Ok(urls)
     };
-    for (x, y) in all_resolved(a)?.iter().zip(all_resolved(b)?) {
-        if *x != y {
-            return Err(format!("resolved urls: {x:?} != {y:?}"));
+    let resolved_a = resolve_and_sort(a)?;
+    let resolved_b = resolve_and_sort(b)?;
+    for (url_a, url_b) in resolved_a.iter().zip(&resolved_b) {
+        if url_a != url_b {
+            return Err(format!("resolved urls: {url_a:?} != {url_b:?}"));
         }
     }
     Ok(())

@@ -19,7 +19,8 @@ const MAX_ELECTION_MS: u64 = 50_000;
 pub(crate) const ADVERTISE_UNSET: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
 
-/// Checks every rule of etcd that needs neither disk nor network.
+/// Runs all of etcd's validation rules that need neither disk nor network access. `has_data` tells
+/// whether the member already has a WAL.
 pub(crate) fn check(
     settings: &Settings,
     has_data: bool,
@@ -52,6 +53,7 @@ pub(crate) fn check(
     check_tls_versions(settings)
 }
 
+/// Rejects the feature gate `LeaseCheckpointPersist` unless `LeaseCheckpoint` is also enabled.
 fn check_gates(settings: &Settings) -> Result<(), String> {
     let values = gates::parse(settings.text("feature-gates"))?;
     let gate = gates::LEASE_CHECKPOINT_PERSIST;
@@ -64,6 +66,7 @@ fn check_gates(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that the listen URLs can be bound, and that the advertised URLs have a host.
 fn check_urls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<(), String> {
     for name in ["listen-peer-urls", "listen-client-urls", "listen-client-http-urls"] {
         url::check_bind(settings.urls(name))?;
@@ -89,6 +92,8 @@ fn check_urls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<(), Stri
     })
 }
 
+/// Checks that at most one way of finding the initial members is configured, and that the flags of
+/// v3 discovery are complete.
 fn check_bootstrap_flags(settings: &Settings) -> Result<(), String> {
     let endpoints = settings.list("discovery-endpoints");
     let sources = [
@@ -97,12 +102,15 @@ fn check_bootstrap_flags(settings: &Settings) -> Result<(), String> {
         !settings.text("discovery").is_empty(),
         !endpoints.is_empty(),
     ];
-    if sources.iter().filter(|is_set| **is_set).count() > 1 {
+    let sources_in_use = sources.iter().filter(|is_set| **is_set).count();
+    if sources_in_use > 1 {
         let text = "multiple discovery or bootstrap flags are set. Choose one of \
                     \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
         return Err(text.to_owned());
     }
-    if settings.text("discovery-token").is_empty() != endpoints.is_empty() {
+    let has_token = !settings.text("discovery-token").is_empty();
+    let has_endpoints = !endpoints.is_empty();
+    if has_token != has_endpoints {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
     if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
@@ -112,23 +120,23 @@ fn check_bootstrap_flags(settings: &Settings) -> Result<(), String> {
 }
 
 fn check_timing(settings: &Settings) -> Result<(), String> {
-    let tick = settings.uint("heartbeat-interval");
-    let election = settings.uint("election-timeout");
-    if tick == 0 {
-        return Err(format!("--heartbeat-interval must be >0 (set to {tick}ms)"));
+    let heartbeat_ms = settings.uint("heartbeat-interval");
+    let election_ms = settings.uint("election-timeout");
+    if heartbeat_ms == 0 {
+        return Err(format!("--heartbeat-interval must be >0 (set to {heartbeat_ms}ms)"));
     }
-    if election == 0 {
-        return Err(format!("--election-timeout must be >0 (set to {election}ms)"));
+    if election_ms == 0 {
+        return Err(format!("--election-timeout must be >0 (set to {election_ms}ms)"));
     }
-    if tick.saturating_mul(5) > election {
+    if heartbeat_ms.saturating_mul(5) > election_ms {
         return Err(format!(
-            "--election-timeout[{election}ms] should be at least as 5 times as \
-             --heartbeat-interval[{tick}ms]"
+            "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat_ms}ms]"
         ));
     }
-    if election > MAX_ELECTION_MS {
+    if election_ms > MAX_ELECTION_MS {
         return Err(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than \
+            "--election-timeout[{election_ms}ms] is too long, and should be set less than \
              {MAX_ELECTION_MS}ms"
         ));
     }
@@ -172,6 +180,7 @@ pub(crate) fn logging(settings: &Settings) -> Result<LogConfig, String> {
         other => return Err(format!("unknown logger option {}", quote(other))),
     }
     let names = match settings.list("log-outputs") {
+        // An empty list means the single output `default`.
         [] => &["default".to_owned()][..],
         names => names,
     };
@@ -210,8 +219,9 @@ fn log_rotation(settings: &Settings, outputs: &[String]) -> Result<Option<LogRot
         return Ok(None);
     }
     let is_file = |name: &&String| !matches!(name.as_str(), "default" | "stderr" | "stdout");
-    let files = outputs.iter().filter(is_file).count();
-    if files > 1 || (files == 0 && outputs.len() == 1) {
+    let file_count = outputs.iter().filter(is_file).count();
+    let is_only_output_a_stream = file_count == 0 && outputs.len() == 1;
+    if file_count > 1 || is_only_output_a_stream {
         let text = "--log-outputs requires a single file path when --log-rotate-config-json is \
                     defined";
         return Err(text.to_owned());
@@ -269,7 +279,8 @@ pub(crate) fn auto_compaction(
     }
     let retention =
         parse_duration(text).map_err(|e| format!("error parsing CompactionRetention: {e}"))?;
-    match u64::try_from(retention.0) {
+    let GoDuration(retention_ns) = retention;
+    match u64::try_from(retention_ns) {
         Err(_) => {
             warn("auto compaction is off, because its retention is negative");
             Ok(AutoCompaction::Off)
@@ -289,7 +300,8 @@ fn parse_decimal(text: &str) -> Option<u64> {
     // Remove leading zeros, because `parse_int` would read them as the prefix of an octal number.
     let digits = text.strip_prefix('+').unwrap_or(text).trim_start_matches('0');
     if digits.is_empty() {
-        // The text had either only zeros, which is 0, or no digits at all, which is invalid.
+        // Nothing is left. If the text consisted of zeros, the number is 0. If it had no digits, it
+        // is invalid.
         return text.ends_with('0').then_some(0);
     }
     parse_int(digits).ok().and_then(|number| u64::try_from(number).ok())

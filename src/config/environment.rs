@@ -1,7 +1,7 @@
 //! Applies `ETCD_` environment variables to the settings.
 //!
-//! Receives: the variables as (name, value) pairs. Sends: the values that they set, and log lines
-//! about them. Never: reads the process environment itself.
+//! Receives: the variables as (name, value) pairs. Sends: the new values of the settings, and log
+//! lines about the variables. Never: reads the process environment itself.
 
 use castd_common::go::quote;
 use castd_common::logging::{Level, Notice};
@@ -16,9 +16,11 @@ pub(crate) type Variables = Vec<(String, String)>;
 
 /// Why the environment is rejected.
 pub(crate) enum EnvironmentError {
-    /// A value cannot be parsed. The text names the variable.
+    /// A variable's value cannot be parsed. The string is the error message, which names the
+    /// variable.
     InvalidValue(String),
-    /// A setting is given both as a flag and as a variable. The log line names the variable.
+    /// A setting is given both as a flag and as an environment variable. The `Notice` is the error
+    /// to log, which names the variable.
     Conflict(Notice),
 }
 
@@ -28,7 +30,8 @@ pub(crate) fn get<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
     (!value.is_empty()).then_some(value.as_str())
 }
 
-/// Applies the variables to the settings that no flag has set.
+/// Applies the `ETCD_` environment variables to the settings that were not given on the command
+/// line.
 pub(crate) fn apply(
     variables: &Variables,
     settings: &mut Settings,
@@ -44,7 +47,7 @@ pub(crate) fn apply(
     // flags that are set on the command line.
     let mut used = BTreeSet::new();
     let mut shadowed = BTreeSet::new();
-    let mut bad_value = None;
+    let mut last_error = None;
     // The set sorts the flags alphabetically, which is the order in which etcd visits them.
     let names: BTreeSet<&str> =
         table::all().filter(|flag| flag.is_on_command_line()).map(|flag| flag.name).collect();
@@ -68,19 +71,19 @@ pub(crate) fn apply(
                 notices.push(notice.with("variable-name", key.as_str()).with("error", error));
             }
             // As in etcd, only the last error is reported.
-            Err(e) => bad_value = Some(format!("invalid value {} for {key}: {e}", quote(value))),
+            Err(e) => last_error = Some(format!("invalid value {} for {key}: {e}", quote(value))),
         }
         used.insert(key);
     }
     check_unused(&variables, &used, &shadowed, notices)?;
-    match bad_value {
+    match last_error {
         Some(text) => Err(EnvironmentError::InvalidValue(text)),
         None => Ok(()),
     }
 }
 
-/// Checks the variables that were not applied. Fails if a variable's flag is also set on the
-/// command line, and warns about every other such variable.
+/// Checks the environment variables that are not in `used`. A variable in `shadowed` is an error,
+/// because its flag is also set on the command line. Any other unused variable causes a warning.
 fn check_unused(
     variables: &Variables,
     used: &BTreeSet<String>,
@@ -96,9 +99,8 @@ fn check_unused(
         }
         if key.starts_with("ETCD_") {
             let notice = Notice::warn("unrecognized environment variable");
-            notices.push(
-                notice.with("environment-variable", format!("{key}={}", redact_value(key, value))),
-            );
+            let assignment = format!("{key}={}", redact_value(key, value));
+            notices.push(notice.with("environment-variable", assignment));
         }
     }
     Ok(())

@@ -14,7 +14,7 @@ use super::value::{Kind, Value};
 use super::yaml::{self, Content, Meaning, Node, Position, Scalar, YamlError};
 use std::collections::HashMap;
 
-/// Why a file is refused.
+/// The reason why a configuration file is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FileError {
     #[error(transparent)]
@@ -25,7 +25,7 @@ pub(crate) enum FileError {
     Value { key: String, error: ValueError, position: Position },
 }
 
-/// Why the value of a key is refused.
+/// The reason why a value in the configuration file is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
     #[error("invalid type: {found}, expected {expected} for {name}")]
@@ -38,13 +38,14 @@ pub(crate) enum ValueError {
     Ambiguous(String),
 }
 
-/// Applies the content of a file to `settings`.
+/// Parses `bytes` as a configuration file, and stores its values in `settings`.
 pub(crate) fn apply(
     bytes: &[u8],
     settings: &mut Settings,
     notices: &mut Vec<Notice>,
 ) -> Result<(), FileError> {
     let document = yaml::parse(bytes)?;
+    // A YAML file may contain several documents. Only the first is used.
     if let Some(position) = document.ignored {
         let notice = Notice::warn("further document in the configuration file, ignored");
         notices.push(notice.with("position", position.to_string()));
@@ -67,25 +68,24 @@ enum KeyTarget {
 fn find_key(object: &str, key: &str) -> KeyTarget {
     let matches_flag = |flag: &&Flag| match flag.file {
         FileKey::SameName => object.is_empty() && flag.name.eq_ignore_ascii_case(key),
-        FileKey::Inside(outer, inner) | FileKey::OnlyInside(outer, inner) => {
-            outer == object && inner.eq_ignore_ascii_case(key)
+        FileKey::Inside(parent_path, flag_key) | FileKey::OnlyInside(parent_path, flag_key) => {
+            parent_path == object && flag_key.eq_ignore_ascii_case(key)
         }
         FileKey::None => false,
     };
     if let Some(flag) = table::all().find(matches_flag) {
         return KeyTarget::Setting(flag);
     }
-    let matches_object = |(outer, name, _): &&(&str, &str, &'static str)| {
-        *outer == object && name.eq_ignore_ascii_case(key)
-    };
-    match OBJECTS.iter().find(matches_object) {
-        Some((_, _, path)) => KeyTarget::Object(path),
-        None => KeyTarget::Unknown,
+    for (parent_path, object_key, full_path) in OBJECTS {
+        if parent_path == object && object_key.eq_ignore_ascii_case(key) {
+            return KeyTarget::Object(full_path);
+        }
     }
+    KeyTarget::Unknown
 }
 
-/// The nested objects that a file may contain. Each entry has the path of the parent object, the
-/// object's key, and the object's full path as the settings table spells it.
+/// The nested objects that a file may contain. Each entry is (path of the parent, key within the
+/// parent, full path). The settings table refers to an object by its full path.
 const OBJECTS: [(&str, &str, &str); 7] = [
     ("", "client-transport-security", "client-transport-security"),
     ("", "peer-transport-security", "peer-transport-security"),
@@ -125,7 +125,7 @@ fn apply_object(
         let path = if name.is_empty() { key.clone() } else { format!("{name}.{key}") };
         let refuse =
             |error| FileError::Value { key: path.clone(), error, position: value.position };
-        // Go's case folding also treats the long s, U+017F, as `s`.
+        // Ignore case as Go's JSON decoder does. It also treats the letter U+017F (long s) as `s`.
         let folded = key.to_lowercase().replace('\u{17f}', "s");
         let target = find_key(name, &folded);
         let other_spelling = spellings.insert(folded, key);
@@ -142,9 +142,9 @@ fn apply_object(
                     let notice = Notice::warn("invalid value of a removed setting, ignored");
                     notices.push(notice.with("key", path).with("error", error.to_string()));
                 }
-                value => settings.set(flag, value.map_err(refuse)?, Source::File),
+                result => settings.set(flag, result.map_err(refuse)?, Source::File),
             },
-            (KeyTarget::Object(name), None) => apply_object(name, value, settings, notices)?,
+            (KeyTarget::Object(nested), None) => apply_object(nested, value, settings, notices)?,
         }
     }
     Ok(())
@@ -207,7 +207,8 @@ impl ValueReader {
         }
     }
 
-    /// Parses a string value from the file.
+    /// Converts a string from the file to the setting's value. Returns `Ok(None)` if the setting
+    /// keeps its default.
     fn read_text(&self, text: &str) -> Result<Option<Value>, String> {
         match self.flag.kind {
             Kind::Text | Kind::Ignored | Kind::SomeOf(_) => Ok(Some(Value::Text(text.to_owned()))),
@@ -232,29 +233,36 @@ impl ValueReader {
         format!("unexpected error setting up {}: {error}", self.flag.name)
     }
 
+    /// Converts `node` to the setting's value. Returns `Ok(None)` if the setting keeps its default.
     fn read(&self, node: &Node) -> Result<Option<Value>, ValueError> {
         let is_list = matches!(self.flag.kind, Kind::List | Kind::UniqueList);
         match &node.content {
             Content::List(items) if is_list => {
-                let items = items.iter().map(|item| match &item.content {
-                    _ if item.is_null() => Ok(String::new()),
-                    Content::Scalar(scalar) => Ok(scalar.text.clone()),
-                    _ => Err(self.type_error(item)),
-                });
-                let items = items.collect::<Result<Vec<_>, _>>()?;
-                Ok((!items.is_empty()).then_some(Value::List(items)))
+                let mut texts = Vec::new();
+                for item in items {
+                    let text = match &item.content {
+                        _ if item.is_null() => String::new(),
+                        Content::Scalar(scalar) => scalar.text.clone(),
+                        _ => return Err(self.type_error(item)),
+                    };
+                    texts.push(text);
+                }
+                if texts.is_empty() { Ok(None) } else { Ok(Some(Value::List(texts))) }
             }
             Content::Scalar(scalar) if !is_list => self.read_scalar(scalar, node),
             _ => Err(self.type_error(node)),
         }
     }
 
+    /// Converts a YAML scalar to the setting's value. `node` holds the scalar, and is needed only
+    /// for the error message.
     fn read_scalar(&self, scalar: &Scalar, node: &Node) -> Result<Option<Value>, ValueError> {
         // A float without a fraction, such as `1e3` or `100.0`, counts as an integer. This holds
         // only up to 2^53, because a larger float may have been rounded.
         const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
         let value = match (self.flag.kind, scalar.meaning) {
             (Kind::Bool, Meaning::Bool(on)) => Some(Value::Bool(on)),
+            // Also accept spellings such as `yes` and `off`.
             (Kind::Bool, _) => yaml::parse_switch(&scalar.text).map(Value::Bool),
             (Kind::Uint | Kind::Uint32 | Kind::Int | Kind::Duration, meaning) => match meaning {
                 Meaning::Integer(number) => Some(self.read_integer(number)?),
@@ -266,9 +274,13 @@ impl ValueReader {
             _ if is_text(scalar) => return self.read_text(&scalar.text).map_err(ValueError::Text),
             _ => None,
         };
-        value.map(Some).ok_or_else(|| self.type_error(node))
+        match value {
+            Some(value) => Ok(Some(value)),
+            None => Err(self.type_error(node)),
+        }
     }
 
+    /// Converts `number` to the setting's integer or duration type. Fails if it is out of range.
     fn read_integer(&self, number: i128) -> Result<Value, ValueError> {
         let value = match self.flag.kind {
             Kind::Uint => number.try_into().map(Value::Uint),

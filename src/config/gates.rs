@@ -26,7 +26,7 @@ impl Stage {
 /// A feature gate of etcd.
 #[derive(Debug)]
 pub struct Gate {
-    /// The name in `--feature-gates`.
+    /// The gate's name, as written in `--feature-gates`.
     pub name: &'static str,
     stage: Stage,
     /// Whether the gate is on by default.
@@ -60,7 +60,8 @@ pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
 /// The gate that makes etcd persist the remaining TTLs that [`LEASE_CHECKPOINT`] records.
 pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
 
-/// The gate that makes connections to peers use an advertised address as their source address.
+/// With this gate, outgoing peer connections use one of this member's advertised addresses as their
+/// source address.
 pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
 
 /// Every gate of etcd 3.6 and 3.7.
@@ -105,8 +106,8 @@ fn read(text: &str) -> Result<BTreeMap<String, bool>, String> {
     Ok(given)
 }
 
-/// Determines the value of every gate. A value given for the gate itself comes first, then a value
-/// given for its stage (`AllAlpha` or `AllBeta`), and then the gate's default.
+/// Determines the value of every gate. A value given for the gate itself overrides a value given
+/// for its whole stage (`AllAlpha` or `AllBeta`), which overrides the gate's default.
 ///
 /// # Errors
 /// When `given` names an unknown gate.
@@ -122,12 +123,14 @@ fn resolve(given: &BTreeMap<String, bool>) -> Result<BTreeMap<&'static str, bool
         Beta => given.get("AllBeta"),
     };
     let value = |gate: &Gate| {
-        *given.get(gate.name).or_else(|| given_for_stage(gate.stage)).unwrap_or(&gate.default)
+        let given_value = given.get(gate.name).or_else(|| given_for_stage(gate.stage));
+        given_value.copied().unwrap_or(gate.default)
     };
     Ok(GATES.iter().map(|gate| (gate.name, value(gate))).collect())
 }
 
-/// The values of all gates, including `AllAlpha` and `AllBeta`.
+/// Parses `--feature-gates`, and lists every gate with its value. The list begins with `AllAlpha`
+/// and `AllBeta`, the switches for all gates of one stage.
 pub(crate) fn features(text: &str) -> Result<Vec<Feature>, String> {
     let given = read(text)?;
     let values = resolve(&given)?;

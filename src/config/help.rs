@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 /// The version of castd.
 pub const CASTD_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit of this build, if the build set `CASTD_GIT_SHA`.
+/// The Git commit of this build, taken from `CASTD_GIT_SHA` if that was set at compile time.
 pub const GIT_SHA: &str = match option_env!("CASTD_GIT_SHA") {
     Some(sha) => sha,
     None => "Not provided",
@@ -73,9 +73,10 @@ pub(crate) fn help() -> String {
     for (section, title) in SECTIONS {
         // Writing to a String cannot fail.
         let _ = writeln!(out, "\n{title}:");
-        for flag in table::all().filter(|flag| flag.section == section && flag.is_on_command_line())
-        {
-            describe(&mut out, flag);
+        for flag in table::all() {
+            if flag.section == section && flag.is_on_command_line() {
+                describe(&mut out, flag);
+            }
         }
     }
     out
@@ -83,7 +84,7 @@ pub(crate) fn help() -> String {
 
 /// Appends the help text of one flag to `out`.
 fn describe(out: &mut String, flag: &Flag) {
-    // The default data directory depends on `--name`, so the table has no value for it.
+    // The default data directory depends on `--name`, so the settings table has no default for it.
     let default = if flag.name == "data-dir" { "${name}.etcd" } else { flag.default };
     let _ = writeln!(out, "  --{} '{default}'", flag.name);
     if !flag.help.is_empty() {
@@ -100,8 +101,8 @@ fn describe(out: &mut String, flag: &Flag) {
 }
 
 impl Support {
-    /// Returns the sentence about castd's support that `--help` prints after a flag's description.
-    /// Returns `None` if the flag behaves as in etcd.
+    /// Returns a sentence that tells how castd treats the flag. `--help` prints it below the flag's
+    /// description. Returns `None` if the flag behaves as in etcd.
     pub fn remark(self) -> Option<String> {
         Some(match self {
             Self::AlwaysMet => "castd always does this.".to_owned(),

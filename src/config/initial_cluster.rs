@@ -47,7 +47,7 @@ impl InitialCluster {
         Ok(())
     }
 
-    /// The sorted peer URLs by member name.
+    /// Maps each member's name to its sorted peer URLs.
     pub fn members(&self) -> &BTreeMap<String, Vec<Url>> {
         &self.members
     }
@@ -55,10 +55,12 @@ impl InitialCluster {
 
 impl fmt::Display for InitialCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let member_pairs = |(name, urls): (&String, &Vec<Url>)| -> Vec<String> {
-            urls.iter().map(|url| format!("{name}={url}")).collect()
-        };
-        let mut pairs: Vec<String> = self.members.iter().flat_map(member_pairs).collect();
+        let mut pairs: Vec<String> = Vec::new();
+        for (name, urls) in &self.members {
+            for url in urls {
+                pairs.push(format!("{name}={url}"));
+            }
+        }
         pairs.sort();
         f.write_str(&pairs.join(","))
     }

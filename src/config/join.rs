@@ -7,7 +7,7 @@ use castd_common::go::quote;
 /// `--config-file` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinOptions {
-    /// `--endpoints`: client URLs of the cluster, with commas between them.
+    /// The comma-separated client URLs of the cluster to join (`--endpoints`).
     pub endpoints: Option<String>,
 }
 
@@ -24,7 +24,8 @@ pub(super) fn take(args: &mut Vec<String>) -> Result<Option<JoinOptions>, Missin
     let mut options = JoinOptions::default();
     // Keep only the program's name in `args`, and skip `join`. The loop puts all arguments except
     // `--endpoints` back.
-    let mut rest = args.split_off(1).into_iter().skip(1);
+    let join_and_flags = args.split_off(1);
+    let mut rest = join_and_flags.into_iter().skip(1);
     while let Some(word) = rest.next() {
         let (name, value) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value)),
@@ -40,6 +41,7 @@ pub(super) fn take(args: &mut Vec<String>) -> Result<Option<JoinOptions>, Missin
         };
         match value {
             Some(value) if !value.starts_with('-') => options.endpoints = Some(value),
+            // The value is missing, or looks like another flag.
             _ => return Err(MissingValue(word)),
         }
     }

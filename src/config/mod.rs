@@ -61,7 +61,7 @@ use syntax::Parsed;
 pub enum Outcome {
     /// Run a member with this configuration.
     Run(Box<Config>),
-    /// Print and exit.
+    /// Print the given output, and exit without starting a member.
     Exit(Exit),
 }
 
@@ -81,7 +81,7 @@ pub struct Exit {
     pub log: LogConfig,
 }
 
-/// Access to the operating system, replaced in tests.
+/// The operating system calls that loading a configuration needs. Tests replace them with fakes.
 pub struct System<'a> {
     /// Reads the configuration file.
     pub read_file: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
@@ -99,7 +99,8 @@ pub fn load(
     load_with(args, env, &system)
 }
 
-/// Like [`load`], with a replaceable [`System`].
+/// Reads the configuration, and uses `system` to read the file and to find the host's default
+/// address. [`load`] calls this function with the real operating system.
 pub fn load_with(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -108,6 +109,7 @@ pub fn load_with(
     let mut loader = Loader { notices: Vec::new(), log: LogConfig::early(), system };
     match loader.load(args, env) {
         Ok(mut config) => {
+            // Insert the loader's log lines at the front.
             config.notices.splice(..0, loader.notices);
             Outcome::Run(Box::new(config))
         }
@@ -133,13 +135,15 @@ enum EarlyExit {
 }
 
 impl EarlyExit {
+    /// Returns an exit with code 2 that prints `error` and the usage text to standard error.
     fn usage(error: &str) -> Self {
         let stderr = format!("{error}\n{}\n", help::USAGE);
         Self::Output { code: 2, stdout: String::new(), stderr }
     }
 }
 
-/// Loads a configuration, and collects the log lines that are written once the logger is open.
+/// Loads a configuration. The logger is not open yet, so log lines are buffered in `notices` and
+/// written later.
 struct Loader<'a> {
     notices: Vec<Notice>,
     log: LogConfig,
@@ -158,7 +162,8 @@ impl Loader<'_> {
         let mut flags = args.clone();
         let mut settings = Settings::defaults();
         let join = join::take(&mut flags).map_err(|error| EarlyExit::usage(&error.to_string()))?;
-        let parsed = syntax::parse(flags.get(1..).unwrap_or(&[]), &mut settings)
+        let after_program_name = flags.get(1..).unwrap_or(&[]);
+        let parsed = syntax::parse(after_program_name, &mut settings)
             .map_err(|error| EarlyExit::usage(&error))?;
         let positional = match parsed {
             Parsed::Help => {
@@ -168,7 +173,8 @@ impl Loader<'_> {
             }
             Parsed::Flags { positional } => positional,
         };
-        // Arms that do not return early produce the error message, which is logged below.
+        // The success cases return from inside this `match`. Its value is an error message, which
+        // is logged below.
         let error = match positional {
             Some(arg) => {
                 let command = nearest(
@@ -190,6 +196,7 @@ impl Loader<'_> {
                     self.log_arguments(&args);
                     return Ok(config);
                 }
+                // A variable conflicts with a flag. The error is already in `self.notices`.
                 Ok(None) => return Err(EarlyExit::Notices),
                 Err(error) => error,
             },
@@ -207,8 +214,9 @@ impl Loader<'_> {
         self.notices.push(Notice::info("Running: ").with("args", redact_arguments(args.to_vec())));
     }
 
-    /// Builds and validates the configuration. With a configuration file, the file replaces
-    /// `settings`. Without one, the `ETCD_` variables are applied to `settings`.
+    /// Builds and validates the configuration. `settings` holds the values from the command line.
+    /// If there is a configuration file, these values are discarded and only the file counts.
+    /// Otherwise the `ETCD_` environment variables are added to them.
     ///
     /// Returns `Ok(None)` if a variable conflicts with a flag. That error has already been added to
     /// `self.notices`.
@@ -252,6 +260,7 @@ impl Loader<'_> {
         Ok(Some(config))
     }
 
+    /// Returns the default settings, overridden by the configuration file at `path`.
     fn read_file(&mut self, path: &str) -> Result<Settings, String> {
         let bytes = (self.system.read_file)(Path::new(path))
             .map_err(|e| format!("open {path}: {}", plain_io_error(&e)))?;
@@ -282,11 +291,11 @@ impl Loader<'_> {
 ///   then requires `--advertise-client-urls`.
 /// - The initial cluster, if discovery is used.
 fn clear_unwanted_defaults(settings: &mut Settings) {
-    let from_file = |name: &str| settings.get(name).source == settings::Source::File;
-    if settings.is_set("listen-client-urls")
-        && !from_file("listen-client-urls")
-        && !settings.is_set("advertise-client-urls")
-    {
+    let is_listen_set_by_flag_or_variable = matches!(
+        settings.get("listen-client-urls").source,
+        settings::Source::CommandLine | settings::Source::Environment
+    );
+    if is_listen_set_by_flag_or_variable && !settings.is_set("advertise-client-urls") {
         settings.replace("advertise-client-urls", Value::Urls(Vec::new()));
     }
     let uses_discovery = !settings.text("discovery-srv").is_empty()

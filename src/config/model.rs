@@ -28,25 +28,26 @@ pub struct Config {
     /// The heartbeat interval in milliseconds, which is also the length of a Raft tick. Never 0.
     pub heartbeat_ms: u64,
     /// The election timeout in milliseconds. It is at least five heartbeat intervals, and at most
-    /// 50000.
+    /// 50 seconds.
     pub election_ms: u64,
-    /// Whether the first election after boot may start before the election timeout.
+    /// Whether a member that has just started may campaign before a full election timeout has
+    /// passed.
     pub initial_election_tick_advance: bool,
-    /// The listeners.
+    /// The URLs that the member listens on, and the socket options for them.
     pub listen: Listen,
-    /// The maximum number of obsolete WAL files to keep for reuse (`--max-wals`). With 0, only
-    /// castd's own limit applies.
+    /// The maximum number of obsolete WAL files to keep for reuse (`--max-wals`). This can only
+    /// lower castd's built-in limit. Zero leaves that limit unchanged.
     pub max_wals: u64,
     /// The space quota in bytes; `None` is unlimited.
     pub quota_backend_bytes: Option<u64>,
     /// The member defragments automatically when this many bytes of the store are unused. `None`
     /// disables automatic defragmentation.
     pub auto_defrag_threshold_bytes: Option<u64>,
-    /// The size of the value cache in bytes (`--memory-budget`). With `None`, the size is derived
-    /// from the memory limit.
+    /// The size in bytes of the in-memory cache of stored values (`--memory-budget`). If `None`,
+    /// the size is derived from the process's memory limit.
     pub memory_budget: Option<u64>,
-    /// The number of CPU cores for which threads are started (`--cores`). `None` means all cores
-    /// that the process may use.
+    /// The number of CPU cores to use (`--cores`), which determines how many threads are started.
+    /// `None` means all cores that the process may use.
     pub cores: Option<usize>,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: u64,
@@ -54,22 +55,23 @@ pub struct Config {
     pub max_request_bytes: u64,
     /// The maximum number of HTTP/2 streams on a client connection.
     pub max_concurrent_streams: u32,
-    /// Keepalive of client connections.
+    /// The settings for keepalive pings on client connections.
     pub keepalive: KeepAlive,
     /// The read timeout of peer connections; at least five seconds.
     pub raft_read_timeout: Duration,
     /// The write timeout of peer connections; at least five seconds.
     pub raft_write_timeout: Duration,
-    /// Whether connections to peers use an advertised address as their source address (feature gate
-    /// `SetMemberLocalAddr`).
+    /// Whether outgoing peer connections use one of this member's advertised addresses as their
+    /// source address (feature gate `SetMemberLocalAddr`).
     pub set_member_local_addr: bool,
     /// Whether the JSON gateway is enabled (`--enable-grpc-gateway`).
     pub enable_grpc_gateway: bool,
     /// Whether the v2 API is enabled (`--enable-v2`).
     pub enable_v2: bool,
-    /// The origins of web pages that may read HTTP responses (`--cors`), or `*`.
+    /// The origins that may make cross-origin requests (`--cors`). `*` allows every origin.
     pub cors_origins: Vec<String>,
-    /// The host names that HTTP requests may be addressed to (`--host-whitelist`), or `*`.
+    /// The host names that are accepted in HTTP requests (`--host-whitelist`). `*` allows every
+    /// host name.
     pub host_whitelist: Vec<String>,
     /// Whether the process locks its memory with `mlockall`, so that it is never swapped out.
     pub memory_mlock: bool,
@@ -102,7 +104,7 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Whether raft runs a pre-vote before elections.
     pub pre_vote: bool,
-    /// Automatic compaction.
+    /// The mode and the retention of automatic compaction.
     pub auto_compaction: AutoCompaction,
 
     /// The TLS settings for clients and peers.
@@ -119,18 +121,21 @@ pub struct Config {
     pub enable_pprof: bool,
     /// The settings for exporting traces; `None` if tracing is disabled.
     pub traces: Option<TraceOptions>,
-    /// The values of all feature gates, including `AllAlpha` and `AllBeta`.
+    /// The values of all feature gates. This includes `AllAlpha` and `AllBeta`, the switches for
+    /// all gates of one stage.
     pub features: Vec<Feature>,
     /// Whether a restarted member compares its store with its peers' stores before it serves
     /// clients.
     pub initial_corrupt_check: bool,
     /// The interval at which a leader compares the stores of all members; 0 disables it.
     pub corrupt_check_time: Duration,
-    /// The interval at which a leader compares the hashes of compactions; `None` disables it.
+    /// The interval at which the leader compares the hashes that the members computed during
+    /// compaction. `None` disables the check.
     pub compact_hash_check_time: Option<Duration>,
     /// The interval at which a leader checks whether a downgrade has finished; 0 disables it.
     pub downgrade_check_time: Duration,
-    /// Whether the gate `LeaseCheckpoint` is on.
+    /// Whether the leader writes the remaining TTLs of leases to the Raft log (feature gate
+    /// `LeaseCheckpoint`).
     pub lease_checkpoint: bool,
     /// A request is logged with a warning if applying it takes longer than this duration.
     pub warning_apply_duration: Duration,
@@ -152,9 +157,9 @@ pub struct Config {
 pub struct TraceOptions {
     /// `host:port` of a collector that receives OTLP over gRPC without TLS.
     pub address: String,
-    /// The attribute `service.name`.
+    /// The OpenTelemetry attribute `service.name` of the exported traces.
     pub service_name: String,
-    /// The attribute `service.instance.id`; left out if it is empty.
+    /// The OpenTelemetry attribute `service.instance.id`. An empty value is not exported.
     pub instance_id: String,
     /// The number of calls to trace out of every million. If a client sends its own sampling
     /// decision, that decision applies instead.
@@ -185,18 +190,18 @@ pub struct TlsConfig {
 /// The authentication settings: tokens and password hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthConfig {
-    /// How clients prove that they have logged in (`--auth-token`).
+    /// The kind of token that a client receives when it logs in (`--auth-token`).
     pub tokens: TokenKind,
     /// The time after which an unused simple token expires.
     pub simple_token_ttl: Duration,
-    /// The cost of password hashes. bcrypt supports 4 to 31.
+    /// The bcrypt cost factor for hashing passwords. bcrypt supports 4 to 31.
     pub bcrypt_cost: u32,
 }
 
 /// The value of `--auth-token`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenKind {
-    /// Random tokens.
+    /// etcd's simple tokens, which are random strings.
     Simple,
     /// JSON web tokens.
     Jwt(JwtOptions),
@@ -222,12 +227,12 @@ pub struct Listen {
     pub reuse_address: bool,
 }
 
-/// Keepalive of client connections.
+/// The settings for keepalive pings on client connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepAlive {
     /// The minimum time between two pings from a client. Zero means no minimum.
     pub min_time: Duration,
-    /// The interval of server pings. Zero disables them.
+    /// The interval at which the server pings a client. Zero disables these pings.
     pub interval: Duration,
     /// The connection is closed if a server ping is not answered within this time. Zero disables
     /// the timeout.
@@ -237,22 +242,22 @@ pub struct KeepAlive {
 /// How a new member finds the other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Discovery {
-    /// From `--initial-cluster`.
+    /// The members are listed in `--initial-cluster`.
     Static,
-    /// From DNS SRV records.
+    /// The members are looked up in DNS SRV records.
     Srv {
-        /// The domain.
+        /// The DNS domain whose SRV records are queried (`--discovery-srv`).
         domain: String,
         /// The suffix of the SRV service name, including its leading dash. Empty if
         /// `--discovery-srv-name` is not set.
         suffix: String,
     },
-    /// From a v2 discovery service.
+    /// The members register with a v2 discovery service (`--discovery`).
     V2 {
         /// The URL at which the members of the new cluster register.
         url: String,
     },
-    /// From a v3 discovery service.
+    /// The members register with a v3 discovery service (`--discovery-endpoints`).
     V3(Box<DiscoveryService>),
 }
 
@@ -261,11 +266,11 @@ pub enum Discovery {
 pub struct DiscoveryService {
     /// The token that identifies the new cluster in the discovery service.
     pub token: String,
-    /// The client endpoints of the service, `host:port` or URLs.
+    /// The client endpoints of the discovery service. Each is `host:port` or a URL.
     pub endpoints: Vec<String>,
-    /// The dial timeout.
+    /// The timeout for connecting to the discovery service.
     pub dial_timeout: Duration,
-    /// The request timeout.
+    /// The timeout of one request to the discovery service.
     pub request_timeout: Duration,
     /// The interval of keepalive pings.
     pub keepalive_time: Duration,
@@ -273,7 +278,7 @@ pub struct DiscoveryService {
     pub keepalive_timeout: Duration,
     /// User and password, if the service requires authentication.
     pub credentials: Option<Credentials>,
-    /// TLS, if it is used.
+    /// The TLS options for connections to the discovery service. `None` if TLS is not used.
     pub tls: Option<TlsOptions>,
 }
 
@@ -282,7 +287,7 @@ pub struct DiscoveryService {
 pub struct Feature {
     /// The name of the gate.
     pub name: &'static str,
-    /// `ALPHA` or `BETA`.
+    /// The gate's maturity stage: `ALPHA` or `BETA`.
     pub stage: &'static str,
     /// Whether the gate is on.
     pub enabled: bool,
@@ -298,7 +303,7 @@ pub enum ClusterState {
 }
 
 impl ClusterState {
-    /// The value on the command line.
+    /// Returns the state as it is written in `--initial-cluster-state`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::New => "new",
@@ -307,12 +312,12 @@ impl ClusterState {
     }
 }
 
-/// Automatic compaction.
+/// How much history automatic compaction keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Disabled.
+    /// Automatic compaction is disabled.
     Off,
-    /// Keeps the revisions that are newer than this duration.
+    /// Keeps the revisions whose age is less than this duration.
     Periodic(Duration),
     /// Keeps this many of the latest revisions.
     Revision(u64),
@@ -338,7 +343,7 @@ impl Config {
         self.election_ms / self.heartbeat_ms
     }
 
-    /// The election timeout, rounded down to whole ticks as raft counts it.
+    /// The election timeout, rounded down to whole ticks, because Raft measures time in ticks.
     pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.election_ticks() * self.heartbeat_ms)
     }
@@ -362,7 +367,7 @@ impl Config {
         }
     }
 
-    /// The checkpoint directory: `<data-dir>/member/snap`.
+    /// The directory for checkpoints (the member's state saved on disk): `<data-dir>/member/snap`.
     pub fn snap_dir(&self) -> PathBuf {
         self.member_dir().join("snap")
     }

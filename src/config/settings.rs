@@ -10,7 +10,7 @@ use super::url::Url;
 use super::value::{Kind, Value};
 use std::collections::BTreeMap;
 
-/// Where a value was set.
+/// The origin of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
     Default,
@@ -32,7 +32,8 @@ impl Setting {
         self.value != self.flag.kind.default_value(self.flag.default)
     }
 
-    /// The name under which the user gave the setting: flag, variable, or key in the file.
+    /// Returns the setting's name as the user wrote it: a flag such as `--data-dir`, an environment
+    /// variable such as `ETCD_DATA_DIR`, or a key in the configuration file.
     pub(crate) fn name_as_set(&self) -> String {
         match (self.source, self.flag.file) {
             (Source::Environment, _) => self.flag.env_variable(),
@@ -48,7 +49,7 @@ impl Setting {
     }
 }
 
-/// Every setting of the table with its value.
+/// The current values of all settings, keyed by flag name.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     entries: BTreeMap<&'static str, Setting>,
@@ -137,7 +138,7 @@ impl Settings {
         }
     }
 
-    /// Overwrites a value and keeps its source.
+    /// Overwrites the value of the setting `name`. The setting's recorded `Source` does not change.
     pub(crate) fn replace(&mut self, name: &str, value: Value) {
         if let Some(setting) = self.entries.get_mut(name) {
             setting.value = value;
@@ -161,19 +162,19 @@ impl Settings {
             .cloned()
             .collect();
         for setting in aliases {
-            let Support::AliasOf(current) = setting.flag.support else { continue };
-            let is_current_set = self.is_set(current);
-            if is_current_set && self.are_both_on_command_line(&setting, current) {
+            let Support::AliasOf(replacement) = setting.flag.support else { continue };
+            let is_replacement_set = self.is_set(replacement);
+            if is_replacement_set && self.are_both_on_command_line(&setting, replacement) {
                 return Err(format!(
-                    "both --{} and --{current} flags are set. Use only --{current}",
+                    "both --{} and --{replacement} flags are set. Use only --{replacement}",
                     setting.flag.name
                 ));
             }
             notices.push(Notice::warn(format!(
-                "--{} is deprecated, use --{current} instead",
+                "--{} is deprecated, use --{replacement} instead",
                 setting.flag.name
             )));
-            if !is_current_set && let Some(target) = self.entries.get_mut(current) {
+            if !is_replacement_set && let Some(target) = self.entries.get_mut(replacement) {
                 target.value = setting.value;
                 target.source = setting.source;
             }
@@ -192,17 +193,16 @@ impl Settings {
         alias.source == Source::CommandLine && self.get(current).source == Source::CommandLine
     }
 
-    /// Converts each deprecated flag that a feature gate has replaced into an entry of
-    /// `--feature-gates`.
+    /// Feature gates have replaced some deprecated flags. If such a flag is set, this function adds
+    /// the equivalent entry to `--feature-gates`.
     fn resolve_gate_aliases(&mut self, notices: &mut Vec<Notice>) -> Result<(), String> {
         let mut gates = self.text("feature-gates").to_owned();
         for setting in self.iter().filter(|setting| setting.source != Source::Default) {
             let Support::GateAlias(gate) = setting.flag.support else { continue };
             let flag = setting.flag.name;
             let value = self.bool(setting.flag.name);
-            if self.text("feature-gates").contains(gate)
-                && self.are_both_on_command_line(setting, "feature-gates")
-            {
+            let is_gate_also_given = self.text("feature-gates").contains(gate);
+            if is_gate_also_given && self.are_both_on_command_line(setting, "feature-gates") {
                 return Err(format!(
                     "cannot specify both flags: --{flag}={value} and --feature-gates={gate} at \
                      the same time, please just use --feature-gates={gate}"

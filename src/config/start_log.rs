@@ -15,6 +15,7 @@ use super::help::{CASTD_VERSION, GIT_SHA};
 use super::model::{AutoCompaction, Config};
 use super::settings::Settings;
 
+/// Builds the startup log line with the versions and the effective settings.
 pub(super) fn notice(config: &Config, settings: &Settings, has_data: bool) -> Notice {
     let gates = config.features.iter().map(|gate| format!("{}={}", gate.name, gate.enabled));
     let quota = config.quota_backend_bytes.map_or(json!(-1), |bytes| json!(bytes));

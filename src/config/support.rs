@@ -41,6 +41,7 @@ enum Verdict {
 }
 
 /// Decides whether a setting that the user has set is accepted, causes a warning, or is refused.
+/// `has_data` tells whether the member already has a WAL.
 fn judge(setting: &Setting, settings: &Settings, has_data: bool) -> Verdict {
     let no_effect =
         |reason: &str| Notice::warn("flag has no effect in castd").with("reason", reason);
@@ -58,8 +59,8 @@ fn judge(setting: &Setting, settings: &Settings, has_data: bool) -> Verdict {
         (_, Support::Works | Support::AliasOf(_) | Support::GateAlias(_)) => {
             return Verdict::Accept;
         }
-        // The default value of every remaining setting is accepted without a warning. The arms
-        // below handle only changed values.
+        // Any other setting is accepted silently if it has its default value. So the arms below
+        // see only values that differ from the default.
         _ if !setting.is_changed() => return Verdict::Accept,
         ("bootstrap-defrag-threshold-megabytes", Support::NoEffect(reason)) => {
             Notice::warn("Skipping defragmentation").with("reason", reason)

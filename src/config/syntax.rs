@@ -12,12 +12,13 @@ use super::table::{self, Flag};
 /// The result of parsing a command line.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Parsed {
-    /// The flags are applied. Parsing stops at the first argument that is not a flag.
+    /// The flags were parsed and stored in the settings. Parsing stopped at the first argument that
+    /// is not a flag, if there was one.
     Flags {
-        /// The argument at which parsing stopped.
+        /// The first argument that is not a flag, or `None` if there is none.
         positional: Option<String>,
     },
-    /// `-h` or `--help`.
+    /// The command line contains `-h` or `--help`.
     Help,
 }
 
@@ -36,13 +37,13 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
         if arg.len() < 2 || !arg.starts_with('-') {
             return Ok(Parsed::Flags { positional: Some(arg.clone()) });
         }
-        let body = arg.strip_prefix("--").unwrap_or(&arg[1..]);
-        if body.is_empty() || body.starts_with(['-', '=']) {
+        let without_dashes = arg.strip_prefix("--").unwrap_or(&arg[1..]);
+        if without_dashes.is_empty() || without_dashes.starts_with(['-', '=']) {
             return Err(format!("bad flag syntax: {arg}"));
         }
-        let (name, value) = match body.split_once('=') {
+        let (name, value) = match without_dashes.split_once('=') {
             Some((name, value)) => (name, Some(value)),
-            None => (body, None),
+            None => (without_dashes, None),
         };
         let Some(flag) = table::find(name).filter(|flag| flag.is_on_command_line()) else {
             if name == "help" || name == "h" {
@@ -73,6 +74,7 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
     Ok(Parsed::Flags { positional: None })
 }
 
+/// Stores the value of a boolean flag. A flag without `=value` means true.
 fn set_bool(
     flag: &'static Flag,
     value: Option<&str>,

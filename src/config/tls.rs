@@ -1,4 +1,4 @@
-//! The settings of TLS.
+//! Builds and validates the TLS configuration from the settings.
 
 use std::path::PathBuf;
 
@@ -47,6 +47,8 @@ const PEER: Flags = Flags {
     allowed_hostname: "peer-cert-allowed-hostname",
 };
 
+/// Builds the TLS configuration for clients and peers, and checks that every TLS listener has a
+/// certificate.
 pub(super) fn tls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<TlsConfig, String> {
     let suites = cipher_suites(settings, notices)?;
     let validity_years = settings.uint("self-signed-cert-validity");
@@ -57,11 +59,13 @@ pub(super) fn tls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<TlsC
     if (client_auto || peer_auto) && validity_years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
+    let client_listeners_have_certificate = client.server.is_some() || client_auto;
+    let peer_listeners_have_certificate = peer.server.is_some() || peer_auto;
     for (name, has_certificate) in [
-        ("listen-client-urls", client.server.is_some() || client_auto),
-        ("listen-client-http-urls", client.server.is_some() || client_auto),
-        ("listen-metrics-urls", client.server.is_some() || client_auto),
-        ("listen-peer-urls", peer.server.is_some() || peer_auto),
+        ("listen-client-urls", client_listeners_have_certificate),
+        ("listen-client-http-urls", client_listeners_have_certificate),
+        ("listen-metrics-urls", client_listeners_have_certificate),
+        ("listen-peer-urls", peer_listeners_have_certificate),
     ] {
         check_listeners(settings, name, has_certificate, notices)?;
     }
@@ -85,9 +89,9 @@ fn options(settings: &Settings, flags: &Flags, suites: CipherSuites) -> Result<T
         (names, []) => AllowedNames::CommonNames(names.to_vec()),
         ([], hosts) => AllowedNames::Hostnames(hosts.to_vec()),
         _ => {
-            let names = flags.allowed_cn;
-            let hosts = flags.allowed_hostname;
-            return Err(format!("--{names} and --{hosts} are mutually exclusive"));
+            let names_flag = flags.allowed_cn;
+            let hosts_flag = flags.allowed_hostname;
+            return Err(format!("--{names_flag} and --{hosts_flag} are mutually exclusive"));
         }
     };
     Ok(TlsOptions {
@@ -116,6 +120,7 @@ pub(super) fn key_pair(
     }
 }
 
+/// Returns the file path in the setting `name`, or `None` if the setting is empty.
 pub(super) fn path(settings: &Settings, name: &str) -> Option<PathBuf> {
     match settings.text(name) {
         "" => None,
@@ -123,6 +128,8 @@ pub(super) fn path(settings: &Settings, name: &str) -> Option<PathBuf> {
     }
 }
 
+/// Selects the cipher suites from `--cipher-suites` and the allowed TLS versions. Suites that castd
+/// does not support are skipped with a warning.
 fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<CipherSuites, String> {
     // `checks::check` has already rejected unknown versions, so `default` applies only to an empty
     // value.
@@ -141,7 +148,7 @@ fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<Ciphe
     Ok(suites)
 }
 
-/// Whether to generate a self-signed certificate, as the auto-TLS flag `flag` requests. If a
+/// Whether to generate a self-signed certificate. `flag` is `auto-tls` or `peer-auto-tls`. If a
 /// certificate is already configured, the flag is ignored with a warning.
 fn uses_auto_tls(
     settings: &Settings,
@@ -157,8 +164,8 @@ fn uses_auto_tls(
     is_set && options.server.is_none()
 }
 
-/// Checks that listeners with TLS have a certificate, and warns about listeners without TLS if a
-/// certificate is configured.
+/// Checks the listen URLs in the setting `name`. A TLS URL without a certificate is an error. A
+/// non-TLS URL causes a warning if a certificate is configured.
 fn check_listeners(
     settings: &Settings,
     name: &str,

@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// The transport of a URL.
+/// The scheme of a URL, which selects TCP or a Unix socket, with or without TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
     /// Plain TCP.
@@ -96,12 +96,13 @@ impl Url {
         &self.text
     }
 
-    /// The transport.
+    /// The URL's scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// `host:port` as configured; usually empty for Unix sockets.
+    /// The `host:port` part of the URL, as the user wrote it. It is usually empty for a Unix
+    /// socket.
     pub fn authority(&self) -> &str {
         &self.authority
     }
@@ -139,6 +140,7 @@ impl Url {
     /// Returns a copy of this URL with its host replaced by `host`.
     pub(crate) fn with_host(&self, host: &str) -> Result<Self, String> {
         let port = split_host_port(&self.authority).map_or("", |(_, port)| port);
+        // An IPv6 address needs brackets in a URL.
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
         Self::parse(&format!("{}://{host}:{port}", self.scheme.as_str()))
     }
@@ -202,6 +204,7 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
     if input.bytes().any(|b| b.is_ascii_control()) {
         return fail("net/url: invalid control character in URL");
     }
+    // A scheme consists of letters, digits and `+-.`, and must be followed by a colon.
     let scheme_end = input.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c));
     let starts_with_letter = input.starts_with(|c: char| c.is_ascii_alphabetic());
     let Some(end) = scheme_end.filter(|&end| input[end..].starts_with(':')) else {
@@ -216,14 +219,14 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
     }
     let scheme = &input[..end];
     let rest = &input[end + 1..];
-    let Some(after) = rest.strip_prefix("//") else {
-        // Without `//` there is no host. If the scheme is not followed by any slash, Go treats the
-        // URL as opaque, and it has no path either.
+    let Some(after_slashes) = rest.strip_prefix("//") else {
+        // Without `//` there is no host. A URL such as `unix:name`, with no slash after the colon,
+        // has no path either, because Go treats it as opaque.
         let path = if rest.starts_with('/') { rest } else { "" };
         return Ok(Parts { scheme, authority: "", path, has_authority: false });
     };
-    let authority_end = after.find(['/', '?', '#']).unwrap_or(after.len());
-    let (authority, path) = after.split_at(authority_end);
+    let authority_end = after_slashes.find(['/', '?', '#']).unwrap_or(after_slashes.len());
+    let (authority, path) = after_slashes.split_at(authority_end);
     let is_invalid = |c: char| " <>\"\\^`{|}".contains(c);
     if let Some(c) = authority.chars().find(|c| is_invalid(*c)) {
         return fail(&format!("invalid character {} in host name", quote(&c.to_string())));
@@ -241,6 +244,7 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
 /// Checks that the port in `authority`, if there is one, consists of digits. A TCP port must also
 /// fit in 16 bits.
 fn check_port(scheme: &str, authority: &str) -> Result<(), String> {
+    // An IPv6 host ends at its closing bracket. Any other host ends at the last colon.
     let after_host = match authority.rfind(']') {
         Some(end) => &authority[end + 1..],
         None => authority.rfind(':').map_or("", |colon| &authority[colon..]),
@@ -268,12 +272,13 @@ fn split_host_port(authority: &str) -> Result<(&str, &str), String> {
         let Some(end) = inner.find(']') else {
             return fail("missing ']' in address");
         };
-        // The colon must directly follow `]`. `end` is an index into `inner`, which lacks the
-        // leading `[`, so the index after `]` in `authority` is `end + 2`.
-        if end + 2 != colon {
+        let host = &inner[..end];
+        // The colon must directly follow the bracketed host.
+        let bracketed_len = host.len() + "[]".len();
+        if colon != bracketed_len {
             return fail("missing port in address");
         }
-        return Ok((&inner[..end], &authority[colon + 1..]));
+        return Ok((host, &authority[colon + 1..]));
     }
     let host = &authority[..colon];
     if host.contains(':') {

@@ -23,7 +23,7 @@ pub enum Kind {
     SomeOf(&'static [&'static str]),
     /// A duration: `5s` on the command line, integer nanoseconds in a file.
     Duration,
-    /// URLs separated by commas. An empty text keeps the default.
+    /// URLs separated by commas. An empty string leaves the setting at its default.
     Urls,
     /// CORS origins: either `*`, or URLs separated by commas.
     Origins,
@@ -36,7 +36,7 @@ pub enum Kind {
     Hosts,
     /// Feature gates, `Name=true,...`.
     Gates,
-    /// A flag that etcd ignores, with or without a value.
+    /// A flag that etcd accepts but ignores. It may be given with or without a value.
     Ignored,
 }
 
@@ -55,7 +55,7 @@ pub enum Value {
     Duration(GoDuration),
     /// The value of [`Kind::Urls`].
     Urls(Vec<Url>),
-    /// The value of every kind that is a list of strings.
+    /// The value of [`Kind::List`] and of the other kinds that hold several strings.
     List(Vec<String>),
 }
 
@@ -65,8 +65,8 @@ impl Kind {
         matches!(self, Self::Bool | Self::Ignored)
     }
 
-    /// Parses the text of a flag or a variable. `Ok(None)` means that the setting keeps its current
-    /// value.
+    /// Parses the value of a flag or an environment variable. `Ok(None)` means that the setting
+    /// keeps its current value.
     ///
     /// # Errors
     /// When the text is not a valid value of this kind. The messages match those of Go's flag
@@ -83,7 +83,8 @@ impl Kind {
             Self::OneOf(_) => return Err("invalid value".to_owned()),
             Self::SomeOf(valid) => parse_some_of(valid, text)?,
             Self::Duration => {
-                Value::Duration(go::parse_duration(text).map_err(|_| to_text(ParseError::Syntax))?)
+                let duration = go::parse_duration(text).map_err(|_| to_text(ParseError::Syntax))?;
+                Value::Duration(duration)
             }
             Self::Urls if text.is_empty() => return Ok(None),
             Self::Urls => Value::Urls(unique(Url::parse_list(text)?)),
@@ -100,6 +101,7 @@ impl Kind {
                 Value::List(unique(parts))
             }
             Self::Gates => {
+                // The feature gates are only validated here, and are stored as text.
                 super::gates::parse(text)?;
                 Value::Text(text.to_owned())
             }
@@ -126,11 +128,13 @@ fn split(text: &str) -> Vec<String> {
     text.split(',').map(str::to_owned).collect()
 }
 
+/// Removes the duplicates from a sorted list.
 fn unique<T: PartialEq>(mut sorted: Vec<T>) -> Vec<T> {
     sorted.dedup();
     sorted
 }
 
+/// Parses an integer that must fit in 32 bits. The error messages match those of Go's `strconv`.
 fn parse_uint32(text: &str) -> Result<u64, String> {
     let reason = match go::parse_uint(text) {
         Ok(value) if u32::try_from(value).is_ok() => return Ok(value),
@@ -140,6 +144,7 @@ fn parse_uint32(text: &str) -> Result<u64, String> {
     Err(format!("strconv.ParseUint: parsing {}: {reason}", go::quote(text)))
 }
 
+/// Parses a comma-separated list of words from `valid`, and sorts it.
 fn parse_some_of(valid: &[&str], text: &str) -> Result<Value, String> {
     let mut parts = split(text);
     if let Some(bad) = parts.iter().find(|part| !valid.contains(&part.as_str())) {

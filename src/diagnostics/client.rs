@@ -14,14 +14,16 @@ const NAME_CHARS_MAX: usize = 100;
 pub(super) enum Client {
     /// One user on one TCP connection.
     Connection(SocketAddr, Option<Arc<str>>),
-    /// One user on all connections of a host. The host is `None` for Unix sockets.
+    /// All connections that one user has from one host. The host is `None` for Unix sockets.
     Host(Option<IpAddr>, Option<Arc<str>>),
-    /// One user on all hosts.
+    /// All connections of one user, from any host.
     User(Arc<str>),
     All,
 }
 
 impl Client {
+    /// Identifies the client of a connection. `remote` is `None` for a Unix socket, so all such
+    /// connections count as one host.
     pub(super) fn new(remote: Option<SocketAddr>, user: Option<Arc<str>>) -> Self {
         match remote {
             Some(remote) => Self::Connection(remote, user),
@@ -70,9 +72,12 @@ impl fmt::Display for Client {
 
 /// Truncates a user name for reports. Returns `None` for an empty name, which means no user.
 pub(super) fn user_name(name: &Arc<str>) -> Option<Arc<str>> {
-    match name.len() {
-        0 => None,
-        1..=NAME_CHARS_MAX => Some(Arc::clone(name)),
-        _ => Some(name.chars().take(NAME_CHARS_MAX).collect::<String>().into()),
+    if name.is_empty() {
+        return None;
     }
+    if name.len() <= NAME_CHARS_MAX {
+        return Some(Arc::clone(name));
+    }
+    let truncated: String = name.chars().take(NAME_CHARS_MAX).collect();
+    Some(truncated.into())
 }

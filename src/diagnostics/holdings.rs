@@ -22,7 +22,8 @@ impl Group for Holder {
         if self.name.is_empty() {
             return None;
         }
-        // A connection belongs to its host. A host belongs to all clients, whose name is empty.
+        // The parent of a connection is its host. The parent of a host is the group of all clients,
+        // which has the empty name.
         let parent_name = host_of(&self.name).unwrap_or_default();
         Some(Self { name: parent_name.into() })
     }
@@ -71,12 +72,12 @@ fn sum(watchers: Vec<(Arc<str>, u64)>, leases: Vec<(Arc<str>, u64)>) -> Vec<Hold
     for (client, count) in leases {
         tally.row(Holder { name: client }).leases += count;
     }
-    let row = |(client, Held { watchers, leases }): (Holder, Held)| Holding {
-        client: client.name.to_string(),
-        watchers,
-        leases,
+    let to_holding = |(holder, held): (Holder, Held)| Holding {
+        client: holder.name.to_string(),
+        watchers: held.watchers,
+        leases: held.leases,
     };
-    tally.into_report().into_iter().map(row).collect()
+    tally.into_report().into_iter().map(to_holding).collect()
 }
 
 #[cfg(test)]

@@ -76,7 +76,8 @@ impl Diagnostics {
         Arc::new(Self { settings, metrics, store_counters, started, slow, threads })
     }
 
-    /// Registers a network thread, and returns the observer for its calls.
+    /// Adds traffic counters for a network thread. Returns an [`Observer`], through which the calls
+    /// on that thread are recorded.
     pub(crate) fn add_thread(self: &Arc<Self>) -> Arc<Observer> {
         let traffic = Arc::new(Mutex::new(Traffic::new(self.started)));
         self.threads.lock().push(Arc::clone(&traffic));
@@ -100,7 +101,7 @@ pub(crate) struct Observer {
     traffic: Arc<Mutex<Traffic>>,
     /// The client's address; `None` for a Unix socket.
     remote: Option<SocketAddr>,
-    /// The common name of the client's certificate.
+    /// The common name (CN) in the client's TLS certificate.
     name: Option<Arc<str>>,
 }
 
@@ -110,7 +111,8 @@ impl Observer {
         client::Client::new(self.remote, None).to_string()
     }
 
-    /// Creates the observer for a new connection, which runs on the same network thread as `self`.
+    /// Creates the [`Observer`] for a new connection, which must run on the same network thread as
+    /// `self`. `name` is the common name of the client's certificate.
     pub(crate) fn for_connection(
         &self,
         remote: Option<SocketAddr>,

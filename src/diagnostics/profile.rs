@@ -15,8 +15,8 @@ use crate::metrics::Memory;
 /// Number of samples per second of CPU time. Go uses the same rate.
 const FREQUENCY_HZ: i32 = 100;
 
-/// A profile starts only if this much of the memory limit is free. The profiler itself takes about
-/// 100 MB, and the rest is for the requests that are served meanwhile.
+/// Profiling starts only if memory use is at least this far below the memory limit. The profiler
+/// itself takes about 100 MB. The rest is for the requests that are served during profiling.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Allows one profile at a time, because the process has only one profiling timer.
@@ -48,16 +48,17 @@ pub(crate) async fn cpu_profile(
     if memory_limit_bytes.is_some_and(|limit| limit < used + FREE_BYTES_MIN) {
         return Err(ProfileError::NoMemory);
     }
-    // A tuple drops its fields in order, so the guard stops this profiler before the permit lets
-    // the next profiler start.
+    // A tuple drops its fields in order. So dropping `running` first stops the profiler, and only
+    // then releases the permit for the next profiler.
     let running = tokio::task::spawn_blocking(|| start().map(|guard| (guard, permit))).await??;
     tokio::time::sleep(duration).await;
     tokio::task::spawn_blocking(move || {
-        // `running.0` is the profiler's guard.
-        let report = running.0.report().build()?;
+        let (guard, _permit) = &running;
+        let report = guard.report().build()?;
         drop(running);
         let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
-        compressed.write_all(&Builder::default().build(&report).encode_to_vec())?;
+        let profile = Builder::default().build(&report);
+        compressed.write_all(&profile.encode_to_vec())?;
         Ok(compressed.finish()?)
     })
     .await?
@@ -65,9 +66,10 @@ pub(crate) async fn cpu_profile(
 
 /// Starts sampling the process. Sampling ends when the returned guard is dropped.
 fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
-    // Taking the first sample loads the unwind tables, which allocates memory. That is unsafe if
-    // the signal has interrupted the allocator. So start a warm-up profiler at 1 Hz, and raise its
-    // signal here, long before its timer fires.
+    // Samples are taken in the handler of `SIGPROF`. The first sample loads the unwind tables,
+    // which allocates memory, and allocating is unsafe if the signal has interrupted the allocator.
+    // So trigger the first sample here: start a slow profiler (1 Hz), and raise the signal by hand
+    // long before its timer fires.
     let warm_up = ProfilerGuard::new(1)?;
     signal_hook::low_level::raise(signal_hook::consts::SIGPROF)?;
     drop(warm_up);
@@ -79,28 +81,34 @@ fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
 struct Builder {
     profile: Profile,
     strings: HashMap<String, u64>,
-    /// Maps the string index of a function's name to the function's id. The same id also identifies
-    /// the function's only `Location`.
+    /// The id of each function, keyed by the index of its name in the string table. Each function
+    /// has exactly one `Location`, which has the same id.
     functions: HashMap<u64, u64>,
 }
 
 impl Builder {
+    /// Converts the profiler's report into pprof's `Profile` message.
     fn build(mut self, report: &Report) -> Profile {
         // pprof requires the empty string at index 0 of the string table.
-        self.string("");
+        self.string_index("");
         let period_ns = 1_000_000_000 / i64::from(FREQUENCY_HZ);
-        let count = ValueType { name: self.string("samples"), unit: self.string("count") };
-        let cpu = ValueType { name: self.string("cpu"), unit: self.string("nanoseconds") };
+        let count =
+            ValueType { name: self.string_index("samples"), unit: self.string_index("count") };
+        let cpu =
+            ValueType { name: self.string_index("cpu"), unit: self.string_index("nanoseconds") };
         for (stack, samples) in &report.data {
             let symbols = stack.frames.iter().flatten();
-            let locations = symbols.map(|symbol| self.location(&symbol.name())).collect();
-            let thread =
-                Label { key: self.string("thread"), text: self.string(&stack.thread_name) };
-            let values = vec![*samples as i64, *samples as i64 * period_ns];
+            let locations = symbols.map(|symbol| self.location_id(&symbol.name())).collect();
+            let thread = Label {
+                key: self.string_index("thread"),
+                text: self.string_index(&stack.thread_name),
+            };
+            let sample_count = *samples as i64;
+            let values = vec![sample_count, sample_count * period_ns];
             self.profile.samples.push(Sample { locations, values, labels: vec![thread] });
         }
         let started = report.timing.start_time.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let mapping = Mapping { id: 1, file: self.string("castd"), has_functions: true };
+        let mapping = Mapping { id: 1, file: self.string_index("castd"), has_functions: true };
         Profile {
             sample_types: vec![count, cpu],
             mappings: vec![mapping],
@@ -113,7 +121,7 @@ impl Builder {
     }
 
     /// Returns the index of `text` in the profile's string table. Adds `text` if it is new.
-    fn string(&mut self, text: &str) -> u64 {
+    fn string_index(&mut self, text: &str) -> u64 {
         *self.strings.entry(text.to_owned()).or_insert_with(|| {
             self.profile.strings.push(text.to_owned());
             self.profile.strings.len() as u64 - 1
@@ -122,8 +130,8 @@ impl Builder {
 
     /// Returns the location id of the function with this name. Adds the function and its location
     /// to the profile if the function is new.
-    fn location(&mut self, function: &str) -> u64 {
-        let name = self.string(function);
+    fn location_id(&mut self, function: &str) -> u64 {
+        let name = self.string_index(function);
         *self.functions.entry(name).or_insert_with(|| {
             let id = self.profile.functions.len() as u64 + 1;
             self.profile.functions.push(Function { id, name });

@@ -1,5 +1,5 @@
-//! Records the client, keys, sizes and time per stage of one call. The gRPC layer and the request
-//! handler fill in the record.
+//! The record of one call: its client, its keys, its message sizes, and the time spent in each
+//! stage. The gRPC layer and the request handler fill in the record.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,17 +22,18 @@ use super::traffic::{Amount, Cause};
 use crate::methods::{Kind, Method};
 use crate::metrics::Metrics;
 
-/// A request's summary normally shares the request's buffer. For a request larger than this, the
-/// summary copies the keys instead, so that the buffer can be freed.
+/// The keys in a request's [`Summary`] normally point into the request's buffer. If the request is
+/// larger than this, the keys are copied instead, so that the buffer can be freed.
 const SHARED_REQUEST_BYTES_MAX: u64 = 1024;
 
-/// The record of a call in progress. A failed call is reported by [`Self::end`]. A successful call
-/// is reported when the record is dropped, so that its duration includes encoding the response.
+/// The record of a call in progress. When the call ends, it is reported to the traffic counters,
+/// the log and the trace. A failed call is reported by [`Self::end`]. A successful call is reported
+/// when the record is dropped, so that its duration includes encoding the response.
 pub(crate) struct CallRecord {
     observer: Arc<Observer>,
     method: Method,
     started: Instant,
-    /// `None` once the call is reported.
+    /// The data recorded so far. `None` after the call has ended and was reported.
     progress: Mutex<Option<Progress>>,
 }
 
@@ -73,7 +74,8 @@ impl CallRecord {
         Arc::new(Self { observer: Arc::clone(observer), method, started, progress })
     }
 
-    /// Creates a record that is never reported, for a request that the member makes itself.
+    /// Creates a dummy record for a request that the member makes itself. Such a request is never
+    /// reported.
     pub(crate) fn unreported(observer: &Arc<Observer>) -> Arc<Self> {
         let observer = Arc::clone(observer);
         let progress = Mutex::new(None);
@@ -88,7 +90,8 @@ impl CallRecord {
         &self.observer.diagnostics.metrics
     }
 
-    /// Applies `change` to the progress, unless the call is already reported or is never reported.
+    /// Applies `change` to the recorded data. Does nothing if the call was already reported, or if
+    /// the record is a dummy from [`Self::unreported`].
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         if let Some(progress) = &mut *self.progress.lock() {
             change(progress);
@@ -102,8 +105,9 @@ impl CallRecord {
         now
     }
 
-    /// Begins [`Stage::Raft`], and returns its start time and a sender for the proposal's commit
-    /// time. [`Stage::Apply`] is counted from that commit time.
+    /// Begins [`Stage::Raft`]. Returns the start time, and the sender of a oneshot channel. The
+    /// time at which the proposal is committed must be sent on that channel, and becomes the start
+    /// of [`Stage::Apply`].
     pub(crate) fn enter_raft(&self) -> (Instant, CommitNotice) {
         let now = Instant::now();
         let (notice, committed) = oneshot::channel();
@@ -158,13 +162,13 @@ impl CallRecord {
         self.sent_messages(1, bytes, &[]);
     }
 
-    /// Counts a chunk of already encoded messages sent to the client.
+    /// Counts a batch of encoded watch responses that was sent to the client.
     pub(crate) fn sent_chunk(&self, chunk: &Chunk) {
         self.sent_messages(u64::from(chunk.responses), chunk.message_bytes(), &chunk.events);
     }
 
-    /// Counts `messages` sent messages with a total size of `bytes`. `events` has the number of
-    /// watch events in these messages, by key prefix.
+    /// Counts messages that were sent to the client. `bytes` is their total size. `events` lists
+    /// how many watch events they contain for each key prefix.
     fn sent_messages(&self, messages: u64, bytes: usize, events: &[(KeyPrefix, u32)]) {
         self.metrics().calls.record_sent_batch(self.method, messages, bytes);
         let bytes = bytes as u64;
@@ -182,8 +186,9 @@ impl CallRecord {
             // Divide the bytes among the prefixes in proportion to their numbers of events.
             let all_events: u64 = events.iter().map(|(_, count)| u64::from(*count)).sum();
             for (prefix, count) in events {
-                let events = u64::from(*count);
-                let amount = Amount { requests: 0, bytes: bytes * events / all_events, events };
+                let prefix_events = u64::from(*count);
+                let prefix_bytes = bytes * prefix_events / all_events;
+                let amount = Amount { requests: 0, bytes: prefix_bytes, events: prefix_events };
                 self.count(progress, Some(*prefix), amount, now);
             }
         });
@@ -192,12 +197,13 @@ impl CallRecord {
     /// Adds `amount` to the traffic of the client and of `prefix`. If `prefix` is `None`, the
     /// prefix of the request's key is used.
     fn count(&self, progress: &Progress, prefix: Option<KeyPrefix>, amount: Amount, now: Instant) {
-        // Requests for the traffic report are not counted, because they would be the largest
-        // traffic of an idle member.
+        // `Activity` requests fetch the traffic report. They are not counted, because on an idle
+        // member they would be the largest entry in that report.
         if self.method == Method::Activity {
             return;
         }
-        let key = progress.summary.as_ref().map(|it| &it.key).filter(|key| !key.is_empty());
+        let request_key = progress.summary.as_ref().map(|summary| &summary.key);
+        let key = request_key.filter(|key| !key.is_empty());
         let cause = Cause {
             client: Client::new(self.observer.remote, progress.user.clone()),
             method: self.method,
@@ -223,7 +229,7 @@ impl CallRecord {
     /// logs the call if it was slow.
     fn report(&self, progress: &mut Progress, code: Code) {
         let now = Instant::now();
-        progress.notice_commit();
+        progress.enter_apply_if_committed();
         // Re-enter the current stage, to add its elapsed time to the timeline.
         progress.enter(progress.timeline.current, now);
         let no_summary = Summary::default();
@@ -252,6 +258,8 @@ impl CallRecord {
 
 impl Drop for CallRecord {
     fn drop(&mut self) {
+        // A failed call was already reported by `end`, so any call that is left counts as
+        // successful.
         if let Some(mut progress) = self.progress.get_mut().take() {
             self.report(&mut progress, Code::Ok);
         }
@@ -259,13 +267,15 @@ impl Drop for CallRecord {
 }
 
 impl Progress {
+    /// Begins `stage`. If the pending proposal was committed in the meantime, first records the
+    /// time since the commit as [`Stage::Apply`].
     fn enter(&mut self, stage: Stage, now: Instant) {
-        self.notice_commit();
+        self.enter_apply_if_committed();
         self.switch(stage, now);
     }
 
     /// If the pending proposal has been committed, begins [`Stage::Apply`] at the commit time.
-    fn notice_commit(&mut self) {
+    fn enter_apply_if_committed(&mut self) {
         if let Some(mut committed) = self.committed.take()
             && let Ok(at) = committed.try_recv()
         {

@@ -24,7 +24,7 @@ use crate::metrics::code_name;
 /// the same size.
 const LOGGED_PER_SECOND: u32 = 20;
 
-/// Number of logged requests that are kept for reports.
+/// Number of recent slow requests that are kept for the `Activity` RPC.
 const RECENT_MAX: usize = 20;
 
 /// A call that has ended.
@@ -50,9 +50,9 @@ impl EndedCall<'_> {
         if self.is_abandoned() { "abandoned" } else { code_name(self.code as usize) }
     }
 
-    /// The duration that is compared with the threshold for slow requests. It excludes the time
-    /// that `Lock` and `Campaign` wait for their turn. It is zero for `Activity`, so that the
-    /// requests of `castctl top` never count as slow.
+    /// The call's duration, for deciding whether the call was slow. The time that `Lock` and
+    /// `Campaign` spend waiting for the lock or the leadership is left out. The result is zero for
+    /// the `Activity` RPC, so that the requests of `castctl top` never count as slow.
     fn working_time(&self) -> Duration {
         match self.method {
             Method::Lock | Method::Campaign => {
@@ -131,6 +131,8 @@ impl EndedCall<'_> {
         if is_slow { log!(Level::WARN) } else { log!(Level::DEBUG) }
     }
 
+    /// Logs etcd's warning `apply request took too long`. `expected` is the threshold that the read
+    /// has exceeded.
     fn log_slow_read(&self, expected: Duration) {
         let kind = if self.method == Method::Txn { "read-only txn " } else { "read-only range " };
         let count = self.response_count;
@@ -144,6 +146,7 @@ impl EndedCall<'_> {
         );
     }
 
+    /// Describes the call for the `Activity` response. [`SlowLog::recent`] fills in `seconds_ago`.
     fn to_report(&self) -> SlowRequest {
         SlowRequest {
             seconds_ago: 0.0,
@@ -160,7 +163,8 @@ impl EndedCall<'_> {
 impl Diagnostics {
     /// Logs a unary call if it was slow, or if the log level is `debug`.
     pub(super) fn report_call(&self, call: &EndedCall<'_>, now: Instant) {
-        if !self.report_if_slow(call, now) && tracing::event_enabled!(Level::DEBUG) {
+        let was_logged = self.report_if_slow(call, now);
+        if !was_logged && tracing::event_enabled!(Level::DEBUG) {
             call.log_stats(false, 0);
         }
     }
@@ -174,8 +178,8 @@ impl Diagnostics {
         }
         if call.reading_time() > slow_apply {
             self.store_counters.slow_applies.inc();
-            let admitted = self.slow.reads.lock().admit(now);
-            if admitted.is_some() {
+            let may_log = self.slow.reads.lock().admit(now).is_some();
+            if may_log {
                 call.log_slow_read(slow_apply);
             }
         }
@@ -193,7 +197,8 @@ impl Diagnostics {
     }
 }
 
-/// The rate limits for logging slow requests and slow reads, and the most recent slow requests.
+/// Keeps the most recent slow requests, and limits how often slow requests and slow reads are
+/// logged.
 pub(super) struct SlowLog {
     requests: Mutex<RateLimit>,
     reads: Mutex<RateLimit>,
@@ -207,12 +212,13 @@ impl SlowLog {
         Self { requests: limit(), reads: limit(), recent: Mutex::default() }
     }
 
+    /// Returns the recent slow requests, newest first, with their age at `now`.
     pub(super) fn recent(&self, now: Instant) -> Vec<SlowRequest> {
-        let aged = |(ended, request): &(Instant, SlowRequest)| SlowRequest {
+        let with_age = |(ended, request): &(Instant, SlowRequest)| SlowRequest {
             seconds_ago: now.saturating_duration_since(*ended).as_secs_f64(),
             ..request.clone()
         };
-        self.recent.lock().iter().map(aged).collect()
+        self.recent.lock().iter().map(with_age).collect()
     }
 }
 

@@ -6,7 +6,7 @@ use castd_proto::castdpb::Stored;
 
 use super::tally::{Counts, Tally};
 
-/// Maximum number of rows in the tally while the store is scanned.
+/// Maximum number of key prefixes that are counted separately while the store is scanned.
 const ROWS_MAX: usize = 14_000;
 
 impl Counts for Stored {
@@ -34,6 +34,7 @@ pub(crate) fn stored_by_prefix(view: &View) -> Vec<Stored> {
             row.history_bytes += record.bytes;
         }
     }
-    let named = |(prefix, row): (KeyPrefix, Stored)| Stored { prefix: prefix.to_string(), ..row };
-    tally.into_report().into_iter().map(named).collect()
+    let with_prefix =
+        |(prefix, row): (KeyPrefix, Stored)| Stored { prefix: prefix.to_string(), ..row };
+    tally.into_report().into_iter().map(with_prefix).collect()
 }

@@ -10,11 +10,12 @@ use std::hash::Hash;
 
 use castd_actors::prefix::KeyPrefix;
 
-/// The highest [`Group::depth`].
+/// The maximum depth of a group in the tree of groups; see [`Group::depth`].
 const DEPTH_MAX: usize = 3;
 
-/// A row is reported if, in any of its [`Counts::measures`], it has at least 1/`REPORTED_ONE_IN` of
-/// the total of all rows.
+/// A row gets its own line in a report if one of its [`Counts::measures`] reaches
+/// 1/`REPORTED_ONE_IN` of that counter's total over all rows. Smaller rows are merged into their
+/// parents.
 const REPORTED_ONE_IN: u64 = 25;
 
 /// The key of a row: a group of clients or of keys. Groups form a tree.
@@ -36,14 +37,15 @@ impl Group for KeyPrefix {
     }
 }
 
-/// The value of a row.
+/// The counters in one row of a [`Tally`].
 pub(super) trait Counts: Default {
     fn add(&mut self, other: &Self);
     /// The counters that decide whether a row is large. A report is sorted by the first counter.
     fn measures(&self) -> [u64; 3];
 }
 
-/// A table with a limited number of rows.
+/// A table of counters `C` by group `G`. To limit its size, small rows are merged into the rows of
+/// their parent groups.
 #[derive(Debug)]
 pub(super) struct Tally<G, C> {
     rows: HashMap<G, C, foldhash::fast::RandomState>,
@@ -59,13 +61,15 @@ impl<G: Group, C: Counts> Tally<G, C> {
     /// merges small rows first.
     pub(super) fn row(&mut self, group: G) -> &mut C {
         if self.rows.len() >= self.rows_max {
-            // At most `rows_max / 4` rows can be large in one measure. There are three measures, so
-            // merging frees about a quarter of the table or more.
+            // A row survives the merge only if it is large in one of its three counters. For each
+            // counter, at most a quarter of the rows can be large. So merging frees about a quarter
+            // of the table or more.
             self.merge_small_rows(self.rows_max as u64 / 4);
         }
         self.rows.entry(group).or_default()
     }
 
+    /// Adds the counts of every row of `other` to this table.
     pub(super) fn add_all(&mut self, other: &Self) {
         for (group, counts) in &other.rows {
             self.row(group.clone()).add(counts);
@@ -80,7 +84,8 @@ impl<G: Group, C: Counts> Tally<G, C> {
         rows
     }
 
-    /// Merges a row into its parent if each of its measures is below 1/`one_in` of the total.
+    /// Merges each small row into its parent. A row is small if each of its counters is below
+    /// 1/`one_in` of that counter's total over all rows.
     fn merge_small_rows(&mut self, one_in: u64) {
         let mut all = C::default();
         for counts in self.rows.values() {
@@ -88,13 +93,11 @@ impl<G: Group, C: Counts> Tally<G, C> {
         }
         let thresholds = all.measures().map(|total| total.div_ceil(one_in).max(1));
         let is_small = |counts: &C| {
-            counts
-                .measures()
-                .iter()
-                .zip(thresholds)
-                .all(|(measure, threshold)| *measure < threshold)
+            let mut with_thresholds = counts.measures().into_iter().zip(thresholds);
+            with_thresholds.all(|(measure, threshold)| measure < threshold)
         };
-        // Start with the deepest rows, so that a parent is judged after it received its children.
+        // Start with the deepest rows, so that a parent's size is tested only after its small
+        // children were added to it.
         for depth in (1..=DEPTH_MAX).rev() {
             let small =
                 self.rows.extract_if(|group, counts| is_small(counts) && group.depth() == depth);

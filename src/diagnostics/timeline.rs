@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-/// What a call does or waits for.
+/// A phase in the handling of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The request is received and checked, and its caller identified.
+    /// The member receives the request, checks it, and identifies the caller.
     Admission,
-    /// The proposal waits for a leader, and until a majority has written it to disk.
+    /// The proposal waits until there is a leader and a majority has written the proposal to disk.
     Raft,
     /// The committed entry waits for the `Mvcc` actor, which then applies it to the store.
     Apply,
     /// The leader confirms its commit index, and this member applies the entries up to that index.
     ReadIndex,
-    /// The store is read, perhaps after a wait for a read thread.
+    /// The member reads from the store. This includes any wait for a free read thread.
     Read,
     /// Other work of the handler, such as verifying a password or waiting for a lock.
     Handler,
@@ -69,7 +69,8 @@ impl Timeline {
         std::mem::replace(&mut self.entered, now)
     }
 
-    /// The total time spent in `stage`, up to the last call of [`Self::enter`].
+    /// The total time spent in `stage`. Time since the last call of [`Self::enter`] is not
+    /// included.
     pub(super) fn spent(&self, stage: Stage) -> Duration {
         Duration::from_nanos(self.spent_ns[stage as usize])
     }

@@ -40,7 +40,10 @@ impl Target {
     pub(super) fn parse(address: &str) -> Result<Self, TargetError> {
         let (scheme, rest) = address.split_once(':').unwrap_or_default();
         let (server, path) = match rest.strip_prefix("//") {
-            Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+            Some(rest) => {
+                let path_start = rest.find('/').unwrap_or(rest.len());
+                rest.split_at(path_start)
+            }
             None => ("", rest),
         };
         match (scheme, server) {
@@ -60,7 +63,7 @@ impl Target {
         let authority = parse(format!("{default_host}{address}"))?;
         match authority.port() {
             Some(_) => Ok(Self::Tcp(authority)),
-            // The address has more than a host, but no valid port, as in `host:abc`.
+            // The host is followed by something that is not a valid port, as in `host:abc`.
             None if authority.host() != authority => Err(TargetError::Invalid),
             None => parse(format!("{authority}:{DEFAULT_PORT}")).map(Self::Tcp),
         }
@@ -77,10 +80,11 @@ impl Target {
         let connect = tower::service_fn(move |_| {
             let target = self.clone();
             async move {
-                io::Result::Ok(TokioIo::new(match target {
+                let stream = match target {
                     Self::Tcp(to) => Either::Left(castd_tls::connect_tcp(to.as_str()).await?),
                     Self::Unix(path) => Either::Right(UnixStream::connect(path).await?),
-                }))
+                };
+                io::Result::Ok(TokioIo::new(stream))
             }
         });
         let endpoint = endpoint.timeout(EXPORT_TIMEOUT).connect_timeout(EXPORT_TIMEOUT);

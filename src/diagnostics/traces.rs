@@ -35,10 +35,10 @@ const STAGES_MAX: usize = 32;
 /// How long a stopping member waits for the collector to accept the remaining spans.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The shortest time between two warnings about the collector.
+/// Minimum time between two warnings that traces could not be sent.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why no traces can be sent.
+/// Why the trace exporter could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot send traces to {address:?}: {source}")]
 pub struct TraceError {
@@ -60,21 +60,23 @@ impl Traces {
     /// When the address is invalid.
     pub fn start(options: &TraceOptions) -> Result<Self, TraceError> {
         let failed = |source| TraceError { address: options.address.clone(), source };
-        let channel = Target::parse(&options.address).and_then(Target::channel);
+        let target = Target::parse(&options.address).map_err(|error| failed(error.into()))?;
+        let channel = target.channel().map_err(|error| failed(error.into()))?;
         let exporter = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
-            .with_channel(channel.map_err(|error| failed(error.into()))?)
+            .with_channel(channel)
             .build()
             .map_err(|error| failed(error.into()))?;
-        let instance = Some(options.instance_id.clone()).filter(|id| !id.is_empty());
+        let instance_id = Some(options.instance_id.clone()).filter(|id| !id.is_empty());
         let resource = Resource::builder()
             .with_service_name(options.service_name.clone())
-            .with_attributes(instance.map(|id| KeyValue::new("service.instance.id", id)));
-        let share = Sampler::TraceIdRatioBased(f64::from(options.samples_per_million) / 1e6);
+            .with_attributes(instance_id.map(|id| KeyValue::new("service.instance.id", id)));
+        let ratio_sampler =
+            Sampler::TraceIdRatioBased(f64::from(options.samples_per_million) / 1e6);
         let warnings = Mutex::new(Throttle::new(WARN_INTERVAL));
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(LoggingExporter { exporter, warnings })
-            .with_sampler(Sampler::ParentBased(Box::new(share)))
+            .with_sampler(Sampler::ParentBased(Box::new(ratio_sampler)))
             .with_resource(resource.build())
             .build();
         Ok(Self { tracer: provider.tracer("castd"), provider })
@@ -144,11 +146,12 @@ impl CallSpan {
     /// Creates a child span for each recorded stage, and ends the call's span.
     pub(super) fn end(self, call: &EndedCall<'_>) {
         let Self { tracer, mut span, started, start_time, stages } = self;
-        let time = |at: Instant| start_time + at.saturating_duration_since(started);
+        let wall_time = |at: Instant| start_time + at.saturating_duration_since(started);
         let parent = Context::new().with_remote_span_context(span.span_context().clone());
         for StageSpan { stage, start, end } in stages {
-            let builder = tracer.span_builder(stage.name()).with_start_time(time(start));
-            builder.start_with_context(&tracer, &parent).end_with_timestamp(time(end));
+            let builder = tracer.span_builder(stage.name()).with_start_time(wall_time(start));
+            let mut child = builder.start_with_context(&tracer, &parent);
+            child.end_with_timestamp(wall_time(end));
         }
         span.set_attributes([
             KeyValue::new("rpc.system", "grpc"),
@@ -157,9 +160,8 @@ impl CallSpan {
             KeyValue::new("rpc.grpc.status_code", call.code as i64),
             KeyValue::new("castd.request", call.summary.to_string()),
         ]);
-        span.set_attributes(
-            call.remote.map(|it| KeyValue::new("client.address", it.ip().to_string())),
-        );
+        let client_ip = call.remote.map(|remote| remote.ip().to_string());
+        span.set_attributes(client_ip.map(|ip| KeyValue::new("client.address", ip)));
         span.set_attributes(call.user.map(|user| KeyValue::new("user.name", user.to_string())));
         if call.code != Code::Ok {
             span.set_status(Status::error(code_name(call.code as usize)));

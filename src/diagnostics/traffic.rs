@@ -19,7 +19,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// tables: clients and prefixes, for each of two periods.
 const ROWS_MAX: usize = 448;
 
-/// The traffic of a request or of a part of a stream.
+/// An amount of traffic, such as one unary call or one message of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Amount {
     pub(super) requests: u64,
@@ -32,7 +32,7 @@ pub(super) struct Amount {
 pub(super) struct Cause {
     pub(super) client: Client,
     pub(super) method: Method,
-    /// `None` for a request without keys.
+    /// The key prefix; `None` for a request without keys.
     pub(super) prefix: Option<KeyPrefix>,
 }
 
@@ -44,8 +44,8 @@ struct Usage {
 }
 
 impl Usage {
-    /// Adds `amount` to the sum. `amount` may itself be a sum, so `largest_bytes` and `cause`
-    /// describe its largest part.
+    /// Adds `amount` to this row, and updates `largest`. `amount` may be the sum of several
+    /// requests. `largest_bytes` and `cause` describe the largest of those requests.
     fn count(&mut self, amount: Amount, largest_bytes: u64, cause: &Cause) {
         self.sum.requests += amount.requests;
         self.sum.bytes += amount.bytes;
@@ -58,6 +58,7 @@ impl Usage {
 
 impl Counts for Usage {
     fn add(&mut self, other: &Self) {
+        // `largest` is `None` only in an empty row, which has nothing to add.
         if let Some((bytes, cause)) = &other.largest {
             self.count(other.sum, *bytes, cause);
         }
@@ -85,7 +86,7 @@ impl Default for Tables {
 pub(super) struct Traffic {
     current: Tables,
     previous: Tables,
-    /// The end of the current period. All threads have the same periods.
+    /// The end of the current [`PERIOD`]. Periods end at the same instants on all threads.
     period_end: Instant,
 }
 
@@ -98,11 +99,14 @@ impl Traffic {
         }
     }
 
+    /// Adds `amount` to the traffic of the client and of the key prefix in `cause`.
     pub(super) fn count(&mut self, cause: &Cause, amount: Amount, now: Instant) {
         self.advance(now);
-        self.current.clients.row(cause.client.clone()).count(amount, amount.bytes, cause);
+        let client_row = self.current.clients.row(cause.client.clone());
+        client_row.count(amount, amount.bytes, cause);
         if let Some(prefix) = cause.prefix {
-            self.current.prefixes.row(prefix).count(amount, amount.bytes, cause);
+            let prefix_row = self.current.prefixes.row(prefix);
+            prefix_row.count(amount, amount.bytes, cause);
         }
     }
 
@@ -113,16 +117,16 @@ impl Traffic {
         }
         let skipped = whole_periods(now - self.period_end);
         let ended = std::mem::take(&mut self.current);
-        // If whole periods have passed without traffic, the previous period is one of them, and is
-        // empty.
+        // If whole periods were skipped, the previous period had no traffic.
         self.previous = if skipped.is_zero() { ended } else { Tables::default() };
         self.period_end += skipped + PERIOD;
     }
 }
 
-/// A duration rounded down to whole periods.
+/// Rounds `duration` down to a multiple of [`PERIOD`].
 fn whole_periods(duration: Duration) -> Duration {
-    Duration::from_secs(duration.as_secs() / PERIOD.as_secs() * PERIOD.as_secs())
+    let periods = duration.as_secs() / PERIOD.as_secs();
+    Duration::from_secs(periods * PERIOD.as_secs())
 }
 
 /// The sum of the traffic of all threads.
@@ -133,13 +137,15 @@ pub(super) struct TrafficReport {
 }
 
 impl TrafficReport {
+    /// Creates an empty report for the time from the start of the previous period until `now`.
     pub(super) fn new(started: Instant, now: Instant) -> Self {
         let uptime = now - started;
-        // The window runs from the start of the previous period until now.
-        let window = uptime - whole_periods(uptime).saturating_sub(PERIOD);
+        let previous_period_start = whole_periods(uptime).saturating_sub(PERIOD);
+        let window = uptime - previous_period_start;
         Self { tables: Tables::default(), now, window }
     }
 
+    /// Adds one thread's traffic of the previous and the current period to the report.
     pub(super) fn add(&mut self, traffic: &mut Traffic) {
         traffic.advance(self.now);
         for tables in [&traffic.previous, &traffic.current] {
@@ -158,7 +164,7 @@ impl TrafficReport {
     }
 }
 
-/// Converts a tally into the rows of the `Activity` response.
+/// Converts a table of traffic counters into the rows of the `Activity` response.
 fn rows<G: Group + Display>(tally: Tally<G, Usage>) -> Vec<castdpb::Traffic> {
     let row = |(group, usage): (G, Usage)| {
         let Amount { requests, bytes, events } = usage.sum;

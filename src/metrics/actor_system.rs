@@ -151,21 +151,20 @@ impl ActorSystemCollector {
 
     /// The metrics whose labels carry the ids and versions of this member and of its cluster.
     fn identity(&self, view: &View) -> Vec<MetricFamily> {
-        let id = self.actors.identity().member_id.to_string();
-        let mut cluster = Family::new(CLUSTER_VERSION);
+        let member_id = self.actors.identity().member_id.to_string();
+        let cluster_id = self.actors.identity().cluster_id.to_string();
+        let mut cluster_version = Family::new(CLUSTER_VERSION);
         if let Some(version) = &view.cluster().version {
             // As in etcd, the label omits the patch number: `3.6.0` becomes `3.6`.
             let (major_minor, _patch) = version.rsplit_once('.').unwrap_or((version, ""));
-            cluster = cluster.with(&[("cluster_version", major_minor)], 1.0);
+            cluster_version = cluster_version.with(&[("cluster_version", major_minor)], 1.0);
         }
         vec![
-            Family::new(SERVER_ID).with(&[("server_id", &id)], 1.0).build(),
+            Family::new(SERVER_ID).with(&[("server_id", &member_id)], 1.0).build(),
             Family::new(BUILD_INFO).with(&[("version", CASTD_VERSION)], 1.0).build(),
-            Family::new(CLUSTER_INFO)
-                .with(&[("cluster_id", &self.actors.identity().cluster_id.to_string())], 1.0)
-                .build(),
+            Family::new(CLUSTER_INFO).with(&[("cluster_id", &cluster_id)], 1.0).build(),
             Family::new(SERVER_VERSION).with(&[("server_version", &self.version)], 1.0).build(),
-            cluster.build(),
+            cluster_version.build(),
         ]
     }
 }
@@ -182,8 +181,10 @@ impl Collector for ActorSystemCollector {
         families.extend(self.identity(&view));
         families.extend(store_metrics(&view));
         let cached = self.actors.cached_bytes();
-        families.push(VALUES_IN_MEMORY.with_value((view.unsaved_bytes() + cached) as f64));
-        families.push(VALUES_ON_DISK.with_value(view.saved_bytes().saturating_sub(cached) as f64));
+        let in_memory_bytes = view.unsaved_bytes() + cached;
+        let only_on_disk_bytes = view.saved_bytes().saturating_sub(cached);
+        families.push(VALUES_IN_MEMORY.with_value(in_memory_bytes as f64));
+        families.push(VALUES_ON_DISK.with_value(only_on_disk_bytes as f64));
         families.extend(mailbox_metrics(&self.actors.mailboxes()));
         families.push(QUOTA.with_value(self.actors.quota().signed_bytes() as f64));
         // Prometheus' text encoder rejects a metric family without values.
@@ -223,13 +224,13 @@ fn store_metrics(view: &View) -> Vec<MetricFamily> {
         REVISION.with_value(view.revision() as f64),
         COMPACTED.with_value(view.compact_revision() as f64),
         AUTH_REVISION.with_value(view.cluster().auth.revision() as f64),
-        // The applied index comes from the store's view. The raft status would lag, because it is
-        // updated only after clients have received their responses.
+        // Take the applied index from the store. The index in the raft status would lag, because it
+        // is updated only after clients have received their responses.
         APPLIED.with_value(view.applied_index().get() as f64),
     ]
 }
 
-fn mailbox_metrics(all: &[std::sync::Arc<MailboxStats>]) -> Vec<MetricFamily> {
+fn mailbox_metrics(mailboxes: &[std::sync::Arc<MailboxStats>]) -> Vec<MetricFamily> {
     type ValueOf = fn(&MailboxStats) -> f64;
     let values: [(MetricDesc, ValueOf); 6] = [
         (DEPTH, |stats| stats.depth() as f64),
@@ -242,7 +243,7 @@ fn mailbox_metrics(all: &[std::sync::Arc<MailboxStats>]) -> Vec<MetricFamily> {
     let mut families = Vec::new();
     for (desc, value_of) in values {
         let mut family = Family::new(desc);
-        for stats in all {
+        for stats in mailboxes {
             family = family.with(&[("mailbox", stats.name.as_str())], value_of(stats));
         }
         families.push(family.build());

@@ -66,17 +66,17 @@ impl CallMetrics {
     /// When a metric is already registered.
     pub fn new(registry: &Registry, extensive: bool) -> prometheus::Result<Self> {
         let labels = &["grpc_type", "grpc_service", "grpc_method"];
-        let vec = |name, help, labels: &[&str]| {
+        let counter_vec = |name, help, labels: &[&str]| {
             register(registry, IntCounterVec::new(prometheus::opts!(name, help), labels)?)
         };
-        let started = vec("grpc_server_started_total", "Started calls.", labels)?;
-        let handled = vec(
+        let started = counter_vec("grpc_server_started_total", "Started calls.", labels)?;
+        let handled = counter_vec(
             "grpc_server_handled_total",
             "Completed calls, successful or not.",
             &["grpc_type", "grpc_service", "grpc_method", "grpc_code"],
         )?;
-        let received = vec("grpc_server_msg_received_total", "Received messages.", labels)?;
-        let sent = vec("grpc_server_msg_sent_total", "Sent messages.", labels)?;
+        let received = counter_vec("grpc_server_msg_received_total", "Received messages.", labels)?;
+        let sent = counter_vec("grpc_server_msg_sent_total", "Sent messages.", labels)?;
         let seconds = if extensive { Some(handling_seconds(registry, labels)?) } else { None };
         let methods = Method::ALL
             .iter()
@@ -114,12 +114,13 @@ impl CallMetrics {
         self.of(method).started.inc();
     }
 
-    /// Counts a completed call. `seconds` returns the duration of the call, and is called only if
-    /// extensive metrics are enabled.
+    /// Counts a completed call. The closure `seconds` returns the duration of the call. It runs
+    /// only with `--metrics=extensive`.
     pub fn record_handled(&self, method: Method, code: usize, seconds: impl FnOnce() -> f64) {
         let metrics = self.of(method);
         // Codes above 16 are invalid. They count as `Unknown`, which is how clients treat them.
-        metrics.handled.get(code).unwrap_or(&metrics.handled[UNKNOWN_CODE]).inc();
+        let handled = metrics.handled.get(code).unwrap_or(&metrics.handled[UNKNOWN_CODE]);
+        handled.inc();
         if let Some(histogram) = &metrics.seconds {
             histogram.observe(seconds());
         }
@@ -136,7 +137,7 @@ impl CallMetrics {
         self.record_sent_batch(method, 1, bytes);
     }
 
-    /// Counts several sent messages with this total size.
+    /// Counts several sent messages. `bytes` is their total size.
     pub fn record_sent_batch(&self, method: Method, messages: u64, bytes: usize) {
         self.of(method).sent.inc_by(messages);
         self.bytes_sent.inc_by(bytes as u64);
@@ -152,6 +153,7 @@ impl CallMetrics {
     }
 }
 
+/// Registers the histogram of call durations.
 fn handling_seconds(registry: &Registry, labels: &[&str]) -> prometheus::Result<HistogramVec> {
     let options = HistogramOpts::new("grpc_server_handling_seconds", "Duration of calls.");
     register(registry, HistogramVec::new(options, labels)?)
@@ -197,18 +199,19 @@ impl ClientVersions {
     /// are taken, new versions share the counters labelled `others`.
     fn find(&self, name: &str) -> &Version {
         for slot in &self.known {
-            // Slots fill in order, so reaching an empty slot means that `name` is new. It then
-            // takes that slot.
-            let known = slot.get_or_init(|| version(&self.vec, name));
+            // Slots fill in order. So if this slot is empty, `name` is a new version, and is stored
+            // here.
+            let known = slot.get_or_init(|| version_counters(&self.vec, name));
             if &*known.name == name {
                 return known;
             }
         }
-        self.others.get_or_init(|| version(&self.vec, "others"))
+        self.others.get_or_init(|| version_counters(&self.vec, "others"))
     }
 }
 
-fn version(vec: &IntCounterVec, name: &str) -> Version {
+/// Creates the request counters for the client version `name`.
+fn version_counters(vec: &IntCounterVec, name: &str) -> Version {
     Version {
         name: name.into(),
         unary: vec.with_label_values(&["unary", name]),

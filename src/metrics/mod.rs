@@ -3,7 +3,7 @@
 //! Owns: the metrics of the network services, and the metrics that are read from the actor system
 //! on each scrape. Actors register their own metrics (fsyncs, batches) in the same registry.
 //!
-//! Never: does more work for a call than incrementing atomics.
+//! Never: does more than increment atomic counters when it records a call.
 
 mod actor_system;
 mod calls;
@@ -27,9 +27,9 @@ pub(crate) use v2::{V2Collector, V2Reads};
 
 /// The metrics of the network services.
 pub struct Metrics {
-    /// gRPC calls, messages and bytes.
+    /// Metrics of gRPC calls, messages and bytes.
     pub calls: CallMetrics,
-    /// Proposals, reads, health checks.
+    /// Metrics of proposals, reads and health checks.
     pub services: ServiceMetrics,
 }
 
@@ -52,6 +52,8 @@ impl Metrics {
     }
 }
 
+/// Registers a clone of `collector`, and returns the original, which shares its values with the
+/// clone.
 fn register<C: Collector + Clone + 'static>(
     registry: &Registry,
     collector: C,

@@ -48,33 +48,43 @@ impl Collector for ProcessCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let mut families = self.process.collect();
-        // The `prometheus` crate rounds the CPU time down to whole seconds, which is too coarse for
-        // rates over short intervals. Replace its value with the exact time.
-        let cpu = families.iter_mut().find(|family| family.name() == "process_cpu_seconds_total");
-        if let Some(metric) = cpu.and_then(|family| family.mut_metric().first_mut()) {
-            let time = clock_gettime(ClockId::ProcessCPUTime);
-            let mut counter = Counter::default();
-            counter.set_value(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9);
-            metric.set_counter(counter);
-        }
+        set_exact_cpu_time(&mut families);
         // etcd's `os_fd_*` metrics copy the values of `process_*_fds`, because counting the
         // descriptors again would list a directory in `/proc` a second time.
         for (name, desc) in [("process_open_fds", USED), ("process_max_fds", LIMIT)] {
-            let value = families
-                .iter()
-                .find(|family| family.name() == name)
-                .and_then(|family| family.get_metric().first())
-                .map(|metric| metric.get_gauge().get_value());
-            families.extend(value.map(|value| desc.with_value(value)));
+            if let Some(value) = gauge_value(&families, name) {
+                families.push(desc.with_value(value));
+            }
         }
         let memory_max = rustix::process::getrlimit(rustix::process::Resource::As).current;
         families.push(MEMORY_MAX.with_value(memory_max.unwrap_or(u64::MAX) as f64));
         let netstat = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
         for (name, desc) in [("InOctets", RECEIVED), ("OutOctets", TRANSMITTED)] {
-            families.extend(ip_counter(&netstat, name).map(|value| desc.with_value(value)));
+            if let Some(value) = ip_counter(&netstat, name) {
+                families.push(desc.with_value(value));
+            }
         }
         families
     }
+}
+
+/// Replaces the value of `process_cpu_seconds_total` with the exact CPU time. The `prometheus`
+/// crate rounds it down to whole seconds, which is too coarse for rates over short intervals.
+fn set_exact_cpu_time(families: &mut [MetricFamily]) {
+    let cpu = families.iter_mut().find(|family| family.name() == "process_cpu_seconds_total");
+    if let Some(metric) = cpu.and_then(|family| family.mut_metric().first_mut()) {
+        let time = clock_gettime(ClockId::ProcessCPUTime);
+        let mut counter = Counter::default();
+        counter.set_value(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9);
+        metric.set_counter(counter);
+    }
+}
+
+/// The value of the gauge `name`, if `families` contains that gauge.
+fn gauge_value(families: &[MetricFamily], name: &str) -> Option<f64> {
+    let family = families.iter().find(|family| family.name() == name)?;
+    let metric = family.get_metric().first()?;
+    Some(metric.get_gauge().get_value())
 }
 
 /// Finds the counter `name` in the text of `/proc/net/netstat`. The text has two `IpExt:` lines:
@@ -87,7 +97,7 @@ fn ip_counter(netstat: &str, name: &str) -> Option<f64> {
     value.parse().ok()
 }
 
-/// The file descriptor limit of the process; `None` is unlimited.
+/// The file descriptor limit of the process, or `None` if there is no limit.
 pub fn descriptor_limit() -> Option<u64> {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
@@ -107,6 +117,7 @@ impl Memory {
         Self::parse(&std::fs::read_to_string("/proc/self/status").ok()?)
     }
 
+    /// Parses the text of `/proc/self/status`.
     fn parse(status: &str) -> Option<Self> {
         let bytes = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;

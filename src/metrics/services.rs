@@ -62,7 +62,7 @@ pub struct ServiceMetrics {
     pub proposals_failed: IntCounter,
     /// Number of slow requests, by the stage that took longest.
     pub slow_requests: IntCounterVec,
-    /// Number of reads that run on the read threads.
+    /// Number of long reads, hashes and backups that are currently running on the read threads.
     pub long_reads: IntGauge,
     /// Number of successful `/health` requests.
     pub health_success: IntCounter,
@@ -82,13 +82,13 @@ pub struct ServiceMetrics {
 
 impl ServiceMetrics {
     pub(super) fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let checks =
+        let health_last_opts =
             prometheus::opts!("etcd_server_healthcheck", "Result of the last health check.");
-        let totals =
+        let health_total_opts =
             prometheus::opts!("etcd_server_healthchecks_total", "Health checks by result.");
-        let streams =
+        let stream_failures_opts =
             prometheus::opts!("etcd_network_server_stream_failures_total", "Failed streams.");
-        let slow = prometheus::opts!(
+        let slow_requests_opts = prometheus::opts!(
             "castd_slow_requests_total",
             "Requests that took longer than --warning-unary-request-duration, by their longest stage."
         );
@@ -105,7 +105,7 @@ impl ServiceMetrics {
                 "etcd_server_proposals_failed_total",
                 "Proposals that failed, or whose client stopped waiting.",
             )?,
-            slow_requests: register(registry, IntCounterVec::new(slow, &["stage"])?)?,
+            slow_requests: register(registry, IntCounterVec::new(slow_requests_opts, &["stage"])?)?,
             long_reads: gauge(
                 registry,
                 "etcd_mvcc_db_open_read_transactions",
@@ -121,12 +121,18 @@ impl ServiceMetrics {
                 "etcd_server_health_failures",
                 "Failed health checks.",
             )?,
-            health_last: register(registry, IntGaugeVec::new(checks, &["type", "name"])?)?,
+            health_last: register(
+                registry,
+                IntGaugeVec::new(health_last_opts, &["type", "name"])?,
+            )?,
             health_total: register(
                 registry,
-                IntCounterVec::new(totals, &["type", "name", "status"])?,
+                IntCounterVec::new(health_total_opts, &["type", "name", "status"])?,
             )?,
-            stream_failures: register(registry, IntCounterVec::new(streams, &["Type", "API"])?)?,
+            stream_failures: register(
+                registry,
+                IntCounterVec::new(stream_failures_opts, &["Type", "API"])?,
+            )?,
             hash_revision_seconds: long_seconds(
                 registry,
                 "etcd_mvcc_hash_rev_duration_seconds",
@@ -175,12 +181,16 @@ fn requests(registry: &Registry) -> prometheus::Result<Vec<[Histogram; 2]>> {
     )
     .buckets(exponential_buckets(0.001, 2.0, 14)?);
     let vec = register(registry, HistogramVec::new(options, &["type", "success"])?)?;
-    Ok(RequestKind::NAMES
-        .iter()
-        .map(|name| ["false", "true"].map(|success| vec.with_label_values(&[*name, success])))
-        .collect())
+    let mut histograms = Vec::with_capacity(RequestKind::NAMES.len());
+    for name in RequestKind::NAMES {
+        let failure = vec.with_label_values(&[*name, "false"]);
+        let success = vec.with_label_values(&[*name, "true"]);
+        histograms.push([failure, success]);
+    }
+    Ok(histograms)
 }
 
+/// Registers the histograms of range read durations. Returns `[failure, success]`.
 fn range_seconds(registry: &Registry) -> prometheus::Result<[Histogram; 2]> {
     let options =
         HistogramOpts::new("etcd_server_range_duration_seconds", "Duration of reading a range.")
@@ -189,8 +199,8 @@ fn range_seconds(registry: &Registry) -> prometheus::Result<[Histogram; 2]> {
     Ok(["false", "true"].map(|success| vec.with_label_values(&[success])))
 }
 
-/// Registers a histogram for long operations. The first bucket ends at 10 ms, and each further
-/// bucket doubles that bound.
+/// Registers a histogram for the durations of long operations. The first bucket has an upper bound
+/// of 10 ms, and the bound doubles with each further bucket.
 fn long_seconds(
     registry: &Registry,
     name: &str,

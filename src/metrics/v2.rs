@@ -30,7 +30,7 @@ const WATCHERS: MetricDesc =
 pub(crate) struct V2Reads {
     pub(crate) succeeded: AtomicU64,
     pub(crate) failed: AtomicU64,
-    /// The reads that were recursive, whether or not they succeeded.
+    /// Number of recursive reads, successful or not.
     pub(crate) recursive: AtomicU64,
     pub(crate) started_watches: AtomicU64,
     /// Number of watches that are open now.
@@ -61,8 +61,8 @@ impl Collector for V2Collector {
         let store = self.actors.v2_store().borrow().counters().clone();
         let load = |counter: &AtomicU64| counter.load(Relaxed) as f64;
         let recursive = load(&self.reads.recursive);
-        let non_recursive =
-            (load(&self.reads.succeeded) + load(&self.reads.failed) - recursive).max(0.0);
+        let all_reads = load(&self.reads.succeeded) + load(&self.reads.failed);
+        let non_recursive = (all_reads - recursive).max(0.0);
         let reads = Family::new(READS)
             .with(&[("action", "get")], non_recursive)
             .with(&[("action", "getRecursive")], recursive);
@@ -76,8 +76,8 @@ impl Collector for V2Collector {
         ];
         let mut writes = Family::new(WRITES);
         for (action, counter) in actions {
-            writes =
-                writes.with(&[("action", action)], (counter.succeeded + counter.failed) as f64);
+            let total = counter.succeeded + counter.failed;
+            writes = writes.with(&[("action", action)], total as f64);
         }
         vec![
             reads.build(),

@@ -30,10 +30,12 @@ use crate::services::MESSAGE_OVERHEAD_BYTES;
 const CHECKPOINT_POLICY: CheckpointPolicy =
     CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000 };
 
-/// The in-memory raft log is truncated after at most this many entries, even if `--snapshot-count`
-/// is higher. etcd does the same since 3.6.
+/// Maximum number of entries between two truncations of the in-memory raft log, even if
+/// `--snapshot-count` is higher. etcd has had the same limit since 3.6.
 const TRUNCATION_ENTRIES_MAX: u64 = 100;
 
+/// The WAL's options. A positive `--max-wals` limits the number of old segments that are kept for
+/// reuse.
 pub(super) fn wal_options(config: &Config) -> WalOptions {
     let mut wal =
         WalOptions { unsafe_no_fsync: config.unsafe_no_fsync, ..WalOptions::new(config.wal_dir()) };
@@ -45,6 +47,8 @@ pub(super) fn wal_options(config: &Config) -> WalOptions {
     wal
 }
 
+/// Creates the cache of values that are saved on disk. A storage failure that the cache reports
+/// exits the process.
 pub(super) fn value_cache(
     config: &Config,
     plan: &Plan,
@@ -53,10 +57,10 @@ pub(super) fn value_cache(
     let metrics = CacheMetrics::register(registry)?;
     let fatal = fatal(config);
     let fail = move |reason: &str| fatal("storage", reason.to_owned());
-    let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail));
-    Ok(Arc::new(
-        cache.with_unsaved_bytes_max(plan.actors.unsaved_bytes).with_files_max(plan.block_files),
-    ))
+    let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail))
+        .with_unsaved_bytes_max(plan.actors.unsaved_bytes)
+        .with_files_max(plan.block_files);
+    Ok(Arc::new(cache))
 }
 
 pub(super) fn actor_system_config(
@@ -67,7 +71,7 @@ pub(super) fn actor_system_config(
     monitor: MonitorSettings,
 ) -> ActorSystemConfig {
     let fragment_bytes = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
-    let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
+    let compaction_batch = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
     ActorSystemConfig {
         heartbeat: config.heartbeat(),
         election: config.election_timeout(),
@@ -88,7 +92,7 @@ pub(super) fn actor_system_config(
         budgets: plan.actors,
         checkpoint_policy: CHECKPOINT_POLICY,
         compaction: auto_compaction(config.auto_compaction),
-        scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
+        scrub: ScrubPace { records: compaction_batch, pause: config.compaction_sleep_interval },
         hash_compactions: true,
         monitor,
         watch_threads: plan.watch_threads,
@@ -104,8 +108,8 @@ pub(super) fn actor_system_config(
     }
 }
 
-/// The settings of the cluster monitor. `is_taken_over` says whether this start has imported etcd's
-/// data.
+/// The settings of the cluster monitor, the actor that runs the corruption and downgrade checks.
+/// `is_taken_over` says whether etcd's data was imported during this startup.
 pub(super) fn monitor_settings(
     config: &Config,
     is_taken_over: bool,
@@ -123,6 +127,7 @@ pub(super) fn monitor_settings(
     })
 }
 
+/// The settings of the connections to peers.
 pub(super) fn peer_config(
     config: &Config,
     dialer: Dialer,
@@ -130,7 +135,7 @@ pub(super) fn peer_config(
     options: &ServerOptions,
 ) -> PeerConfig {
     let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
-    let etcd = EtcdLimits {
+    let etcd_peer_limits = EtcdLimits {
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
         requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
@@ -139,7 +144,7 @@ pub(super) fn peer_config(
     PeerConfig {
         dialer,
         advertised_urls,
-        etcd,
+        etcd: etcd_peer_limits,
         key_budget: Some(plan.services.keys),
         has_own_thread: plan.has_peer_thread,
     }

@@ -1,5 +1,6 @@
-//! Bootstraps a new cluster, or joins a running cluster, for a member without data. This module
-//! uses only the configuration and the responses of other members, and never accesses the disk.
+//! Starts a member that has no data yet, by bootstrapping a new cluster or joining a running
+//! cluster. This module uses only the configuration and the responses of other members, and never
+//! accesses the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use super::{discovery, discovery_v2, peers, srv};
 use crate::config::{self, Config, Discovery, ETCD_VERSION, InitialCluster, Url, check_same_urls};
 
 /// Timeout of requests to other members. A member that is still loading its data accepts
-/// connections, but responds late. A member that is itself bootstrapping causes no wait, because it
-/// rejects requests.
+/// connections, but responds late. A member that is itself bootstrapping rejects requests at once,
+/// and so causes no delay.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for connecting to the other initial members, which may not be running yet.
@@ -57,21 +58,23 @@ pub async fn restored_cluster(config: &Config) -> Result<(Identity, ClusterState
 /// Determines the identity and the members for a new cluster. With a discovery service, waits until
 /// all members have registered.
 async fn bootstrap(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialState), String> {
+    // Start from the configuration alone, in the same way as a restore from a snapshot.
     let (mut identity, mut cluster) = restored_cluster(config).await?;
     check_founders(config, identity, dialer).await?;
-    let own = identity.member_id;
+    let own_id = identity.member_id;
+    // With a discovery service, this is the entry that this member registers.
     let own_entry = &config.initial_cluster;
-    let found = match &config.discovery {
-        Discovery::V2 { url } => Some(discovery_v2::join(url, own, own_entry).await?),
-        Discovery::V3(service) => Some(discovery::join(service, own, own_entry).await?),
+    let discovered = match &config.discovery {
+        Discovery::V2 { url } => Some(discovery_v2::join(url, own_id, own_entry).await?),
+        Discovery::V3(service) => Some(discovery::join(service, own_id, own_entry).await?),
         Discovery::Static | Discovery::Srv { .. } => None,
     };
-    if let Some(text) = found {
-        let found = InitialCluster::parse(&text)?;
-        found.check_unique_urls("discovery cluster")?;
-        (identity, cluster) = new_cluster(config, &found)?;
+    if let Some(text) = discovered {
+        let members = InitialCluster::parse(&text)?;
+        members.check_unique_urls("discovery cluster")?;
+        (identity, cluster) = new_cluster(config, &members)?;
         // Keep the id under which this member has registered with the discovery service.
-        identity.member_id = own;
+        identity.member_id = own_id;
     }
     Ok((identity, InitialState::Bootstrap(cluster)))
 }
@@ -87,12 +90,12 @@ fn new_cluster(
 ) -> Result<(Identity, ClusterState), String> {
     let token = &config.initial_cluster_token;
     let mut state = ClusterState::default();
-    let mut own = MemberId::NONE;
+    let mut own_id = MemberId::NONE;
     for (name, urls) in members.members() {
         let peer_urls: Vec<String> = urls.iter().map(|url| url.as_str().to_owned()).collect();
         let id = member_id(peer_urls.iter().map(String::as_str), token);
         if *name == config.name {
-            own = id;
+            own_id = id;
         }
         let member = MemberInfo { id, name: name.clone(), peer_urls, ..MemberInfo::default() };
         if state.members.insert(id, member).is_some() {
@@ -100,22 +103,22 @@ fn new_cluster(
         }
     }
     let cluster_id = cluster_id(state.members.keys().copied());
-    Ok((Identity { cluster_id, member_id: own }, state))
+    Ok((Identity { cluster_id, member_id: own_id }, state))
 }
 
 /// Asks the other initial members whether this member may bootstrap.
 ///
 /// # Errors
-/// When a peer lists this member as already started: this member has then lost its data, including
-/// its votes and acknowledged entries. Also when another initial member runs etcd, because etcd and
-/// castd cannot bootstrap a cluster together.
+/// When a peer reports that this member has run before. That means that this member has lost its
+/// data, including its votes and acknowledged entries. Also when another initial member runs etcd,
+/// because etcd and castd cannot bootstrap a cluster together.
 async fn check_founders(
     config: &Config,
     identity: Identity,
     dialer: &Dialer,
 ) -> Result<(), String> {
     let urls = other_peer_urls(config);
-    let own = identity.member_id;
+    let own_id = identity.member_id;
     // These requests usually all fail, because the other members are bootstrapping too.
     let options =
         Requests { connect: FOUNDER_CONNECT_TIMEOUT, ..Requests::new(dialer, REQUEST_TIMEOUT) };
@@ -123,12 +126,13 @@ async fn check_founders(
     let clusters = futures::future::join_all(requests).await;
     let mut members = clusters.iter().flatten().flat_map(|cluster| &cluster.members);
     // A member publishes its client URLs when it starts for the first time.
-    let has_run_before = members.any(|member| member.id == own && !member.client_urls.is_empty());
+    let has_run_before =
+        members.any(|member| member.id == own_id && !member.client_urls.is_empty());
     if has_run_before {
         tracing::warn!(
             "this member has lost its data: check --data-dir, or start it with 'castd join'"
         );
-        return Err(format!("member {own} has already been bootstrapped"));
+        return Err(format!("member {own_id} has already been bootstrapped"));
     }
     let is_etcd_founder =
         |cluster: &RemoteCluster| !cluster.is_castd && cluster.id == identity.cluster_id;
@@ -141,10 +145,8 @@ async fn check_founders(
 /// The sorted peer URLs of all other members.
 fn other_peer_urls(config: &Config) -> Vec<Url> {
     let members = config.initial_cluster.members().iter();
-    let mut urls: Vec<Url> = members
-        .filter(|(name, _)| **name != config.name)
-        .flat_map(|(_, urls)| urls.clone())
-        .collect();
+    let others = members.filter(|(name, _)| **name != config.name);
+    let mut urls: Vec<Url> = others.flat_map(|(_, urls)| urls.clone()).collect();
     urls.sort();
     urls
 }
@@ -159,17 +161,17 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
     let ids = match_members(&running, &config.initial_cluster).await.map_err(|error| {
         format!("error validating peerURLs {}: {error}", format_cluster(&running))
     })?;
-    let own = ids.get(&config.name).copied().unwrap_or(MemberId::NONE);
+    let own_id = ids.get(&config.name).copied().unwrap_or(MemberId::NONE);
     // A member publishes its client URLs when it starts for the first time.
     let has_run_before =
-        running.members.iter().any(|member| member.id == own && !member.client_urls.is_empty());
+        running.members.iter().any(|member| member.id == own_id && !member.client_urls.is_empty());
     if has_run_before {
         tracing::warn!(
             { "data-dir" = %config.data_dir.display() },
             "this member has run before, but starts without data: check --data-dir, and that its volume is mounted"
         );
     }
-    let others = running.members.iter().filter(|member| member.id != own);
+    let others = running.members.iter().filter(|member| member.id != own_id);
     peers::check_programs(running.id, others.clone(), dialer)
         .await
         .map_err(|error| error.to_string())?;
@@ -178,7 +180,7 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
     if learners > usize::try_from(config.max_learners).unwrap_or(usize::MAX) {
         return Err("membership: too many learner members in cluster".to_owned());
     }
-    let identity = Identity { cluster_id: running.id, member_id: own };
+    let identity = Identity { cluster_id: running.id, member_id: own_id };
     let members = running.members.into_iter().map(|member| (member.id, member)).collect();
     Ok((identity, InitialState::Join(ClusterState { members, ..ClusterState::default() })))
 }
@@ -193,28 +195,29 @@ async fn match_members(
     if running.members.len() != configured.members().len() {
         return Err("member count is unequal".to_owned());
     }
-    let mut missing: BTreeMap<&str, &[Url]> =
+    let mut unmatched_configured: BTreeMap<&str, &[Url]> =
         configured.members().iter().map(|(name, urls)| (name.as_str(), urls.as_slice())).collect();
     let mut ids = BTreeMap::new();
-    let mut unmatched = Vec::new();
+    let mut unmatched_running = Vec::new();
     for member in &running.members {
         let mut urls: Vec<Url> = member.peer_urls.iter().flat_map(|url| Url::parse(url)).collect();
         urls.sort();
-        let same_text = missing.iter().find(|(_, configured)| **configured == urls);
+        let same_text = unmatched_configured.iter().find(|(_, configured)| **configured == urls);
         match same_text.map(|(name, _)| *name) {
             Some(name) => {
-                missing.remove(name);
+                unmatched_configured.remove(name);
                 ids.insert(name.to_owned(), member.id);
             }
-            None => unmatched.push((member, urls)),
+            None => unmatched_running.push((member, urls)),
         }
     }
-    // Both clusters have the same number of members. So if every running member was matched above,
-    // `missing` is empty too, and no host name is resolved.
-    let urls = unmatched.iter().flat_map(|(_, urls)| urls);
-    let addresses = Addresses::resolve(urls.chain(missing.values().copied().flatten())).await;
-    for (member, urls) in unmatched {
-        let name = find_by_address(member, &urls, &missing, &addresses)?;
+    // The running and the configured cluster have the same size. So if all URLs matched as text, no
+    // member is left on either side, and no host name is resolved.
+    let running_urls = unmatched_running.iter().flat_map(|(_, urls)| urls);
+    let configured_urls = unmatched_configured.values().copied().flatten();
+    let addresses = Addresses::resolve(running_urls.chain(configured_urls)).await;
+    for (member, urls) in unmatched_running {
+        let name = find_by_address(member, &urls, &unmatched_configured, &addresses)?;
         ids.insert(name.to_owned(), member.id);
     }
     Ok(ids)
@@ -245,18 +248,18 @@ fn find_by_address<'a>(
 
 /// Formats a cluster as etcd does in its error messages.
 fn format_cluster(cluster: &RemoteCluster) -> String {
-    let member = |m: &MemberInfo| {
-        let peers = m.peer_urls.join(" ");
-        let clients = m.client_urls.join(" ");
-        let id = m.id;
-        let name = &m.name;
-        let learner = m.is_learner;
+    let format_member = |member: &MemberInfo| {
+        let peers = member.peer_urls.join(" ");
+        let clients = member.client_urls.join(" ");
+        let id = member.id;
+        let name = &member.name;
+        let learner = member.is_learner;
         format!(
             "&{{ID:{id} RaftAttributes:{{PeerURLs:[{peers}] IsLearner:{learner}}} \
              Attributes:{{Name:{name} ClientURLs:[{clients}]}}}}"
         )
     };
-    let members: Vec<String> = cluster.members.iter().map(member).collect();
+    let members: Vec<String> = cluster.members.iter().map(format_member).collect();
     let id = cluster.id;
     let members = members.join(" ");
     format!("{{ClusterID:{id} Members:[{members}] RemovedMemberIDs:[]}}")
@@ -278,27 +281,31 @@ pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
     }
 }
 
-/// Requires that at least one other member reports its cluster version, and that this member
-/// supports all reported versions.
+/// Checks that this member supports each cluster version that the other members report. Fails if no
+/// member reports a version.
 pub(super) async fn check_versions(
     others: impl Iterator<Item = &MemberInfo>,
     options: Requests<'_>,
 ) -> Result<(), String> {
-    let newest = Version::parse(ETCD_VERSION).map(Version::without_patch);
+    let newest_supported = Version::parse(ETCD_VERSION).map(Version::without_patch);
     let requests = others.map(|member| remote::versions(&member.peer_urls, options));
-    let mut is_supported = false;
+    let mut has_any_version = false;
     for versions in futures::future::join_all(requests).await.into_iter().flatten() {
-        let Some(cluster) = Version::parse(&versions.cluster) else { continue };
-        if cluster < Version::OLDEST || Some(cluster) > newest {
+        let Some(version) = Version::parse(&versions.cluster) else { continue };
+        if version < Version::OLDEST || Some(version) > newest_supported {
             tracing::warn!(
-                { "remote-member-cluster-version" = %cluster },
+                { "remote-member-cluster-version" = %version },
                 "cluster version of remote member is not compatible"
             );
             return Err("incompatible with current running cluster".to_owned());
         }
-        is_supported = true;
+        has_any_version = true;
     }
-    if is_supported { Ok(()) } else { Err("incompatible with current running cluster".to_owned()) }
+    if has_any_version {
+        Ok(())
+    } else {
+        Err("incompatible with current running cluster".to_owned())
+    }
 }
 
 #[cfg(test)]

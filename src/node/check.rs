@@ -48,7 +48,7 @@ const NO_MEMBER_RUNS: &str =
 const COMPACTED_MEANWHILE: &str = "after the cluster's last compaction, the data of this stopped member \
     could not be compared: start its etcd, and check again";
 
-/// A reason not to replace etcd by castd yet.
+/// A problem that must be solved before castd replaces etcd.
 #[derive(Debug, thiserror::Error)]
 enum Problem {
     #[error(transparent)]
@@ -109,6 +109,7 @@ impl CheckReport {
         !self.has_failed
     }
 
+    /// Adds the result of one check, as an `ok` line or a `FAIL` line.
     fn add(&mut self, subject: &str, result: Result<impl fmt::Display, impl fmt::Display>) {
         match result {
             Ok(text) => self.add_line("ok", subject, text),
@@ -180,11 +181,14 @@ fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
 fn check_expiries(config: &Config, report: &mut CheckReport) {
     let now = unix_now();
     let options = [config.tls.client.clone(), config.tls.peer.clone()];
-    for (file, end) in tls::expiries(&options) {
-        let Some(notice) = expiry_notice(&file.to_string_lossy(), end, now) else { continue };
+    for (file, expires_at) in tls::expiries(&options) {
+        let Some(notice) = expiry_notice(&file.to_string_lossy(), expires_at, now) else {
+            continue;
+        };
         // An expired CA is only a note, because it may no longer be in use.
-        let is_ca = options.iter().any(|it| it.trusted_ca.as_ref() == Some(&file));
-        let fails = end <= now && !is_ca;
+        let is_ca =
+            options.iter().any(|tls_options| tls_options.trusted_ca.as_ref() == Some(&file));
+        let fails = expires_at <= now && !is_ca;
         report.has_failed |= fails;
         report.add_line(if fails { "FAIL" } else { "note" }, "certificates", notice);
     }
@@ -210,17 +214,22 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
     let dir = config.data_dir.display();
-    for dir in [&config.member_dir(), &snap_dir, &wal_dir] {
+    for path in [&config.member_dir(), &snap_dir, &wal_dir] {
         let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-        access(existing(dir), rights).map_err(|error| Problem::File(dir.clone(), error.into()))?;
+        access(nearest_existing(path), rights)
+            .map_err(|error| Problem::File(path.clone(), error.into()))?;
     }
     if has_etcd_data(&snap_dir)? {
+        // The migration will move etcd's files aside and keep them, so their new paths must be
+        // free.
         check_no_kept_files(&snap_dir, &wal_dir)?;
         if stored_cluster(config).is_some_and(|cluster| !cluster.alarms.is_empty()) {
             return Err(Problem::Alarm);
         }
-        Ok(format!("{dir} has etcd's data of member {}", read_identity(&wal_dir)?.member_id))
+        let member_id = read_identity(&wal_dir)?.member_id;
+        Ok(format!("{dir} has etcd's data of member {member_id}"))
     } else if wal_writer::exists(&wal_dir)? {
+        // The directory has castd's data. A quarantine marks that data as possibly corrupt.
         let quarantine =
             Quarantine::read(&snap_dir).map_err(|error| Problem::File(snap_dir, error))?;
         match quarantine.error() {
@@ -235,26 +244,29 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
 }
 
 /// The directory if it exists, or else its nearest existing ancestor.
-fn existing(dir: &Path) -> &Path {
+fn nearest_existing(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.metadata().is_ok()).unwrap_or(Path::new("."))
 }
 
-/// Checks the free disk space. The migration keeps etcd's files, so castd's copy of the data needs
-/// as much free space as etcd's database takes.
+/// Checks the free disk space. The migration copies etcd's data and keeps etcd's files, so it needs
+/// free space equal to the size of etcd's database, plus a reserve.
 fn check_space(config: &Config) -> Result<String, Problem> {
     let check = |dir: PathBuf, needed: u64| {
-        let space = Space::of(existing(&dir)).map_err(|error| Problem::File(dir.clone(), error))?;
+        let space =
+            Space::of(nearest_existing(&dir)).map_err(|error| Problem::File(dir.clone(), error))?;
         let free = space.map_or(0, |space| space.free_bytes);
         if free < needed { Err(Problem::Space { dir, free, needed }) } else { Ok(free) }
     };
-    let needed = RESERVE_BYTES + config.snap_dir().join("db").metadata().map_or(0, |db| db.len());
+    let db_bytes = config.snap_dir().join("db").metadata().map_or(0, |db| db.len());
+    let needed = RESERVE_BYTES + db_bytes;
     check(config.wal_dir(), RESERVE_BYTES)?;
     let free = check(config.snap_dir(), needed)?;
     Ok(format!("{} free, {} needed", human_bytes(free), human_bytes(needed)))
 }
 
-/// If authentication is enabled, lists the calls for which castd requires a login, unlike older
-/// etcd releases. The note is left out if this member's etcd is known to require the same logins.
+/// If authentication is enabled, adds a note about the calls that need a login in castd but not in
+/// older etcd releases. The note is left out if this member's etcd is known to require these logins
+/// too.
 async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
     if !stored_cluster(config).is_some_and(|stored| stored.auth.is_enabled()) {
         return;
@@ -271,8 +283,8 @@ async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport)
     }
 }
 
-/// Checks the running cluster: that this member belongs to it, that castd can work with the program
-/// of each peer, and that all members have the same data.
+/// Checks the running cluster: that this member belongs to it, that each peer runs a compatible
+/// release of etcd or castd, and that all members have the same data.
 async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
     let options = Requests::new(dialer, REQUEST_TIMEOUT);
     let cluster = match find_cluster(config, options).await {
@@ -287,14 +299,15 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         }
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
-    let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
+    let identify_requests =
+        cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
     let mut answering = Vec::new();
     let mut is_member = false;
     // The distinct etcd releases that the other members run.
     let mut releases = Vec::new();
     let stored = stored_cluster(config);
     let has_auth = stored.as_ref().is_some_and(|stored| stored.auth.is_enabled());
-    for (member, found) in cluster.members.iter().zip(join_all(asking).await) {
+    for (member, identified) in cluster.members.iter().zip(join_all(identify_requests).await) {
         let is_advertised = |url: &Url| member.peer_urls.contains(&url.to_string());
         let is_own =
             own_id == Some(member.id) || config.advertise_peer_urls.iter().any(is_advertised);
@@ -302,11 +315,11 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             is_member = true;
             note_missing_listeners(member, config, report);
         }
-        if let Ok((_, url)) | Err(PeerError::Unsupported { url, .. }) = &found {
+        if let Ok((_, url)) | Err(PeerError::Unsupported { url, .. }) = &identified {
             answering.push((member, url.clone()));
         }
         let name = member.name.clone();
-        let result = match found {
+        let result = match identified {
             _ if is_own && !may_have_data_of(member, own_id, config) => {
                 Err(Problem::OtherDirectory(name))
             }
@@ -328,35 +341,18 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     if !is_member {
         report.add_failure("members", Problem::NotAMember);
     }
-    for advice in releases.iter().copied().flat_map(operations_to_avoid) {
-        report.add_line("note", "members", advice);
-    }
     if !releases.is_empty() {
-        if let Some(stored) = &stored {
-            check_roles(&stored.auth, report);
-            note_upgrade_order(stored, &releases, report);
-        } else {
-            report.add_line(
-                "note",
-                "roles",
-                "not checked without etcd's database: run this check also at a member that runs etcd",
-            );
-        }
+        check_etcd_peers(stored.as_ref(), &releases, report);
     }
     if cluster.members.len() > 1 {
-        let learners = config.max_learners;
-        let checkpoints = config.lease_checkpoint;
-        let text = format!(
-            "peers do not tell their settings: make sure that all have --max-learners={learners} and \
-             the gate LeaseCheckpoint={checkpoints}"
-        );
-        report.add_line("note", "members", text);
+        note_peer_settings(config, report);
     }
     let is_own_and_stopped = |member: &&MemberInfo| {
         Some(member.id) == own_id && answering.iter().all(|(other, _)| other.id != member.id)
     };
     let stopped = cluster.members.iter().find(is_own_and_stopped);
-    let voters = cluster.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
+    let voting_members = cluster.members.iter().filter(|member| !member.is_learner);
+    let voters = voting_members.map(|member| member.id).collect();
     let hashes =
         HashCheck { members: answering, voters, requests: options, client: client_options(config) };
     if hashes.members.len() > 1 {
@@ -365,6 +361,39 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     if let Some(stopped) = stopped {
         check_stopped_member(config, stopped, &hashes, report).await;
     }
+}
+
+/// Reports the precautions that are needed while peers run the etcd `releases`. `stored` is the
+/// cluster state in etcd's database, if the data directory has such a database.
+fn check_etcd_peers(
+    stored: Option<&castd_actors::ClusterState>,
+    releases: &[EtcdRelease],
+    report: &mut CheckReport,
+) {
+    for advice in releases.iter().copied().flat_map(operations_to_avoid) {
+        report.add_line("note", "members", advice);
+    }
+    if let Some(stored) = stored {
+        check_roles(&stored.auth, report);
+        note_upgrade_order(stored, releases, report);
+    } else {
+        report.add_line(
+            "note",
+            "roles",
+            "not checked without etcd's database: run this check also at a member that runs etcd",
+        );
+    }
+}
+
+/// Adds a note about the settings that must be equal on all members, but cannot be queried.
+fn note_peer_settings(config: &Config, report: &mut CheckReport) {
+    let learners = config.max_learners;
+    let checkpoints = config.lease_checkpoint;
+    let text = format!(
+        "peers do not tell their settings: make sure that all have --max-learners={learners} and \
+         the gate LeaseCheckpoint={checkpoints}"
+    );
+    report.add_line("note", "members", text);
 }
 
 /// Compares this member's database file with the data of its peers. This is used when this member's
@@ -406,8 +435,8 @@ fn with_retries<T>(read: impl Fn() -> Result<T, EtcdError>) -> Result<T, EtcdErr
     read()
 }
 
-/// Reports the roles whose permissions etcd may hold in a different order than castd. Such a role
-/// is a failure if authentication is enabled, and only a note otherwise.
+/// Reports each role whose permissions etcd and castd may order differently. Such a role fails the
+/// check if authentication is enabled. Otherwise it only gets a note.
 fn check_roles(auth: &AuthState, report: &mut CheckReport) {
     for role in auth.ambiguous_roles() {
         let commands = commands_to_split(auth, role).join("\n    ");
@@ -423,11 +452,12 @@ fn check_roles(auth: &AuthState, report: &mut CheckReport) {
     }
 }
 
-/// If the cluster version is below 3.7, advises how to combine an upgrade to etcd 3.7 with the swap
-/// from etcd to castd.
+/// If the cluster version is below 3.7, advises in which order to upgrade to etcd 3.7 and to
+/// replace etcd with castd.
 ///
-/// The order matters because etcd's files do not record by which version's rules the peers apply
-/// entries. Right after the swap, castd therefore uses the rules of the cluster version.
+/// The order matters because etcd versions apply entries by different rules, and etcd's files do
+/// not record which rules the peers use. Right after replacing etcd, castd therefore uses the rules
+/// of the cluster version.
 fn note_upgrade_order(
     stored: &castd_actors::ClusterState,
     releases: &[EtcdRelease],
@@ -446,14 +476,14 @@ fn note_upgrade_order(
     report.add_line("note", "members", text);
 }
 
-/// Adds a note for each peer URL of `member` whose scheme and port match none of
+/// Adds a note for each peer URL of `member` that has no listener with the same scheme and port in
 /// `--listen-peer-urls`. This is not a failure, because a proxy or NAT may be in front of the
 /// listener.
 fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut CheckReport) {
     for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
-        let fits =
+        let has_same_scheme_and_port =
             |listener: &Url| (listener.scheme(), listener.port()) == (url.scheme(), url.port());
-        if !config.listen.peer_urls.iter().any(fits) {
+        if !config.listen.peer_urls.iter().any(has_same_scheme_and_port) {
             let text = format!(
                 "peers connect to {url}, but --listen-peer-urls has another scheme or port"
             );
@@ -467,14 +497,15 @@ fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut Che
 fn may_have_data_of(member: &MemberInfo, own_id: Option<MemberId>, config: &Config) -> bool {
     match own_id {
         Some(id) => id == member.id,
-        // Either the member has never started, and so has published no client URLs, or the
-        // directory may hold its data in the format of castd.
+        // Without etcd's files, there are two acceptable cases. The member has never started, and
+        // so has published no client URLs. Or the directory may hold data in castd's format.
         None => member.client_urls.is_empty() || config.snap_dir().metadata().is_ok(),
     }
 }
 
-/// Checks that castd can work with the program that the member `name` runs. This member's own etcd
-/// always passes, because castd replaces it.
+/// Checks that the member `name` runs a release of etcd or castd that is compatible with this
+/// castd. The check always passes for this member itself (`is_own`), because castd replaces its
+/// etcd.
 fn check_program(
     name: String,
     program: Program,
@@ -504,10 +535,10 @@ async fn find_cluster(
     options: Requests<'_>,
 ) -> Result<Option<RemoteCluster>, Problem> {
     let cluster_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.cluster_id);
-    let stored =
+    let stored_members =
         stored_cluster(config).into_iter().flat_map(|cluster| cluster.members.into_values());
-    let mut urls: Vec<Url> =
-        stored.flat_map(|member| member.peer_urls).flat_map(|url| Url::parse(&url)).collect();
+    let stored_urls = stored_members.flat_map(|member| member.peer_urls);
+    let mut urls: Vec<Url> = stored_urls.flat_map(|url| Url::parse(&url)).collect();
     let mut have_all_stopped = !urls.is_empty();
     let configured = config.initial_cluster.members().values().flatten();
     for url in config.advertise_peer_urls.iter().chain(configured) {
@@ -518,8 +549,9 @@ async fn find_cluster(
     let mut failures = Vec::new();
     for url in urls {
         let answer = remote::cluster_at(&url, options).await;
-        have_all_stopped &=
-            answer.as_ref().is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
+        let is_refused =
+            answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+        have_all_stopped &= is_refused;
         let failure = match answer {
             Ok(cluster) if cluster_id.is_none_or(|id| id == cluster.id) => {
                 return Ok(Some(cluster));

@@ -7,7 +7,8 @@ use castd_actors::auth::{AuthState, ORDERED_PERMISSIONS_MAX};
 use castd_actors::mixed::{Difference, EtcdRelease};
 use castd_proto::authpb::permission::Type;
 
-/// The advice to give while a peer runs an etcd release that has the difference.
+/// For each difference between older etcd releases and castd, what to avoid while a peer runs such
+/// a release.
 const TO_AVOID: [(Difference, &str); 3] = [
     (Difference::TxnPermissions, "do not enable authentication"),
     (Difference::LearnerUpdate, "do not run 'member update' for a learner"),
@@ -26,7 +27,8 @@ pub(super) const CALLS_THAT_NEED_A_LOGIN: &str = "authentication is enabled. Lik
     Update Patroni to 4.1.1 or newer first: older versions list the members without a login, and lose their primary.\n    \
     eetcd, the client of RabbitMQ and EMQX, asks for the status before its login in some versions, such as 0.3.6, and cannot connect";
 
-/// The operations to avoid while a peer runs this release.
+/// Returns one line of advice for each operation that must be avoided while a peer runs the etcd
+/// `release`.
 pub(super) fn operations_to_avoid(release: EtcdRelease) -> impl Iterator<Item = String> {
     TO_AVOID.into_iter().filter_map(move |(difference, advice)| {
         let fix = release.fix_for(difference)?;
@@ -34,11 +36,12 @@ pub(super) fn operations_to_avoid(release: EtcdRelease) -> impl Iterator<Item = 
     })
 }
 
-/// Returns `etcdctl` commands that move the ambiguous permissions of `role` into new roles. Each
-/// new role is small enough for etcd and castd to order its permissions alike. The commands grant
-/// before they revoke, so no user loses a permission at any step.
+/// Returns `etcdctl` commands that split `role`. They move the permissions that etcd and castd may
+/// order differently into new roles. Each new role is small enough that etcd and castd order its
+/// permissions in the same way. The commands grant before they revoke, so no user loses a
+/// permission at any step.
 pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
-    // Merge permissions on the same range into one: two different types add up to read-write.
+    // Merge the permissions on each key range. If their types differ, the result is read-write.
     let mut ranges: BTreeMap<(Bytes, Bytes), Type> = BTreeMap::new();
     for permission in auth.ambiguous_permissions(role) {
         let kind = permission.perm_type();
@@ -64,15 +67,16 @@ pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
         }
     }
     for (range, _) in &ranges {
-        commands
-            .push(format!("role revoke-permission {}", arguments(&quote(role.as_bytes()), range)));
+        let quoted_role = quote(role.as_bytes());
+        commands.push(format!("role revoke-permission {}", arguments(&quoted_role, range)));
     }
     commands.into_iter().map(|command| format!("etcdctl {command}")).collect()
 }
 
 /// Formats the arguments of `role grant-permission` or `role revoke-permission` for a key range.
-/// `before_key` is the role name, followed by the permission type for a grant. A range end of `\0`
-/// becomes `--from-key`, because a command line cannot contain a zero byte.
+/// `before_key` holds the arguments that precede the key: the role name and, for a grant, the
+/// permission type. A range end of `\0` becomes `--from-key`, because a command line cannot contain
+/// a NUL byte.
 fn arguments(before_key: &str, (key, end): &(Bytes, Bytes)) -> String {
     match (&key[..], &end[..]) {
         ([0], [0]) => format!("--from-key -- {before_key} ''"),

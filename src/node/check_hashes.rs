@@ -39,11 +39,12 @@ pub(super) enum HashProblem {
     Database(#[from] EtcdError),
 }
 
-/// The outcome of a comparison that found no evidence of different data.
+/// The outcome of comparing a stopped member's hash with its peers' hashes, unless the data was
+/// found to differ.
 pub(super) enum Compared {
-    /// The hashes are equal. The text is for the report.
+    /// The hashes are equal. The string is the message for the report of `castd check`.
     Equal(String),
-    /// After a compaction, the peers' hashes are not comparable with the stopped member's hash.
+    /// The hashes cannot be compared, because the store was compacted.
     Compacted,
 }
 
@@ -53,7 +54,8 @@ pub(super) struct HashCheck<'a> {
     pub(super) members: Vec<(&'a MemberInfo, Url)>,
     pub(super) voters: Vec<MemberId>,
     pub(super) requests: Requests<'a>,
-    /// Client options for early releases of etcd 3.4, which serve hashes only in the client API.
+    /// Options for requesting a hash through the client API. Early releases of etcd 3.4 need this,
+    /// because their peer API serves no hashes.
     pub(super) client: ClientOptions,
 }
 
@@ -75,11 +77,11 @@ impl HashCheck<'_> {
     /// Compares the hashes at the highest revision that any member has reached.
     async fn compare(&self) -> Result<String, HashProblem> {
         let mut digests = self.digests(NEWEST_REVISION).await?;
-        let revision = digests.values().map(|it| it.revision).max().unwrap_or_default();
-        if digests.values().any(|it| it.revision != revision) {
+        let revision = digests.values().map(|digest| digest.revision).max().unwrap_or_default();
+        if digests.values().any(|digest| digest.revision != revision) {
             digests = self.digests(revision).await?;
         }
-        self.judge(&digests, revision, None)?;
+        self.check_equal(&digests, revision, None)?;
         Ok(format!("{} members agree at revision {revision}", digests.len()))
     }
 
@@ -91,20 +93,23 @@ impl HashCheck<'_> {
         history: &StoredHistory,
     ) -> Result<Compared, HashProblem> {
         let revision = history.revision();
-        // Ask for the newest revision first, and name `revision` only if necessary. If a request
-        // names the revision of a compaction, etcd returns its hash from before that compaction.
+        // Ask for the newest revision first, and request `revision` explicitly only if necessary.
+        // The reason: if the requested revision is exactly that of a compaction, etcd returns the
+        // hash from before that compaction.
         let mut digests = self.digests(NEWEST_REVISION).await?;
-        if digests.values().any(|it| it.revision != revision) {
+        if digests.values().any(|digest| digest.revision != revision) {
             digests = self.digests(revision).await?;
         }
-        let compactions = digests.values().map(|it| it.compact_revision);
-        let compact_revision = compactions.fold(history.compact_revision(), i64::max);
-        let covers_other_range =
-            |it: &Digest| it.revision > revision || it.compact_revision != compact_revision;
+        // Hash the stopped member's data as if it had the newest compaction of any member.
+        let peer_compactions = digests.values().map(|digest| digest.compact_revision);
+        let compact_revision = peer_compactions.fold(history.compact_revision(), i64::max);
+        let covers_other_range = |digest: &Digest| {
+            digest.revision > revision || digest.compact_revision != compact_revision
+        };
         let is_incomparable = digests.values().any(covers_other_range);
         let hash = history.hash(compact_revision)?;
         digests.insert(stopped.id, Digest { revision, compact_revision, hash });
-        match self.judge(&digests, revision, Some(stopped)) {
+        match self.check_equal(&digests, revision, Some(stopped)) {
             Ok(()) => Ok(Compared::Equal(format!(
                 "the stopped member agrees with its peers at revision {revision}"
             ))),
@@ -116,11 +121,11 @@ impl HashCheck<'_> {
         }
     }
 
-    /// Checks that all digests are equal.
+    /// Checks that all members have the same digest: the same hash, revision and compact revision.
     ///
     /// # Errors
     /// When digests differ. The error says for each member whether a majority agrees with it.
-    fn judge(
+    fn check_equal(
         &self,
         digests: &Digests,
         revision: i64,
@@ -131,7 +136,8 @@ impl HashCheck<'_> {
             return Ok(());
         }
         let describe = |member: &MemberInfo| {
-            let digest @ Digest { revision, compact_revision, hash } = digests[&member.id];
+            let digest = digests[&member.id];
+            let Digest { revision, compact_revision, hash } = digest;
             let verdict = match Verdict::of(digest, digests, &self.voters) {
                 Verdict::Confirmed => "agrees with a majority",
                 Verdict::Outvoted => "differs from a majority",
@@ -146,10 +152,10 @@ impl HashCheck<'_> {
         Err(HashProblem::Differ { revision, members: members.map(describe).collect() })
     }
 
-    /// Fetches each member's digest at `revision`. A member that has not reached that revision, or
-    /// has compacted it, gives the digest at its newest revision.
+    /// Fetches each member's hash at `revision`. If a member has not reached that revision, or has
+    /// compacted it, fetches the hash at the member's newest revision instead.
     async fn digests(&self, revision: i64) -> Result<Digests, HashProblem> {
-        let digest = async |(member, url): &(&MemberInfo, Url)| {
+        let fetch_digest = async |(member, url): &(&MemberInfo, Url)| {
             let no_hash = |error| HashProblem::NoHash(member.name.clone(), error);
             let mut asked_revision = revision;
             let mut answer = self.ask(member, url, asked_revision).await.map_err(no_hash)?;
@@ -160,11 +166,12 @@ impl HashCheck<'_> {
             let hash = answer.map_err(|error| no_hash(io::Error::other(error)))?;
             Ok((member.id, Digest::new(&hash, asked_revision)))
         };
-        try_join_all(self.members.iter().map(digest)).await.map(Digests::from_iter)
+        let fetched = try_join_all(self.members.iter().map(fetch_digest)).await;
+        fetched.map(Digests::from_iter)
     }
 
-    /// Requests a member's hash. The outer error is a failed request, and the inner error is an
-    /// error response of the member.
+    /// Requests a member's hash. The outer `Err` means that the request failed. The inner `Err`
+    /// means that the member responded with an error.
     async fn ask(
         &self,
         member: &MemberInfo,
@@ -173,8 +180,9 @@ impl HashCheck<'_> {
     ) -> io::Result<Result<HashKv, Error>> {
         let requests = Requests { response: HASH_TIMEOUT, ..self.requests };
         let response = remote::send(url, hash_request(revision), requests).await?;
-        // An old etcd has no hash endpoint in its peer API. It takes the path for `/members/<id>`,
-        // and answers 404 or 405. Such a member is asked through its client API instead.
+        // An old etcd has no hash endpoint in its peer API. It mistakes the path for
+        // `/members/<id>`, and answers 404 or 405. Such a member is asked through its client API
+        // instead.
         let lacks_endpoint =
             [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&response.status());
         if !lacks_endpoint {

@@ -7,11 +7,11 @@ use castd_common::cli::human_bytes;
 
 use super::plan::Plan;
 
-/// The memory that the keys and their history need, and the memory that castd would allow them.
+/// Compares the memory that the keys and their history need with castd's memory budget for them.
 #[derive(Debug)]
 pub(super) struct KeyRoom {
     needed_bytes: u64,
-    room_bytes: u64,
+    allowed_bytes: u64,
     limit_bytes: Option<u64>,
 }
 
@@ -21,7 +21,7 @@ impl fmt::Display for KeyRoom {
             f,
             "keys and history need about {}, and may take {} if castd has the memory limit of this check ({})",
             human_bytes(self.needed_bytes),
-            human_bytes(self.room_bytes),
+            human_bytes(self.allowed_bytes),
             self.limit_bytes.map_or("none".to_owned(), human_bytes)
         )
     }
@@ -34,11 +34,12 @@ impl fmt::Display for KeyRoom {
 )]
 pub(super) struct TooManyKeys(KeyRoom);
 
+/// Checks that the keys and their history, which need `memory`, fit into their budget in `plan`.
 pub(super) fn check_memory(memory: KeyMemory, plan: &Plan) -> Result<KeyRoom, TooManyKeys> {
     let room = KeyRoom {
         needed_bytes: memory.used_bytes,
-        room_bytes: plan.services.keys.room_bytes(memory),
+        allowed_bytes: plan.services.keys.room_bytes(memory),
         limit_bytes: plan.resources.memory_bytes,
     };
-    if room.needed_bytes > room.room_bytes { Err(TooManyKeys(room)) } else { Ok(room) }
+    if room.needed_bytes > room.allowed_bytes { Err(TooManyKeys(room)) } else { Ok(room) }
 }

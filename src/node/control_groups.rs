@@ -3,18 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The directory of a control group, and its file names, which differ between cgroup v1 and v2.
+/// A cgroup: its directory, and the names of its memory files. The names differ between cgroup v1
+/// and v2.
 pub(super) struct ControlGroup {
     dir: PathBuf,
-    limit: &'static str,
-    usage: &'static str,
+    limit_file: &'static str,
+    usage_file: &'static str,
     /// The line prefixes in `memory.stat` whose values add up to the size of the page cache.
-    cached: [&'static str; 2],
+    cache_prefixes: [&'static str; 2],
 }
 
 impl ControlGroup {
     fn new(dir: &Path, is_version_2: bool) -> Self {
-        let (limit, usage, cached) = if is_version_2 {
+        let (limit_file, usage_file, cache_prefixes) = if is_version_2 {
             ("memory.max", "memory.current", ["active_file ", "inactive_file "])
         } else {
             (
@@ -23,26 +24,29 @@ impl ControlGroup {
                 ["total_active_file ", "total_inactive_file "],
             )
         };
-        Self { dir: dir.to_owned(), limit, usage, cached }
+        Self { dir: dir.to_owned(), limit_file, usage_file, cache_prefixes }
     }
 
-    /// Reads one of the group's files, and parses the rest of the first line that begins with
-    /// `prefix`.
+    /// Reads a number from one of the group's files. The number follows `prefix`, on the first line
+    /// that starts with `prefix`.
     fn read(&self, file: &str, prefix: &str) -> Option<u64> {
         let text = std::fs::read_to_string(self.dir.join(file)).ok()?;
-        text.lines().find_map(|line| line.strip_prefix(prefix))?.trim().parse().ok()
+        let number = text.lines().find_map(|line| line.strip_prefix(prefix))?;
+        number.trim().parse().ok()
     }
 
     pub(super) fn limit_bytes(&self) -> Option<u64> {
-        self.read(self.limit, "")
+        self.read(self.limit_file, "")
     }
 
     /// The group's memory limit minus its usage. The page cache does not count as used, because the
     /// kernel can reclaim it.
     pub(super) fn available_bytes(&self) -> Option<u64> {
         let limit = self.limit_bytes()?;
-        let cached: Option<u64> = self.cached.iter().map(|it| self.read("memory.stat", it)).sum();
-        let used = self.read(self.usage, "")?.saturating_sub(cached?);
+        let cache_sizes = self.cache_prefixes.iter().map(|prefix| self.read("memory.stat", prefix));
+        let cached: Option<u64> = cache_sizes.sum();
+        let usage = self.read(self.usage_file, "")?;
+        let used = usage.saturating_sub(cached?);
         Some(limit.saturating_sub(used))
     }
 }
@@ -50,12 +54,13 @@ impl ControlGroup {
 /// The control groups of the process (version 1 or 2), and their ancestors.
 pub(super) fn control_groups() -> Vec<ControlGroup> {
     let mut found = Vec::new();
-    for line in std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default().lines() {
+    let text = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    for line in text.lines() {
         // A line is `id:controllers:path`. In cgroup v2, `controllers` is empty.
-        let fields = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'));
-        let Some((controllers, group)) = fields else { continue };
+        let Some((_id, rest)) = line.split_once(':') else { continue };
+        let Some((controllers, path)) = rest.split_once(':') else { continue };
         let root = Path::new("/sys/fs/cgroup").join(controllers);
-        let group = root.join(group.trim_start_matches('/'));
+        let group = root.join(path.trim_start_matches('/'));
         let dirs = group.ancestors().take_while(|dir| dir.starts_with(&root));
         let is_version_2 = controllers.is_empty();
         found.extend(dirs.map(|dir| ControlGroup::new(dir, is_version_2)));
@@ -63,8 +68,8 @@ pub(super) fn control_groups() -> Vec<ControlGroup> {
     found
 }
 
-/// The total time for which CPU limits have throttled the process's control groups, including their
-/// ancestors. The times of all cores are added up.
+/// How long CPU limits have throttled the process's cgroups and their ancestors, summed over all
+/// these cgroups and over all cores.
 pub(super) fn throttled_time() -> Duration {
     let of_group = |group: &ControlGroup| {
         let in_version_2 = group.read("cpu.stat", "throttled_usec ").map(Duration::from_micros);

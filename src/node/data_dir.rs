@@ -12,11 +12,11 @@ use rustix::fs::{FlockOperation, flock};
 use super::exchange::{self, FileError, exists};
 use super::owner::AsOwner;
 
-/// Interval of attempts to lock a data directory that is in use.
+/// Time between attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to check whether the path of a pinned directory now leads to another directory, for
-/// example after a mount. See [`pinned`].
+/// How often to check whether an open directory was replaced, for example by a mount on its path.
+/// See [`pinned`].
 const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The temporary name of the directory `member` while a snapshot is being restored into it.
@@ -28,7 +28,7 @@ pub enum DataDirError {
     /// A file operation failed.
     #[error("cannot access data directory: {action} {path}: {source}")]
     Io {
-        /// The operation.
+        /// The operation that failed, such as `open`.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -54,9 +54,10 @@ impl From<FileError> for DataDirError {
 /// A data directory, locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
-    /// The operating system releases the lock when the process ends, even after a crash.
+    /// The locked file. The operating system releases the lock when the process ends, even after a
+    /// crash.
     lock: File,
-    /// The directories that are kept open, to detect when their paths lead to other directories.
+    /// Directories that are kept open, to detect if one is replaced, for example by a mount.
     pinned: Vec<PinnedDir>,
 }
 
@@ -81,7 +82,8 @@ impl DataDir {
         }
     }
 
-    /// Like [`Self::open_when_unlocked`], but fails instead of waiting for the lock.
+    /// Creates the data directory if it is missing, and locks it. Unlike
+    /// [`Self::open_when_unlocked`], it does not wait if another process holds the lock.
     ///
     /// # Errors
     /// When another process holds the lock, a file operation fails, or a snapshot restore into the
@@ -94,7 +96,8 @@ impl DataDir {
         if exists(&data_dir.join(RESTORING))? && !exists(member_dir)? {
             return Err(DataDirError::NotRestored(data_dir.to_path_buf()));
         }
-        // If this process runs as root, create the files below as the owner of the member's data.
+        // If this process runs as root, act as the user who owns the member's data, so that new
+        // files belong to that user.
         let _owner = AsOwner::of(&member_dir.join("snap"))?;
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
@@ -116,9 +119,8 @@ impl DataDir {
         }
     }
 
-    /// Keeps `dir` open too, so that [`wait_for_replacement`] detects when its path leads to
-    /// another directory. `dir` needs this check of its own, because it may be on a separate
-    /// volume.
+    /// Adds `dir` to the directories that [`wait_for_replacement`] watches, and keeps it open.
+    /// Watching the data directory is not enough, because `dir` may be on another file system.
     pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
         self.pinned.push(PinnedDir::open(dir).map_err(exchange::failed("open", dir))?);
         Ok(())
@@ -130,9 +132,9 @@ impl DataDir {
     }
 }
 
-/// Waits until the path of a pinned directory leads to another directory, for example after a
-/// mount. The member must then stop. Otherwise it would keep writing to its open WAL in the old
-/// directory, and the next start would not find these writes.
+/// Waits until one of the directories that the member keeps open is replaced, for example by a
+/// mount on its path. The member must then stop. Otherwise it would keep writing to its open WAL in
+/// the old directory, and these writes would be missing after a restart.
 pub(super) async fn wait_for_replacement() -> DirReplaced {
     loop {
         tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
@@ -145,12 +147,14 @@ pub(super) async fn wait_for_replacement() -> DirReplaced {
 /// Finds other data directories among the parent and the direct children of `data_dir`. They
 /// suggest that `--data-dir` is off by one level. Unreadable directories are skipped.
 pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let above = std::path::absolute(data_dir).ok().and_then(|dir| Some(dir.parent()?.to_owned()));
-    let below = data_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let absolute = std::path::absolute(data_dir).ok();
+    let parent = absolute.as_deref().and_then(Path::parent).map(Path::to_path_buf);
+    let entries = data_dir.read_dir().into_iter().flatten();
+    let children = entries.filter_map(Result::ok).map(|entry| entry.path());
     // Check only that the directory `member` exists. Its content is unreadable if root has restored
     // it from a snapshot.
     let has_member = |dir: &PathBuf| dir.join("member").metadata().is_ok_and(|it| it.is_dir());
-    above.into_iter().chain(below).filter(has_member)
+    parent.into_iter().chain(children).filter(has_member)
 }
 
 /// Logs etcd's warning when other users may access the directory.

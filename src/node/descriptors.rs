@@ -10,22 +10,23 @@ const RESERVED: u64 = 150;
 const SMALL_STORE_FILES: u64 = 40;
 const SMALL_STORE_BYTES: u64 = 2 << 30;
 
-/// One more descriptor is reserved for every this many bytes of quota above [`SMALL_STORE_BYTES`].
-/// That is enough, because most block files are larger than this.
+/// The assumed size of a block file, which holds values of the store. The part of the quota above
+/// [`SMALL_STORE_BYTES`] is divided by this size, and that many additional descriptors are
+/// reserved. That is enough, because most block files are larger.
 const BLOCK_FILE_BYTES: u64 = 16 << 20;
 
-/// Additional descriptors for block files if the store has no quota.
+/// Number of additional descriptors for the store's block files if the store has no quota.
 const BLOCK_FILES: u64 = 256;
 
 /// The part of [`RESERVED`] for connections to metrics listeners.
 const METRICS: usize = 32;
 
-/// The part of [`RESERVED`] for incoming peer connections. The reserved descriptors that remain
-/// after block files, metrics and peers are for the WAL, snapshots and listeners.
+/// The part of [`RESERVED`] for incoming peer connections. Whatever is left of [`RESERVED`] after
+/// block files, metrics and peers is for the WAL, snapshots and listeners.
 const PEERS: usize = 54;
 
-/// Number of further descriptors reserved for each other member: three connections in each
-/// direction, and twelve connections that are broken but not closed yet.
+/// Number of additional descriptors reserved per peer: three connections in each direction, and
+/// twelve connections that are broken but not closed yet.
 const RESERVED_PER_MEMBER: u64 = 18;
 
 /// The part of [`RESERVED_PER_MEMBER`] for incoming connections. The other six descriptors are for
@@ -45,21 +46,22 @@ pub struct TooFewDescriptors {
     reserved: u64,
 }
 
-/// Maximum number of concurrent requests to an etcd peer that use reserved descriptors. Each
-/// request needs one descriptor, and further requests borrow theirs from the share of client
-/// connections. The maximum is smaller if the process's descriptor `limit` is low.
+/// Number of descriptors reserved for concurrent requests to one etcd peer. Each request needs one
+/// descriptor. Requests beyond this number borrow descriptors that are meant for client
+/// connections. The number is smaller if the process's descriptor `limit` is low.
 pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
     if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }
 }
 
-/// Maximum number of open block files. Connections cannot use these descriptors.
+/// Maximum number of open block files, which hold the store's values. Connections cannot use these
+/// descriptors.
 pub(super) fn block_files_max(limit: Option<u64>, quota_bytes: Option<u64>) -> usize {
     let limit = limit.unwrap_or(u64::MAX);
     let ConnectionLimits { clients, metrics, peers } = ConnectionLimits::MAX;
-    // Block files may use half of the descriptors that incoming connections can never use. The
-    // other half is for threads and outgoing connections.
-    let unused = limit.saturating_sub((clients + metrics + peers) as u64) / 2;
-    let files = SMALL_STORE_FILES + further_block_files(limit, quota_bytes).max(unused);
+    // Some descriptors may be left even with the maximum number of incoming connections. Block
+    // files may use half of this surplus. The other half is for threads and outgoing connections.
+    let half_surplus = limit.saturating_sub((clients + metrics + peers) as u64) / 2;
+    let files = SMALL_STORE_FILES + further_block_files(limit, quota_bytes).max(half_surplus);
     usize::try_from(files).unwrap_or(usize::MAX)
 }
 
@@ -85,23 +87,25 @@ pub(super) fn max_connections(
     quota_bytes: Option<u64>,
 ) -> Result<ConnectionLimits, TooFewDescriptors> {
     let max = ConnectionLimits::MAX;
-    let others = members.saturating_sub(1);
-    let for_others = RESERVED_PER_MEMBER.saturating_mul(u64::try_from(others).unwrap_or(u64::MAX));
+    let other_members = members.saturating_sub(1);
+    let for_other_members =
+        RESERVED_PER_MEMBER.saturating_mul(u64::try_from(other_members).unwrap_or(u64::MAX));
     let limit = limit.unwrap_or(u64::MAX);
     let block_files = further_block_files(limit, quota_bytes);
-    let own = RESERVED + RESERVED_PER_THREAD * threads as u64;
-    let reserved = own.saturating_add(for_others).saturating_add(block_files);
+    let for_this_member = RESERVED + RESERVED_PER_THREAD * threads as u64;
+    let reserved = for_this_member.saturating_add(for_other_members).saturating_add(block_files);
     let left = usize::try_from(limit.saturating_sub(reserved)).unwrap_or(usize::MAX);
     if left == 0 {
         return Err(TooFewDescriptors { limit, reserved });
     }
     let half_surplus = left.saturating_sub(max.clients) / 2;
-    let peers = PEERS.saturating_add(PEERS_PER_MEMBER.saturating_mul(others));
+    let peers = PEERS.saturating_add(PEERS_PER_MEMBER.saturating_mul(other_members));
+    // A very large cluster may need more peer connections than `max.peers`, and gets them.
+    let peers_max = max.peers.max(peers);
     Ok(ConnectionLimits {
         clients: left.min(max.clients),
         metrics: METRICS.saturating_add(half_surplus).min(max.metrics),
-        // A very large cluster may need more peer connections than `max.peers`, and gets them.
-        peers: peers.saturating_add(half_surplus).min(max.peers.max(peers)),
+        peers: peers.saturating_add(half_surplus).min(peers_max),
     })
 }
 

@@ -97,8 +97,8 @@ struct Listing {
 }
 
 impl Registry {
-    /// Adds the member that `kv` registers. Ignores `kv` if its value is invalid, or its key was
-    /// already added.
+    /// Adds the member that the registry entry `kv` describes. Ignores the entry if its value is
+    /// invalid, or if its key was already added.
     pub(super) fn add(&mut self, kv: &KeyValue) {
         let key = String::from_utf8_lossy(&kv.key).trim().to_owned();
         let line = String::from_utf8_lossy(&kv.value).trim().to_owned();
@@ -115,8 +115,9 @@ impl Registry {
         self.members.sort();
     }
 
-    /// Whether the member with this key is among the first `size` registered members. A member that
-    /// has not registered yet counts as the next to register.
+    /// Whether a cluster of `size` members has room for the member with this key. Only the first
+    /// `size` members to register are admitted. A member that has not registered yet is assumed to
+    /// register next.
     pub(super) fn can_join(&self, key: &str, size: usize) -> bool {
         let position = self.members.iter().position(|member| member.key == key);
         position.unwrap_or(self.members.len()) < size
@@ -139,15 +140,16 @@ struct DiscoveryClient<'a> {
     prefix: String,
     own_key: String,
     /// Number of consecutive failed requests, which determines the backoff.
-    attempts: u32,
+    failures: u32,
 }
 
 impl<'a> DiscoveryClient<'a> {
     fn new(service: &'a DiscoveryService, member_id: MemberId) -> Result<Self, DiscoveryError> {
         let tls = service.tls.as_ref().map(Connector::load).transpose();
+        let tls = tls.map_err(DiscoveryError::Tls)?;
         let client = Client::new(ClientOptions {
             endpoints: service.endpoints.clone(),
-            tls: tls.map_err(DiscoveryError::Tls)?.map(Arc::new),
+            tls: tls.map(Arc::new),
             credentials: service.credentials.clone(),
             connect_timeout: service.dial_timeout,
             keepalive_interval: service.keepalive_time,
@@ -157,7 +159,7 @@ impl<'a> DiscoveryClient<'a> {
         let client = client.map_err(DiscoveryError::Client)?;
         let prefix = format!("/_etcd/registry/{}", service.token);
         let own_key = format!("{prefix}/members/{member_id}");
-        Ok(Self { service, client, prefix, own_key, attempts: 0 })
+        Ok(Self { service, client, prefix, own_key, failures: 0 })
     }
 
     /// Registers this member with the value `line`, waits for the other members, and returns the
@@ -178,7 +180,7 @@ impl<'a> DiscoveryClient<'a> {
         loop {
             match self.fetch_registry().await {
                 Ok(listing) => {
-                    self.attempts = 0;
+                    self.failures = 0;
                     if !listing.registry.can_join(&self.own_key, listing.size) {
                         return Err(DiscoveryError::Full);
                     }
@@ -192,9 +194,10 @@ impl<'a> DiscoveryClient<'a> {
         }
     }
 
+    /// Reads the cluster size and the registered members from the discovery service.
     async fn fetch_registry(&mut self) -> Result<Listing, DiscoveryError> {
-        let config = self.range(format!("{}/_config/size", self.prefix), false).await?;
-        let size_key = config.kvs.first().ok_or(DiscoveryError::SizeNotFound)?;
+        let size_response = self.range(format!("{}/_config/size", self.prefix), false).await?;
+        let size_key = size_response.kvs.first().ok_or(DiscoveryError::SizeNotFound)?;
         let size = parse_size(&size_key.value).ok_or(DiscoveryError::BadSizeKey)?;
         let members = self.range(format!("{}/members", self.prefix), true).await?;
         let mut registry = Registry::default();
@@ -205,11 +208,13 @@ impl<'a> DiscoveryClient<'a> {
         Ok(Listing { registry, size, revision })
     }
 
+    /// Writes this member's `name=url,...` line to the registry, and retries until the write
+    /// succeeds.
     async fn register(&mut self, line: &str) {
         while let Err(status) = self.put(line).await {
             self.back_off("register member itself", &status).await;
         }
-        self.attempts = 0;
+        self.failures = 0;
         tracing::info!(key = self.own_key, line, "register member itself successfully");
     }
 
@@ -256,17 +261,19 @@ impl<'a> DiscoveryClient<'a> {
             if let Some(header) = response.header {
                 *next_revision = (*next_revision).max(header.revision + 1);
             }
-            self.attempts = 0;
+            self.failures = 0;
         }
         Ok(())
     }
 
+    /// Reads `key` or, if `is_prefix` is set, all keys that start with `key`.
     async fn range(&mut self, key: String, is_prefix: bool) -> Result<RangeResponse, Status> {
         let range_end = if is_prefix { prefix_end(key.as_bytes()) } else { Bytes::new() };
         let range = RangeRequest { key: key.into(), range_end, ..RangeRequest::default() };
         with_timeout(self.service, self.client.call(range)).await
     }
 
+    /// Writes `line`, which has the form `name=url,...`, to this member's key in the registry.
     async fn put(&mut self, line: &str) -> Result<(), Status> {
         let key = self.own_key.clone().into();
         let value = line.to_owned().into();
@@ -277,8 +284,9 @@ impl<'a> DiscoveryClient<'a> {
     /// Logs that `step` has failed, and sleeps. The pause doubles with each consecutive failure, up
     /// to a maximum.
     async fn back_off(&mut self, step: &str, status: &Status) {
-        self.attempts += 1;
-        let pause = Duration::from_secs(1 << self.attempts.min(MAX_DOUBLINGS));
+        self.failures += 1;
+        let doublings = self.failures.min(MAX_DOUBLINGS);
+        let pause = Duration::from_secs(1 << doublings);
         tracing::warn!(
             { reason = step, backoff = ?pause, error = status.message() },
             "retry connecting to discovery service"

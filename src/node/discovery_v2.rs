@@ -16,7 +16,7 @@ use serde::Deserialize;
 use super::discovery::{DiscoveryError, Registry};
 use crate::config::InitialCluster;
 
-/// Timeout of a request that does not wait for a change.
+/// Timeout of ordinary requests. It does not apply to the long poll that waits for a change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -92,28 +92,30 @@ impl Service {
         let invalid =
             || format!("invalid value {url:?} for --discovery: it must be an http or https URL");
         let uri: Uri = url.parse().map_err(|_| invalid())?;
-        let (port, tls) = match uri.scheme_str() {
+        let (default_port, tls) = match uri.scheme_str() {
             Some("http") => (80, None),
             Some("https") => (443, Some(Connector::new(&TlsOptions::default())?)),
             _ => return Err(invalid()),
         };
         let host = uri.host().ok_or_else(invalid)?;
-        let endpoint = format!("{host}:{}", uri.port_u16().unwrap_or(port));
+        let endpoint = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
         Ok(Self { endpoint, path: uri.path().trim_end_matches('/').to_owned(), tls })
     }
 
-    /// Reads the registry. Fails if other members have already filled the cluster. `own` is this
-    /// member's id.
-    async fn check(&self, own: &str) -> Result<Listing, DiscoveryError> {
-        let (config, _) = self.request(Method::GET, &format!("/{CONFIG}/size"), "").await;
-        if config.error_code == KEY_NOT_FOUND {
+    /// Reads the registry. Fails if the cluster is already full without this member, whose id is
+    /// `own_id`.
+    async fn check(&self, own_id: &str) -> Result<Listing, DiscoveryError> {
+        let (size_reply, _) = self.request(Method::GET, &format!("/{CONFIG}/size"), "").await;
+        if size_reply.error_code == KEY_NOT_FOUND {
             return Err(DiscoveryError::SizeNotFound);
         }
-        let size = config.node.value.parse().ok().filter(|size| *size > 0);
+        let size = size_reply.node.value.parse().ok().filter(|size| *size > 0);
         let size = size.ok_or(DiscoveryError::BadSizeKey)?;
         let (members, index) = self.request(Method::GET, "", "").await;
         let mut registry = Registry::default();
         for node in members.node.nodes {
+            // The last segment of a key is a member's id, or the name of the configuration
+            // directory.
             let name = node.key.rsplit('/').next().unwrap_or_default().to_owned();
             if name != CONFIG {
                 let key = name.into();
@@ -122,7 +124,7 @@ impl Service {
                 registry.add(&KeyValue { key, value, create_revision, ..KeyValue::default() });
             }
         }
-        if registry.can_join(own, size) {
+        if registry.can_join(own_id, size) {
             Ok(Listing { registry, size, index })
         } else {
             Err(DiscoveryError::Full)
@@ -168,6 +170,7 @@ impl Service {
         }
     }
 
+    /// Sends one request, without retries. Returns the reply and its `X-Etcd-Index` header.
     async fn request_once(
         &self,
         method: Method,
@@ -185,8 +188,8 @@ impl Service {
         if response.status().is_server_error() {
             return Err(format!("the service answers with {}", response.status()));
         }
-        let index = response.headers().get("x-etcd-index").and_then(|index| index.to_str().ok());
-        let index = index.and_then(|index| index.parse().ok()).unwrap_or_default();
+        let header = response.headers().get("x-etcd-index").and_then(|value| value.to_str().ok());
+        let index = header.and_then(|text| text.parse().ok()).unwrap_or_default();
         let reply = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
         Ok((reply, index))
     }

@@ -9,7 +9,7 @@ use crate::config::Config;
 /// Disk space needed in addition to the store. It covers the WAL at the highest write rate, and the
 /// checkpoint that is being written.
 const WORK_BYTES: u64 = 384 << 20;
-/// Additional space needed for a start: a new WAL segment and a checkpoint.
+/// Additional disk space that a member needs at startup, for a new WAL segment and a checkpoint.
 const START_BYTES: u64 = 128 << 20;
 
 /// The error messages of ENOSPC and EDQUOT, in lower case.
@@ -27,16 +27,16 @@ impl DiskSpace {
         Self { snap_dir: config.snap_dir(), wal_dir: config.wal_dir() }
     }
 
-    /// The space on the store's file system and on the WAL's file system, named `store` and `log`.
-    /// Both may be the same file system.
+    /// Measures the file systems of the store and of the WAL, which may be the same. The two
+    /// results are labelled `store` and `log`.
     pub(super) fn spaces(&self) -> impl Iterator<Item = (&'static str, Space)> {
         let dirs = [("store", &self.snap_dir), ("log", &self.wal_dir)];
         dirs.into_iter().filter_map(|(name, dir)| Some((name, space(dir)?)))
     }
 
     /// Warns if the disk would be full before the store reaches its quota. The store's files can
-    /// take twice the quota, because a block file is rewritten only once half of its bytes are
-    /// unused.
+    /// take twice the quota, because the unused space in a file of values is reclaimed only once it
+    /// makes up half of that file.
     pub(super) fn check_quota(&self, quota_bytes: Option<u64>) {
         let (Some(quota), Some(free)) = (quota_bytes, free_bytes(&self.snap_dir)) else { return };
         let needed = quota.saturating_mul(2).saturating_add(WORK_BYTES);
@@ -60,8 +60,8 @@ impl DiskSpace {
                 "the disk of the {name} has no free inodes, and no data is lost: remove other files from it"
             ));
         }
-        // A start replays the WAL and writes its entries into a checkpoint, so it needs as much
-        // free space as the WAL takes.
+        // At startup, the member replays the WAL and writes its entries into a checkpoint. So it
+        // needs free space equal to the size of the WAL, plus `START_BYTES`.
         let needed_mib = (files_bytes(&self.wal_dir) + START_BYTES).div_ceil(1 << 20);
         let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
         // Name the directory with the least free space.
@@ -78,7 +78,12 @@ impl DiskSpace {
 /// The space on the file system of `dir`, or of its nearest ancestor if `dir` does not exist yet.
 /// `None` if the file system reports no size.
 fn space(dir: &Path) -> Option<Space> {
-    dir.ancestors().find_map(|dir| Space::of(dir).ok())?
+    for ancestor in dir.ancestors() {
+        if let Ok(space) = Space::of(ancestor) {
+            return space;
+        }
+    }
+    None
 }
 
 fn free_bytes(dir: &Path) -> Option<u64> {
@@ -87,6 +92,7 @@ fn free_bytes(dir: &Path) -> Option<u64> {
 
 /// Size of the files that are directly in `dir`.
 fn files_bytes(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let files = entries.flatten().filter_map(|entry| entry.metadata().ok());
+    files.map(|metadata| metadata.len()).sum()
 }

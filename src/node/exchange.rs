@@ -1,4 +1,5 @@
-//! Durable file operations for swapping the files of etcd and castd in a member's directories.
+//! Durable file operations. They are used to replace etcd's files with castd's files in a member's
+//! directories, and the reverse.
 
 use std::fs;
 use std::io;
@@ -18,9 +19,9 @@ pub struct FileError {
     pub(super) source: io::Error,
 }
 
-/// Resolves the symbolic links in the path `dir`. A sibling of the resolved path is next to the
-/// real directory, whereas a sibling of a link could be on another file system. Returns `dir`
-/// unchanged if it does not exist.
+/// Resolves the symbolic links in the path `dir`. Returns `dir` unchanged if it does not exist. Use
+/// the result to place a new directory next to `dir`: a directory next to a link could be on
+/// another file system than the real directory.
 pub(super) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
     match dir.canonicalize() {
         Err(error) if is_missing(&error) => Ok(dir.to_path_buf()),
@@ -58,7 +59,8 @@ pub(super) fn create_file(path: &Path) -> Result<(), FileError> {
     fs::File::create(path).and_then(|_| sync_parent(path)).map_err(failed("create", path))
 }
 
-/// The sibling of `dir` whose name has `extension` appended: `wal` becomes `wal.etcd`.
+/// Appends `extension` to the name of `dir`, which gives a path next to `dir`. For example, `wal`
+/// becomes `wal.etcd`.
 pub(super) fn beside(dir: &Path, extension: &str) -> PathBuf {
     // `components` drops a trailing slash.
     let mut name = dir.components().as_path().as_os_str().to_owned();
@@ -80,9 +82,10 @@ pub(super) fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String
 /// Durably moves the files that pass `is_wanted` from the directory `from` to the directory `to`.
 /// Never overwrites a file.
 ///
-/// If one directory is inside the other, files move inwards oldest first, and outwards newest
-/// first. An interrupted move thus leaves the newest WAL files in the outer directory, so etcd
-/// never finds a WAL there whose end is missing.
+/// If one directory is inside the other, the order matters. Files move into the inner directory
+/// oldest first, and into the outer directory newest first. After an interruption, the outer
+/// directory therefore holds the newest WAL files. So etcd never finds a WAL there that lacks its
+/// end.
 pub(super) fn move_files(
     from: &Path,
     to: &Path,
@@ -109,9 +112,13 @@ pub(super) fn move_files(
 pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
     let is_dir = from.symlink_metadata().map_err(failed("look for", from))?.is_dir();
     if !exists(to)? {
-        match rename(from, to) {
-            Err(error) if is_dir && error.source.kind() == io::ErrorKind::CrossesDevices => {}
-            renamed => return renamed,
+        let renamed = rename(from, to);
+        let crosses_devices = renamed
+            .as_ref()
+            .is_err_and(|error| error.source.kind() == io::ErrorKind::CrossesDevices);
+        let must_move_file_by_file = is_dir && crosses_devices;
+        if !must_move_file_by_file {
+            return renamed;
         }
     }
     if is_dir {
@@ -122,16 +129,20 @@ pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Durably removes `path` with the function `remove`, if `path` exists.
-pub(super) fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result<(), FileError> {
+/// Durably removes `path` if it exists. `remove_entry` is the function that removes it, such as
+/// `fs::remove_dir`.
+pub(super) fn remove(
+    path: &Path,
+    remove_entry: fn(&Path) -> io::Result<()>,
+) -> Result<(), FileError> {
     if exists(path)? {
-        remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path))
+        remove_entry(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path))
     } else {
         Ok(())
     }
 }
 
-/// Renames durably, by syncing the parent directory of `to`.
+/// Renames `from` to `to`, and syncs the parent directory of `to` to make the rename durable.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     fs::rename(from, to).map_err(failed("rename", from))?;
     sync_parent(to).map_err(failed("sync", to))

@@ -16,17 +16,17 @@ const SMALL_STORE_DIVISOR: u64 = 20;
 /// time has passed. Later compactions repeat at the retention time or at this interval, whichever
 /// is shorter.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
-/// How long to wait for a compaction with `--auto-compaction-mode=revision`: twice the interval of
-/// that mode.
+/// With `--auto-compaction-mode=revision`, the next compaction is expected within this time. It is
+/// twice the interval at which that mode compacts.
 const REVISION_MODE_WAIT: Duration = Duration::from_secs(600);
 /// The minimum time after a compaction before the next compaction counts as overdue.
 const COMPACTION_WAIT_MIN: Duration = Duration::from_secs(60);
-/// How long to wait for a compaction while the interval between compactions is unknown. That is the
-/// case after a start on already compacted data, until two compactions have been seen. During this
-/// wait, a prediction is made only if the quota would be reached within [`REVISION_MODE_WAIT`].
+/// How long a compaction is still expected while the interval between compactions is unknown. The
+/// interval is unknown after a restart with already compacted data, until two compactions have been
+/// seen. Meanwhile, a full quota is predicted only if it is less than [`REVISION_MODE_WAIT`] away.
 const UNKNOWN_INTERVAL_MAX: Duration = Duration::from_secs(2 * 3600);
-/// Writing counts as ended if the revision has not changed during the newer half of the samples,
-/// and that half spans at least this long.
+/// Clients are assumed to have stopped writing if the revision has not changed since the middle
+/// sample, and that sample is at least this old.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// A sample of the store's size and revisions at one moment.
@@ -53,12 +53,13 @@ impl Size {
         }
     }
 
-    /// Whether compactions since the sample `first` have removed at least half as many revisions as
-    /// were written in that time. Smaller compactions are ignored, because they do not stop the
-    /// growth.
+    /// Whether the store was substantially compacted since the sample `first`. That means that
+    /// compactions have removed at least half as many revisions as were written. Smaller
+    /// compactions are ignored, because they do not stop the growth.
     fn is_compacted_since(&self, first: &Self) -> bool {
         let removed = self.compact_revision - first.compact_revision;
-        removed > 0 && 2 * removed >= self.revision - first.revision
+        let written = self.revision - first.revision;
+        removed > 0 && 2 * removed >= written
     }
 }
 
@@ -67,85 +68,91 @@ impl Size {
 pub(super) struct History {
     quota_bytes: Option<u64>,
     /// The maximum time between two automatic compactions.
-    automatic_within: Duration,
-    /// When the last compaction was seen. Before any compaction, the time of the first sample.
-    compacted: Option<Instant>,
-    /// How long after the last compaction the next compaction becomes overdue.
+    auto_interval_max: Duration,
+    /// When the last compaction was detected. Until the first compaction, this is the time of the
+    /// first sample.
+    last_compaction: Option<Instant>,
+    /// The next compaction is expected within this time after the last compaction.
     expected_within: Duration,
-    /// Number of compactions that must be seen before their interval is known.
+    /// Number of further compactions that must be observed before the interval between compactions
+    /// is known.
     compactions_to_learn: u8,
     /// The samples since the last compaction, oldest first.
-    sizes: VecDeque<Size>,
+    samples: VecDeque<Size>,
 }
 
 impl History {
     pub(super) fn new(quota_bytes: Option<u64>, mode: AutoCompaction) -> Self {
-        let within = match mode {
+        let auto_interval_max = match mode {
             AutoCompaction::Off => Duration::ZERO,
             AutoCompaction::Periodic(retention) => {
-                retention.saturating_add(retention.min(PERIOD_MAX) + COMPACTION_WAIT_MIN)
+                let period = retention.min(PERIOD_MAX);
+                retention.saturating_add(period + COMPACTION_WAIT_MIN)
             }
             AutoCompaction::Revision(_) => REVISION_MODE_WAIT,
         };
         Self {
             quota_bytes,
-            automatic_within: within,
-            compacted: None,
-            expected_within: within,
+            auto_interval_max,
+            last_compaction: None,
+            expected_within: auto_interval_max,
             compactions_to_learn: 0,
-            sizes: VecDeque::new(),
+            samples: VecDeque::new(),
         }
     }
 
-    /// Adds the sample `now`, and drops samples older than [`WINDOW`]. If a compaction has
+    /// Adds the sample `latest`, and drops samples older than [`WINDOW`]. If a compaction has
     /// happened, drops all earlier samples, and updates when the next compaction is expected.
-    pub(super) fn record(&mut self, now: Size) {
-        let is_first_sample = self.compacted.is_none();
-        if is_first_sample && now.compact_revision > 0 {
+    pub(super) fn record(&mut self, latest: Size) {
+        let is_first_sample = self.last_compaction.is_none();
+        if is_first_sample && latest.compact_revision > 0 {
             // The data was compacted before this start, at an unknown interval. Measuring that
             // interval takes two compactions.
             self.compactions_to_learn = 2;
         }
-        let compacted = self.compacted.get_or_insert(now.at);
-        if self.sizes.front().is_some_and(|first| now.is_compacted_since(first)) {
-            let interval = now.at - *compacted;
-            *compacted = now.at;
+        let last_compaction = self.last_compaction.get_or_insert(latest.at);
+        if self.samples.front().is_some_and(|first| latest.is_compacted_since(first)) {
+            let interval = latest.at - *last_compaction;
+            *last_compaction = latest.at;
             self.expected_within =
-                (2 * interval).max(COMPACTION_WAIT_MIN).max(self.automatic_within);
+                (2 * interval).max(COMPACTION_WAIT_MIN).max(self.auto_interval_max);
             self.compactions_to_learn = self.compactions_to_learn.saturating_sub(1);
-            self.sizes.clear();
+            self.samples.clear();
         }
-        while self.sizes.front().is_some_and(|first| now.at - first.at > WINDOW) {
-            self.sizes.pop_front();
+        while self.samples.front().is_some_and(|first| latest.at - first.at > WINDOW) {
+            self.samples.pop_front();
         }
-        self.sizes.push_back(now);
+        self.samples.push_back(latest);
     }
 
     /// Predicts the number of seconds until the quota is reached. Returns `None` if history is not
     /// growing, or if a compaction is expected before then.
-    pub(super) fn seconds_to_quota(&self, now: Size) -> Option<f64> {
+    pub(super) fn seconds_to_quota(&self, latest: Size) -> Option<f64> {
         let quota = self.quota_bytes?;
-        let first = self.sizes.front()?;
-        if now.bytes_in_use <= first.bytes_in_use {
+        let first = self.samples.front()?;
+        if latest.bytes_in_use <= first.bytes_in_use {
             return None;
         }
-        let growth = now.bytes_in_use - first.bytes_in_use;
-        let new_keys = now.keys.saturating_sub(first.keys);
+        let growth = latest.bytes_in_use - first.bytes_in_use;
+        let new_keys = latest.keys.saturating_sub(first.keys);
         // The growth is mostly history if fewer than half of the new revisions have added a key.
-        let is_mostly_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
-        let middle = self.sizes.get(self.sizes.len() / 2)?;
-        let has_writing_ended = middle.revision == now.revision && now.at - middle.at >= PAUSE_MAX;
-        let is_small = now.bytes < quota / SMALL_STORE_DIVISOR;
-        if !is_mostly_history || has_writing_ended || is_small || now.is_compacted_since(first) {
+        let is_mostly_history = latest.revision.abs_diff(first.revision) > 2 * new_keys;
+        let middle = self.samples.get(self.samples.len() / 2)?;
+        let has_writing_ended =
+            middle.revision == latest.revision && latest.at - middle.at >= PAUSE_MAX;
+        let is_small = latest.bytes < quota / SMALL_STORE_DIVISOR;
+        if !is_mostly_history || has_writing_ended || is_small || latest.is_compacted_since(first) {
             return None;
         }
-        let left_bytes = quota.saturating_sub(now.bytes);
-        let seconds = (now.at - first.at).as_secs_f64() * left_bytes as f64 / growth as f64;
-        let waited = now.at - self.compacted?;
-        let until_compaction = if self.compactions_to_learn > 0 && waited < UNKNOWN_INTERVAL_MAX {
+        let left_bytes = quota.saturating_sub(latest.bytes);
+        let elapsed = latest.at - first.at;
+        let seconds = elapsed.as_secs_f64() * left_bytes as f64 / growth as f64;
+        let since_compaction = latest.at - self.last_compaction?;
+        let is_interval_unknown = self.compactions_to_learn > 0;
+        let until_compaction = if is_interval_unknown && since_compaction < UNKNOWN_INTERVAL_MAX {
             Some(REVISION_MODE_WAIT)
         } else {
-            self.expected_within.checked_sub(waited)
+            self.expected_within.checked_sub(since_compaction)
         };
         // `until_compaction` is `None` if the compaction is already overdue.
         let fills_first = until_compaction.is_none_or(|until| seconds < until.as_secs_f64());

@@ -1,4 +1,5 @@
-//! Replaces castd's files in a data directory by files for etcd: the reverse of `migration`.
+//! Converts castd's files in a data directory into etcd's files. This is the reverse of
+//! `migration`.
 //!
 //! The directories `wal` and `snap` stay where they are, and nothing outside them has to be
 //! writable. The export takes these steps:
@@ -31,7 +32,7 @@ const GUARD: &str = "castd-export.wal";
 /// The subdirectory of `snap` that holds the exported etcd files once they are completely written.
 const READY: &str = "snap.exported";
 
-/// Why the files cannot be exchanged.
+/// Why castd's files cannot be replaced with etcd's files.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// The export was interrupted, and this command cannot complete it.
@@ -45,46 +46,47 @@ pub enum ExportError {
     File(#[from] FileError),
 }
 
-/// One of the directories `wal` and `snap`. Provides the paths of the working directories through
-/// which its files are exchanged.
+/// The member's `wal` or `snap` directory. Provides the paths of the temporary subdirectories that
+/// an export uses.
 struct Directory {
     path: PathBuf,
     name: &'static str,
-    /// Whether the parent directory also belongs to the member, so that kept files may be placed
-    /// there.
+    /// Whether the parent directory also belongs to the member. Only then may castd's old files be
+    /// moved there.
     may_use_parent: bool,
 }
 
 impl Directory {
-    /// The path of a working directory inside this directory: `.export` gives `wal/wal.export`.
+    /// The path of the subdirectory `<name><extension>`. For example, `.export` gives
+    /// `wal/wal.export`.
     fn inside(&self, extension: &str) -> PathBuf {
         self.path.join(format!("{}{extension}", self.name))
     }
 
-    /// The possible paths of the directory that has `extension` and holds kept files: next to this
-    /// directory (preferred), or inside it.
+    /// The paths at which a backup directory `<name><extension>`, such as `wal.etcd`, may be: first
+    /// next to this directory, if that is allowed, and then inside it.
     fn places(&self, extension: &str) -> impl Iterator<Item = PathBuf> + use<> {
-        let outer = self.may_use_parent.then(|| beside(&self.path, extension));
-        outer.into_iter().chain([self.inside(extension)])
+        let sibling = self.may_use_parent.then(|| beside(&self.path, extension));
+        sibling.into_iter().chain([self.inside(extension)])
     }
 
-    /// Step 3: moves castd's files out of the way.
-    fn keep(&self, is_of_castd: fn(&str) -> bool) -> Result<(), FileError> {
+    /// Step 3 of the export: moves castd's files into the subdirectory `<name>.keeping`.
+    fn keep(&self, is_castd_file: fn(&str) -> bool) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
-        move_files(&self.path, &keeping, is_of_castd)?;
+        move_files(&self.path, &keeping, is_castd_file)?;
         // Also move the etcd files that an earlier migration has kept, because they would block the
         // next migration.
-        for migrated in existing(self.places(".etcd"))? {
-            if let Err(error) = move_entry(&migrated, &keeping.join(format!("{}.etcd", self.name)))
-            {
+        for old_etcd_dir in existing(self.places(".etcd"))? {
+            let target = keeping.join(format!("{}.etcd", self.name));
+            if let Err(error) = move_entry(&old_etcd_dir, &target) {
                 tracing::warn!(%error, "move these files away before the next move to castd");
             }
         }
         Ok(())
     }
 
-    /// Step 5: renames the directory with the kept files to `<name>.castd`. If an earlier export
-    /// has taken that name, appends a number.
+    /// Step 5 of the export: renames `<name>.keeping`, which holds castd's old files, to
+    /// `<name>.castd`. If an earlier export has taken that name, appends a number.
     fn name_kept_files(&self) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
         if !exists(&keeping)? {
@@ -97,7 +99,8 @@ impl Directory {
             extension = format!(".castd.{number}");
         }
         let mut kept = beside(&self.path, &extension);
-        if !self.may_use_parent || fs::rename(&keeping, &kept).is_err() {
+        let is_moved_to_parent = self.may_use_parent && fs::rename(&keeping, &kept).is_ok();
+        if !is_moved_to_parent {
             kept = self.inside(&extension);
             move_entry(&keeping, &kept)?;
         }
@@ -106,8 +109,8 @@ impl Directory {
     }
 }
 
-/// Exchanges the files in the directories of a stopped member. The caller must hold the lock of the
-/// data directory.
+/// Replaces castd's files with etcd's files in the `snap` and `wal` directories of a stopped
+/// member. The caller must hold the lock of the data directory.
 pub(crate) struct InPlaceExport {
     snap: Directory,
     wal: Directory,
@@ -119,7 +122,8 @@ impl InPlaceExport {
         let wal = resolve(wal_dir)?;
         // The WAL directory may be the data directory itself. Its parent then does not belong to
         // the member.
-        let wal = Directory { may_use_parent: !snap.starts_with(&wal), path: wal, name: "wal" };
+        let wal_contains_snap = snap.starts_with(&wal);
+        let wal = Directory { may_use_parent: !wal_contains_snap, path: wal, name: "wal" };
         Ok(Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal })
     }
 
@@ -169,23 +173,22 @@ impl InPlaceExport {
     fn finish(&self) -> Result<(), ExportError> {
         let Self { snap, wal } = self;
         let ready = snap.path.join(READY);
-        let log = wal.inside(".export");
-        if !exists(&log)? {
+        let exported_wal = wal.inside(".export");
+        if !exists(&exported_wal)? {
             return Err(ExportError::Interrupted(snap.path.clone()));
         }
-        // If the database has left `ready`, an interrupted run has already moved castd's files
-        // aside.
+        // The database is moved only after castd's files. So if the database is no longer in
+        // `ready`, an interrupted run has already moved castd's files aside.
         if exists(&ready.join("db"))? {
             create_file(&wal.path.join(GUARD))?;
-            wal.keep(|name| {
-                name != GUARD && [".wal", ".spare", ".tmp"].iter().any(|end| name.ends_with(end))
-            })?;
+            wal.keep(is_wal_file)?;
             snap.keep(is_checkpoint_file)?;
-            // Replaces the empty database of an etcd that was started too early.
+            // If etcd was started during an interrupted export, it has left an empty database. This
+            // rename overwrites it.
             rename(&ready.join("db"), &snap.path.join("db"))?;
         }
         move_files(&ready, &snap.path, |_| true)?;
-        move_files(&log, &wal.path, |_| true)?;
+        move_files(&exported_wal, &wal.path, |_| true)?;
         remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
         wal.name_kept_files()?;
         snap.name_kept_files()?;
@@ -193,7 +196,13 @@ impl InPlaceExport {
     }
 }
 
+/// Whether `name` is one of castd's files in the `wal` directory.
+fn is_wal_file(name: &str) -> bool {
+    name != GUARD && [".wal", ".spare", ".tmp"].iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Whether `name` is one of the files that castd keeps in the `snap` directory.
 fn is_checkpoint_file(name: &str) -> bool {
-    let starts = ["manifest", "vol-", "blocks-", "stage", "quarantine", "db.etcd"];
-    starts.iter().any(|start| name.starts_with(start))
+    let prefixes = ["manifest", "vol-", "blocks-", "stage", "quarantine", "db.etcd"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
 }

@@ -19,10 +19,10 @@ pub struct PurgeSchedule {
 impl PurgeSchedule {
     const PAUSE_MIN: Duration = Duration::from_millis(5);
     const PAUSE_MAX: Duration = Duration::from_millis(500);
-    /// An upper bound on the bytes that a member allocates per millisecond.
+    /// The fastest rate at which a member's memory use can grow, in bytes per millisecond.
     const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
-    /// The schedule for the memory limit of this process.
+    /// Creates a schedule that is based on this process's memory limit.
     pub fn of_process() -> Self {
         Self { limit_bytes: limit_bytes() }
     }
@@ -32,13 +32,14 @@ impl PurgeSchedule {
         Memory::now().map_or(Self::PAUSE_MAX, |memory| self.pause_at(memory.anonymous))
     }
 
-    /// The time until the next purge at this memory use: roughly the shortest time in which the
-    /// member could allocate all remaining memory.
+    /// The time until the next purge, given that `used_bytes` are in use. It is roughly the
+    /// shortest time in which the member could allocate all remaining memory.
     fn pause_at(&self, used_bytes: u64) -> Duration {
         let left_bytes = self.limit_bytes.unwrap_or(u64::MAX).saturating_sub(used_bytes);
         // While over three quarters of the limit are free, purge rarely. Without this rule, a small
         // limit would cause frequent purges even in an idle member.
-        if left_bytes / 3 > used_bytes {
+        let is_mostly_free = left_bytes / 3 > used_bytes;
+        if is_mostly_free {
             return Self::PAUSE_MAX;
         }
         let until_full = Duration::from_millis(left_bytes / Self::GROWTH_BYTES_PER_MS);
@@ -49,21 +50,24 @@ impl PurgeSchedule {
 /// The memory that the process may use: the lowest cgroup limit or the machine's total memory,
 /// whichever is less.
 pub(crate) fn limit_bytes() -> Option<u64> {
-    let of_groups = control_groups().into_iter().filter_map(|group| group.limit_bytes());
-    of_groups.chain(machine_bytes("MemTotal:")).min()
+    let cgroup_bytes = control_groups().into_iter().filter_map(|group| group.limit_bytes());
+    cgroup_bytes.chain(meminfo_bytes("MemTotal:")).min()
 }
 
-/// The memory that the process can still get, given what all other processes use.
+/// The memory that the process can still allocate, given what other processes use. It is the
+/// available memory of the process's cgroups or of the machine, whichever is less.
 pub(super) fn available_bytes() -> Option<u64> {
-    let of_groups = control_groups().into_iter().filter_map(|group| group.available_bytes());
-    of_groups.chain(machine_bytes("MemAvailable:")).min()
+    let cgroup_bytes = control_groups().into_iter().filter_map(|group| group.available_bytes());
+    cgroup_bytes.chain(meminfo_bytes("MemAvailable:")).min()
 }
 
 /// Reads a field of `/proc/meminfo`, in bytes.
-fn machine_bytes(field: &str) -> Option<u64> {
+fn meminfo_bytes(field: &str) -> Option<u64> {
     let info = std::fs::read_to_string("/proc/meminfo").ok()?;
     let value = info.lines().find_map(|line| line.strip_prefix(field))?;
-    value.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
+    let digits = value.trim().strip_suffix("kB")?.trim();
+    let kib: u64 = digits.parse().ok()?;
+    Some(kib * 1024)
 }
 
 #[cfg(test)]

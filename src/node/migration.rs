@@ -1,7 +1,7 @@
 //! Converts etcd's files in a data directory into castd's files.
 //!
 //! The directories `wal` and `snap` stay where they are, because each may be a mount point, a link
-//! or the data directory itself. Their files are exchanged through subdirectories, in these steps:
+//! or the data directory itself. Only the files in them are replaced, in these steps:
 //!
 //! 1. castd's files are written into `wal.import` and `snap.import`.
 //! 2. etcd's log moves into `wal.etcd`. From then on etcd cannot start, and so cannot write data
@@ -30,7 +30,7 @@ use super::exchange::{
 };
 use super::in_place_export::{ExportError, InPlaceExport};
 
-/// Why etcd's files cannot be replaced. A failed migration loses no data.
+/// Why etcd's data cannot be migrated to castd's format. A failed migration loses no data.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
     /// etcd's files cannot be read.
@@ -42,7 +42,8 @@ pub enum MigrationError {
     /// etcd is still running.
     #[error("{0} is in use by a running etcd: stop it first")]
     InUse(PathBuf),
-    /// Files of an earlier migration are in the way.
+    /// The backup of etcd's files from an earlier migration still exists, and blocks this
+    /// migration.
     #[error(
         "cannot take over the data of etcd: {0} exists, from an earlier migration; move it to \
          another place first"
@@ -88,13 +89,12 @@ const GUARD: &str = "castd-migration.wal";
 /// The subdirectory of `snap` that holds castd's files once they are completely written.
 const READY: &str = "snap.ready";
 
-/// One of the directories `wal` and `snap`, with the subdirectories through which its files are
-/// exchanged.
+/// The member's `wal` or `snap` directory, and the temporary subdirectories that a migration uses.
 struct Directory {
     path: PathBuf,
     /// The subdirectory into which castd's files are written.
     import: PathBuf,
-    /// The subdirectory into which etcd's files are moved.
+    /// The subdirectory in which etcd's original files are kept as a backup.
     kept: PathBuf,
 }
 
@@ -109,19 +109,22 @@ impl Directory {
     }
 }
 
-/// Replaces the files of etcd in these directories, if there are any.
+/// If these directories contain etcd's files, converts them into castd's files.
 ///
 /// # Errors
-/// When etcd runs, or its files are damaged, incomplete or of a newer version.
+/// When etcd is still running, or its files are damaged, incomplete or of a newer version.
 pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let _lock = recover(snap_dir, wal_dir)?;
     let snap = Directory::new(snap_dir, "snap")?;
     let wal = Directory::new(wal_dir, "wal")?;
     let database = snap_dir.join("db");
     if !has_etcd_database(snap_dir)? {
-        let has_only_snapshots =
-            !has_checkpoint(snap_dir)? && !list(snap_dir, is_etcd_snapshot)?.is_empty();
-        return if has_only_snapshots { Err(MigrationError::Missing(database)) } else { Ok(()) };
+        let has_only_etcd_snapshots =
+            !has_checkpoint(snap_dir)? && !list(snap_dir, is_etcd_file)?.is_empty();
+        if has_only_etcd_snapshots {
+            return Err(MigrationError::Missing(database));
+        }
+        return Ok(());
     }
     if !has_etcd_data(snap_dir)? || has_never_started(snap_dir, wal_dir)? {
         tracing::info!(path = %database.display(), "ignoring the empty database of etcd");
@@ -142,17 +145,19 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     Ok(())
 }
 
-/// Completes or undoes an interrupted migration or export. If etcd's database exists, returns it as
-/// a locked file, which keeps etcd from starting until it is dropped.
+/// Completes or undoes an interrupted migration or export. If etcd's database exists, locks it and
+/// returns the open file. etcd cannot start until that file is dropped.
 pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
     InPlaceExport::new(snap_dir, wal_dir)?.recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
     let snap = Directory::new(snap_dir, "snap")?;
     let wal = Directory::new(wal_dir, "wal")?;
     let lock = if has_etcd_database(snap_dir)? { Some(lock_database(snap_dir)?) } else { None };
-    if exists(&snap.path.join(READY))? {
+    let is_committed = exists(&snap.path.join(READY))?;
+    if is_committed {
         finish(&snap, &wal)?;
     }
+    // This does nothing unless an uncommitted migration has left files.
     undo(&snap, &wal)?;
     Ok(lock)
 }
@@ -161,8 +166,9 @@ pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, M
 /// etcd's files.
 pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let dirs = [Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?];
-    let kept = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
-    match existing(kept)?.into_iter().next() {
+    // etcd's files are kept either inside each directory, or next to it.
+    let kept_paths = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
+    match existing(kept_paths)?.into_iter().next() {
         Some(earlier) => Err(MigrationError::Exists(earlier)),
         None => Ok(()),
     }
@@ -189,23 +195,24 @@ pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
 
 /// After a failed migration or export, logs whether etcd or castd can start on the data directory.
 pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
-    const MOVING: &str = "the move from etcd is incomplete, and nothing is lost: only castd can start on it, \
+    const INCOMPLETE: &str = "the move from etcd is incomplete, and nothing is lost: only castd can start on it, \
                           with the same flags as before";
     const UNREADABLE: &str =
         "the data directory cannot be read: once that is repaired, castd can start on it";
-    let Ok(log) = list(wal_dir, |name| name.ends_with(".wal")) else {
+    let Ok(wal_files) = list(wal_dir, |name| name.ends_with(".wal")) else {
         tracing::error!("{UNREADABLE}");
         return;
     };
     let advice = match has_etcd_data(snap_dir) {
-        Ok(true) if log.iter().any(|name| name == GUARD) => MOVING,
-        Ok(true) if !log.is_empty() => {
+        // `GUARD` exists only while a migration is in progress.
+        Ok(true) if wal_files.iter().any(|name| name == GUARD) => INCOMPLETE,
+        Ok(true) if !wal_files.is_empty() => {
             "the data directory has the files of etcd: etcd can start on it"
         }
-        Ok(false) if !log.is_empty() => {
+        Ok(false) if !wal_files.is_empty() => {
             "the data directory has the files of castd: only castd can start on it"
         }
-        Err(MigrationError::Interrupted(_)) => MOVING,
+        Err(MigrationError::Interrupted(_)) => INCOMPLETE,
         Err(MigrationError::Export(ExportError::Interrupted(_))) => {
             "the export is incomplete, and nothing is lost: remove the cause of the error, and repeat the \
              export. Until then only castd can start on it"
@@ -225,27 +232,30 @@ fn has_checkpoint(snap_dir: &Path) -> Result<bool, FileError> {
 }
 
 /// Whether `name` is one of etcd's files in `snap`: the database, or a snapshot file.
-fn is_etcd_snapshot(name: &str) -> bool {
+fn is_etcd_file(name: &str) -> bool {
     name == "db" || name.contains(".snap")
 }
 
 /// Writes castd's files, moves etcd's WAL aside, and commits the migration (steps 1 to 3).
 fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     remove(&wal.import, |path| fs::remove_dir_all(path))?;
-    let files = BlockFiles::for_import(&snap.import).map_err(failed("create", &snap.import))?;
+    let block_files =
+        BlockFiles::for_import(&snap.import).map_err(failed("create", &snap.import))?;
     sync_parent(&snap.import).map_err(failed("sync", &snap.import))?;
-    let member = read_member(&snap.path, &wal.path, EtcdVersion::V3_7, files)?;
+    let member = read_member(&snap.path, &wal.path, EtcdVersion::V3_7, block_files)?;
     create(WalOptions::new(&wal.import), &snap.import, member)?;
+    // Move etcd's WAL aside, leaving only a placeholder that keeps etcd from starting.
     create_file(&wal.path.join(GUARD))?;
     move_files(&wal.path, &wal.kept, |name| name.ends_with(".wal") && name != GUARD)?;
+    // This rename commits the migration.
     Ok(rename(&snap.import, &snap.path.join(READY))?)
 }
 
 /// Rolls back a migration that has begun but is not committed: puts etcd's WAL back, and removes
 /// castd's files.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    // `snap.import` can be missing although `GUARD` exists: a start with a different `--wal-dir`
-    // removes `snap.import`, but does not see this WAL directory.
+    // Checking for `snap.import` is not enough. A start with a different `--wal-dir` removes
+    // `snap.import`, but leaves the placeholder file `GUARD` in this WAL directory.
     let has_begun =
         exists(&snap.import)? || (exists(&wal.path.join(GUARD))? && has_etcd_database(&snap.path)?);
     if !has_begun {
@@ -265,22 +275,23 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     Ok(remove(&snap.import, |path| fs::remove_dir_all(path))?)
 }
 
-/// Whether the sequence numbers have a gap between the WAL files that were moved aside and those
-/// still in the WAL directory. A gap arises if etcd runs after an interrupted move and purges its
-/// oldest files. The moved files must then not be put back, because etcd does not start on a WAL
-/// with a gap.
+/// Whether WAL files are missing between the files that were moved aside and the files still in the
+/// WAL directory. Such a gap arises if etcd runs after an interrupted move, and purges its oldest
+/// files. The moved files must then not be put back, because etcd does not start on a WAL with a
+/// gap.
 fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
     // The name of a WAL file starts with its sequence number, in 16 hexadecimal digits.
-    let sequences = |dir: &Path| -> Result<Vec<u64>, FileError> {
+    let sequence_numbers = |dir: &Path| -> Result<Vec<u64>, FileError> {
         let names = list(dir, |name| name.ends_with(".wal"))?;
-        Ok(names.iter().filter_map(|name| u64::from_str_radix(name.get(..16)?, 16).ok()).collect())
+        let prefixes = names.iter().filter_map(|name| name.get(..16));
+        Ok(prefixes.filter_map(|digits| u64::from_str_radix(digits, 16).ok()).collect())
     };
-    let moved = sequences(&wal.kept)?;
-    let left = sequences(&wal.path)?;
-    let (Some(last_moved), Some(first_left)) = (moved.last(), left.first()) else {
+    let moved = sequence_numbers(&wal.kept)?;
+    let remaining = sequence_numbers(&wal.path)?;
+    let (Some(last_moved), Some(first_remaining)) = (moved.last(), remaining.first()) else {
         return Ok(false);
     };
-    Ok(first_left.saturating_sub(*last_moved) > 1)
+    Ok(first_remaining.saturating_sub(*last_moved) > 1)
 }
 
 /// Completes a committed migration (steps 4 and 5): moves etcd's remaining files aside, and castd's
@@ -290,12 +301,13 @@ fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> 
     if !exists(&wal.kept)? {
         return Err(MigrationError::Interrupted(snap.path.clone()));
     }
-    move_files(&snap.path, &snap.kept, is_etcd_snapshot)?;
+    move_files(&snap.path, &snap.kept, is_etcd_file)?;
     move_files(&wal.import, &wal.path, |_| true)?;
     move_files(&ready, &snap.path, |_| true)?;
     remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
     remove(&wal.import, |path| fs::remove_dir(path))?;
     remove(&ready, |path| fs::remove_dir(path))?;
+    // Tries to move etcd's kept files from inside `dir` to next to it. Returns where they end up.
     let move_beside = |dir: &Directory| {
         let target = beside(&dir.path, ".etcd");
         if fs::rename(&dir.kept, &target).is_ok() { target } else { dir.kept.clone() }
@@ -317,13 +329,15 @@ fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), Mi
         return Ok(());
     }
     for dir in [wal_dir, snap_dir] {
-        if !exists(&beside(dir, ".import"))? {
+        let castd_dir = beside(dir, ".import");
+        let etcd_backup = beside(dir, ".etcd");
+        if !exists(&castd_dir)? {
             continue;
         }
-        if !exists(&beside(dir, ".etcd"))? {
-            rename(dir, &beside(dir, ".etcd"))?;
+        if !exists(&etcd_backup)? {
+            rename(dir, &etcd_backup)?;
         }
-        rename(&beside(dir, ".import"), dir)?;
+        rename(&castd_dir, dir)?;
     }
     Ok(())
 }
@@ -343,16 +357,17 @@ fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
 #[cfg(test)]
 #[test]
 fn undo_restores_wal_files_only_without_gap() {
-    for (left, expected) in [(1, 2), (2, 1)] {
+    // WAL file 0 was moved aside. It is put back if file 1 remains, but not if only file 2 remains.
+    for (remaining_sequence, expected_files) in [(1, 2), (2, 1)] {
         let dir = tempfile::tempdir().unwrap();
         let [snap, wal] =
             ["snap", "wal"].map(|it| Directory::new(&dir.path().join(it), it).unwrap());
         fs::create_dir_all(&snap.import).unwrap();
         fs::create_dir_all(&wal.kept).unwrap();
-        for (dir, sequence) in [(&wal.kept, 0), (&wal.path, left)] {
+        for (dir, sequence) in [(&wal.kept, 0), (&wal.path, remaining_sequence)] {
             File::create(dir.join(format!("{sequence:016x}-0.wal"))).unwrap();
         }
         undo(&snap, &wal).unwrap();
-        assert_eq!(list(&wal.path, |name| name.ends_with(".wal")).unwrap().len(), expected);
+        assert_eq!(list(&wal.path, |name| name.ends_with(".wal")).unwrap().len(), expected_files);
     }
 }

@@ -1,8 +1,8 @@
 //! Runs a member: starts it, lets it serve, and shuts it down.
 //!
-//! Owns: the lock on the data directory, the order of the steps of start and shutdown, and signal
-//! handling. The actor system starts first, then the network services.
-//! Never: decides anything about the stored data.
+//! Owns: the lock on the data directory, signal handling, and the order of the startup and shutdown
+//! steps. The actor system starts first, then the network services.
+//! Never: makes decisions about the stored data.
 
 mod actor_settings;
 mod bootstrap;

@@ -56,6 +56,7 @@ pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptio
     })
 }
 
+/// Sets up the configured kind of auth tokens. For JWT, this loads the key.
 fn tokens(kind: &TokenKind) -> Result<Tokens, String> {
     Ok(match kind {
         TokenKind::Simple => Tokens::Simple,
@@ -100,8 +101,8 @@ fn tcp_endpoints(url: &Url) -> Result<Vec<Endpoint>, String> {
     Ok(retain_local(addresses).into_iter().map(Endpoint::Tcp).collect())
 }
 
-/// Removes the addresses that this machine does not have. If it has none of the addresses, all are
-/// kept, so that the later attempt to bind them fails with a useful error.
+/// Keeps only the addresses that belong to this machine. If no address does, keeps them all, so
+/// that the later attempt to bind them fails with a useful error.
 fn retain_local(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     if addresses.iter().any(is_local) {
         addresses.retain(is_local);

@@ -1,5 +1,5 @@
-//! When root runs a command on a member's directory, makes the new files belong to the user that
-//! the member runs as.
+//! Keeps the ownership of a member's files when root runs a command on its directory: new files
+//! belong to the member's user, not to root.
 //!
 //! Running `chown` at the end would not be enough: an interrupted command would leave files that
 //! belong to root, and that the member cannot use.
@@ -34,11 +34,14 @@ impl AsOwner {
         Self::switch(dir).map_err(failed("act as the owner of", dir))
     }
 
+    /// Switches the calling thread's file system user and group to the owner of the data in `dir`.
+    /// Returns `None` if no switch is needed or possible.
     fn switch(dir: &Path) -> io::Result<Option<Self>> {
         if !geteuid().is_root() {
             return Ok(None);
         }
         let Some(owner) = find_owner(dir)? else { return Ok(None) };
+        // `None` selects the calling thread.
         let original_capabilities = capabilities(None)?;
         let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::DAC_OVERRIDE;
         if !original_capabilities.effective.contains(needed) {
@@ -64,9 +67,9 @@ impl Drop for AsOwner {
     }
 }
 
-/// Returns the metadata of the first of `dir/manifest`, `dir/db` and `dir` that does not belong to
-/// root. The files are checked before the directory, because the directory may belong to root and
-/// give the member access only through its group.
+/// Finds the owner of the member's data. Checks `dir/manifest`, `dir/db` and `dir` in this order,
+/// and returns the metadata of the first path that does not belong to root. The files come first,
+/// because the directory may belong to root and give the member access only through its group.
 fn find_owner(dir: &Path) -> io::Result<Option<fs::Metadata>> {
     for path in [&dir.join("manifest"), &dir.join("db"), dir] {
         match fs::metadata(path) {
@@ -78,6 +81,7 @@ fn find_owner(dir: &Path) -> io::Result<Option<fs::Metadata>> {
     Ok(None)
 }
 
+/// Sets the user and group that own the files which the calling thread creates.
 fn set_file_system_ids(user: u32, group: u32) {
     // SAFETY: both calls take only integer arguments, and affect only the calling thread.
     unsafe {

@@ -12,19 +12,20 @@ use super::migration::has_etcd_data;
 use super::remote::{self, Requests};
 use crate::config::{Config, Url};
 
-/// Timeout for asking a peer which program it runs. A peer that does not answer in time is assumed
-/// to be stopped, and is checked later, when the peer transport connects to it.
-const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for asking a peer whether it runs castd or etcd. A peer that does not answer in time is
+/// assumed to be stopped. It is checked later, when the peer transport connects to it.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why castd cannot work with a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// At each of the peer's URLs, either nothing answers or the answer comes from another cluster.
+    /// The peer cannot be reached. Each of its URLs either does not answer, or belongs to another
+    /// cluster.
     #[error("member {id} does not answer: {reason}")]
     Unreachable {
         /// The member.
         id: MemberId,
-        /// Why the request to the last of the member's URLs failed.
+        /// The failure at the last URL that was tried.
         reason: String,
     },
     /// The peer runs an etcd version outside of 3.5 to 3.7.
@@ -52,6 +53,7 @@ pub(super) async fn identify(
     let id = member.id;
     let mut reason = "it has no valid peer URL".to_owned();
     for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
+        // Each arm either returns, or gives the reason why this URL is unusable.
         reason = match remote::cluster_at(&url, options).await {
             Err(error) => format!("{url}: {error}"),
             Ok(cluster) if cluster.id != cluster_id => format!("{url} belongs to another cluster"),
@@ -78,7 +80,7 @@ pub(super) async fn check_programs(
     members: impl Iterator<Item = &MemberInfo>,
     dialer: &Dialer,
 ) -> Result<(), PeerError> {
-    let options = Requests::new(dialer, START_TIMEOUT);
+    let options = Requests::new(dialer, IDENTIFY_TIMEOUT);
     let results = join_all(members.map(|member| identify(cluster_id, member, options))).await;
     for result in results {
         if let Err(error @ PeerError::Unsupported { .. }) = result {

@@ -1,5 +1,5 @@
-//! The plan: how a member divides its memory, cores and file descriptors. No other code derives a
-//! size from the memory limit.
+//! Decides how a member divides its memory, cores and file descriptors. The result is a `Plan`. No
+//! other code derives a size from the memory limit.
 //!
 //! Memory is first reserved for keys, large requests and forwarded proposals, because exceeding one
 //! of these budgets makes a client's request fail. The remaining memory is divided among the queues
@@ -33,18 +33,20 @@ const MEMORY_PER_THREAD: u64 = 16 * MIB;
 /// process may open.
 const FILES_PER_THREAD: u64 = 128;
 
-/// PeerTransport gets its own thread if there are at least this many network threads. That takes 16
-/// cores, which leaves a core free for the extra thread. The extra thread takes over a third of the
-/// work of a leader's consensus thread, but has to be woken for each batch of raft messages.
+/// The `PeerTransport` actor gets its own thread if there are at least this many network threads. A
+/// machine with that many network threads has at least 16 cores, so a core is free for the extra
+/// thread. The thread relieves a leader's consensus thread of a third of its work, but has to be
+/// woken for each batch of raft messages.
 const PEER_THREAD_NETWORK_THREADS_MIN: usize = 8;
 
-/// Maximum number of threads in the pool for TLS handshakes, and likewise in the pool for password
-/// checks. Both pools are busy only while clients connect.
+/// Maximum size of each of two thread pools: one for TLS handshakes, and one for password checks.
+/// Both pools are busy only while clients connect.
 const CONNECTING_THREADS_MAX: usize = 8;
-/// The number of waiting logins is limited to the memory limit divided by this size.
+/// One login may wait for its password check for each `MEMORY_PER_LOGIN` bytes of the memory limit.
 const MEMORY_PER_LOGIN: u64 = 32 << 10;
 
-/// The queues and caches divide the memory that is left for them in proportion to these weights.
+/// The weight of the value cache. The memory that is not reserved is divided among the queues and
+/// caches in proportion to the `*_WEIGHT` constants.
 const CACHE_WEIGHT: u64 = 2;
 const WATCH_WEIGHT: u64 = 3;
 const LEARNERS_WEIGHT: u64 = 3;
@@ -77,7 +79,7 @@ pub(super) struct Resources {
     /// The memory limit; `None` if it is unknown.
     pub(super) memory_bytes: Option<u64>,
     pub(super) cores: usize,
-    /// The limit of open files; `None` is unlimited.
+    /// The limit on open files; `None` if there is no limit.
     pub(super) open_files: Option<u64>,
     /// The size of the value cache, if it is set with `--memory-budget`.
     pub(super) cache_bytes: Option<u64>,
@@ -108,7 +110,7 @@ pub(super) struct Plan {
     /// Number of threads that serve connections. If it is 0, the consensus thread serves them.
     pub(super) network_threads: usize,
     pub(super) watch_threads: WatchThreads,
-    /// Whether PeerTransport has a thread of its own.
+    /// Whether the `PeerTransport` actor, which talks to other members, has its own thread.
     pub(super) has_peer_thread: bool,
     /// Number of threads for TLS handshakes with clients.
     pub(super) handshake_threads: usize,
@@ -116,9 +118,10 @@ pub(super) struct Plan {
     pub(super) cache_bytes: u64,
     pub(super) actors: Budgets,
     pub(super) services: ServiceBudgets,
-    /// The flow control window of a client's stream.
+    /// The HTTP/2 flow control window of each client stream.
     pub(super) stream_window_bytes: u32,
-    /// Maximum number of block files that may be open at the same time.
+    /// Maximum number of block files that may be open at the same time. Block files hold the
+    /// store's keys and values on disk.
     pub(super) block_files: usize,
     /// The number of network, watch and peer threads.
     own_threads: usize,
@@ -126,37 +129,43 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Divides `resources` into thread counts and memory budgets.
     pub(super) fn new(resources: Resources) -> Self {
         let memory = resources.memory_bytes.unwrap_or(UNLIMITED_MEMORY_BYTES);
         let (network_threads, watch_threads) = threads(&resources, memory);
         let has_peer_thread = network_threads >= PEER_THREAD_NETWORK_THREADS_MIN;
         let own_threads = network_threads + watch_threads.own() + usize::from(has_peer_thread);
         let program_bytes = PROGRAM_BYTES + own_threads as u64 * THREAD_BYTES;
-        let request_bytes =
-            (memory / 8).min(256 * MIB).max(resources.max_request_bytes.saturating_mul(2));
+
+        // First, reserve the budgets that make requests fail when they are exceeded.
+        let two_requests_bytes = resources.max_request_bytes.saturating_mul(2);
+        let request_bytes = (memory / 8).min(256 * MIB).max(two_requests_bytes);
         let forwarded_bytes = (memory / 8).clamp(16 * MIB, 64 * MIB);
-        // Earlier releases let keys use a third of the memory above 64 MiB, or an eighth of all
-        // memory if that is more. Data that fitted then must still fit. Deleting keys needs extra
-        // memory, so five thirds of the old allowance are reserved.
+        // Earlier releases let keys use `old_keys_bytes`, and data that fitted then must still fit.
+        // Deleting keys needs extra memory, so 5/3 of that amount is reserved.
         let old_keys_bytes = (memory.saturating_sub(64 * MIB) / 3).max(memory / 8);
         let keys_bytes = old_keys_bytes / 3 * 5;
         let configured_cache_bytes = resources.cache_bytes.unwrap_or(0);
         let reserved =
             [program_bytes, request_bytes, forwarded_bytes, keys_bytes, configured_cache_bytes];
+
+        // Then divide the rest among the queues and caches by weight.
         let bytes_per_weight =
             remaining_bytes(memory, &reserved).max(SHARED_BYTES_MIN) / TOTAL_WEIGHT;
+        // The bytes that `weight` is worth, capped at `max_mib` MiB.
         let share = |weight: u64, max_mib: u64| (bytes_per_weight * weight).min(max_mib * MIB);
 
         // A value cache above 16 MiB gains little, because values that miss it are found in the
         // kernel's page cache.
         let cache_bytes = resources.cache_bytes.unwrap_or(share(CACHE_WEIGHT, 16));
         let log_bytes = share(LOG_WEIGHT, 448);
+        let decoded_entries_bytes = share(APPLYING_WEIGHT, 16 * DECODED_FACTOR);
         let raft = RaftBudgets {
             log_bytes,
             applied_log_bytes: log_bytes.min(64 * MIB),
             backlog_bytes: log_bytes / 4,
-            // The share has to hold the decoded entries, but this budget counts encoded bytes.
-            applying_bytes: share(APPLYING_WEIGHT, 16 * DECODED_FACTOR) / DECODED_FACTOR,
+            // Memory holds the decoded entries, but this budget counts their encoded size.
+            applying_bytes: decoded_entries_bytes / DECODED_FACTOR,
             forwarded_bytes,
         };
         let actors = Budgets {
@@ -183,18 +192,21 @@ impl Plan {
             actors.learner_queues_bytes,
             raft.applying_bytes * DECODED_FACTOR,
         ];
-        // Keys get all memory that the other budgets leave, but at least what was reserved for keys
-        // above.
+        // A follower that receives a snapshot holds two stores in memory: the old store, and the
+        // new store that it builds from the snapshot.
+        let two_stores_bytes = remaining_bytes(rest_bytes, &[raft.applied_log_bytes]);
+        // The reservation for keys, without the extra memory for deleting them.
+        let used_bytes_min = keys_bytes / 5 * 3;
+        // Keys get all memory that the other budgets leave, but at least their reservation.
         let keys = KeyBudget {
-            // Halved, because a follower that receives a snapshot holds two stores in memory: the
-            // old store, and the new store that it builds from the snapshot.
-            used_bytes: (remaining_bytes(rest_bytes, &[raft.applied_log_bytes]) / 2)
-                .max(keys_bytes / 5 * 3),
+            used_bytes: (two_stores_bytes / 2).max(used_bytes_min),
             deleting_bytes: remaining_bytes(rest_bytes, &budgets_of_leader).max(keys_bytes),
         };
+
+        // The remaining limits grow with the memory or the threads, within fixed bounds.
         let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
         let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
-        let window = u32::try_from(memory / 512).unwrap_or(u32::MAX);
+        let window_bytes = u32::try_from(memory / 512).unwrap_or(u32::MAX);
         let connecting_threads = network_threads.clamp(1, CONNECTING_THREADS_MAX);
         let waiting_max = (memory / MEMORY_PER_LOGIN).clamp(1 << 10, 1 << 17) as usize;
         Self {
@@ -213,15 +225,16 @@ impl Plan {
                 compacted_views,
                 keys,
             },
-            stream_window_bytes: window.clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
+            stream_window_bytes: window_bytes
+                .clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
             block_files: descriptors::block_files_max(resources.open_files, resources.quota_bytes),
             own_threads,
             program_bytes,
         }
     }
 
-    /// The memory budgets in the worst case: a leader that deletes all its keys while all queues
-    /// are full.
+    /// Lists each memory budget with its description. The sizes are for the worst case: a leader
+    /// that deletes all its keys while all queues are full.
     fn parts(&self) -> [(&'static str, u64); 11] {
         let raft = self.actors.raft;
         let services = self.services;
@@ -262,6 +275,7 @@ impl Plan {
         descriptors::max_connections(open_files, members, self.own_threads, quota_bytes)
     }
 
+    /// Logs the plan, and warns if its budgets exceed the memory limit.
     pub(super) fn log(&self) {
         tracing::info!(plan = %self, "divided memory, cores and open files");
         if !self.fits() {
@@ -289,6 +303,7 @@ impl fmt::Display for Plan {
             format_limit(memory_bytes.map(in_mib)),
             format_limit(open_files),
         )?;
+        // The text above ends with "in MiB", which is the unit of the list that follows.
         for (name, bytes) in self.parts() {
             write!(f, ", {} for {name}", in_mib(bytes))?;
         }
@@ -306,19 +321,21 @@ fn remaining_bytes(total_bytes: u64, budgets: &[u64]) -> u64 {
     budgets.iter().fold(total_bytes, |rest, budget| rest.saturating_sub(*budget))
 }
 
-/// Returns the number of network threads, and the watch threads. There is one network thread for
-/// every two cores, and one watch thread for every four, as far as memory and open files allow.
-/// With one or two cores, the consensus thread does all this work, because switching between
+/// Decides how many network threads and watch threads to start. There is one network thread for
+/// every two cores, and one watch thread for every four cores, as far as memory and open files
+/// allow. With one or two cores, the consensus thread does all this work, because switching between
 /// threads would cost more than parallelism gains.
 fn threads(resources: &Resources, memory_bytes: u64) -> (usize, WatchThreads) {
-    let by_files = resources.open_files.map_or(u64::MAX, |files| files / FILES_PER_THREAD);
-    let by_memory = memory_bytes / MEMORY_PER_THREAD;
-    let threads_max = usize::try_from(by_files.min(by_memory)).unwrap_or(usize::MAX);
+    let threads_by_files = resources.open_files.map_or(u64::MAX, |files| files / FILES_PER_THREAD);
+    let threads_by_memory = memory_bytes / MEMORY_PER_THREAD;
+    let threads_max =
+        usize::try_from(threads_by_files.min(threads_by_memory)).unwrap_or(usize::MAX);
     // Every four cores get three threads: two network threads and one watch thread.
     let cores_max = threads_max.saturating_mul(4) / 3;
     match resources.cores.min(cores_max) {
         0..=2 => (0, WatchThreads::Consensus),
         cores => {
+            // At least one watch thread is started.
             let watch_threads = NonZero::new(cores / 4).unwrap_or(NonZero::<usize>::MIN);
             (cores / 2, WatchThreads::Own(watch_threads))
         }

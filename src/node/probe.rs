@@ -25,8 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 const HEALTH_PATH: &str = "/health";
 
-/// The path of a health check that passes even without a quorum or with an active alarm, because
-/// restarting the container would repair neither problem.
+/// The URL path for a liveness check. The check passes even without a quorum or with an active
+/// alarm, because restarting the container would repair neither problem.
 const LIVENESS_PATH: &str = "/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT";
 
 /// A response to `/health` with a status other than 200.
@@ -91,13 +91,15 @@ pub fn probe_container() -> Option<Result<String, String>> {
 /// # Errors
 /// When a gRPC proxy in this container reports that it is unhealthy.
 pub fn probe_without_member() -> Result<String, Unhealthy> {
-    let proxy_address = castd_processes()
-        .find_map(|process| proxy::grpc_address(read_nul_separated(&process, "cmdline")?));
+    let proxy_address = castd_processes().find_map(|process| {
+        let args = read_nul_separated(&process, "cmdline")?;
+        proxy::grpc_address(args)
+    });
     if let Some(address) = proxy_address
         && let Ok(response) = get_health(&address, &address, HEALTH_PATH, None)
-        && let Some(verdict) = verdict(&response)
+        && let Some(health) = parse_health(&response)
     {
-        return verdict;
+        return health;
     }
     Ok("no member is seen to run here".into())
 }
@@ -105,13 +107,20 @@ pub fn probe_without_member() -> Result<String, Unhealthy> {
 /// Returns the `/proc/<pid>` directory of each process that has the same executable and the same
 /// network namespace as this process.
 fn castd_processes() -> impl Iterator<Item = PathBuf> {
+    // The targets of a process's links to its executable and to its network namespace.
     let identity =
         |process: &Path| ["exe", "ns/net"].map(|link| fs::read_link(process.join(link)).ok());
     let own_identity = identity(Path::new("/proc/self"));
     let [own_executable, _] = &own_identity;
     let knows_own_executable = own_executable.is_some();
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
+    let processes = entry_paths(Path::new("/proc"));
     processes.filter(move |process| knows_own_executable && identity(process) == own_identity)
+}
+
+/// Returns the path of each entry in `dir`. Skips whatever cannot be read.
+fn entry_paths(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
+    entries.filter_map(Result::ok).map(|entry| entry.path())
 }
 
 /// Whether the process is a member that is still starting. Such a member has a thread named
@@ -119,16 +128,23 @@ fn castd_processes() -> impl Iterator<Item = PathBuf> {
 fn is_starting(process: &Path) -> bool {
     // A thread's `stat` file reads `<id> (<name>) <state> ...`. The state `T` means suspended.
     let name = format!("({}) ", startup::THREAD_NAME);
-    let threads = fs::read_dir(process.join("task")).into_iter().flatten().flatten();
-    let mut stats = threads.flat_map(|thread| fs::read_to_string(thread.path().join("stat")));
-    stats.any(|stat| stat.split_once(&name).is_some_and(|(_, state)| !state.starts_with('T')))
+    for thread in entry_paths(&process.join("task")) {
+        let Ok(stat) = fs::read_to_string(thread.join("stat")) else { continue };
+        if let Some((_, state)) = stat.split_once(&name)
+            && !state.starts_with('T')
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Reads a file of NUL-separated strings, such as `cmdline` or `environ`, from a process's
 /// directory in `/proc`.
 fn read_nul_separated(process: &Path, name: &str) -> Option<Vec<OsString>> {
     let bytes = fs::read(process.join(name)).ok()?;
-    let items = bytes.strip_suffix(b"\0").unwrap_or(&bytes).split(|byte| *byte == 0);
+    let without_last_nul = bytes.strip_suffix(b"\0").unwrap_or(&bytes);
+    let items = without_last_nul.split(|byte| *byte == 0);
     Some(items.map(|item| OsStr::from_bytes(item).to_owned()).collect())
 }
 
@@ -151,14 +167,15 @@ fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
     let variables = read_nul_separated(process, "environ")?;
     let variables = variables.iter().filter_map(|variable| variable.to_str()?.split_once('='));
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    match config::load_with(read_nul_separated(process, "cmdline")?, variables, &system) {
+    let args = read_nul_separated(process, "cmdline")?;
+    match config::load_with(args, variables, &system) {
         Outcome::Run(config) => Some((config, has_config_file.get())),
         Outcome::Exit(_) => None,
     }
 }
 
-/// Checks the health of the member with these settings. If the health cannot be determined, the
-/// result is `Ok`, with a text that says why.
+/// Checks the health of the member whose settings are `config`. If the health cannot be determined,
+/// returns `Ok` with a text that says why.
 fn probe_member(config: &Config, has_config_file: bool) -> Result<String, String> {
     const ADVICE: &str = "for a check of its health, add an http URL to --listen-metrics-urls";
     let accepts_connections = || Ok(format!("the member accepts connections; {ADVICE}"));
@@ -172,7 +189,8 @@ fn probe_member(config: &Config, has_config_file: bool) -> Result<String, String
     let Some(url) = urls.min_by_key(|url| (url.scheme().is_unix(), url.scheme().is_tls())) else {
         return Ok(format!("the member has no known port; {ADVICE}"));
     };
-    let judge_error = |error: io::Error| match error.kind() {
+    // Decides whether a failed connection or request means that the member is unhealthy.
+    let error_to_health = |error: io::Error| match error.kind() {
         io::ErrorKind::ConnectionRefused if has_config_file => Ok(format!(
             "nothing listens at {}; the configuration file may have changed",
             url.as_str()
@@ -187,12 +205,13 @@ fn probe_member(config: &Config, has_config_file: bool) -> Result<String, String
     if let Some(path) = url.socket_path() {
         return match UnixStream::connect(path) {
             Ok(_) => accepts_connections(),
-            Err(error) => judge_error(error),
+            Err(error) => error_to_health(error),
         };
     }
     let port = url.port().unwrap_or_default();
     let address = match url.host().parse::<IpAddr>() {
         Ok(ip) if !ip.is_unspecified() => SocketAddr::new(ip, port).to_string(),
+        // The host is a name, not an IP address.
         Err(_) if !url.host().is_empty() => url.authority().to_owned(),
         // The member listens on all interfaces.
         _ => format!("127.0.0.1:{port}"),
@@ -211,17 +230,17 @@ fn probe_member(config: &Config, has_config_file: bool) -> Result<String, String
     let host = config.host_whitelist.iter().find(|host| *host != "*").unwrap_or(&address);
     let response = match get_health(&address, host, LIVENESS_PATH, tls.as_ref()) {
         Ok(response) => response,
-        Err(error) => return judge_error(error),
+        Err(error) => return error_to_health(error),
     };
-    match verdict(&response) {
-        Some(verdict) => verdict.map_err(|error| error.to_string()),
+    match parse_health(&response) {
+        Some(health) => health.map_err(|error| error.to_string()),
         None => accepts_connections(),
     }
 }
 
 /// Interprets a response to `/health`. Returns `None` if the response says nothing about health,
 /// for example because the server has rejected the request.
-fn verdict(response: &Response<Bytes>) -> Option<Result<String, Unhealthy>> {
+fn parse_health(response: &Response<Bytes>) -> Option<Result<String, Unhealthy>> {
     let reports_health =
         matches!(response.status(), StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE);
     reports_health.then(|| healthy_body(response))
@@ -244,8 +263,8 @@ fn get_health(
     };
     // Use a new thread, because `block_on` panics if the caller's thread already runs a tokio
     // runtime.
-    std::thread::scope(|scope| scope.spawn(send_request).join())
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let joined = std::thread::scope(|scope| scope.spawn(send_request).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Returns the body of the response if its status is 200.

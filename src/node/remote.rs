@@ -1,4 +1,5 @@
-//! HTTP requests to the peer URLs of other members, before this member has joined them.
+//! Sends HTTP requests to the peer URLs of other members. Used before this member has joined their
+//! cluster.
 
 use std::io;
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(super) struct Requests<'a> {
 }
 
 impl<'a> Requests<'a> {
-    /// Uses the same timeout for each step.
+    /// Uses `timeout` for each of the three steps: lookup, connection and response.
     pub fn new(dialer: &'a Dialer, timeout: Duration) -> Self {
         Self { lookup: timeout, connect: timeout, response: timeout, dialer }
     }
@@ -67,7 +68,7 @@ pub(super) struct RemoteVersions {
     /// The member's version.
     #[serde(rename = "etcdserver", default)]
     pub server: String,
-    /// The cluster version, or `not_decided`.
+    /// The cluster version, or `not_decided` if the cluster has no version yet.
     #[serde(rename = "etcdcluster", default)]
     pub cluster: String,
 }
@@ -114,8 +115,8 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<R
     let mut members: Vec<MemberInfo> = members.into_iter().map(to_member_info).collect();
     members.sort_by_key(|member| member.id);
     let is_castd = headers.contains_key(&CASTD_VERSION_HEADER);
-    let max_learners =
-        headers.get(&MAX_LEARNERS_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
+    let max_learners = headers.get(&MAX_LEARNERS_HEADER).and_then(|value| value.to_str().ok());
+    let max_learners = max_learners.and_then(|text| text.parse().ok());
     Ok(RemoteCluster { id: ClusterId::new(id), members, is_castd, max_learners })
 }
 
@@ -153,6 +154,7 @@ pub(super) async fn send(
     request: Request<Body>,
     options: Requests<'_>,
 ) -> io::Result<Response<Bytes>> {
+    // `lookup`, `connect` and `response` are the timeouts of the three steps.
     let Requests { lookup, connect, response, dialer } = options;
     let timeout_error =
         || io::Error::new(io::ErrorKind::TimedOut, format!("no response within {response:?}"));

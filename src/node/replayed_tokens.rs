@@ -1,7 +1,8 @@
-//! Decides which simple tokens a member keeps after its start.
+//! Decides which of etcd's simple auth tokens stay valid when a member restarts.
 //!
 //! A token's TTL begins when the log entry of its login is applied. Replaying the log at a start
-//! would therefore revive tokens that have expired, and the log has no timestamps to tell which.
+//! would therefore revive expired tokens. The log has no timestamps that show which tokens have
+//! expired.
 //!
 //! However, a login that the member's log did not yet contain at the start must have happened after
 //! the member went down. This module calls that downtime the member's 'absence'. If the absence was
@@ -20,24 +21,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_actors::{ActorSystem, LogIndex, MemberId};
 
-/// The current time is written to the lock file this many times per token TTL. So an absence is
-/// overestimated by at most the interval between two writes.
+/// The current time is written to the lock file this many times per token TTL. So the member's
+/// downtime is overestimated by at most the interval between two writes.
 const RECORDS_PER_TTL: u32 = 10;
 const RECORD_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// A member's downtime before this start.
+/// Tracks how long the member was down before this start, to decide which auth tokens stay valid.
 pub(super) struct Absence {
     lock: Arc<File>,
     token_ttl: Duration,
-    /// When the member last served, if that is known.
+    /// The last time at which the member served clients; `None` if that is unknown.
     since: Option<SystemTime>,
     /// The last index of the member's log at its start.
     log_end: LogIndex,
 }
 
 impl Absence {
-    /// Reads from the lock file when the member last served. Then empties the file, so that the
-    /// time is used only once: by the next start, the member's data may have been replaced.
+    /// Reads the time at which the member last served clients from the lock file. Then empties the
+    /// file, so that the time is used only once: the member's data may be replaced before the next
+    /// start.
     ///
     /// # Errors
     /// When the file cannot be read or emptied.
@@ -59,13 +61,15 @@ impl Absence {
         self.log_end = index;
     }
 
-    /// Returns the log index up to which all logins must have their tokens revoked, because the
-    /// tokens may have expired. Call this once the member has caught up with the cluster.
+    /// Returns the log index of the last login whose token may have expired. The tokens of all
+    /// logins up to this index must be revoked. Call this once the member has caught up with the
+    /// cluster.
     pub(super) fn last_doubtful_index(&self, now: SystemTime) -> LogIndex {
         // `duration_since` fails if the clock was set back. The length of the absence is then
         // unknown.
         let absence = self.since.and_then(|since| now.duration_since(since).ok());
         let is_short = absence.is_some_and(|absence| absence < self.token_ttl);
+        // After a short downtime, logins that are newer than the local log cannot have expired yet.
         if is_short { self.log_end } else { LogIndex::MAX }
     }
 
@@ -77,8 +81,8 @@ impl Absence {
                 let lock = Arc::clone(&self.lock);
                 // A failed write is harmless: the next start then only revokes more tokens than
                 // necessary.
-                let _ = tokio::task::spawn_blocking(move || record_time(&lock, SystemTime::now()))
-                    .await;
+                let write = move || record_time(&lock, SystemTime::now());
+                let _ = tokio::task::spawn_blocking(write).await;
             }
             tokio::time::sleep(RECORD_INTERVAL_MIN.max(self.token_ttl / RECORDS_PER_TTL)).await;
         }
@@ -87,7 +91,7 @@ impl Absence {
 
 /// Writes `now` to the lock file, as milliseconds since 1970. The text has a fixed length, so it
 /// overwrites the previous time completely. No fsync is needed: if the write is lost, the next
-/// start only overestimates the absence.
+/// start only overestimates the downtime.
 fn record_time(lock: &File, now: SystemTime) -> io::Result<()> {
     let millis = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     lock.write_all_at(format!("{millis:020}").as_bytes(), 0)

@@ -19,7 +19,7 @@ use crate::config::{Url, needs_lookup};
 pub(super) struct RetryPolicy {
     /// The pause after a failed lookup.
     pub(super) interval: Duration,
-    /// The time after which a lookup is no longer repeated.
+    /// The total time for all attempts to look up a host.
     pub(super) timeout: Duration,
 }
 
@@ -43,6 +43,7 @@ impl Addresses {
         Self::resolve_with(urls, RetryPolicy::default(), look_up).await
     }
 
+    /// Resolves the hosts of `urls` concurrently by calling `look_up`, with retries as in `policy`.
     async fn resolve_with<'a, F, L>(
         urls: impl IntoIterator<Item = &'a Url>,
         policy: RetryPolicy,
@@ -103,7 +104,9 @@ where
     }
 }
 
+/// Looks up `host` once, and returns its first IP address.
 async fn look_up(host: String) -> io::Result<IpAddr> {
+    // `decode_zone` unescapes the `%25` in an IPv6 address such as `fe80::1%25eth0`.
     let mut found = tokio::net::lookup_host((castd_tls::decode_zone(&host), 0)).await?;
     let first = found.next().map(|address| address.ip());
     first.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
@@ -137,8 +140,8 @@ mod tests {
         let found = Addresses::resolve_with(&urls, FAST, look_up).await;
         let ports: Vec<Option<u16>> =
             urls.iter().map(|url| Some(found.of(url).ok()?.port())).collect();
-        // `urls` is sorted, so localhost comes third. It has no address, because it is never looked
-        // up.
+        // The URL with `localhost` comes third, because `urls` is sorted. Its port is `None`,
+        // because `localhost` is never looked up.
         assert_eq!(ports, [Some(1), Some(2), None, Some(3)]);
         assert_eq!(lookups.into_inner(), ["late", "soon", "late", "late"]);
     }

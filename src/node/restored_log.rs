@@ -26,14 +26,16 @@ const RESTORED_TERM: Term = Term::new(1);
 pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
     let snap_dir = member_dir.join("snap");
     let restored = member_dir.join("wal");
-    // The restored WAL has this name while it is copied. If the name exists already, an earlier
-    // move was interrupted after it had passed the checks below.
+    // While the restored WAL is being copied, its directory is named `wal.moving`. If that
+    // directory exists already, an earlier move passed the checks below and was then interrupted.
     let moving = member_dir.join("wal.moving");
     if !exists(&moving)? {
-        if !exists(&restored)? || has_log(wal_dir)? || !has_log(&restored)? {
+        let needs_move = exists(&restored)? && !has_log(wal_dir)? && has_log(&restored)?;
+        if !needs_move {
             return Ok(());
         }
         recover(&snap_dir, &restored)?;
+        // Move the WAL only if no member has run on it. A WAL in etcd's format is migrated first.
         if has_etcd_data(&snap_dir)? {
             let is_unused = read_term(&snap_dir, &restored).is_ok_and(|term| term == RESTORED_TERM);
             if !is_unused {
@@ -65,19 +67,19 @@ fn read_castd_term(snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
     Some(Term::new(hard_state.term))
 }
 
-/// Copies the regular files in `from` to `to`, and syncs them. Each copy is written under a
-/// temporary name, and is renamed when it is complete.
+/// Copies the regular files from the directory `from` to the directory `to`, and syncs them. Each
+/// copy is written under a temporary name, and is renamed when it is complete.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     sync_parent(to)?;
     for file in fs::read_dir(from)? {
         let file = file?;
         if file.file_type()?.is_file() {
-            let part = to.join("moving.part");
+            let temporary = to.join("moving.part");
             let target = to.join(file.file_name());
-            fs::copy(file.path(), &part)?;
-            File::open(&part)?.sync_all()?;
-            fs::rename(&part, &target)?;
+            fs::copy(file.path(), &temporary)?;
+            File::open(&temporary)?.sync_all()?;
+            fs::rename(&temporary, &target)?;
             sync_parent(&target)?;
         }
     }

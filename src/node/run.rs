@@ -80,7 +80,7 @@ pub enum RunError {
     DiskFull {
         /// A message that tells the operator how much space is needed.
         advice: String,
-        /// The error that the full disk has caused.
+        /// The underlying error, which the full disk caused.
         source: Box<RunError>,
     },
     /// A peer runs a version of etcd that castd cannot work with.
@@ -119,7 +119,7 @@ pub enum RunError {
     /// The server cannot start.
     #[error(transparent)]
     Serve(#[from] ServeError),
-    /// Another system call failed.
+    /// A system call failed, and no other variant describes the failure.
     #[error("{action}: {source}")]
     System {
         /// The operation.
@@ -149,9 +149,9 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let wal_dir = config.wal_dir();
     // If the directory cannot be inspected, assume that it has etcd's data. The migration then
     // reports what is wrong with the files.
-    let is_taken_over = has_etcd_data(&snap_dir).unwrap_or(true);
-    let stopped = run_member(config, is_taken_over).await;
-    if is_taken_over && stopped.is_err() {
+    let needs_migration = has_etcd_data(&snap_dir).unwrap_or(true);
+    let stopped = run_member(config, needs_migration).await;
+    if needs_migration && stopped.is_err() {
         log_program_to_start(&snap_dir, &wal_dir);
     }
     if let Err(RunError::Open(OpenError::Wal(error))) = &stopped
@@ -161,6 +161,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
             "if the log is damaged or incomplete, move this member's data away and start it with 'castd join'"
         );
     }
+    // If a full disk has caused the error, add advice for the operator.
     stopped.map_err(|error| match disk.advice(&error.to_string()) {
         // The advice states the space that a normal start needs. A migration needs more, and
         // explains that in its own error message.
@@ -171,9 +172,9 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     })
 }
 
-/// Runs all steps from the start of a member to its shutdown. `is_taken_over` means that the data
-/// directory is in etcd's format, and is migrated during this start.
-async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, RunError> {
+/// Runs a member from its start to its shutdown. `needs_migration` is true if the data directory is
+/// in etcd's format, and is migrated during this start.
+async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason, RunError> {
     join::check_flags(&config)?;
     let mut signals = Signals::listen()?;
     let startup = Startup::begin().map_err(StartError::Thread)?;
@@ -182,6 +183,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     if config.memory_mlock {
         lock_memory()?;
     }
+
     let member_dir = config.member_dir();
     let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
     let dialer = tls::configure(&config, plan.handshake_threads, &mut options)?;
@@ -193,6 +195,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     // start before anything is written. Also, connections from other members wait in the listen
     // backlog until this member has read its data.
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
+
     // The umask lets only the owner access new files in the data directory. It is set after the
     // Unix sockets are created, because it would restrict their permissions too.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
@@ -200,31 +203,37 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
         opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
+    // The downtime before this start decides which auth tokens stay valid.
     let mut absence = Absence::take(data_dir.lock_file(), config.auth.simple_token_ttl)
         .map_err(failed("read", &member_dir.join("lock")))?;
     tokio::select! {
         migrated = migrate_from_etcd(&config, startup.clone()) => migrated?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     }
+    // `bootstrap` is `None` if the member already has data.
     let bootstrap = tokio::select! {
         bootstrap = bootstrap_without_data(&config, &plan, &dialer, &listeners) => bootstrap?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
+
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(&config, dialer, &plan, &options);
-    let monitor = monitor_settings(&config, is_taken_over)?;
+    let monitor = monitor_settings(&config, needs_migration)?;
     let actors_config = actor_system_config(&config, &plan, &registry, peers, monitor);
+    // While the data is read, this thread's CPU time shows that the start makes progress.
     startup.follow_this_thread();
-    let is_restart = bootstrap.is_none() && !is_taken_over;
+    let is_restart = bootstrap.is_none() && !needs_migration;
     let opened = open_data(&config, &plan, &registry, bootstrap)?;
+    // Pinning a directory lets `wait_for_replacement` detect a volume that is mounted over it.
     data_dir.pin(&config.snap_dir())?;
     data_dir.pin(&config.wal_dir())?;
     if is_restart {
         absence.set_log_end(opened.log.last());
     }
     let (actors, running) = start(opened, &actors_config)?;
+    // From here on, raft's status shows whether the start makes progress.
     startup.follow_raft(actors.clone());
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
     let sampler = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
@@ -237,6 +246,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
           "client-connections-max" = options.max_connections.clients },
         "started member"
     );
+
     // The server answers peers at once, because the members must talk to each other to elect a
     // leader. Clients are accepted later, in `serve_clients`.
     let arbiters = network_arbiters(&running, plan.network_threads);
@@ -254,6 +264,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
             return Err(replaced.into());
         }
     };
+
     let was_serving = server.is_accepting_clients();
     stop(&actors, server, running, stop_reason, &config).await;
     if let Some(traces) = options.services.traces {
@@ -289,7 +300,9 @@ async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunE
     let wal_dir = config.wal_dir();
     let member_dir = config.member_dir();
     let migrating = tokio::task::spawn_blocking(move || {
+        // This thread's CPU time shows that the start makes progress.
         startup.follow_this_thread();
+        // If root runs the member, new files still get the owner of the existing data.
         let _owner = AsOwner::of(&snap_dir)?;
         super::restored_log::move_restored_log(&member_dir, &wal_dir)?;
         Ok(migrate(&snap_dir, &wal_dir)?)
@@ -314,6 +327,7 @@ async fn bootstrap_without_data(
         }
         return Ok(None);
     }
+    // An unfinished `castd join` may have left a checkpoint without a WAL.
     if config.join.is_some()
         && join::has_data(config, value_cache(config, plan, &Registry::new())?)?
     {
@@ -341,8 +355,8 @@ async fn bootstrap_without_data(
     }
 }
 
-/// Opens the member's WAL and store. `bootstrap` has the identity and initial state of a new
-/// member, and is `None` for a member that already has data.
+/// Opens the member's WAL and store. For a new member, `bootstrap` holds its identity and initial
+/// state. For a member that already has data, it is `None`.
 fn open_data(
     config: &Config,
     plan: &Plan,
@@ -361,7 +375,8 @@ fn open_data(
     if config.force_new_cluster && !has_data {
         tracing::warn!("--force-new-cluster is ignored: this member has no data yet");
     }
-    let owner = AsOwner::of(&config.snap_dir())?;
+    // If root runs the member, new files still get the owner of the existing data.
+    let owner_guard = AsOwner::of(&config.snap_dir())?;
     let opened = open(
         wal_options(config),
         &config.snap_dir(),
@@ -370,7 +385,7 @@ fn open_data(
         &initial_state,
         force_new,
     )?;
-    drop(owner);
+    drop(owner_guard);
     check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
     Ok(opened)
 }
@@ -394,23 +409,24 @@ async fn serve_clients(
         // Publishing goes through the log. So when it returns, this member has applied all entries
         // that were committed before its start.
         publish_attributes(actors, config).await;
+        // Replaying the log has revived auth tokens that may have expired. Revoke them.
         actors.revoke_tokens_up_to(absence.last_doubtful_index(SystemTime::now())).await;
     }
     .shared();
-    let checking = async {
-        // The corruption check normally begins after the member has caught up. But a member whose
-        // previous check ended undecided sends no snapshots. That can leave the cluster without a
-        // quorum, so that catching up never finishes. Such a member therefore begins the check
-        // after a timeout at the latest.
+    let corruption_check = async {
+        // The corruption check normally begins after the member has caught up. But if the previous
+        // check ended undecided (no majority agreed on the data), this member sends no snapshots.
+        // The cluster may then lack a quorum, and catching up would never finish. So such a member
+        // waits only until a timeout.
         let is_undecided = actors.quarantine() == Quarantine::Undecided;
         let catch_up_timeout = if is_undecided { config.request_timeout() } else { Duration::MAX };
         let _ = tokio::time::timeout(catch_up_timeout, catching_up.clone()).await;
         actors.begin_checks(check_hashes).await
     };
-    try_join(catching_up.clone().map(Ok), checking).await?;
-    // A member that has joined as a learner waits for its promotion before it accepts clients, for
-    // at most one request timeout. As a learner, it would refuse the requests of clients that have
-    // already connected, and end their watches.
+    try_join(catching_up.clone().map(Ok), corruption_check).await?;
+    // After `castd join`, wait for the promotion to a voter before accepting clients, but for at
+    // most one request timeout. A learner would refuse the requests of clients that have already
+    // connected, and end their watches.
     let joining = join::finish(config, actors).shared();
     let _ = tokio::time::timeout(config.request_timeout(), joining.clone()).await;
     server.accept_clients();
@@ -421,6 +437,7 @@ async fn serve_clients(
         let manner = if url.scheme().is_tls() { "securely" } else { "insecurely" };
         tracing::info!(address = url.authority(), %url, "serving client traffic {manner}");
     }
+    // Stop the thread that reports the progress of the start.
     drop(startup);
     notify_ready();
     let tasks =
@@ -494,6 +511,7 @@ async fn stop(
         StopReason::Signal(_) => {
             transfer_leadership(actors, config).await;
             server.stop().await;
+            // Write the commit index to the WAL.
             actors.raft().write_commit().await;
         }
         // Pending requests can never complete on a removed member.
@@ -517,6 +535,7 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
     }
     tracing::info!("leadership transfer starting");
     let timeout = config.election_timeout() + LEADER_TRANSFER_SLACK;
+    // With `MemberId::NONE`, raft chooses the new leader among the connected voters.
     match tokio::time::timeout(timeout, actors.raft().transfer_leader(MemberId::NONE)).await {
         Ok(Ok(())) => {
             tracing::info!("leadership transfer finished");
@@ -529,16 +548,16 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
     }
 }
 
+/// Locks the process's memory, so that it is never swapped out (`--memory-mlock`).
 fn lock_memory() -> Result<(), RunError> {
     use rustix::mm::{MlockAllFlags, mlockall};
     // `ONFAULT` locks a page only when it is first used. The allocator and the thread stacks
     // reserve far more memory than they use.
-    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
-        |error| RunError::System {
-            action: "lock memory (--memory-mlock needs an unlimited `ulimit -l`, or CAP_IPC_LOCK)",
-            source: error.into(),
-        },
-    )
+    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    mlockall(flags).map_err(|error| RunError::System {
+        action: "lock memory (--memory-mlock needs an unlimited `ulimit -l`, or CAP_IPC_LOCK)",
+        source: error.into(),
+    })
 }
 
 struct Signals {

@@ -51,10 +51,10 @@ async fn members(
 ) -> Result<Vec<String>, String> {
     let resolver = Resolver::from_system_conf().map_err(|error| error.to_string())?;
     let own = own_addresses(&resolver, &config.advertise_peer_urls).await?;
-    let found = resolver.resolve_targets(service, domain).await;
-    let found =
-        found.and_then(|targets| name_targets(&targets, &own, &config.name, scheme, service));
-    found.map_err(|error| format!("error querying DNS SRV records for _{service} {error}"))
+    let targets = resolver.resolve_targets(service, domain).await;
+    let members =
+        targets.and_then(|targets| name_targets(&targets, &own, &config.name, scheme, service));
+    members.map_err(|error| format!("error querying DNS SRV records for _{service} {error}"))
 }
 
 /// Resolves this member's advertised peer URLs. Returns each address together with its URL.
@@ -74,8 +74,8 @@ async fn own_addresses(
 /// Formats each SRV target as `name=url`. A target whose address is in `own_addresses` is this
 /// member, and is named `own_name`. The other targets are named 0, 1, 2 and so on.
 ///
-/// Skips targets whose host could not be resolved, and this member's target if its advertised URL
-/// has another scheme. Fails if no target is left.
+/// Skips targets whose host could not be resolved. Also skips this member's target if the scheme of
+/// its advertised URL differs from `scheme`. Fails if no target is left.
 fn name_targets(
     targets: &[Target],
     own_addresses: &[(SocketAddr, Url)],
@@ -85,7 +85,7 @@ fn name_targets(
 ) -> Result<Vec<String>, String> {
     let mut members = Vec::new();
     let mut last_error = "no target has an address".to_owned();
-    let mut number = 0;
+    let mut next_number = 0;
     for Target { host, port, address, .. } in targets {
         let address = match address {
             Ok(address) => address,
@@ -104,8 +104,8 @@ fn name_targets(
             }
             Some(_) => members.push(format!("{own_name}={url}")),
             None => {
-                members.push(format!("{number}={url}"));
-                number += 1;
+                members.push(format!("{next_number}={url}"));
+                next_number += 1;
             }
         }
     }

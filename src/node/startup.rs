@@ -1,9 +1,9 @@
 //! Tells systemd and container health checks that a member is still starting. A dedicated thread
 //! does this, and exits once the member serves clients.
 //!
-//! The thread extends systemd's start timeout for as long as the start makes progress. A
-//! container's health check cannot ask a starting member, which answers no requests yet. So it
-//! looks in `/proc` for a thread with this thread's name.
+//! The thread extends systemd's start timeout for as long as the start makes progress. It also
+//! serves as a marker for a container's health check: a starting member answers no requests yet, so
+//! the check looks in `/proc` for this thread's name.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -28,19 +28,21 @@ type ProgressCheck = Box<dyn FnMut() -> bool + Send>;
 /// clone of the handle is dropped.
 #[derive(Clone)]
 pub(super) struct Startup {
-    /// Each check that is sent replaces the check that the thread has used so far.
+    /// Sends the thread a new progress check, which replaces the current check.
     checks: SyncSender<ProgressCheck>,
 }
 
 impl Startup {
+    /// Starts the thread that reports the progress of the member's start.
     pub(super) fn begin() -> io::Result<Self> {
         let (sender, checks) = sync_channel(4);
-        thread::Builder::new().name(THREAD_NAME.into()).spawn(move || report_progress(&checks))?;
+        let builder = thread::Builder::new().name(THREAD_NAME.into());
+        builder.spawn(move || report_progress(&checks))?;
         Ok(Self { checks: sender })
     }
 
-    /// From now on, counts it as progress when the calling thread uses CPU time. A thread that is
-    /// blocked on a hung disk uses no CPU time.
+    /// From now on, the start counts as making progress while the calling thread uses CPU time. A
+    /// thread that is blocked on a hung disk uses no CPU time.
     pub(super) fn follow_this_thread(&self) {
         let mut clock = 0;
         let mut last_cpu_time = None;
@@ -54,8 +56,9 @@ impl Startup {
         });
     }
 
-    /// From now on, counts it as progress when the member applies entries. Knowing a leader also
-    /// counts, because the leader may be sending a snapshot, during which nothing is applied.
+    /// From now on, the start counts as making progress while the member applies entries or knows a
+    /// leader. Knowing a leader is enough because the leader may be sending a snapshot, and no
+    /// entries are applied during that time.
     pub(super) fn follow_raft(&self, actors: ActorSystem) {
         let mut applied = LogIndex::ZERO;
         self.follow(move || {
@@ -71,14 +74,14 @@ impl Startup {
     }
 }
 
-/// The body of the thread. Periodically calls the most recently received check, and extends
-/// systemd's timeout if the check reports progress.
+/// The main loop of the thread that reports startup progress. Periodically calls the most recently
+/// received check, and extends systemd's timeout if the check reports progress.
 fn report_progress(checks: &Receiver<ProgressCheck>) {
     let started = Instant::now();
     let mut has_progressed: ProgressCheck = Box::new(|| false);
     loop {
         match checks.recv_timeout(CHECK_INTERVAL) {
-            Ok(next) => has_progressed = next,
+            Ok(new_check) => has_progressed = new_check,
             Err(RecvTimeoutError::Timeout) if has_progressed() => {
                 extend_start_timeout(started.elapsed().clamp(STALL_MIN, STALL_MAX));
             }

@@ -16,9 +16,9 @@ use crate::config::{Config, Discovery, Url};
 use crate::server::{ServerOptions, Tls};
 
 /// The ALPN protocols that client and peer listeners offer.
-const HTTP: [&str; 2] = ["h2", "http/1.1"];
+const ALPN_HTTP: [&str; 2] = ["h2", "http/1.1"];
 /// The ALPN protocols that metrics listeners offer. They serve HTTP/1 only.
-const HTTP_1: [&str; 1] = ["http/1.1"];
+const ALPN_HTTP_1: [&str; 1] = ["http/1.1"];
 
 /// Why the certificates of a member cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum TlsError {
         /// The cause.
         source: io::Error,
     },
-    /// A thread for handshakes cannot start.
+    /// A thread for TLS handshakes cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
     /// Peers would reject this member's certificate.
@@ -42,7 +42,7 @@ pub enum TlsError {
     RejectedByPeers {
         /// The advertised peer URL.
         url: Url,
-        /// The error of a test handshake that the member has made with itself.
+        /// The error of the test handshake, in which the member acted as its own peer.
         source: io::Error,
     },
 }
@@ -76,6 +76,8 @@ pub(super) fn configure(
     {
         peer.server_name = Some(domain.clone());
     }
+    // Builds a listener's TLS settings, or `None` without a certificate. With `checks_address`, a
+    // client's certificate must be valid for the client's address.
     let acceptor = |tls: &TlsOptions, protocols: &[&str], checks_address, threads: usize| {
         if tls.server.is_none() {
             return Ok(None);
@@ -83,9 +85,9 @@ pub(super) fn configure(
         let tls = Tls::with_threads(Acceptor::load(tls, protocols)?, checks_address, threads);
         tls.map(Some).map_err(TlsError::Thread)
     };
-    options.client_tls = acceptor(&client, &HTTP, false, client_threads)?;
-    options.metrics_tls = acceptor(&client, &HTTP_1, !config.tls.skip_client_address, 1)?;
-    options.peer_tls = acceptor(&peer, &HTTP, !config.tls.skip_peer_address, 1)?;
+    options.client_tls = acceptor(&client, &ALPN_HTTP, false, client_threads)?;
+    options.metrics_tls = acceptor(&client, &ALPN_HTTP_1, !config.tls.skip_client_address, 1)?;
+    options.peer_tls = acceptor(&peer, &ALPN_HTTP, !config.tls.skip_peer_address, 1)?;
     let initial_peer_urls = config.initial_cluster.members().values().flatten();
     let uses_tls = peer.server.is_some()
         || peer.trusted_ca.is_some()
@@ -94,9 +96,9 @@ pub(super) fn configure(
     Ok(Dialer { tls, local_address: local_address(config) })
 }
 
-/// Checks that the TLS settings can be loaded, and returns the dialer for connections to peers.
-/// Unlike [`configure`], generates no certificates. Also checks that peers with the same CA will
-/// accept this member's certificate.
+/// Validates the TLS settings without generating certificates, and returns the dialer for
+/// connections to peers. Checks that the settings can be loaded, and that peers with the same CA
+/// will accept this member's certificate.
 pub(super) async fn check(config: &Config) -> Result<Dialer, TlsError> {
     let TlsOptions { server, trusted_ca, .. } = config.tls.peer.clone();
     let url = config.advertise_peer_urls.iter().find(|url| url.scheme().is_tls());
@@ -105,15 +107,16 @@ pub(super) async fn check(config: &Config) -> Result<Dialer, TlsError> {
         && trusted_ca.is_some()
     {
         // Make a handshake over an in-memory pipe, acting as both this member and a peer.
-        let acceptor = Acceptor::load(&TlsOptions { server, ..TlsOptions::default() }, &HTTP)?;
-        let peer = Connector::load(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
+        let acceptor = Acceptor::load(&TlsOptions { server, ..TlsOptions::default() }, &ALPN_HTTP)?;
+        let connector = Connector::load(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
         let (server_end, client_end) = tokio::io::duplex(1 << 20);
         let (_, connected) = tokio::join!(
             acceptor.accept(server_end),
-            peer.handshake(url.host(), HTTP[0], client_end)
+            connector.handshake(url.host(), ALPN_HTTP[0], client_end)
         );
         connected.map_err(|source| TlsError::RejectedByPeers { url: url.clone(), source })?;
     }
+    // Load all settings as a real start does, but with the generation of certificates turned off.
     let mut config = config.clone();
     config.tls.client_auto = false;
     if config.tls.peer_auto {
@@ -144,7 +147,8 @@ pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
     ]
 }
 
-/// The expiry time of each certificate file in these settings, in seconds since 1970.
+/// The expiry time of each certificate file in `options`, in seconds since 1970. If a file occurs
+/// more than once, its earliest expiry time is returned.
 pub(super) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
     let mut expiry_by_file = BTreeMap::new();
     for (file, expiry) in options.iter().flat_map(|options| options.expiries(unix_now())) {
@@ -172,9 +176,11 @@ fn generate<'a>(
     dir: &Path,
     urls: impl Iterator<Item = &'a Url>,
 ) -> Result<(), TlsError> {
-    let hosts = urls
-        .filter(|url| !url.scheme().is_unix())
-        .map(|url| url.ip().map_or_else(|| url.host().to_owned(), |ip| ip.to_string()));
+    let tcp_urls = urls.filter(|url| !url.scheme().is_unix());
+    let hosts = tcp_urls.map(|url| match url.ip() {
+        Some(ip) => ip.to_string(),
+        None => url.host().to_owned(),
+    });
     let files = create_self_signed(dir, hosts.collect(), config.tls.self_signed_years);
     let files = files.map_err(|source| TlsError::Generate { dir: dir.to_owned(), source })?;
     options.server = Some(files);

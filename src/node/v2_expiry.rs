@@ -12,12 +12,13 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 /// How often the leader checks for expired keys. etcd uses the same interval.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// Periodically proposes the removal of expired v2 keys, while this member is the leader.
 pub(super) async fn expire_periodically(actors: &ActorSystem) -> Infallible {
     let store = actors.v2_store();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let time = i64::try_from(now).unwrap_or(i64::MAX);
+        let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        let time = i64::try_from(now_ns).unwrap_or(i64::MAX);
         if !actors.raft_status().is_leader || !store.borrow().has_expired(time) {
             continue;
         }

@@ -87,15 +87,15 @@ const METRICS: [MetricDesc; 12] = [
     HEARTBEAT,
 ];
 
-/// The largest number of watchers and of leases that a single client holds.
+/// The highest watcher count and the highest lease count among all clients.
 #[derive(Clone, Copy, Default)]
 struct MostHeld {
     watchers: u64,
     leases: u64,
 }
 
-/// The Prometheus collector of these metrics. It computes most values on each scrape, and takes the
-/// rest from the latest samples of the [`Sampler`].
+/// The Prometheus collector for this module's metrics. It computes most values on each scrape, and
+/// takes the rest from the latest samples of the [`Sampler`].
 pub(super) struct Vitals {
     actors: ActorSystem,
     disk: DiskSpace,
@@ -141,8 +141,8 @@ impl Vitals {
     }
 }
 
-/// Samples the size of the store and the clients' watchers and leases, and publishes them for
-/// [`Vitals`].
+/// Periodically samples the store's size, and the number of watchers and leases per client.
+/// Publishes the samples for [`Vitals`].
 pub(super) struct Sampler {
     actors: ActorSystem,
     history: Publisher<History>,
@@ -161,11 +161,13 @@ impl Sampler {
             history.record(Size::of(&self.actors.view()));
             self.history.set(Arc::new(history));
 
+            // Each row has the number of watchers and leases of one client.
             let Ok(rows) = holdings(&self.actors).await else { return };
             let mut most = MostHeld::default();
             for row in &rows {
-                // `suspects` returns 0 for counts that cannot indicate a leak, such as the sum of
-                // the watchers on all connections of a host.
+                // `suspects` passes on only the counts that could indicate a leak, and replaces the
+                // others with 0. For example, it ignores a watcher count that is summed over all
+                // connections of a host.
                 let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
                 most.watchers = most.watchers.max(watchers);
                 most.leases = most.leases.max(leases);
@@ -195,16 +197,19 @@ impl Collector for Vitals {
         }
         let view = self.actors.view();
         let seconds_to_quota = self.history.get().seconds_to_quota(Size::of(&view));
-        let room_for_keys = self.actors.key_budget(self.key_budget).room_bytes(view.key_memory());
+        // Report at most one year. That is also the value if there is no estimate.
+        let seconds_to_quota =
+            seconds_to_quota.map_or(YEAR_SECONDS, |seconds| seconds.min(YEAR_SECONDS));
+        let key_budget = self.actors.key_budget(self.key_budget);
+        let key_memory_max_bytes = key_budget.room_bytes(view.key_memory());
         let MostHeld { watchers, leases } = *self.most_held.get();
         let mut families = vec![
             expiries.build(),
             free.build(),
             size.build(),
             inodes.build(),
-            KEY_MEMORY_MAX.with_value(room_for_keys as f64),
-            HISTORY_FILLS_QUOTA
-                .with_value(seconds_to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
+            KEY_MEMORY_MAX.with_value(key_memory_max_bytes as f64),
+            HISTORY_FILLS_QUOTA.with_value(seconds_to_quota),
             CLIENT_WATCHERS.with_value(watchers as f64),
             CLIENT_LEASES.with_value(leases as f64),
             CPU_THROTTLED.with_value(throttled_time().as_secs_f64()),
@@ -224,7 +229,7 @@ impl Collector for Vitals {
 
 /// Tracks when the member's certificates expire.
 struct Certificates {
-    /// The TLS settings for clients and for peers.
+    /// The TLS settings for clients and for peers, in that order.
     options: [TlsOptions; 2],
     /// The expiry time of each certificate file, in seconds since 1970. If a file can no longer be
     /// loaded, its last known expiry time is kept, because the member keeps using the certificate

@@ -47,7 +47,7 @@ enum Command {
         #[command(subcommand)]
         command: Gateway,
     },
-    /// Serves many clients with few requests to a cluster.
+    /// Forwards gRPC requests to a cluster, and serves many clients with few requests.
     GrpcProxy {
         #[command(subcommand)]
         command: GrpcProxy,
@@ -66,19 +66,19 @@ enum GrpcProxy {
     Start(Box<grpc::Options>),
 }
 
-/// Where the servers of the cluster are.
+/// Options for finding the cluster's members.
 #[derive(Args, Clone, Debug)]
 struct Servers {
-    /// Addresses of the members: host:port, with commas between them.
+    /// Comma-separated addresses of the members, each as host:port.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// The domain whose SRV records list the members.
     #[arg(long)]
     discovery_srv: Option<String>,
-    /// The suffix of the service in the SRV records.
+    /// Suffix to add to the service name when looking up SRV records.
     #[arg(long, default_value = "", hide_default_value = true)]
     discovery_srv_name: String,
-    /// Also use SRV records of members without TLS.
+    /// Also use discovered members that do not use TLS.
     #[arg(long)]
     insecure_discovery: bool,
 }
@@ -138,6 +138,7 @@ fn with_host(address: &str) -> String {
     format!("{default_host}{address}")
 }
 
+/// Resolves `address` (`host:port`), and listens on the first resulting address that can be bound.
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
     let found = castd_tls::look_up(&with_host(address)).await;
     let listening = found.and_then(|addresses| bind_first(&addresses));
@@ -164,8 +165,8 @@ where
     loop {
         match listener.accept().await {
             Ok((socket, _)) => {
-                // The error is ignored: the call fails if the connection is already closed, and the
-                // first read detects that too.
+                // This call fails if the connection is already closed. The error is ignored,
+                // because the first read detects a closed connection too.
                 let _ = set_tcp_options(&socket);
                 tokio::spawn(serve(socket));
             }

@@ -31,10 +31,11 @@ pub(super) struct Options {
     listen_addr: String,
     #[command(flatten)]
     servers: Servers,
-    /// CA certificates: members of SRV records that these do not vouch for are not used.
+    /// File with CA certificates. A member found in SRV records is ignored if these CAs do not
+    /// verify its certificate.
     #[arg(long)]
     trusted_ca_file: Option<PathBuf>,
-    /// How long a member that cannot be reached is not tried.
+    /// How long to wait before trying an unreachable member again.
     #[arg(long, default_value = "1m", value_parser = parse_go_duration)]
     retry_delay: Duration,
 }
@@ -45,7 +46,8 @@ struct Member {
     /// The priority from the SRV record. Members with a lower number are preferred.
     priority: u16,
     weight: u16,
-    /// False for the duration of `--retry-delay` after an attempt to connect has failed.
+    /// Whether new connections may go to this member. After a failed attempt to connect, it is
+    /// false until `--retry-delay` has passed.
     is_active: AtomicBool,
 }
 
@@ -56,6 +58,7 @@ struct Gateway {
     retry_delay: Duration,
 }
 
+/// Runs the gateway until SIGINT or SIGTERM arrives.
 pub(super) async fn run(options: Options) -> Result<(), Failure> {
     let gateway = Arc::new(Gateway {
         members: members(&options).await?,
@@ -82,7 +85,7 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
 /// and otherwise from `--endpoints`.
 async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
     let servers = &options.servers;
-    let member = |address, priority, weight| Member {
+    let new_member = |address, priority, weight| Member {
         address,
         priority,
         weight,
@@ -90,11 +93,12 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
     };
     let Some(domain) = servers.domain() else {
         let parse_endpoint = |endpoint: &String| {
+            // Remove the scheme, such as `http://`, if the endpoint has one.
             let address = endpoint.split_once("://").map_or(&endpoint[..], |(_, address)| address);
             let address = address.trim_end_matches('/');
             match address.rsplit_once(':') {
                 Some((_, port)) if port.parse::<u16>().is_ok() => {
-                    Ok(member(address.to_owned(), 0, 0))
+                    Ok(new_member(address.to_owned(), 0, 0))
                 }
                 _ => Err(Failure::new(1, format!("endpoint {endpoint:?} has no port"))),
             }
@@ -111,7 +115,7 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
         } else if let Err(error) = check_certificate(options, scheme, &address).await {
             tracing::warn!(address, %error, "ignoring an endpoint that is not trusted");
         } else {
-            members.push(member(address, priority, weight));
+            members.push(new_member(address, priority, weight));
         }
     }
     if members.is_empty() { Err(Failure::new(1, "no endpoints found")) } else { Ok(members) }
@@ -124,9 +128,9 @@ async fn check_certificate(options: &Options, scheme: &str, address: &str) -> Re
     if trusted_ca.is_none() || scheme != "https" {
         return Ok(());
     }
-    let tls = TlsOptions { trusted_ca, ..TlsOptions::default() };
-    let tls = Connector::new(&tls)?;
-    let connecting = castd_tls::connect(address, "h2", Some(&tls));
+    let tls_options = TlsOptions { trusted_ca, ..TlsOptions::default() };
+    let connector = Connector::new(&tls_options)?;
+    let connecting = castd_tls::connect(address, "h2", Some(&connector));
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
     let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     connected.map(|_| ()).map_err(|error| error.to_string())
@@ -144,8 +148,8 @@ async fn relay(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
     let requests = async {
         copy(&mut from_client, &mut to_server).await?;
         // The client has stopped sending, but may still wait for a response, so the relay
-        // continues. The client may also have given up because the member is unreachable. In that
-        // case, this timeout ends the connection to the member.
+        // continues. However, the client may also have given up because the member is unreachable.
+        // For that case, set a timeout that ends the connection to the member.
         SockRef::from(to_server.as_ref()).set_tcp_user_timeout(Some(CONNECT_TIMEOUT))?;
         to_server.shutdown().await
     };
@@ -175,15 +179,17 @@ impl Gateway {
     }
 
     /// Picks one of the active members that have the lowest priority number. The pick is random, in
-    /// proportion to their weights. If all their weights are 0, they take turns.
+    /// proportion to their weights. If all their weights are 0, the pick is round-robin.
     fn pick(&self) -> Option<&Member> {
-        let active = || self.members.iter().filter(|m| m.is_active.load(Ordering::Relaxed));
+        let active =
+            || self.members.iter().filter(|member| member.is_active.load(Ordering::Relaxed));
         let best_priority = active().map(|member| member.priority).min()?;
-        let candidates: Vec<&Member> = active().filter(|m| m.priority == best_priority).collect();
+        let candidates: Vec<&Member> =
+            active().filter(|member| member.priority == best_priority).collect();
         let total_weight: u32 = candidates.iter().map(|member| u32::from(member.weight)).sum();
         if total_weight == 0 {
-            let turn = self.next.fetch_add(1, Ordering::Relaxed);
-            return candidates.get(turn % candidates.len()).copied();
+            let pick_count = self.next.fetch_add(1, Ordering::Relaxed);
+            return candidates.get(pick_count % candidates.len()).copied();
         }
         let mut remaining_weight = rand::rng().random_range(0..total_weight);
         for member in candidates {

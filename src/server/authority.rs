@@ -34,12 +34,12 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const READ_BYTES: usize = 16 << 10;
 
-/// Flags of a HEADERS frame. Each announces an optional field between the frame header and the
-/// header block: the length of the padding, or the priority of the stream.
+/// `PADDED` and `PRIORITY` are flags of a HEADERS frame. Each flag means that an optional field
+/// precedes the header block: the padding length, or the priority of the stream.
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
-/// A frame begins with the length of its payload, which has this many bytes.
+/// Size of the length field at the start of a frame.
 const LENGTH_BYTES: usize = 3;
 /// The position of the flags in a frame, after the length and the type.
 const FLAGS_OFFSET: usize = 4;
@@ -71,7 +71,7 @@ const CHARACTERS: [&[u8]; 14] = [
 /// Replaces invalid authorities in the input of a connection.
 pub(super) struct AuthorityFilter {
     state: State,
-    /// Bytes that were read from the socket, but not yet by h2.
+    /// Bytes that this filter has read from the socket, but has not passed to h2 yet.
     buffer: Vec<u8>,
     /// Number of bytes at the start of `buffer` that have been inspected, and that h2 may read. An
     /// incomplete frame is held back until the rest of it arrives.
@@ -104,6 +104,7 @@ impl AuthorityFilter {
                 // The client does not speak HTTP/2, so there is nothing to replace.
                 self.state = State::Done;
             } else if length < PREFACE.len() {
+                // Wait for the rest of the preface.
                 return;
             } else {
                 self.state = State::FirstRequest;
@@ -131,11 +132,13 @@ impl AuthorityFilter {
                     frame_bytes = replaced.len();
                     self.buffer.splice(self.checked..end, replaced);
                 } else if self.state == State::FirstRequest {
+                    // The first request needs no replacement, so stop inspecting.
                     self.state = State::Done;
                 }
             }
             self.checked += frame_bytes;
         }
+        // Inspection has ended, so h2 may read the whole buffer.
         self.checked = self.buffer.len();
     }
 }
@@ -147,6 +150,7 @@ impl ReadFilter for AuthorityFilter {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // Read until some inspected bytes are ready for h2.
         while self.checked == 0 {
             // Read into the stack first, so that an idle connection that has not sent its first
             // request needs no heap buffer.
@@ -187,9 +191,11 @@ fn replace_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let block_start = frame.len() - block.len();
     let before = &frame[..block_start + value_range.start];
     let after = &frame[block_start + value_range.end..];
-    let mut replaced = [before, &placeholder(authority.len())[..], after].concat();
+    let new_value = placeholder(authority.len());
+    let mut replaced = [before, new_value.as_slice(), after].concat();
     let payload_bytes = (replaced.len() - FRAME_HEAD_BYTES) as u32;
-    // The length field has 24 bits, so the highest byte of the `u32` is left out.
+    // Update the frame's length field. It has 24 bits, so the highest byte of the `u32` is left
+    // out.
     replaced[..LENGTH_BYTES].copy_from_slice(&payload_bytes.to_be_bytes()[1..]);
     Some(replaced)
 }
@@ -266,11 +272,14 @@ fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut code = 0_usize;
     let mut length = 0_usize;
     let mut first_code = 0_usize;
-    for byte in coded {
+    for &byte in coded {
         for shift in (0..8).rev() {
-            code = code << 1 | usize::from(byte >> shift & 1);
+            let bit: u8 = (byte >> shift) & 1;
+            code = (code << 1) | usize::from(bit);
             length += 1;
             first_code <<= 1;
+            // The characters whose codes have `length` bits. Their codes count up from
+            // `first_code`.
             let characters = CHARACTERS.get(length)?;
             if let Some(character) = characters.get(code - first_code) {
                 text.push(*character);
@@ -287,8 +296,9 @@ fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns a valid authority of `length` characters (`xxx...`), encoded as an HPACK string.
 fn placeholder(length: usize) -> Vec<u8> {
-    // The string begins with its length. The first byte holds up to 0x7f of the length. The rest
-    // follows in groups of 7 bits, where a set high bit means that another group follows.
+    // The string begins with its length. The first byte holds the length, or 0x7f if the length is
+    // at least 0x7f. In that case, `length - 0x7f` follows in groups of 7 bits, lowest group first.
+    // A set high bit means that another group follows.
     let mut encoded = vec![length.min(0x7f) as u8];
     if let Some(mut rest) = length.checked_sub(0x7f) {
         while rest >= 0x80 {

@@ -18,17 +18,16 @@ const END_HEADERS: u8 = 0x04;
 const DATA: u8 = 0;
 const SETTINGS: u8 = 4;
 
-/// `:authority` values that h2 refuses, in the HPACK encoding that etcd's Go clients send. The
-/// comment above each value shows its text.
+/// `:authority` values that h2 refuses, in the HPACK encoding that etcd's Go clients send.
 const INVALID: [&[u8]; 4] = [
-    // http://127.0.0.1:2379
+    // Decodes to `http://127.0.0.1:2379`.
     b"\x8f\x9d\x29\xae\xe3\x0c\x04\x4e\xae\x05\xc0\xb8\x6e\x09\x97\x5f",
-    // https://127.0.0.1:2379
+    // Decodes to `https://127.0.0.1:2379`.
     b"\x90\x9d\x29\xad\x17\x18\x60\x22\x75\x70\x2e\x05\xc3\x70\x4c\xba\xff",
-    // #initially=[127.0.0.1:2379;127.0.0.1:22379]
+    // Decodes to `#initially=[127.0.0.1:2379;127.0.0.1:22379]`.
     b"\xa2\xff\xa3\x54\x64\x98\x74\x51\xea\x0f\xfd\x84\x4e\xae\x05\xc0\xb8\x6e\x09\x97\x5f\xfb\x08\
       \x9d\x5c\x0b\x81\x70\xdc\x10\x99\x75\xff\xfe\x7f",
-    // unix:/some/socket
+    // Decodes to `unix:/some/socket`.
     b"\x8c\xb6\xa3\x79\xb8\xc2\x0f\x49\x58\x41\xc9\xd4\xa9",
 ];
 /// The valid authority `127.0.0.1:2379`, in HPACK encoding.
@@ -40,15 +39,16 @@ const PATH: &str = "/etcdserverpb.Maintenance/Status";
 fn first_block(authority: &[u8]) -> Vec<u8> {
     let path = b"\x45\x97\x60\xa9\x24\x88\x2d\x9d\xcb\x65\x71\xaf\xa0\x66\xa9\x25\xa8\x75\x10\xac\
                  \x6e\x48\xd3\x6a\x3f";
-    // The headers `content-type: application/grpc`, `user-agent: grpc-go/1.26.0` and `te:
-    // trailers`.
+    // The headers `content-type: application/grpc`, `user-agent: grpc-go/1.26.0` and
+    // `te: trailers`, in HPACK encoding.
     let others = b"\x5f\x8b\x1d\x75\xd0\x62\x0d\x26\x3d\x4c\x4d\x65\x64\
                    \x7a\x8a\x9a\xca\xc8\xb4\xc7\x60\x2b\x89\xc5\xc1\
                    \x40\x02te\x86\x4d\x83\x35\x05\xb1\x1f";
     [&b"\x83\x86"[..], path, b"\x41", authority, others].concat()
 }
 
-/// The header block of the second request, which refers to the fields of the first request.
+/// The header block of a connection's second request. It repeats the fields of the first request by
+/// their HPACK table indexes.
 const SECOND_BLOCK: &[u8] = b"\x83\x86\xc2\xc1\xc0\xbf\xbe";
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {

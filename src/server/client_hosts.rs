@@ -18,7 +18,7 @@ const MAX: MetricDesc = MetricDesc::gauge(
     "castd_client_connections_max",
     "The most connections of clients that the member accepts.",
 );
-const OF_HOST: MetricDesc = MetricDesc::gauge(
+const TOP_HOST: MetricDesc = MetricDesc::gauge(
     "castd_client_connections_of_top_host",
     "The most connections of one host. The label names it while over 80 % of all connections are in use.",
 );
@@ -41,11 +41,13 @@ pub(super) struct Counted {
 }
 
 impl ClientHosts {
+    /// Creates empty counts. `max` is the limit on client connections, which the metrics report.
     pub(super) fn new(max: usize) -> prometheus::Result<Self> {
-        let descs = [OPEN, MAX, OF_HOST].iter().map(MetricDesc::desc).collect::<Result<_, _>>()?;
+        let descs = [OPEN, MAX, TOP_HOST].iter().map(MetricDesc::desc).collect::<Result<_, _>>()?;
         Ok(Self { counts: Arc::default(), max, descs })
     }
 
+    /// Counts one connection from `host` until the returned guard is dropped.
     pub(super) fn count(&self, host: Option<IpAddr>) -> Counted {
         *self.counts.lock().entry(host).or_default() += 1;
         Counted { hosts: self.clone(), host }
@@ -54,7 +56,8 @@ impl ClientHosts {
     /// Returns the host with the most connections, and the number of its connections.
     pub(super) fn top(&self) -> Option<(String, usize)> {
         let (count, host) = self.counts.lock().iter().map(|(host, count)| (*count, *host)).max()?;
-        Some((host.map_or("unix".to_owned(), |it| it.to_string()), count))
+        let host_name = host.map_or("unix".to_owned(), |address| address.to_string());
+        Some((host_name, count))
     }
 }
 
@@ -81,7 +84,8 @@ impl Collector for ClientHosts {
         // named, every change of the top host would create a new time series.
         let is_near_limit = open as f64 > 0.8 * self.max as f64;
         let host = if is_near_limit { host.as_str() } else { "" };
-        let of_host = Family::new(OF_HOST).with(&[("host", host)], host_connections as f64).build();
-        vec![OPEN.with_value(open as f64), MAX.with_value(self.max as f64), of_host]
+        let top_host =
+            Family::new(TOP_HOST).with(&[("host", host)], host_connections as f64).build();
+        vec![OPEN.with_value(open as f64), MAX.with_value(self.max as f64), top_host]
     }
 }

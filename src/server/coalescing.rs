@@ -32,16 +32,16 @@ use crate::api::grpc;
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// The write buffer may grow beyond `BUFFER_BYTES`, up to this size, if the TCP send window has
-/// room for that much data. Together with one more frame of 16 KiB, a single write then has 256
-/// KiB.
+/// room for that much data. A full buffer plus one more frame of 16 KiB makes a write of 256 KiB.
 const LARGE_BUFFER_BYTES: usize = 240 * 1024;
 
 /// A write of at least this size is not copied into the buffer. It is sent at once, in the same
 /// system call as the buffered data. For smaller writes, a copy costs less than a system call.
 const DIRECT_BYTES: usize = 16 * 1024 + 1;
 
-/// h2 writes a frame of the maximum size in two parts. A write of at least this size is taken to be
-/// the second part of such a frame, which usually means that another frame follows.
+/// A write of at least this size indicates that h2 has just completed a frame of the maximum size,
+/// so another frame is likely to follow. h2 writes such a frame in two parts, and this size
+/// identifies the second part.
 const FULL_FRAME_BYTES: usize = 14 * 1024;
 
 /// After a connection has read this many bytes without having to wait, it yields, so that the tasks
@@ -58,8 +58,8 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct CoalescingSocket<S> {
     socket: S,
-    /// Data that was written to this socket, and waits to be sent. Holds no allocation while it is
-    /// empty.
+    /// Data that was written to this socket, and waits to be sent. An empty buffer holds no
+    /// allocation.
     buffer: Vec<u8>,
     /// Number of bytes at the start of `buffer` that have already been sent.
     sent: usize,
@@ -74,10 +74,12 @@ pub(super) struct CoalescingSocket<S> {
     expects_frame: bool,
     /// Number of bytes read since the connection last yielded or had to wait for input.
     read_since_pause: usize,
-    /// Whether the first read began like the HTTP/2 preface; `None` before the first read. Flushes
-    /// are delayed only for HTTP/2, because h2 flushes again when the delay ends, whereas a
-    /// WebSocket does not. If the first read has just one byte, the connection counts as not
-    /// HTTP/2, and merely gets no delays.
+    /// Whether the first bytes read were the start of the HTTP/2 preface; `None` before the first
+    /// read.
+    ///
+    /// Only HTTP/2 connections delay their flushes, because h2 flushes again when the delay ends,
+    /// whereas a WebSocket does not. If the first read returns only one byte, the value is false,
+    /// and the only effect is that flushes are not delayed.
     is_http2: Option<bool>,
 }
 
@@ -96,7 +98,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         }
     }
 
-    /// Allows larger writes while `window` has room.
+    /// Lets the buffer grow beyond `BUFFER_BYTES` whenever the TCP send `window` has room for the
+    /// data.
     pub(super) fn with_window(self, window: SendWindow) -> Self {
         Self { window, ..self }
     }
@@ -113,9 +116,10 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         size_bytes <= room_bytes
     }
 
-    /// Called when a write would block; always returns `Pending`. If the buffer has grown beyond
-    /// its normal size, shrinks it to the unsent data, because a client that has stopped reading
-    /// could hold that memory for a long time.
+    /// Handles a write that would block, and always returns `Pending`.
+    ///
+    /// If the buffer has grown beyond its normal size, shrinks it to the size of the unsent data.
+    /// Otherwise a client that has stopped reading could hold that memory for a long time.
     fn shrink_and_wait<T>(&mut self) -> Poll<T> {
         let unsent_bytes = self.buffer.len() - self.sent;
         if self.buffer.capacity() > BUFFER_BYTES.max(unsent_bytes) {
@@ -159,7 +163,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.buffer.len() {
             let rest = &self.buffer[self.sent..];
-            let Poll::Ready(count) = Pin::new(&mut self.socket).poll_write(context, rest)? else {
+            let written = Pin::new(&mut self.socket).poll_write(context, rest)?;
+            let Poll::Ready(count) = written else {
                 return self.shrink_and_wait();
             };
             match count {
@@ -183,14 +188,15 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             let buffered_bytes = rest.len();
             let slices = [IoSlice::new(rest), IoSlice::new(bytes)];
             let slices = if buffered_bytes == 0 { &slices[1..] } else { &slices[..] };
-            let Poll::Ready(count) =
-                Pin::new(&mut self.socket).poll_write_vectored(context, slices)?
-            else {
+            let written = Pin::new(&mut self.socket).poll_write_vectored(context, slices)?;
+            let Poll::Ready(count) = written else {
                 return self.shrink_and_wait();
             };
             match count {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                // Only buffered data was sent, so write again.
                 count if count <= buffered_bytes => self.sent += count,
+                // The whole buffer was sent, and at least a part of `bytes`.
                 count => {
                     self.release_buffer();
                     return Poll::Ready(Ok(count - buffered_bytes));
@@ -218,18 +224,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescingSocket<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        // After a long run of reads, yield, so that the request handlers can run.
         if this.read_since_pause >= READ_BYTES {
             this.read_since_pause = 0;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let before = buffer.filled().len();
+        let start = buffer.filled().len();
         let result = Pin::new(&mut this.socket).poll_read(context, buffer);
-        let read = &buffer.filled()[before..];
-        let count = read.len();
+        let new_bytes = &buffer.filled()[start..];
+        let count = new_bytes.len();
         if this.is_http2.is_none() && count > 0 {
-            // Two bytes suffice to tell the preface (`PRI`) from `POST`, `PUT` and `PATCH`.
-            this.is_http2 = Some(read.starts_with(&PREFACE[..2]));
+            // Two bytes are enough to distinguish the HTTP/2 preface (`PRI`) from `POST`, `PUT` and
+            // `PATCH`.
+            this.is_http2 = Some(new_bytes.starts_with(&PREFACE[..2]));
         }
         this.read_since_pause = if result.is_ready() { this.read_since_pause + count } else { 0 };
         result

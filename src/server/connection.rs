@@ -45,14 +45,14 @@ use crate::services::{Phase, Services};
 /// possible stream window with watch requests of only 15 bytes each.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
-/// The most response data that h2 buffers for a stream whose client does not read, in bytes.
+/// Maximum number of response bytes that h2 buffers for a stream while its client is not reading.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
 /// The maximum size of an HTTP/1 connection's read buffer, and of its write buffer, in bytes. The
 /// headers of a request must fit into the read buffer.
 const HTTP1_BUFFER_BYTES: usize = 112 << 10;
 
-/// The largest header list of a request, in bytes. Go's HTTP server has the same limit.
+/// Maximum total size of a request's HTTP/2 headers, in bytes. Go's HTTP server has the same limit.
 const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 
 /// The maximum number of streams that a client has opened and reset again before the server could
@@ -71,8 +71,9 @@ pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// their next request within a minute, and peers send only one HTTP/1 request per connection.
 const SHORT_HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// When other connections are waiting for a permit, a connection may be closed early. Even then, it
-/// gets this much time to send its first bytes, or to read its last response.
+/// When the connection limit is reached, an open connection may be closed early to make room for a
+/// new one. The open connection still gets this much time to send its first bytes, or to read its
+/// last response.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The server pings a client at most this often, whatever the configured interval is. etcd has the
@@ -159,6 +160,7 @@ pub(super) fn metrics_builder() -> auto::Builder<TokioExecutor> {
     builder(Role::Metrics).http1_only()
 }
 
+/// Creates an HTTP server builder with the settings that all listeners have in common.
 fn builder(role: Role) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -190,9 +192,9 @@ fn header_timeout(role: Role) -> Duration {
     }
 }
 
-/// The last phase of the member's life in which connections of this role may send new requests.
+/// Returns the last [`Phase`] in which the server accepts new requests on connections of this role.
 fn last_phase(role: Role) -> Phase {
-    // Peers stay connected while the requests of clients drain.
+    // During a shutdown, peers stay connected while the remaining client requests complete.
     if role == Role::Peer { Phase::Draining } else { Phase::Serving }
 }
 
@@ -213,7 +215,10 @@ pub(super) async fn negotiate(
         Security::Tls(tls) => Some(tls),
         Security::Either(tls) => tokio::select! {
             biased;
-            is_tls = socket.is_starting_tls() => is_tls.ok()?.then_some(tls),
+            result = socket.is_starting_tls() => {
+                let is_tls = result.ok()?;
+                is_tls.then_some(tls)
+            }
             () = timeout(header_timeout(role)) => return None,
         },
     };
@@ -223,8 +228,8 @@ pub(super) async fn negotiate(
     }
 }
 
-/// Resolves when the setup of a connection must be given up: when [`preface_timeout`] resolves, or
-/// when the member shuts down.
+/// Resolves when the server must stop waiting for a new connection to finish its setup. That is
+/// when [`preface_timeout`] expires, or when the member shuts down.
 fn setup_timeout(
     limit: Duration,
     role: Role,
@@ -241,8 +246,19 @@ fn setup_timeout(
     }
 }
 
-/// Serves a connection until the client closes it, the member shuts down, or another connection
-/// needs its permit.
+/// Why [`serve`] stops accepting HTTP requests on a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EndReason {
+    /// The connection has closed, has failed, or was upgraded to a WebSocket.
+    HttpEnded,
+    /// The member is shutting down.
+    Shutdown,
+    /// The connection limit is reached, and a new connection is waiting.
+    Evicted,
+}
+
+/// Serves a connection until the client closes it, the member shuts down, or the connection is
+/// evicted to make room for a new one.
 pub(super) async fn serve(
     socket: Socket,
     remote: Option<SocketAddr>,
@@ -265,8 +281,8 @@ pub(super) async fn serve(
         transport: transport.clone(),
     };
     let keepalive_min_time = shared.keepalive_min_time(role, connection.is_encrypted);
-    // Notified when a peer uses this connection for a lease request or for `ASK_PATH`. Peers keep
-    // many such connections open, so these connections may be evicted.
+    // Notified when a peer sends a lease request or an `ASK_PATH` request on this connection. Peers
+    // keep many connections open for these requests, so such a connection may be evicted.
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
     let eviction = eviction(role, &permit, lease_request.clone());
     let service = service_fn(move |request: Request<Incoming>| {
@@ -281,16 +297,14 @@ pub(super) async fn serve(
     let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };
     let io = transport.wrap(socket, timeout, silence, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
-    // `None` if the connection has ended by itself. Otherwise the server has to close it, either
-    // because it is evicted (`true`) or because the member shuts down (`false`).
-    let is_evicted = tokio::select! {
+    let end_reason = tokio::select! {
         biased;
         // A connection error affects only this client, so it is ignored.
-        _ = connection.as_mut() => None,
-        _ = phase.wait_for(|phase| *phase > last_phase(role)) => Some(false),
-        () = eviction => Some(true),
+        _ = connection.as_mut() => EndReason::HttpEnded,
+        _ = phase.wait_for(|phase| *phase > last_phase(role)) => EndReason::Shutdown,
+        () = eviction => EndReason::Evicted,
     };
-    let Some(is_evicted) = is_evicted else {
+    if end_reason == EndReason::HttpEnded {
         // If HTTP has ended with an upgrade to a WebSocket, go on serving the WebSocket.
         if let Some(websocket) = websocket.take() {
             tokio::select! {
@@ -299,23 +313,25 @@ pub(super) async fn serve(
             }
         }
         return;
-    };
+    }
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         biased;
         _ = connection.as_mut() => {}
         _ = shutdown_phase.wait_for(|phase| *phase == Phase::Closed) => {}
-        () = tokio::time::sleep(GRACE_PERIOD), if is_evicted => {}
+        () = tokio::time::sleep(GRACE_PERIOD), if end_reason == EndReason::Evicted => {}
     }
 }
 
-/// Resolves when a new connection has run out of time to send its first bytes. That is normally
-/// after `timeout`. It is earlier if `wanted` resolves, which means that another connection waits
-/// for this connection's permit, but never before [`GRACE_PERIOD`] has passed.
-async fn preface_timeout(timeout: Duration, wanted: impl Future<Output = ()>) {
+/// Resolves when a new connection has run out of time to send its first bytes.
+///
+/// The connection normally has until `timeout`. Its time ends early if `permit_wanted` resolves,
+/// which means that another connection is waiting at the connection limit. In both cases the
+/// connection gets at least [`GRACE_PERIOD`].
+async fn preface_timeout(timeout: Duration, permit_wanted: impl Future<Output = ()>) {
     tokio::time::sleep(GRACE_PERIOD).await;
-    // It does not matter whether the timeout expired or `wanted` resolved.
-    let _ = tokio::time::timeout(timeout.saturating_sub(GRACE_PERIOD), wanted).await;
+    // It does not matter whether the timeout expired or `permit_wanted` resolved.
+    let _ = tokio::time::timeout(timeout.saturating_sub(GRACE_PERIOD), permit_wanted).await;
 }
 
 /// Resolves when a connection must be closed, because other connections wait for its permit. Client
@@ -324,15 +340,14 @@ async fn preface_timeout(timeout: Duration, wanted: impl Future<Output = ()>) {
 /// A metrics connection may be evicted after the grace period. Scrapers can reconnect at any time,
 /// and health checks must get through.
 ///
-/// A peer's connection may be evicted once `lease_request` was notified. etcd keeps up to 1,024
-/// connections for lease requests open, and they must not lock out the connections for raft
-/// messages.
+/// A peer's connection may be evicted once it has carried a lease request, which `lease_request`
+/// signals. etcd keeps up to 1,024 connections open for lease requests, and they must not lock out
+/// the connections for raft messages.
 async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<Arc<Notify>>) {
     if role.is_for_clients() {
         return std::future::pending().await;
     }
-    // Boxed, so that this future does not enlarge the future of every client connection, which
-    // never runs it.
+    // Boxed, so that client connections, which never get here, need no memory for this future.
     Box::pin(async {
         match lease_request {
             Some(lease_request) => lease_request.notified().await,
@@ -353,7 +368,7 @@ struct Connection {
     transport: Transport,
 }
 
-/// Answers one request, as a client's gRPC call if it is one, and otherwise with
+/// Answers one request. A client's gRPC call is served here, and any other request goes to
 /// [`respond_to_other`].
 fn respond(
     context: &Arc<ConnectionContext>,
@@ -361,9 +376,11 @@ fn respond(
     request: Request<Incoming>,
 ) -> impl Future<Output = Result<Response<Either<WireBody, Body>>, Infallible>> + use<> {
     if connection.role.serves_grpc() && grpc::is_grpc(&request) {
-        let form = WireForm::of(&request);
+        let wire_form = WireForm::of(&request);
         let response = grpc::serve(Arc::clone(&connection.services), request);
-        let response = form.apply(response.unwrap_or_else(|never| match never {}));
+        // The error type is `Infallible`, so this only removes the `Result`.
+        let response = response.unwrap_or_else(|never| match never {});
+        let response = wire_form.apply(response);
         return response.map(|response| Ok(response.map(Either::Left))).left_future();
     }
     let response = respond_to_other(context, connection, request);
@@ -386,6 +403,7 @@ fn respond_to_other(
     Box::pin(connection.transport.serve_http(request, respond).map(Ok))
 }
 
+/// Answers a plain HTTP request, using the routes for the connection's role.
 async fn respond_http(
     context: Arc<ConnectionContext>,
     connection: Connection,
@@ -407,9 +425,9 @@ async fn respond_http(
 
 /// Answers a client's HTTP request.
 ///
-/// An HTTP/1 client may [close its half of the connection](super::half_close) while its write is
-/// pending. If the member then has no leader, the write is withdrawn, because the client may have
-/// disconnected and repeated the write at another member.
+/// An HTTP/1 client may [close its half of the connection](super::half_close) while a request that
+/// changes data is pending. If the member then has no leader, the request's proposal is withdrawn,
+/// because the client may have disconnected and repeated the request at another member.
 async fn respond_to_client(
     http: &ClientHttp,
     mut services: Arc<Services>,
@@ -418,17 +436,18 @@ async fn respond_to_client(
 ) -> Response<Body> {
     let withdrawal = Withdrawal::default();
     let may_be_withdrawn = request.version() != Version::HTTP_2 && !request.method().is_safe();
-    let actors = if may_be_withdrawn {
-        // Give this request its own copy of `services`, whose proposals `withdrawal` can withdraw.
-        // The original handle to the actors is kept, to watch for the loss of the leader.
+    let original_actors = if may_be_withdrawn {
+        // Give this request its own copy of `services`, so that `withdrawal` applies only to this
+        // request's proposals. Keep the original actor handle, to watch for the loss of the leader.
         let withdrawable = services.actors.clone().with_withdrawal(withdrawal.clone());
-        Some(std::mem::replace(&mut Arc::make_mut(&mut services).actors, withdrawable))
+        let request_services = Arc::make_mut(&mut services);
+        Some(std::mem::replace(&mut request_services.actors, withdrawable))
     } else {
         None
     };
     let client_half_closed = request.body().hidden_end();
     let withdrawing = async {
-        if let Some(actors) = &actors {
+        if let Some(actors) = &original_actors {
             client_half_closed.await;
             actors.wait_until_leaderless().await;
             withdrawal.withdraw();

@@ -26,15 +26,19 @@ impl ConnectionLimiters {
     /// Creates the limiters. `client_permits` becomes the semaphore of the limiter for clients. It
     /// must have no permits yet, because this function adds them.
     pub(super) fn new(max: ConnectionLimits, client_permits: Arc<Semaphore>) -> Self {
-        let empty = || Arc::new(Semaphore::new(0));
+        let empty_semaphore = || Arc::new(Semaphore::new(0));
         let clients = ConnectionLimiter::new(client_permits, max.clients);
+        // Peers may borrow permits until they reach the highest possible peer limit.
         let loans_max = ConnectionLimits::MAX.peers.saturating_sub(max.peers);
         let loans = Arc::new(Semaphore::new(loans_max));
         let lender = Some(Box::new(Lender { limiter: clients.clone(), loans, loans_max }));
         Self {
             clients,
-            metrics: ConnectionLimiter::new(empty(), max.metrics),
-            peers: ConnectionLimiter { lender, ..ConnectionLimiter::new(empty(), max.peers) },
+            metrics: ConnectionLimiter::new(empty_semaphore(), max.metrics),
+            peers: ConnectionLimiter {
+                lender,
+                ..ConnectionLimiter::new(empty_semaphore(), max.peers)
+            },
         }
     }
 
@@ -48,7 +52,8 @@ impl ConnectionLimiters {
     }
 }
 
-/// Limits the number of open connections of one group. Each connection holds one permit.
+/// Limits the number of open connections of one kind: clients, metrics scrapers or peers. Each
+/// connection holds one permit.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionLimiter {
     permits: Arc<Semaphore>,
@@ -70,8 +75,8 @@ struct Lender {
 }
 
 impl Lender {
-    /// Lends a permit of `limiter`, unless that would leave `limiter` with fewer free permits than
-    /// it has lent. Returns the lent permit, and a permit of `loans`.
+    /// Lends a permit of `limiter`. Refuses if `limiter` would then have fewer free permits than
+    /// lent permits. Returns the lent permit, and the permit of `loans` that counts this loan.
     fn try_lend(&self) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
         let lent = self.loans_max - self.loans.available_permits();
         let free = self.limiter.permits.available_permits();
@@ -130,20 +135,21 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// The permit of one connection, released when dropped.
+/// Allows one connection to be open under the connection limit. Dropping the permit releases it.
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
-    /// A permit of the connection's own limiter, or of the lender's `loans` if `borrowed` is set.
+    /// Normally a permit of the connection's own limiter. If `borrowed` is set, it is a permit of
+    /// `Lender::loans` instead.
     _permit: OwnedSemaphorePermit,
     waiting: Arc<watch::Sender<usize>>,
-    /// The permit of the lender, if the connection has borrowed it.
+    /// The permit that a peer connection has borrowed from the clients' limiter, if any.
     borrowed: Option<Box<Self>>,
 }
 
 impl ConnectionPermit {
     /// Resolves when another connection is waiting for a permit, and would get this permit if it
-    /// were released. For a borrowed permit, that is a connection that waits at the lending
-    /// limiter.
+    /// were released. A borrowed permit goes back to the clients' limiter, so it is wanted only
+    /// when a client connection is waiting.
     pub(super) fn wanted(&self) -> impl Future<Output = ()> + Send + use<> {
         let permit = self.borrowed.as_deref().unwrap_or(self);
         let mut waiting = permit.waiting.subscribe();

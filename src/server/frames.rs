@@ -3,12 +3,12 @@
 /// Size of an HTTP/2 frame header, which holds the payload length, type, flags and stream id.
 pub(super) const FRAME_HEAD_BYTES: usize = 9;
 
-/// HTTP/2 frame type codes.
+/// The type code of an HTTP/2 DATA frame. The codes of other frame types follow.
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const PING: u8 = 6;
 
-/// The flag of a PING frame that answers a ping.
+/// The flag that marks a PING frame as the reply to a ping.
 pub(super) const ACK: u8 = 1;
 
 /// Finds frame headers in a byte stream that arrives in pieces of any size.
@@ -30,10 +30,12 @@ impl FrameScanner {
             // Skip the rest of the previous frame's payload.
             bytes = &bytes[self.payload_bytes..];
             self.payload_bytes = 0;
+            // Collect as much of the next frame header as has arrived.
             let missing_head_bytes = FRAME_HEAD_BYTES - self.head_bytes;
             let (part, rest) = bytes.split_at(bytes.len().min(missing_head_bytes));
-            self.head[self.head_bytes..][..part.len()].copy_from_slice(part);
-            self.head_bytes += part.len();
+            let part_end = self.head_bytes + part.len();
+            self.head[self.head_bytes..part_end].copy_from_slice(part);
+            self.head_bytes = part_end;
             bytes = rest;
             if self.head_bytes == FRAME_HEAD_BYTES {
                 // The first three bytes are the payload length, as a big-endian number.

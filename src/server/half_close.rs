@@ -5,9 +5,9 @@
 //! open. So hyper treats EOF as a disconnect, and this module hides EOF from hyper during requests
 //! that finish without waiting for the client to disconnect.
 //!
-//! A half-close cannot be told apart from a real disconnect, after which the client may have
-//! repeated its write at another member. So if a half-closed client's write is waiting for a leader
-//! to be elected, the write is withdrawn.
+//! The server cannot distinguish a half-close from a real disconnect. After a disconnect, the
+//! client may have repeated its write request at another member. So if the write request of a
+//! half-closed client is waiting for a leader to be elected, the request is withdrawn.
 
 use std::future::poll_fn;
 use std::io;
@@ -23,10 +23,11 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use super::read_filter::ReadFilter;
 
-/// The state that a connection's socket shares with its requests.
+/// Decides whether EOF is currently hidden from hyper. A connection's socket and its requests share
+/// this state.
 #[derive(Debug, Default)]
 pub(super) struct HalfClose {
-    /// Whether a request is being answered, during which EOF is hidden from hyper.
+    /// Whether a request is being answered. While this is true, EOF is hidden from hyper.
     is_answering: AtomicBool,
     /// Whether the last bytes of a response may still be in hyper's write buffer. EOF stays hidden
     /// until they are flushed, because hyper would discard them on EOF.
@@ -53,6 +54,8 @@ impl HalfClose {
         }
     }
 
+    /// Stops hiding EOF for the current request, and wakes the connection so that hyper reads
+    /// again.
     fn show_end(&self) {
         self.is_answering.store(false, SeqCst);
         self.reader.wake();
@@ -73,6 +76,7 @@ impl ReadFilter for Arc<HalfClose> {
             self.has_input_ended.store(true, SeqCst);
             self.request.wake();
             self.reader.register(context.waker());
+            // Hide EOF from hyper until the response is complete and flushed.
             if self.is_answering.load(SeqCst) || self.is_flushing.load(SeqCst) {
                 return Poll::Pending;
             }
@@ -96,8 +100,8 @@ impl Drop for Answering {
     }
 }
 
-/// A request body that stops hiding EOF if EOF arrives before the body is complete. Otherwise hyper
-/// would wait forever for the rest of the body.
+/// Wraps a request body. If the socket reaches EOF before the body is complete, this wrapper lets
+/// hyper see the EOF. Otherwise hyper would wait forever for the rest of the body.
 #[derive(Debug)]
 pub(crate) struct RequestBody<B> {
     body: B,
@@ -133,6 +137,7 @@ impl<B: Body + Unpin> Body for RequestBody<B> {
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if frame.is_pending() && self.half_close.has_input_ended.load(SeqCst) {
+            // The rest of the body will never arrive, so let hyper see the EOF.
             self.half_close.show_end();
         }
         frame

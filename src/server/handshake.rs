@@ -1,7 +1,8 @@
 //! TLS handshakes.
 //!
-//! Handshakes run on dedicated threads, because signing takes up to a millisecond. On a network
-//! thread, signing would delay the requests of other clients and, on small machines, raft.
+//! Handshakes run on dedicated threads, because computing the signature takes up to a millisecond.
+//! On a network thread, that work would delay the requests of other clients. On small machines it
+//! would delay raft too.
 //!
 //! When thousands of clients connect at once, their handshakes wait in a queue and start one at a
 //! time. Handshakes that have already started have priority. Otherwise all handshakes would finish
@@ -31,8 +32,9 @@ struct HandshakeThread {
 }
 
 impl HandshakeThread {
-    /// Starts the thread. Its runtime gets an I/O driver only if it makes DNS lookups. The clients'
-    /// sockets need no driver here, because they stay registered with the network threads.
+    /// Starts the thread. Its runtime gets an I/O driver only if `makes_dns_lookups` is true. The
+    /// clients' sockets do not need that driver, because they stay registered with the network
+    /// threads.
     fn start(makes_dns_lookups: bool) -> io::Result<Self> {
         let mut builder = Builder::new_current_thread();
         if makes_dns_lookups {
@@ -56,6 +58,7 @@ impl HandshakeThread {
     }
 }
 
+/// Runs `work`, and fails with a handshake timeout error if `timeout` resolves first.
 async fn with_timeout<T>(
     timeout: impl Future<Output = ()>,
     work: impl Future<Output = io::Result<T>>,
@@ -89,6 +92,8 @@ impl Tls {
         Self::with_threads(acceptor, checks_address, 1)
     }
 
+    /// Creates the settings, and starts `count` threads for handshakes. For `checks_address`, see
+    /// [`Self::new`].
     pub(crate) fn with_threads(
         acceptor: Acceptor,
         checks_address: bool,
@@ -102,8 +107,9 @@ impl Tls {
     /// Performs the TLS handshake. Returns the connection and the client's certificate, if it has
     /// one. If the handshake fails, logs etcd's message and returns `None`.
     ///
-    /// `timeout` is called twice: for the wait for the client's first bytes, and for the handshake
-    /// itself. Time spent in the handshake queue counts toward neither timeout.
+    /// `timeout` creates a timeout future, and is called twice. One timeout limits the wait for the
+    /// client's first bytes, and the other limits the handshake itself. Time spent in the handshake
+    /// queue counts toward neither timeout.
     pub(super) async fn accept<T: Future<Output = ()> + Send + 'static>(
         &self,
         role: Role,
@@ -128,12 +134,15 @@ impl Tls {
         let error = match self.threads[thread_index].runtime.spawn(accepting).await {
             Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(error)) => error,
+            // The task has panicked or was cancelled.
             Err(error) => io::Error::other(error),
         };
         log_rejection(role, remote, &error);
         None
     }
 
+    /// Performs the handshake itself. If `checks_address` is set, also checks that the client's
+    /// certificate matches the client's address.
     async fn shake_hands(
         &self,
         socket: Socket,
@@ -186,13 +195,14 @@ async fn check_address(certificate: &Certificate, remote: IpAddr) -> io::Result<
     }
     let remote = remote.to_string();
     let listed: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-    Err(io::Error::other(match (&dns_names[..], &addresses[..]) {
+    let message = match (&dns_names[..], &addresses[..]) {
         ([], _) => format!("x509: certificate is valid for {}, not {remote}", listed.join(", ")),
         (_, []) => format!("tls: {remote:?} does not match any of DNSNames {dns_names:?}"),
         _ => format!(
             "tls: {remote:?} does not match any of DNSNames {dns_names:?} or IP addresses {listed:?}"
         ),
-    }))
+    };
+    Err(io::Error::other(message))
 }
 
 /// Whether one of `names` resolves to `address`, or a reverse lookup (PTR record) of `address`
@@ -207,6 +217,7 @@ async fn resolves_to(names: &[String], address: IpAddr) -> bool {
     let lookups: FuturesUnordered<_> =
         hosts.map(|name| has_address(name, address).boxed()).collect();
     lookups.push(has_reverse_record(names, address).boxed());
+    // Return true as soon as one lookup returns true.
     lookups.any(std::future::ready).await
 }
 

@@ -16,7 +16,7 @@ use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use super::options::{Endpoint, ServerOptions};
 use super::{ACCEPT_BACKOFF, Listener, Tls};
 
-/// The most connections that the kernel queues until they are accepted.
+/// Maximum number of connections that may wait in the kernel's queue to be accepted.
 const BACKLOG: i32 = 4096;
 
 /// Idle time before the first TCP keepalive probe, and the interval between probes, as in etcd.
@@ -25,11 +25,11 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// What a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// gRPC and HTTP.
+    /// Client requests, over both gRPC and HTTP.
     Client,
-    /// gRPC only.
+    /// Client requests, over gRPC only.
     GrpcOnly,
-    /// HTTP only.
+    /// Client requests, over HTTP only.
     HttpOnly,
     /// `/metrics` and the health checks.
     Metrics,
@@ -60,12 +60,12 @@ pub(super) struct SocketFile(PathBuf);
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // Fails if the file was already removed.
+        // The error is ignored, because the file may have been removed already.
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
-/// A bound listener.
+/// A listening socket, with its role and its TLS settings.
 pub(super) struct BoundListener {
     pub(super) role: Role,
     pub(super) socket: ListenerSocket,
@@ -92,8 +92,9 @@ impl Security {
         }
         match endpoints.iter().find(|endpoint| !endpoint.is_tls()) {
             None => Self::Tls(tls.clone()),
-            // In this configuration etcd refuses clients without TLS. castd does the same, because
-            // an installation's security may rely on that.
+            // A gRPC-only address is configured both with and without TLS. etcd then refuses
+            // clients without TLS. castd does the same, because the security of an installation may
+            // rely on that.
             Some(address) if role == Role::GrpcOnly => {
                 tracing::warn!(%address, "with --listen-client-http-urls, a gRPC address with both schemes serves TLS only");
                 Self::Tls(tls.clone())
@@ -120,15 +121,17 @@ impl Listeners {
             (Role::Metrics, &options.metrics, &options.metrics_tls),
             (Role::Peer, &options.peer, &options.peer_tls),
         ];
-        let listed: Vec<_> = groups.iter().flat_map(|(_, endpoints, _)| *endpoints).collect();
+        let all_endpoints: Vec<_> =
+            groups.iter().flat_map(|(_, endpoints, _)| *endpoints).collect();
         let mut listeners = Vec::new();
         for (role, endpoints, tls) in groups {
             for socket_endpoints in group_by_socket(role, endpoints) {
                 let endpoint = socket_endpoints[0];
-                let socket = bind(endpoint, &listed, options.reuse_port).map_err(|error| {
-                    let reason = etcd_text(&error);
-                    io::Error::new(error.kind(), format!("listen {endpoint}: bind: {reason}"))
-                })?;
+                let socket =
+                    bind(endpoint, &all_endpoints, options.reuse_port).map_err(|error| {
+                        let reason = etcd_text(&error);
+                        io::Error::new(error.kind(), format!("listen {endpoint}: bind: {reason}"))
+                    })?;
                 let security = Security::of(role, &socket_endpoints, tls.as_ref());
                 listeners.push(BoundListener { role, socket, security });
             }
@@ -137,8 +140,8 @@ impl Listeners {
     }
 
     /// Accepts and immediately closes connections on each listener whose role satisfies
-    /// `is_rejected`, for as long as the future is polled. Otherwise the callers would wait for a
-    /// response that this member cannot give yet.
+    /// `is_rejected`, for as long as the future is polled. Otherwise the connecting clients or
+    /// peers would wait for a response that this member cannot give yet.
     pub async fn reject_connections(&self, is_rejected: impl Fn(Role) -> bool) -> Infallible {
         let listeners = self.0.iter().filter(|listener| is_rejected(listener.role));
         let rejecting = listeners.map(|listener| reject_connections(&listener.socket));
@@ -153,13 +156,15 @@ impl Listeners {
 
     /// The TCP addresses of the listeners.
     pub fn addresses(&self) -> Vec<(Role, SocketAddr)> {
-        self.0
-            .iter()
-            .filter_map(|BoundListener { role, socket, .. }| match socket {
-                ListenerSocket::Tcp(listener) => Some((*role, listener.local_addr().ok()?)),
-                ListenerSocket::Unix(..) => None,
-            })
-            .collect()
+        let mut addresses = Vec::new();
+        for listener in &self.0 {
+            if let ListenerSocket::Tcp(socket) = &listener.socket
+                && let Ok(address) = socket.local_addr()
+            {
+                addresses.push((listener.role, address));
+            }
+        }
+        addresses
     }
 }
 
@@ -173,7 +178,7 @@ fn etcd_text(error: &io::Error) -> String {
     }
 }
 
-/// Accepts and closes connections.
+/// Accepts each new connection on `socket` and closes it at once. Returns only on an error.
 async fn reject_connections(socket: &ListenerSocket) -> io::Result<Infallible> {
     match socket {
         ListenerSocket::Tcp(listener) => {
@@ -185,6 +190,7 @@ async fn reject_connections(socket: &ListenerSocket) -> io::Result<Infallible> {
     }
 }
 
+/// Accepts connections forever. Each connection is dropped at once, which closes it.
 async fn reject_all<L: Listener>(listener: L) -> io::Result<Infallible> {
     loop {
         if listener.accept_stream().await.is_err() {
@@ -197,7 +203,8 @@ async fn reject_all<L: Listener>(listener: L) -> io::Result<Infallible> {
 fn group_by_socket(role: Role, endpoints: &[Endpoint]) -> Vec<Vec<&Endpoint>> {
     let mut groups: Vec<Vec<&Endpoint>> = Vec::new();
     for endpoint in endpoints {
-        match groups.iter_mut().find(|group| group[0].has_same_address(endpoint)) {
+        let same_address = groups.iter_mut().find(|group| group[0].has_same_address(endpoint));
+        match same_address {
             Some(group) if role.is_for_clients() => group.push(endpoint),
             _ => groups.push(vec![endpoint]),
         }
@@ -205,13 +212,17 @@ fn group_by_socket(role: Role, endpoints: &[Endpoint]) -> Vec<Vec<&Endpoint>> {
     groups
 }
 
-/// Binds `endpoint`. `listed` contains all configured endpoints.
+/// Binds `endpoint`, which is one of the configured `all_endpoints`.
 ///
-/// Normally `0.0.0.0` listens on both IPv4 and IPv6. If `listed` has an IPv6 endpoint with the same
-/// port, `0.0.0.0` listens on IPv4 only, so that the two sockets do not conflict.
-fn bind(endpoint: &Endpoint, listed: &[&Endpoint], reuse_port: bool) -> io::Result<ListenerSocket> {
+/// Normally `0.0.0.0` listens on both IPv4 and IPv6. If `all_endpoints` has an IPv6 endpoint with
+/// the same port, `0.0.0.0` listens on IPv4 only, so that the two sockets do not conflict.
+fn bind(
+    endpoint: &Endpoint,
+    all_endpoints: &[&Endpoint],
+    reuse_port: bool,
+) -> io::Result<ListenerSocket> {
     let has_ipv6_on_port = |port| {
-        listed.iter().any(|other| match other.address() {
+        all_endpoints.iter().any(|other| match other.address() {
             Endpoint::Tcp(SocketAddr::V6(address)) => address.port() == port,
             _ => false,
         })
@@ -222,7 +233,7 @@ fn bind(endpoint: &Endpoint, listed: &[&Endpoint], reuse_port: bool) -> io::Resu
         }
         Endpoint::Tcp(address) => bind_tcp(*address, reuse_port).map(ListenerSocket::Tcp),
         Endpoint::Unix(path) => bind_unix(path),
-        Endpoint::Tls(endpoint) => bind(endpoint, listed, reuse_port),
+        Endpoint::Tls(endpoint) => bind(endpoint, all_endpoints, reuse_port),
     }
 }
 
@@ -244,7 +255,8 @@ pub(crate) fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<TcpL
 /// Listens on `address` as given. Unlike [`bind_tcp`], it never replaces `0.0.0.0` with `[::]`.
 fn bind_exactly(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Otherwise a restarted member would have to wait until old connections time out.
+    // Without `SO_REUSEADDR`, a restarted member could not bind its port until the old connections
+    // have timed out.
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(reuse_port)?;
     if address.is_ipv6() && address.ip().is_unspecified() {

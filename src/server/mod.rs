@@ -61,14 +61,14 @@ use socket::Socket;
 /// A listener repeats the same warning at most once in this interval.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Pause after a failure to accept a connection.
+/// How long to wait before accepting again after `accept` has failed.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The running server. All connections are closed when it is dropped.
 pub struct ServerHandle {
     phase: watch::Sender<Phase>,
-    /// Each client connection holds a sender of this channel, so the channel closes when the last
-    /// client connection has ended.
+    /// Each connection of a client or a metrics scraper holds a sender of this channel, so the
+    /// channel closes when the last of these connections has ended.
     connections: mpsc::Receiver<()>,
     accepts_clients: watch::Sender<bool>,
     drain: Duration,
@@ -82,7 +82,7 @@ impl ServerHandle {
         self.accepts_clients.send_replace(true);
     }
 
-    /// Whether clients are accepted.
+    /// Whether the server has started to accept client connections.
     pub fn is_accepting_clients(&self) -> bool {
         *self.accepts_clients.borrow()
     }
@@ -91,7 +91,8 @@ impl ServerHandle {
     /// [`ServerOptions::drain`] has passed, and closes the remaining connections.
     pub async fn stop(mut self) {
         self.phase.send_replace(Phase::Draining);
-        // Nothing is ever sent. This waits until the channel is closed.
+        // Nothing is ever sent on this channel. `recv` returns when the last connection has dropped
+        // its sender.
         if tokio::time::timeout(self.drain, self.connections.recv()).await.is_err() {
             tracing::warn!("closing client connections that have not ended");
         }
@@ -111,7 +112,7 @@ pub enum ServeError {
     /// A metric is already registered.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
-    /// The operating system refuses another thread.
+    /// The operating system has refused to start a thread.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] io::Error),
 }
@@ -141,8 +142,8 @@ pub fn serve(
         accepts_clients.subscribe(),
         &leader_monitor,
     );
-    registry
-        .register(Box::new(V2Collector::new(actors.clone(), Arc::clone(&services.v2_reads))?))?;
+    let v2_collector = V2Collector::new(actors.clone(), Arc::clone(&services.v2_reads))?;
+    registry.register(Box::new(v2_collector))?;
     let mut workers = Vec::with_capacity(arbiters.len());
     for (thread, arbiter) in arbiters.iter().enumerate() {
         let (actors, batcher) = actors.with_request_batcher(thread);
@@ -166,6 +167,7 @@ pub fn serve(
         ),
         connection_guard,
     };
+    // The first arbiter runs the leader monitor, and accepts the connections of all listeners.
     if let Some(first) = arbiters.first() {
         let monitoring = leader_monitor.run(actors.clone(), options.services.election_timeout);
         let mut phase = phase.subscribe();
@@ -206,17 +208,19 @@ fn register_metrics(
     Ok(metrics)
 }
 
+/// Builds the services and HTTP settings that all connections on one worker thread share.
 fn connection_context(
     services: Services,
     peer_grpc: Routes,
     registry: &Registry,
     options: &ServerOptions,
 ) -> ConnectionContext {
-    // Incoming peer connections use the same timeouts as outgoing peer connections.
-    let peers = services.actors.peer_settings();
-    let (keepalive_interval, silence_max) =
-        http2::called_timeouts(peers.map_or(SILENCE_TIMEOUT, |peers| peers.keepalive_timeout));
-    let http1_write = peers.map(|peers| peers.etcd.write_timeout);
+    // The timeouts of incoming peer connections are derived from the settings for outgoing peer
+    // connections.
+    let peer_settings = services.actors.peer_settings();
+    let peer_timeout = peer_settings.map_or(SILENCE_TIMEOUT, |settings| settings.keepalive_timeout);
+    let (keepalive_interval, silence_max) = http2::called_timeouts(peer_timeout);
+    let http1_write = peer_settings.map(|settings| settings.etcd.write_timeout);
     let services = Arc::new(services);
     let http = HttpServices::new(Arc::clone(&services), registry.clone());
     ConnectionContext {
@@ -248,12 +252,14 @@ struct Acceptor {
     accepts_clients: watch::Receiver<bool>,
     limiters: ConnectionLimiters,
     hosts: ClientHosts,
-    /// Each client connection holds a clone of this sender. A shutdown waits until all clones are
-    /// dropped.
+    /// Each connection of a client or a metrics scraper holds a clone of this sender. A shutdown
+    /// waits until all clones are dropped.
     connection_guard: mpsc::Sender<()>,
 }
 
 impl Acceptor {
+    /// Accepts connections on `listener` until the shutdown begins. A client listener first waits
+    /// for [`ServerHandle::accept_clients`].
     async fn run(self, listener: BoundListener) {
         let BoundListener { role, socket, security } = listener;
         let mut phase = self.phase.clone();
@@ -275,6 +281,7 @@ impl Acceptor {
         }
     }
 
+    /// Registers `socket` with the current event loop, and then accepts its connections.
     async fn accept(
         &self,
         role: Role,
@@ -291,6 +298,7 @@ impl Acceptor {
         }
     }
 
+    /// Accepts connections forever, and hands them to the workers round-robin.
     async fn accept_all<L: Listener>(
         &self,
         role: Role,
@@ -347,7 +355,7 @@ impl Acceptor {
         let Ok(socket) = stream.detach() else { return };
         let context = Arc::clone(&worker.context);
         // A shutdown does not wait for connections of other members.
-        let guard = (role != Role::Peer).then(|| self.connection_guard.clone());
+        let shutdown_guard = (role != Role::Peer).then(|| self.connection_guard.clone());
         let host = remote.map(|address| address.ip());
         // Counts the connection for its client's host until `counted` is dropped.
         let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
@@ -365,7 +373,7 @@ impl Acceptor {
                 if let Some((socket, certificate)) = accepted {
                     connection::serve(socket, remote, certificate, role, context, permit).await;
                 }
-                drop((guard, counted));
+                drop((shutdown_guard, counted));
             });
         });
     }
@@ -407,9 +415,10 @@ impl Stream for TcpStream {
     type Detached = std::net::TcpStream;
 
     fn remote_address(&self) -> Option<SocketAddr> {
+        let address = self.peer_addr().ok()?;
         // A listener for both IPv4 and IPv6 reports IPv4 clients as `::ffff:a.b.c.d`.
         // `to_canonical` turns that into `a.b.c.d`.
-        self.peer_addr().ok().map(|address| (address.ip().to_canonical(), address.port()).into())
+        Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
     }
 
     fn detach(self) -> io::Result<Self::Detached> {

@@ -12,15 +12,15 @@ use super::Tls;
 use crate::api::http::HttpOptions;
 use crate::services::ServiceOptions;
 
-/// The maximum numbers of open connections. At a limit, a new connection waits until another
-/// connection ends.
+/// Limits on the number of open connections. When a limit is reached, a new connection waits until
+/// another connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// The limit for all client listeners together.
+    /// Maximum number of open connections, summed over all client listeners.
     pub clients: usize,
-    /// The limit for all metrics listeners together.
+    /// Maximum number of open connections, summed over all metrics listeners.
     pub metrics: usize,
-    /// The limit for all peer listeners together.
+    /// Maximum number of open connections, summed over all peer listeners.
     pub peers: usize,
 }
 
@@ -54,8 +54,11 @@ impl Endpoint {
     /// Whether both endpoints would bind the same address. Endpoints with port 0 never do, because
     /// the system chooses a different port for each.
     pub(super) fn has_same_address(&self, other: &Self) -> bool {
-        self.address() == other.address()
-            && !matches!(self.address(), Self::Tcp(address) if address.port() == 0)
+        if self.address() != other.address() {
+            return false;
+        }
+        let has_port_zero = matches!(self.address(), Self::Tcp(address) if address.port() == 0);
+        !has_port_zero
     }
 }
 
@@ -72,13 +75,13 @@ impl fmt::Display for Endpoint {
 /// Configuration of the server.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// Options for requests.
+    /// Settings of the services that handle requests.
     pub services: ServiceOptions,
-    /// Settings of HTTP.
+    /// Settings of the HTTP API for clients.
     pub http: HttpOptions,
     /// Listeners for clients. They serve gRPC, and also HTTP if `client_http` is empty.
     pub client: Vec<Endpoint>,
-    /// Separate listeners for HTTP.
+    /// Listeners that serve only the clients' HTTP requests (`--listen-client-http-urls`).
     pub client_http: Vec<Endpoint>,
     /// Listeners for `/metrics` and health checks only.
     pub metrics: Vec<Endpoint>,
@@ -92,7 +95,7 @@ pub struct ServerOptions {
     pub peer_tls: Option<Tls>,
     /// Whether other processes may listen on the same ports (`SO_REUSEPORT`).
     pub reuse_port: bool,
-    /// The most streams a client may have open on one connection.
+    /// Maximum number of concurrent streams per client connection.
     pub max_concurrent_streams: u32,
     /// The HTTP/2 flow control window of a stream: the number of bytes that a client may send ahead
     /// of what the member has read.
@@ -103,11 +106,11 @@ pub struct ServerOptions {
     pub keepalive_timeout: Duration,
     /// The minimum time between two pings of a client; zero for no limit.
     pub keepalive_min_time: Duration,
-    /// The maximum numbers of open connections.
+    /// Limits on the number of open connections.
     pub max_connections: ConnectionLimits,
-    /// One permit for each client connection that may be open. The semaphore must be empty at
-    /// first, and the server fills it when it starts. Connections to peers that run etcd borrow
-    /// permits from this semaphore too.
+    /// The semaphore that limits client connections: each open connection holds one permit. It must
+    /// start with no permits, because the server adds them when it starts. Connections to peers
+    /// that run etcd borrow permits from this semaphore too.
     pub client_permits: Arc<Semaphore>,
     /// Time for requests in progress to complete during a shutdown.
     pub drain: Duration,

@@ -30,7 +30,8 @@ const BATCH_FRAMES: usize = 512;
 /// Reading stops if more than this many frames arrive while writes to the client are blocked.
 const BACKLOG_FRAMES_MAX: usize = 32_768;
 
-/// A socket that paces HTTP/2 clients. HTTP/1 passes unchanged.
+/// A socket that limits how fast HTTP/2 frames are read from a client. HTTP/1 traffic is not
+/// limited.
 pub(super) struct PacedSocket<S> {
     socket: S,
     /// The part of the HTTP/2 preface that has not arrived yet. Empty once the whole preface has
@@ -49,7 +50,8 @@ pub(super) struct PacedSocket<S> {
 }
 
 impl<S: AsyncWrite + Unpin> PacedSocket<S> {
-    /// A `keepalive_min_time` of zero permits all pings.
+    /// Wraps `socket`. The client must leave `keepalive_min_time` between its pings; zero means no
+    /// limit.
     pub(super) fn new(socket: S, keepalive_min_time: Duration) -> Self {
         Self {
             socket,
@@ -73,6 +75,8 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         let backlog_frames =
             if self.is_output_blocked { self.backlog_frames + self.batch_frames } else { 0 };
         let pause = self.pause.get_or_insert_with(|| Pause::start(context));
+        // Wait until the other tasks have run. Also wait while the client keeps sending many frames
+        // without reading its replies.
         if !pause.is_over() || backlog_frames > BACKLOG_FRAMES_MAX {
             return Poll::Pending;
         }
@@ -92,7 +96,8 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
             self.preface = expected.strip_prefix(start);
             bytes = rest;
         }
-        if self.preface.is_some() {
+        let is_http2 = self.preface.is_some();
+        if is_http2 {
             self.input.scan(bytes, |kind, flags| {
                 self.batch_frames += 1;
                 if kind == PING && flags & ACK == 0 {
@@ -104,7 +109,8 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
 
     /// Tells the ping policy about each response frame in `bytes`, which were just written.
     fn record_output(&mut self, bytes: &[u8]) {
-        if self.preface.is_some() {
+        let is_http2 = self.preface.is_some();
+        if is_http2 {
             self.output.scan(bytes, |kind, _| {
                 if matches!(kind, DATA | HEADERS) {
                     self.pings.record_response();
@@ -129,8 +135,8 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         result
     }
 
-    /// Tries once to send the GOAWAY frame `too_many_pings`. Sends nothing if another frame is
-    /// partly written or the socket is full, because the member does not wait for this client.
+    /// Makes one attempt to send the GOAWAY frame `too_many_pings`, and never waits for the client.
+    /// So nothing is sent if another frame is partly written, or if the socket is full.
     fn send_too_many_pings(&mut self, context: &mut Context<'_>) {
         if self.output.is_between_frames() {
             let _ = Pin::new(&mut self.socket).poll_write(context, TOO_MANY_PINGS);

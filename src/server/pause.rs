@@ -1,5 +1,5 @@
-//! Pauses a connection so that other tasks can run. Unlike a single yield, the pause holds even if
-//! h2 polls the socket again in the meantime.
+//! Pauses a connection so that other tasks can run. A single yield would end as soon as h2 polls
+//! the socket again, whereas a pause lasts until the other tasks have run.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ pub(super) struct Pause {
 }
 
 impl Pause {
+    /// Starts a pause. The task of `context` is woken when the pause ends.
     pub(super) fn start(context: &Context<'_>) -> Arc<Self> {
         let connection = context.waker().clone();
         let pause = Arc::new(Self { is_over: AtomicBool::new(false), connection });
@@ -40,7 +41,8 @@ impl Pause {
 impl Wake for Pause {
     fn wake(self: Arc<Self>) {
         self.is_over.store(true, Release);
-        // The tasks that were ready have sent their responses, so flushes need no more delay.
+        // The other tasks have run and have sent their responses, so the connections on this thread
+        // can stop delaying their flushes.
         grpc::end_fan_out();
         self.connection.wake_by_ref();
     }

@@ -15,7 +15,8 @@ pub(super) const TOO_MANY_PINGS: &[u8] =
 /// Counts how often the client of one connection has pinged too soon after its previous ping.
 pub(super) struct PingPolicy {
     min_time: Duration,
-    /// When the last ping arrived. `None` if no ping has arrived since the last response.
+    /// The time of the last ping. `None` if no ping has arrived since the server last sent a
+    /// response.
     last_ping: Option<Instant>,
     strikes: u32,
 }
@@ -25,6 +26,7 @@ impl PingPolicy {
         Self { min_time, last_ping: None, strikes: 0 }
     }
 
+    /// Records a ping, and counts a strike if it follows the previous ping by less than `min_time`.
     pub(super) fn record_ping(&mut self, now: Instant) {
         if let Some(last_ping) = self.last_ping
             && now - last_ping < self.min_time

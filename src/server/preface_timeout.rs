@@ -14,8 +14,8 @@ use super::authority::PREFACE;
 use super::read_filter::ReadFilter;
 
 /// Fails a read with [`TimedOut`](io::ErrorKind::TimedOut) if the protocol is still unknown when
-/// the timeout expires. The protocol is known once the whole HTTP/2 preface has arrived, or a byte
-/// that differs from the preface (HTTP/1).
+/// the timeout expires. The protocol is HTTP/2 once the whole preface has arrived, and HTTP/1 as
+/// soon as a byte differs from the preface.
 pub(super) struct PrefaceTimeout {
     timeout: BoxFuture<'static, ()>,
     /// Number of preface bytes received.
@@ -28,6 +28,8 @@ impl PrefaceTimeout {
         Self { timeout: Box::pin(timeout), received: 0, is_protocol_known: false }
     }
 
+    /// Compares newly read `bytes` with the rest of the HTTP/2 preface, and updates
+    /// `is_protocol_known`.
     fn receive(&mut self, bytes: &[u8]) {
         let expected = &PREFACE[self.received..];
         let length = bytes.len().min(expected.len());

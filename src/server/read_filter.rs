@@ -1,4 +1,5 @@
-//! Sockets whose input passes through a filter until the filter is done.
+//! A socket wrapper that passes input through a filter. Once the filter is no longer needed, reads
+//! go straight to the socket.
 
 use std::io;
 use std::pin::Pin;
@@ -23,7 +24,7 @@ pub(super) trait ReadFilter {
 /// A socket that is read through a [`ReadFilter`], and written directly.
 pub(super) struct FilteredSocket<S, F> {
     socket: S,
-    /// `None` once the filter is done.
+    /// The filter, or `None` once [`ReadFilter::is_done`] has returned true.
     pub(super) filter: Option<F>,
 }
 

@@ -10,8 +10,8 @@ use super::socket::Socket;
 pub(super) struct SendWindow(Option<RawFd>);
 
 impl SendWindow {
-    /// Creates the handle for `socket`. Only a plain TCP socket ever reports room. With TLS, a
-    /// large write would gain nothing, because rustls splits it anyway.
+    /// Creates the handle for `socket`. For a TLS or Unix socket, the handle always reports 0 bytes
+    /// of room. With TLS, a large write would gain nothing, because rustls splits it anyway.
     pub(super) fn of(socket: &Socket) -> Self {
         Self(if let Socket::Tcp(socket) = socket { Some(socket.as_raw_fd()) } else { None })
     }
@@ -24,20 +24,23 @@ impl SendWindow {
         // SAFETY: `tcp_info` contains only integers, so all zeros is a valid value.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
-        let mut queued_bytes: libc::c_int = 0;
-        // SAFETY: the kernel writes at most `length` bytes to `info`, and one integer to
-        // `queued_bytes`.
-        let is_known = unsafe {
+        // SAFETY: the kernel writes at most `length` bytes to `info`.
+        let info_result = unsafe {
             libc::getsockopt(
                 socket,
                 libc::IPPROTO_TCP,
                 libc::TCP_INFO,
                 (&raw mut info).cast(),
                 &raw mut length,
-            ) == 0
-                && libc::ioctl(socket, libc::TIOCOUTQ, &raw mut queued_bytes) == 0
+            )
         };
-        if !is_known {
+        if info_result != 0 {
+            return 0;
+        }
+        let mut queued_bytes: libc::c_int = 0;
+        // SAFETY: the kernel writes one integer to `queued_bytes`.
+        let queue_result = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut queued_bytes) };
+        if queue_result != 0 {
             return 0;
         }
         let congestion_window_bytes = info.tcpi_snd_cwnd.saturating_mul(info.tcpi_snd_mss);

@@ -20,7 +20,7 @@ const TLS_HANDSHAKE: u8 = 22;
 pub(super) enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
-    /// Boxed, because the TLS state takes about a kilobyte.
+    /// A TLS connection. It is boxed, because the TLS state takes about a kilobyte.
     Tls(Box<ServerStream<Self>>),
 }
 
@@ -55,7 +55,8 @@ impl Socket {
             Self::Tls(_) => return Ok(false),
         };
         // SAFETY: the byte is initialized above, and `peek` writes only initialized bytes.
-        Ok(unsafe { first[0].assume_init() } == TLS_HANDSHAKE)
+        let first_byte = unsafe { first[0].assume_init() };
+        Ok(first_byte == TLS_HANDSHAKE)
     }
 }
 

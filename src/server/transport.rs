@@ -32,7 +32,8 @@ use crate::api::json::ChunkWriter;
 /// # Errors
 /// When the connection is closed already.
 pub(crate) fn set_tcp_options(socket: &TcpStream) -> io::Result<()> {
-    // Responses are written whole, so waiting for more data only delays them.
+    // Turn off Nagle's algorithm. Responses are written whole, so waiting for more data would only
+    // delay them.
     socket.set_nodelay(true)?;
     // Limit the unsent data in the kernel to 64 KiB. Without a limit, the kernel buffers megabytes
     // for a client that does not read, and that buffer counts as memory of this process. Data that
@@ -42,7 +43,8 @@ pub(crate) fn set_tcp_options(socket: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The state that a connection's socket shares with its requests.
+/// Wraps a connection's socket in the layers that run below hyper, and holds the state that these
+/// layers share with the connection's requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transport {
     half_close: Arc<HalfClose>,
@@ -74,14 +76,17 @@ impl Transport {
     {
         let socket = SilenceTimeout::accepted(socket, silence);
         let socket = FilteredSocket::new(socket, PrefaceTimeout::new(preface_timeout));
-        let socket = CoalescingSocket::new(FilteredSocket::new(socket, AuthorityFilter::new()));
-        let socket = PacedSocket::new(socket.with_window(self.window), keepalive_min_time);
+        let socket = FilteredSocket::new(socket, AuthorityFilter::new());
+        let socket = CoalescingSocket::new(socket).with_window(self.window);
+        let socket = PacedSocket::new(socket, keepalive_min_time);
         let socket = FilteredSocket::new(socket, Arc::clone(&self.half_close));
         TokioIo::new(FlushingSocket { socket, transport: self.clone() })
     }
 
-    /// Serves a non-gRPC request by calling `respond`. Must be called as soon as hyper has parsed
-    /// the request, so that a half-close of the client is hidden before hyper reads again.
+    /// Serves a non-gRPC request by calling `respond`.
+    ///
+    /// Must be called as soon as hyper has parsed the request. The client may close its sending
+    /// side right after the request, and this call has to hide that EOF before hyper reads again.
     pub(crate) fn serve_http<R, F>(
         &self,
         mut request: Request<Incoming>,
@@ -98,8 +103,9 @@ impl Transport {
         let hides_half_close =
             request.version() != Version::HTTP_2 && !is_open_ended(request.uri());
         let answering = if hides_half_close { Some(self.half_close.hide_end()) } else { None };
-        let wrap = |body| RequestBody::new(body, Arc::clone(&self.half_close));
-        let response = respond(DrainedBody::wrap(request).map(wrap));
+        let request = DrainedBody::wrap(request);
+        let request = request.map(|body| RequestBody::new(body, Arc::clone(&self.half_close)));
+        let response = respond(request);
         async move {
             // This closure leaves errors unchanged. Its only purpose is to make the response body
             // own the `answering` guard, so that the guard lives until hyper drops the body.
@@ -112,9 +118,9 @@ impl Transport {
     }
 }
 
-/// A socket that does extra work on each flush, which is when hyper has written all its output. It
-/// sends the data that waits in the [`ChunkWriter`], and then tells [`HalfClose`] that the output
-/// is flushed.
+/// A socket that does extra work whenever hyper has written all its output and flushes. It sends
+/// the response data that waits in the [`ChunkWriter`], and then tells [`HalfClose`] that the
+/// output is flushed.
 struct FlushingSocket<S> {
     socket: S,
     transport: Transport,

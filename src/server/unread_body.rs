@@ -13,8 +13,8 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 
-/// Limits for reading the unread rest of a body. If the rest is larger than `REST_BYTES_MAX`, or
-/// takes longer than `REST_TIMEOUT` to arrive, the stream is reset after all.
+/// Maximum number of bytes to read and discard from a dropped request body. If more bytes remain,
+/// or they take longer than `REST_TIMEOUT` to arrive, the stream is reset.
 const REST_BYTES_MAX: usize = 1 << 20;
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 

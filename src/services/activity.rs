@@ -14,14 +14,15 @@ use super::{Call, ServiceError, ServiceResult};
 use crate::diagnostics::{holdings, stored_by_prefix};
 use crate::metrics::gather_text;
 
-/// Reports the member's current activity, and on request its metrics and the stored data by key
-/// prefix.
+/// Reports the member's current activity. If the request asks for them, also reports the member's
+/// metrics, and the amount of stored data per key prefix.
 pub(crate) async fn activity(
     call: Call,
     request: ActivityRequest,
 ) -> ServiceResult<ActivityResponse> {
     let services = Arc::clone(&call.services);
     let lagging = services.actors.lagging_watchers().await?;
+    // The clients with the most watchers and leases.
     let holdings = holdings(&services.actors).await?;
     let report = move || {
         let mut response = services.observer.diagnostics.report();
@@ -32,8 +33,8 @@ pub(crate) async fn activity(
         }
         Ok::<_, ServiceError>(response)
     };
-    // The report runs on tokio's blocking pool. On a read thread, it would queue behind the slow
-    // requests that it is meant to list.
+    // Build the report on tokio's blocking pool. On a thread that serves reads, the report would
+    // queue behind the slow requests that it is meant to list.
     let mut response = tokio::task::spawn_blocking(report).await.map_err(internal)??;
     if request.stored {
         let actors = call.services.actors.clone();
@@ -47,6 +48,7 @@ fn internal(error: impl std::error::Error) -> ServiceError {
     ServiceError::new(Code::Internal, format!("castd: {error}"))
 }
 
+/// Converts the lagging watchers of one watch stream to the protobuf message for the report.
 fn lagging_stream(lagging: LaggingWatchers) -> LaggingStream {
     let (key, range_end) = match lagging.range {
         KeyRange::Single(key) => (key, Bytes::new()),

@@ -26,13 +26,14 @@ use crate::metrics::RequestKind;
 /// Number of random letters in a simple token, which has the form `<letters>.<log index>`.
 const TOKEN_LETTERS: usize = 16;
 
-/// Replicates a change of users or roles; returns the header of the response.
+/// Proposes a change to the users or roles, and waits until it is applied. Returns the response
+/// header.
 async fn change(call: &Call, kind: RequestKind, op: Op) -> Result<Option<ResponseHeader>, Error> {
     let applied = call.propose(kind, op).await?;
     Ok(call.header(applied.revision, applied.term))
 }
 
-/// Defines handlers that only propose their request, and respond with just a header.
+/// Defines the handlers that propose their request unchanged, and whose response has only a header.
 macro_rules! changes {
     ($($name:ident: $request:ident -> $response:ident, $op:ident;)*) => {
         $(pub(crate) async fn $name(call: Call, request: $request) -> ServiceResult<$response> {
@@ -71,24 +72,24 @@ pub(crate) async fn role_grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
 ) -> ServiceResult<AuthRoleGrantPermissionResponse> {
-    let (header, mut held) =
+    let (header, mut existing) =
         read(&call, |auth| Ok(auth.role(&request.name).unwrap_or_default())).await?;
-    let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
-    // If a role has many permissions, etcd may reorder those that have the same key.
-    let is_order_known = !has_etcd || held.len() <= ORDERED_PERMISSIONS_MAX;
+    let has_etcd_peer = call.services.actors.peers().oldest_etcd().is_some();
+    // If a role has many permissions, etcd may reorder the permissions that have the same key.
+    let is_order_known = !has_etcd_peer || existing.len() <= ORDERED_PERMISSIONS_MAX;
     let granted = request.perm.clone().unwrap_or_default();
-    held.retain(|permission| permission.key == granted.key);
-    // Of the permissions with this key, etcd updates only the first in place. A permission for the
-    // same range at any other position would be duplicated. If etcd's order is unknown, none of
-    // several permissions is certain to be the first.
-    let changed_in_place = usize::from(is_order_known || held.len() == 1);
-    let would_duplicate = held
+    existing.retain(|permission| permission.key == granted.key);
+    // etcd updates only the first permission with this key. If a later permission has the granted
+    // range, etcd adds a duplicate. So check all permissions except the first, or all of them if it
+    // is unknown which permission is first in etcd.
+    let is_first_known = is_order_known || existing.len() == 1;
+    let would_duplicate = existing
         .iter()
-        .skip(changed_in_place)
+        .skip(if is_first_known { 1 } else { 0 })
         .any(|permission| permission.range_end == granted.range_end);
     if would_duplicate {
-        held.retain(|permission| permission.range_end == granted.range_end);
-        if held.iter().all(|permission| *permission == granted) {
+        existing.retain(|permission| permission.range_end == granted.range_end);
+        if existing.iter().all(|permission| *permission == granted) {
             // The role already has exactly this permission. Do not revoke and grant it again,
             // because the role's requests would be denied between the two entries.
             return Ok(AuthRoleGrantPermissionResponse { header }.into());
@@ -114,7 +115,8 @@ pub(crate) async fn user_add(
 ) -> ServiceResult<AuthUserAddResponse> {
     validate::name(&request.name)?;
     let password = Secret::from(std::mem::take(&mut request.password));
-    if !request.options.is_some_and(|options| options.no_password) {
+    let is_passwordless = request.options.is_some_and(|options| options.no_password);
+    if !is_passwordless {
         request.hashed_password = call.services.options.passwords.hash(password).await?;
     }
     let header = change(&call, RequestKind::AuthUserAdd, Op::AuthUserAdd(request)).await?;
@@ -126,6 +128,7 @@ pub(crate) async fn user_change_password(
     mut request: AuthUserChangePasswordRequest,
 ) -> ServiceResult<AuthUserChangePasswordResponse> {
     let password = Secret::from(std::mem::take(&mut request.password));
+    // Without a plain-text password, `hashed_password` stays as the client has sent it.
     if !password.reveal().is_empty() {
         request.hashed_password = call.services.options.passwords.hash(password).await?;
     }
@@ -195,7 +198,8 @@ pub(crate) async fn role_get(
     let caller = call.caller().await?;
     let (header, perm) = read(&call, |auth| {
         let user = auth.user(&caller.username);
-        if !user.is_some_and(|user| user.roles.contains(&request.role)) {
+        let is_own_role = user.is_some_and(|user| user.roles.contains(&request.role));
+        if !is_own_role {
             auth.access(&caller).check_admin()?;
         }
         auth.role(&request.role)
@@ -223,9 +227,9 @@ pub(crate) async fn authenticate(
 ) -> ServiceResult<AuthenticateResponse> {
     let name = request.name;
     let password = Passwords::significant_part(request.password);
-    // Temporary failures are reported with castd's own error texts. Go's client logs in again for
-    // each stream that it opens, and cancels its watch permanently if that login fails with one of
-    // etcd's error texts.
+    // Report temporary failures with castd's own error texts instead of etcd's. The reason is
+    // etcd's Go client: it logs in again for each stream that it opens, and cancels its watch
+    // permanently if that login fails with one of etcd's error texts.
     log_in(&call, &name, &password).await.map_err(|error| match error {
         ServiceError::Etcd(Error::TooManyRequests) => {
             ServiceError::new(Code::Unavailable, "castd: too many requests wait for a login")
@@ -242,6 +246,7 @@ pub(crate) async fn authenticate(
     })
 }
 
+/// Verifies the password and creates a token. Starts again if users or roles change meanwhile.
 async fn log_in(call: &Call, name: &str, password: &Secret) -> ServiceResult<AuthenticateResponse> {
     call.read_index().await?;
     loop {
@@ -286,6 +291,8 @@ async fn verify_password(call: &Call, name: &str, password: &Secret) -> Result<u
     Err(error.into())
 }
 
+/// Creates a token for the user `name`, and returns it with the response header. A simple token
+/// must be known to all members, so it is proposed through raft.
 async fn create_token(
     call: &Call,
     name: &str,
@@ -300,12 +307,12 @@ async fn create_token(
         InternalAuthenticateRequest { name: name.to_owned(), simple_token, ..Default::default() };
     let applied = call.propose(RequestKind::Authenticate, Op::Authenticate(login)).await?;
     let Outcome::Authenticate(token) = applied.outcome else { return Err(unexpected_outcome()) };
-    // A simple token ends with a log index, and the implementations expect different indexes. etcd
-    // accepts only the index of the login's entry minus one, so that form is used if any peer runs
-    // etcd. castd 0.1 accepts only the entry's own index, but never shares a cluster with etcd.
-    let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
+    // A simple token ends with the index of the login's log entry. etcd expects that index minus
+    // one, so subtract one if any peer runs etcd. castd 0.1 does not accept the lower index, but
+    // never shares a cluster with etcd.
+    let has_etcd_peer = call.services.actors.peers().oldest_etcd().is_some();
     let token = match split_token(token.reveal()) {
-        Some((random, index)) if has_etcd => format!("{random}.{}", index - 1),
+        Some((letters, index)) if has_etcd_peer => format!("{letters}.{}", index - 1),
         _ => token.reveal().to_owned(),
     };
     Ok((call.header(applied.revision, applied.term), token))

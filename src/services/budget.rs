@@ -20,9 +20,9 @@ const KIB: usize = 1 << 10;
 /// Limits on the memory that the services may use.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceBudgets {
-    /// The memory for all large responses together.
+    /// The memory limit for all large responses together.
     pub response_bytes: u64,
-    /// The memory for all large requests together.
+    /// The memory limit for all large requests together.
     pub request_bytes: u64,
     /// The maximum number of concurrent backups. Each backup keeps a point-in-time view of the
     /// store in memory.
@@ -30,11 +30,11 @@ pub struct ServiceBudgets {
     /// The number of outdated views of the store that unfinished responses may keep in memory. A
     /// view is outdated once a compaction has removed the revision that the response reads.
     pub compacted_views: usize,
-    /// The memory for keys. Puts are refused when it is used up.
+    /// The memory limits for keys. Puts are refused once a limit is exceeded.
     pub keys: KeyBudget,
 }
 
-/// The budget of large responses. Clones share it.
+/// The memory budget for large responses. All clones share one budget.
 #[derive(Clone, Debug)]
 pub(super) struct ResponseBudget {
     reading: MemoryPool,
@@ -52,11 +52,11 @@ impl ResponseBudget {
         self.reading.reserve(bytes).await
     }
 
-    /// Whether the unsent bytes are below their half of the budget, so that another large buffer
-    /// may be passed to a connection. The check reserves nothing, so each calling thread can exceed
-    /// the budget by one buffer.
+    /// Whether another large buffer may be passed to a connection. That is the case while unsent
+    /// bytes take less than half of the budget. The check reserves nothing, so each calling thread
+    /// can exceed the budget by one buffer.
     pub(super) fn has_room_to_send(&self) -> bool {
-        // Both halves of the budget have the same size.
+        // The pool `reading` is half of the budget, so its size is also the limit for unsent bytes.
         self.unsent_bytes.load(Relaxed) < self.reading.total_bytes
     }
 
@@ -65,12 +65,15 @@ impl ResponseBudget {
         self.count_unsent(buffer.capacity(), buffer)
     }
 
-    /// Like [`Self::hold`], for a value that points into a block of the store. The value keeps that
-    /// whole block in memory, so the size of a block is counted too.
+    /// Counts a stored `value` as unsent until the returned `Bytes` are sent or dropped. The value
+    /// points into one of the store's blocks of records, and keeps that whole block in memory. So
+    /// the size of a block is counted too.
     pub(super) fn hold_value(&self, value: Bytes) -> Bytes {
         self.count_unsent(value.len() + BLOCK_BYTES, value)
     }
 
+    /// Adds `bytes` to the total of unsent bytes, until the returned wrapper of `buffer` is
+    /// dropped.
     fn count_unsent(&self, bytes: usize, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         self.unsent_bytes.fetch_add(bytes, Relaxed);
         Bytes::from_owner(Unsent { buffer, bytes, total_bytes: Arc::clone(&self.unsent_bytes) })
@@ -87,6 +90,7 @@ pub(super) struct MemoryPool {
 
 impl MemoryPool {
     pub(super) fn new(bytes: u64) -> Self {
+        // The semaphore has one permit per KiB. The pool has at least 1 KiB, and less than 4 GiB.
         let total_bytes = bytes.clamp(KIB as u64, u64::from(u32::MAX)) as usize;
         Self { total_bytes, free_kib: Arc::new(Semaphore::new(total_bytes.div_ceil(KIB))) }
     }
@@ -106,7 +110,7 @@ impl MemoryPool {
     }
 }
 
-/// Memory of a [`MemoryPool`], released on drop.
+/// Memory that is reserved from a [`MemoryPool`]. Dropping the reservation releases the memory.
 #[derive(Debug)]
 pub(crate) struct Reservation(OwnedSemaphorePermit);
 
@@ -114,6 +118,7 @@ impl Reservation {
     /// Reduces the reservation to `bytes`, and returns the excess to the pool.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
         let excess_kib = self.0.num_permits().saturating_sub(bytes.div_ceil(KIB));
+        // `split` takes the excess permits out of the reservation, and dropping them releases them.
         drop(self.0.split(excess_kib));
     }
 }

@@ -17,8 +17,8 @@ use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::Rule;
 use crate::metrics::{RequestKind, ServiceMetrics};
 
-/// Bytes by which an encoded proposal is larger than the request that it wraps: the proposal's
-/// header, and the protobuf tag and length of the request.
+/// The number of bytes that a proposal adds to the request that it wraps: the proposal's header,
+/// and the protobuf tag and length of the request.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
 
 /// The context of one request: the shared services, and information about the caller.
@@ -33,7 +33,7 @@ pub(crate) struct Call {
     pub(crate) timeout: Option<Duration>,
     /// Whether a waiting `Lock` or `Campaign` request fails if this member loses its leader.
     pub(crate) waits_only_with_leader: bool,
-    /// The token that the client has sent.
+    /// The auth token that the client has sent with the request.
     pub(crate) token: Option<Secret>,
     /// Selects the revision in the header of a watch's `created` response. Clients differ in which
     /// revision they expect there.
@@ -85,15 +85,17 @@ impl Call {
                 let look_up_user = || self.services.actors.use_token(token.reveal());
                 // A simple token ends with the index of the login's log entry, or with that index
                 // minus one (etcd's format).
-                let index = split_token(token.reveal()).map(|(_, index)| index);
-                let applied = Some(view.applied_index());
-                let mut found = look_up_user().await;
+                let token_index = split_token(token.reveal()).map(|(_, index)| index);
+                let applied_index = Some(view.applied_index());
+                let mut user = look_up_user().await;
+                let may_lack_login =
+                    token_index > applied_index || (token_index == applied_index && user.is_none());
                 // If this member may not have applied the login yet, catch up and look again.
-                if index > applied || (index == applied && found.is_none()) {
+                if may_lack_login {
                     Box::pin(self.read_index()).await?;
-                    found = look_up_user().await;
+                    user = look_up_user().await;
                 }
-                found.map(Caller::current)
+                user.map(Caller::current)
             }
         };
         let Some(caller) = caller else {
@@ -105,8 +107,8 @@ impl Call {
         Ok(caller)
     }
 
-    /// Whether the log index at the end of the client's token is higher than this member's applied
-    /// index, which means that this member has not applied the login yet.
+    /// Whether this member has not yet applied the login that created the client's token. A simple
+    /// token ends with the login's log index, which is compared with the applied index.
     pub(super) fn is_token_ahead(&self) -> bool {
         let parts = self.token.as_ref().and_then(|token| split_token(token.reveal()));
         parts.is_some_and(|(_, index)| index > self.services.actors.view().applied_index())
@@ -128,6 +130,7 @@ impl Call {
     /// `UserEmpty`, `UserNotFound`, `PermissionDenied`, or as [`Self::caller`].
     pub(crate) async fn authorize(self, rule: Rule) -> Result<Self, Error> {
         match rule {
+            // Permissions for keys are checked later, by the store.
             Rule::Anyone | Rule::Keys => {}
             Rule::User => self.require_user().await?,
             Rule::Admin => self.require_admin().await?,
@@ -163,17 +166,18 @@ impl Call {
         Err(Error::NoSpace)
     }
 
-    /// Checks that there is room for a request that may put keys: first in this member's memory for
-    /// keys, and then with [`Self::check_quota`]. A lack of memory raises no alarm, because other
-    /// members may have more memory.
+    /// Checks that there is room for a request that adds `cost_bytes` to the store. Checks this
+    /// member's memory limit for keys first, and then the space quota. A lack of memory raises no
+    /// alarm, because other members may have more memory.
     ///
     /// # Errors
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
         let Services { actors, options, .. } = &*self.services;
         let memory = actors.view().key_memory();
-        let room_bytes = actors.key_budget(options.budgets.keys).room_bytes(memory);
-        if cost_bytes > 0 && memory.used_bytes > room_bytes {
+        let limit_bytes = actors.key_budget(options.budgets.keys).room_bytes(memory);
+        let adds_data = cost_bytes > 0;
+        if adds_data && memory.used_bytes > limit_bytes {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await
@@ -203,18 +207,19 @@ impl Call {
         // Record the current auth revision in the entry. If users or roles change before the entry
         // is applied, the entry is refused and the client has to retry.
         let caller = caller.at(auth_revision);
-        let (started, committed) = self.record.enter_raft();
+        let (started, commit_notice) = self.record.enter_raft();
         let mut pending = PendingProposal::new(&services.metrics.services);
         // A physical compaction gets no timeout here, because it is answered only when its work is
         // done, however long that takes. Raft still fails the proposal if it is not committed in
         // time.
         let is_physical = matches!(&op, Op::Compaction(request) if request.physical);
-        let proposing = services.actors.propose_with_notice(&caller, op, Some(committed));
+        let proposing = services.actors.propose_with_notice(&caller, op, Some(commit_notice));
         let result = if is_physical { proposing.await } else { self.with_timeout(proposing).await };
-        let failed = matches!(&result, Err(error) if is_proposal_failure(*error));
+        let failed_in_raft = matches!(&result, Err(error) if is_proposal_failure(*error));
+        let is_overloaded = matches!(result, Err(Error::TooManyRequests));
         // A proposal that was refused because of overload does not count in `proposals_failed`.
-        pending.has_failed = failed && !matches!(result, Err(Error::TooManyRequests));
-        self.record_latency(kind, !failed, started);
+        pending.has_failed = failed_in_raft && !is_overloaded;
+        self.record_latency(kind, !failed_in_raft, started);
         result
     }
 
@@ -237,8 +242,8 @@ impl Call {
         Ok(())
     }
 
-    /// Waits as in [`Self::read_index`], unless the read is serializable. Returns the times at
-    /// which the wait began and ended, which are equal for a serializable read.
+    /// Waits until this member has applied all committed entries, so that the read is linearizable.
+    /// A serializable read does not wait. Returns the start time and the end time of the wait.
     ///
     /// # Errors
     /// As [`Self::read_index`]. An error is recorded as a failed request of this `kind`.
@@ -271,7 +276,7 @@ impl Call {
         Some(self.services.actors.header(&self.services.actors.view()))
     }
 
-    /// Limits `work` to the timeout of the request.
+    /// Awaits `work`, but no longer than the timeout of the request.
     ///
     /// # Errors
     /// `Timeout`, or the errors of `work`.

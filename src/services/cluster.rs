@@ -68,6 +68,7 @@ pub(crate) async fn member_promote(
     let actors = &call.services.actors;
     let id = MemberId::new(request.id);
     match call.with_timeout(actors.raft().promote_member(id, call.token.as_ref())).await {
+        // `promote_member` keeps retrying while there is no leader, so it ends with a timeout.
         Err(Error::Timeout) if actors.raft_status().leader == MemberId::NONE => {
             return Err(Error::NoLeader.into());
         }
@@ -103,10 +104,13 @@ fn header(call: &Call) -> Option<ResponseHeader> {
 fn members(call: &Call) -> Vec<Member> {
     let actors = &call.services.actors;
     let view = actors.view();
-    let removed = actors.raft().is_removed().then_some(actors.identity().member_id);
-    view.cluster().members.values().filter(|info| Some(info.id) != removed).map(member).collect()
+    let own_id = actors.identity().member_id;
+    let excluded_id = actors.raft().is_removed().then_some(own_id);
+    let all_members = view.cluster().members.values();
+    all_members.filter(|info| Some(info.id) != excluded_id).map(member).collect()
 }
 
+/// Converts a member's description to its protobuf message.
 fn member(info: &MemberInfo) -> Member {
     Member {
         id: info.id.get(),

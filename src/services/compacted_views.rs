@@ -12,8 +12,8 @@ use tokio::time::Instant;
 /// How long a response may keep a view after a compaction has removed its revision from the store.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Replaces [`TIMEOUT`] when too many old views are kept. It applies to the oldest views; see
-/// [`CompactedViews::has_expired`].
+/// A shorter time limit than [`TIMEOUT`]. It applies to the oldest views when responses keep too
+/// many views in memory; see [`CompactedViews::has_expired`].
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks the old views that responses keep, grouped by compact revision. Views with the same
@@ -31,18 +31,22 @@ pub(super) struct KeptView {
 }
 
 impl CompactedViews {
-    /// Registers that a response keeps a view with this compact revision from `now` on.
+    /// Registers an old view that a response keeps in memory, starting at `now`. The view stays
+    /// registered until the returned guard is dropped.
     pub(super) fn keep(&self, compact_revision: i64, now: Instant) -> KeptView {
         let mut all = self.0.lock();
-        all.retain(|_, view| view.strong_count() > 0);
-        let known = all.get(&compact_revision).and_then(Weak::upgrade);
-        let shared = known.unwrap_or_else(|| Arc::new(compact_revision));
+        // Forget the compact revisions whose guards have all been dropped.
+        all.retain(|_, guards| guards.strong_count() > 0);
+        // All guards with the same compact revision share one `Arc`.
+        let existing = all.get(&compact_revision).and_then(Weak::upgrade);
+        let shared = existing.unwrap_or_else(|| Arc::new(compact_revision));
         all.insert(compact_revision, Arc::downgrade(&shared));
         KeptView { compact_revision: shared, since: now }
     }
 
-    /// Whether the response must give up `view`. The time limit is [`TIMEOUT`], or
-    /// [`CROWDED_TIMEOUT`] if responses keep views of at least `views_max` later compactions.
+    /// Whether a response has kept `view` for too long. The time limit is normally [`TIMEOUT`]. It
+    /// drops to [`CROWDED_TIMEOUT`] if at least `views_max` views with a later compact revision are
+    /// registered.
     pub(super) fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
         let all = self.0.lock();
         let later_views = all.range(*view.compact_revision + 1..);
@@ -57,13 +61,18 @@ impl CompactedViews {
 fn view_expires_early_only_behind_three_later_compactions() {
     let views = CompactedViews::default();
     let start = Instant::now();
-    let mut kept = Vec::from([1, 2, 2, 3, 3, 4].map(|revision| views.keep(revision, start)));
-    let expired = |kept: &[KeptView], seconds| {
-        kept.iter()
-            .filter(|it| views.has_expired(it, 3, start + Duration::from_secs(seconds)))
-            .count()
+    let views_max = 3;
+    let compact_revisions = [1, 2, 2, 3, 3, 4];
+    let mut kept = Vec::from(compact_revisions.map(|revision| views.keep(revision, start)));
+    let count_expired = |kept: &[KeptView], seconds: u64| {
+        let now = start + Duration::from_secs(seconds);
+        kept.iter().filter(|view| views.has_expired(view, views_max, now)).count()
     };
-    assert_eq!([1, 2, 61].map(|seconds| expired(&kept, seconds)), [0, 1, 6]);
+    assert_eq!(count_expired(&kept, 1), 0);
+    // Only revision 1 has three later compact revisions, so only its view expires early.
+    assert_eq!(count_expired(&kept, 2), 1);
+    assert_eq!(count_expired(&kept, 61), 6);
+    // Without revision 4, revision 1 has only two later compact revisions.
     kept.pop();
-    assert_eq!(expired(&kept, 2), 0);
+    assert_eq!(count_expired(&kept, 2), 0);
 }

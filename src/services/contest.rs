@@ -47,15 +47,16 @@ pub(super) fn keys_of(name: &[u8]) -> KeyRange {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
-/// Builds an entrant's key: the prefix `name/`, followed by the lease id in hexadecimal. As in Go,
-/// a negative id is printed with a minus sign.
+/// Builds a client's key for a lock or election: the prefix `name/`, followed by the lease id in
+/// hexadecimal. As in Go, a negative id is printed with a minus sign.
 fn key_of(contest: &KeyRange, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let id = format!("{sign}{:x}", lease.unsigned_abs());
     [&contest.0[..], id.as_bytes()].concat().into()
 }
 
-/// Returns the lease `id`, or grants a new lease if `id` is 0.
+/// Returns `id` unchanged if it is not 0. Otherwise grants a new lease, and returns the new lease's
+/// id.
 ///
 /// # Errors
 /// The errors of the grant.
@@ -98,9 +99,9 @@ impl Entrant {
     ) -> Result<(Self, Option<ResponseHeader>), ServiceError> {
         let lease = lease_or_new(call, lease).await?;
         let range = keys_of(name);
-        // The put runs in a separate task, because its transaction is applied even if the client
-        // disconnects. In that case the task still finishes, and dropping its result deletes the
-        // key again.
+        // Put the key in a separate task without the client's timeout, because the put is applied
+        // even if the client disconnects. The task then still finishes, and its result, an `Entry`,
+        // deletes the key when it is dropped.
         let task_call = Call { timeout: None, ..call.clone() };
         let entering = tokio::spawn(Entry::make(task_call, range.clone(), lease, value));
         let mut entry = entering.await.map_err(|_| Error::Stopped)??;
@@ -115,17 +116,19 @@ impl Entrant {
                 return Err(ServiceError::new(Code::Unknown, text));
             }
         }
-        // The client now leads, so its key must not be deleted.
+        // The client now holds the lock or leads the election. Disarm the guard that would delete
+        // its key.
         entry.withdrawal.target = None;
         Ok((entry.entrant, entry.header))
     }
 
-    /// Waits until this entrant's key is the oldest key in `range`. Returns `None` if the entrant's
-    /// own key disappears first, for example because its lease expires.
+    /// Waits until this client's key is the oldest key in `range`. Returns `None` if the client's
+    /// key disappears first, for example because its lease expires.
     ///
     /// `written` is the revision at which this call put the key. Another call may have put the same
     /// key since then, for example a retry after a lost connection. In that case this call puts the
-    /// key once more before it returns. Otherwise, cancelling the other call would delete the key.
+    /// key once more before it returns. A cancelled call deletes the key only if its own put was
+    /// the last, so the new put protects the key if the other call is cancelled.
     async fn wait(
         &self,
         call: &Call,
@@ -154,7 +157,7 @@ impl Entrant {
         loop {
             let read = kv::txn(call.clone(), reads.clone()).await?.into_message().await?;
             let Some(own) = found(&read, 0) else { return Ok(None) };
-            // If there is no older key, this entrant leads.
+            // If there is no older key, this client holds the lock or leads the election.
             let Some(older) = found(&read, 1) else {
                 if own.mod_revision == written {
                     return Ok(read.header);
@@ -165,17 +168,21 @@ impl Entrant {
                     transact(call, self.key_still_exists(), Request::RequestPut(request)).await?;
                 return Ok(if put_again.succeeded { put_again.header } else { None });
             };
-            // Wait until the next older key or the entrant's own key is deleted, then read again.
+            // Wait until the next older key or this client's key is deleted, then read again.
             let watched = [older.key.clone(), self.key.clone()].map(|key| (key, Bytes::new()));
             let mut events = Events::after(call, read.header, watched).await?;
-            while events.next().await?.is_some_and(|(_, event)| !is_deletion(&event)) {}
+            while let Some((_, event)) = events.next().await? {
+                if is_deletion(&event) {
+                    break;
+                }
+            }
         }
     }
 
-    /// Sets the value of the entrant's key, which is how an elected leader announces a new value.
+    /// Lets an elected leader announce a new value, by putting `value` into the leader's key.
     ///
     /// # Errors
-    /// When the entrant's key has been deleted or recreated, or the transaction fails.
+    /// When the key has been deleted or recreated, or the transaction fails.
     pub(super) async fn proclaim(
         &self,
         call: &Call,
@@ -189,7 +196,8 @@ impl Entrant {
         Ok(response.header)
     }
 
-    /// Deletes the entrant's key. Does nothing if the key has already been deleted or recreated.
+    /// Gives up the leadership by deleting this client's key. Does nothing if the key has already
+    /// been deleted or recreated.
     ///
     /// # Errors
     /// The errors of the transaction.
@@ -197,13 +205,13 @@ impl Entrant {
         Ok(transact(call, self.key_still_exists(), delete(&self.key)).await?.header)
     }
 
-    /// A transaction condition that holds if the entrant's key has not been deleted or recreated.
+    /// A transaction condition that holds if this client's key has not been deleted or recreated.
     fn key_still_exists(&self) -> Compare {
         compare(&self.key, TargetUnion::CreateRevision(self.created))
     }
 }
 
-/// An entrant whose key was just put.
+/// The result of putting a client's key for a lock or election.
 struct Entry {
     entrant: Entrant,
     leads: bool,
@@ -212,11 +220,11 @@ struct Entry {
 }
 
 impl Entry {
-    /// Puts the entrant's key, and reads whether it is the oldest key in `range`.
+    /// Puts the client's key, and checks whether it is the oldest key in `range`.
     ///
     /// The key may exist already, for example if the client retries after a lost connection. The
-    /// key is then put again, which changes its mod revision. As a result, cancelling the earlier
-    /// call no longer deletes the key.
+    /// key is then put again, which changes its mod revision. A cancelled call deletes the key only
+    /// if the mod revision is unchanged, so the earlier call can no longer delete it.
     async fn make(
         call: Call,
         range: KeyRange,
@@ -228,8 +236,8 @@ impl Entry {
         let put = put(&key, value.unwrap_or_default(), lease);
         let put_again = PutRequest { ignore_value, ..put.clone() };
         let own = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
-        // Both branches have three operations: the put (0), a read of the entrant's own key (1),
-        // and a read of the oldest key (2).
+        // Builds one branch of the transaction: the put (index 0), a read of the client's key
+        // (index 1), and a read of the oldest key (index 2).
         let with_reads = |put| {
             let reads = [own.clone(), oldest_key_request(&range, true)].map(Request::RequestRange);
             iter::once(Request::RequestPut(put)).chain(reads).map(operation).collect()
@@ -243,8 +251,8 @@ impl Entry {
 
         let created = found(&response, 1).map_or(0, |own| own.create_revision);
         let leads = found(&response, 2).is_some_and(|leader| leader.key == key);
-        // The client already led before this call, and has only repeated its request. Cancelling
-        // the repeated request must not delete the key.
+        // If the key existed and is the oldest, the client already had the lock or the leadership,
+        // and has only repeated its request. Cancelling that request must not delete the key.
         let led_before = leads && !response.succeeded;
         let written = revision_of(response.header);
         let actors = call.services.actors.clone();
@@ -258,11 +266,11 @@ impl Entry {
     }
 }
 
-/// A guard that deletes an entrant's key when dropped, unless the key has been written again in the
-/// meantime.
+/// A guard that deletes a client's lock or election key when the guard is dropped. The key stays if
+/// it has been put again in the meantime.
 struct Withdrawal {
-    /// The actor system to propose to, the key, and the revision at which the key was put. `None`
-    /// if the key is to be kept.
+    /// What is needed to delete the key: the actor system, the key, and the revision at which the
+    /// key was put. `None` if the key must not be deleted.
     target: Option<(ActorSystem, Bytes, i64)>,
 }
 
@@ -335,8 +343,8 @@ async fn transact(
     kv::txn(call.clone(), conditional(condition, then)).await?.into_message().await
 }
 
-/// Returns the first key-value pair that the range operation at index `operation` of the
-/// transaction has found.
+/// Returns the first key-value pair in the result of one range operation. `operation` is the index
+/// of that operation in the transaction.
 fn found(response: &TxnResponse, operation: usize) -> Option<&KeyValue> {
     match response.responses.get(operation)?.response.as_ref()? {
         Response::ResponseRange(range) => range.kvs.first(),
@@ -382,7 +390,7 @@ impl Events {
     /// Starts to watch `ranges` for events after the revision in `header`.
     ///
     /// # Errors
-    /// `Stopped` when the member stops, and the errors of the client's token.
+    /// `Stopped` when the member stops, or an error from checking the client's auth token.
     pub(super) async fn after(
         call: &Call,
         header: Option<ResponseHeader>,

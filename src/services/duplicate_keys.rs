@@ -23,7 +23,8 @@ pub(super) fn check(ops: &[RequestOp]) -> Result<(), Error> {
         // A single operation cannot conflict with itself, unless it is a nested transaction.
         [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => Ok(()),
         // A put with `ignore_value` or `ignore_lease` needs the key to exist, so it must not follow
-        // a deletion of the key. `writes` misses this case if the deletion's range end is `\0`.
+        // a deletion of the key. The general check in `writes` misses this conflict if the
+        // deletion's range end is `\0`.
         _ if puts_deleted_key(ops, |put| put.ignore_value || put.ignore_lease) => {
             Err(Error::DuplicateKey)
         }
@@ -56,17 +57,18 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, Error> {
     }
     for op in ops {
         if let Some(Request::RequestPut(put)) = &op.request {
-            all.add_put(&put.key, |_| false)?;
+            all.add_put(&put.key, never_repeats)?;
         }
     }
     Ok(all)
 }
 
 impl<'a> Writes<'a> {
-    /// Adds the writes of a nested transaction.
+    /// Adds the writes of both branches of a nested transaction. Fails if a put conflicts with an
+    /// earlier write.
     fn add_nested(&mut self, success: Self, failure: Self) -> Result<(), Error> {
         for &key in &success.puts {
-            self.add_put(key, |_| false)?;
+            self.add_put(key, never_repeats)?;
         }
         // Only one branch runs, so the failure branch may put the same keys as the success branch.
         for &key in &failure.puts {
@@ -99,7 +101,7 @@ enum End<'a> {
 
 impl End<'_> {
     /// Whether an interval with this end extends far enough to include `key`.
-    fn is_after(self, key: &[u8]) -> bool {
+    fn reaches(self, key: &[u8]) -> bool {
         match self {
             Self::Excluded(end) => key < end,
             Self::Included(end) => key <= end,
@@ -127,7 +129,7 @@ impl<'a> Intervals<'a> {
     /// Adds the interval from `first` to `end`, and merges it with the intervals that it overlaps.
     fn insert(&mut self, first: &'a [u8], end: End<'a>) {
         if let Some((_, previous_end)) = self.last_starting_at_or_before(first)
-            && previous_end.is_after(first)
+            && previous_end.reaches(first)
         {
             self.extend_to(first, end);
             return;
@@ -139,23 +141,24 @@ impl<'a> Intervals<'a> {
     /// Extends the interval that contains `key`, so that it reaches at least `end`.
     fn extend_to(&mut self, key: &[u8], end: End<'a>) {
         let Some((first, old_end)) = self.last_starting_at_or_before(key) else { return };
-        if is_later(end, old_end) {
+        if extends_further(end, old_end) {
             self.0.insert(first, end);
             self.merge(first);
         }
     }
 
-    /// Merges the interval at `first` with the intervals that start inside it.
+    /// Merges the interval that starts at the key `first` with all later intervals that overlap it.
     fn merge(&mut self, first: &'a [u8]) {
         let Some(mut end) = self.0.get(first).copied() else { return };
-        while let Some((&next, &next_end)) =
-            self.0.range::<[u8], _>((Bound::Excluded(first), Bound::Unbounded)).next()
-        {
-            if !end.is_after(next) {
+        let after_first = (Bound::Excluded(first), Bound::Unbounded);
+        while let Some((&next_first, &next_end)) = self.0.range::<[u8], _>(after_first).next() {
+            if !end.reaches(next_first) {
                 break;
             }
-            self.0.remove(next);
-            end = if is_later(next_end, end) { next_end } else { end };
+            self.0.remove(next_first);
+            if extends_further(next_end, end) {
+                end = next_end;
+            }
         }
         self.0.insert(first, end);
     }
@@ -167,18 +170,24 @@ impl<'a> Intervals<'a> {
     }
 
     fn contains(&self, key: &[u8]) -> bool {
-        self.last_starting_at_or_before(key).is_some_and(|(_, end)| end.is_after(key))
+        self.last_starting_at_or_before(key).is_some_and(|(_, end)| end.reaches(key))
     }
 
     /// The last interval that starts at or before `key`.
     fn last_starting_at_or_before(&self, key: &[u8]) -> Option<(&'a [u8], End<'a>)> {
-        let upto = (Bound::Unbounded, Bound::Included(key));
-        self.0.range::<[u8], _>(upto).next_back().map(|(first, end)| (*first, *end))
+        let up_to_key = (Bound::Unbounded, Bound::Included(key));
+        let (&first, &end) = self.0.range::<[u8], _>(up_to_key).next_back()?;
+        Some((first, end))
     }
 }
 
+/// The `may_repeat` argument of `Writes::add_put` that allows no key to be put twice.
+fn never_repeats(_key: &[u8]) -> bool {
+    false
+}
+
 /// Whether an interval that ends at `a` extends further than an interval that ends at `b`.
-fn is_later(a: End<'_>, b: End<'_>) -> bool {
+fn extends_further(a: End<'_>, b: End<'_>) -> bool {
     match (a, b) {
         (End::Excluded(a), End::Excluded(b)) | (End::Included(a), End::Included(b)) => a > b,
         (End::Included(a), End::Excluded(b)) => a >= b,

@@ -26,6 +26,7 @@ pub(crate) async fn campaign(
     Ok(CampaignResponse { header, leader: Some(leader) }.into())
 }
 
+/// Sets a new value for the elected leader, without a new election.
 pub(crate) async fn proclaim(
     call: Call,
     request: ProclaimRequest,
@@ -34,6 +35,7 @@ pub(crate) async fn proclaim(
     Ok(ProclaimResponse { header: entrant.proclaim(&call, request.value).await? }.into())
 }
 
+/// Gives up the leadership, so that the next candidate is elected.
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> ServiceResult<ResignResponse> {
     let entrant = entrant(&call, request.leader).await?;
     Ok(ResignResponse { header: entrant.resign(&call).await? }.into())
@@ -61,11 +63,12 @@ pub(crate) async fn observe(
     request: LeaderRequest,
 ) -> Result<Responses<LeaderResponse>, ServiceError> {
     let observer = Observer { call, range: keys_of(&request.name), leader_events: None };
+    // The state becomes `None` after an error, which ends the stream.
     let responses = stream::unfold(Some(observer), |observer| async {
         let mut observer = observer?;
         let response = observer.next().await;
-        let observer = response.is_ok().then_some(observer);
-        Some((response, observer))
+        let next_state = response.is_ok().then_some(observer);
+        Some((response, next_state))
     });
     Ok(responses.boxed())
 }
@@ -81,17 +84,21 @@ struct Observer {
 impl Observer {
     /// Waits until the current leader changes its value, or until there is a new leader.
     async fn next(&mut self) -> Result<LeaderResponse, ServiceError> {
+        // A put of the current leader's key announces a new value.
         if let Some(events) = &mut self.leader_events
             && let Some((header, event)) = events.next().await?
             && !is_deletion(&event)
         {
             return Ok(LeaderResponse { header, kv: event.kv });
         }
+        // No leader is known, or its key was deleted, or the watch was cancelled. Find the leader,
+        // and watch its key.
         self.leader_events = None;
         let response = self.next_leader().await?;
         let key = response.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
         let single_key = (key, Bytes::new());
-        self.leader_events = Some(Events::after(&self.call, response.header, [single_key]).await?);
+        let events = Events::after(&self.call, response.header, [single_key]).await?;
+        self.leader_events = Some(events);
         Ok(response)
     }
 

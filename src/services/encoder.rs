@@ -19,9 +19,9 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// An encoder that appends to `start`.
-    pub(super) fn new(start: Vec<u8>) -> Self {
-        Self { copied: start, shared: Vec::new() }
+    /// Creates an encoder whose output begins with the bytes in `prefix`.
+    pub(super) fn new(prefix: Vec<u8>) -> Self {
+        Self { copied: prefix, shared: Vec::new() }
     }
 
     /// Returns the encoded message as consecutive buffers. The buffers count against `budget` until
@@ -35,6 +35,7 @@ impl Encoder {
         let copied = budget.hold(self.copied.as_slice().to_vec());
         let mut start = 0;
         let mut parts = Vec::new();
+        // Alternate between slices of the copied bytes and the large values.
         for (position, value) in self.shared {
             parts.extend([copied.slice(start..position), budget.hold_value(value)]);
             start = position;
@@ -66,10 +67,14 @@ unsafe impl BufMut for Encoder {
     }
 
     fn put<T: Buf>(&mut self, mut field: T) {
-        match field.remaining() {
-            ..SHARED_BYTES_MIN => self.copied.put(field),
+        let length = field.remaining();
+        if length < SHARED_BYTES_MIN {
+            self.copied.put(field);
+        } else {
+            let position = self.copied.len();
             // Despite its name, `copy_to_bytes` does not copy if `field` is a `Bytes`.
-            length => self.shared.push((self.copied.len(), field.copy_to_bytes(length))),
+            let value = field.copy_to_bytes(length);
+            self.shared.push((position, value));
         }
     }
 }

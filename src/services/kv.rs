@@ -30,12 +30,14 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<Ra
         call.reject_learner()?;
     }
     validate::range(&request)?;
-    let (started, confirmed) = call.begin_read(RequestKind::Range, request.serializable).await?;
-    let result = read_range(&call, request, confirmed).await;
+    let (started, read_started) = call.begin_read(RequestKind::Range, request.serializable).await?;
+    let result = read_range(&call, request, read_started).await;
     call.record_latency(RequestKind::Range, result.is_ok(), started);
     result
 }
 
+/// Reads a range from the newest view of the store. `started` is the time at which the wait for the
+/// read index ended.
 async fn read_range(
     call: &Call,
     request: RangeRequest,
@@ -125,7 +127,8 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
     call.record.describe((&request).into());
     call.check_room_for_keys(txn_cost_bytes(&request)).await?;
     validate::txn(&request, call.services.options.max_txn_ops)?;
-    if all_ops(&request, |op| matches!(op, Request::RequestRange(_))) {
+    let is_read_only = all_ops(&request, |op| matches!(op, Request::RequestRange(_)));
+    if is_read_only {
         return read_only_txn(&call, request).await;
     }
     let applied = call.propose(RequestKind::Txn, Op::Txn(request)).await?;
@@ -134,6 +137,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
     call.complete(response, Response::ResponseTxn, applied.deferred).await
 }
 
+/// Runs a transaction that contains only ranges. It reads from the store without a proposal.
 async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
     let is_serializable =
         all_ops(&request, |op| matches!(op, Request::RequestRange(range) if range.serializable));
@@ -161,10 +165,11 @@ impl ViewRead<TxnResponse> for TxnRead {
         allowance: &mut Allowance,
     ) -> Result<TxnResponse, ReadError<W::Miss>> {
         let access = view.cluster().auth.access(&self.caller);
-        let (mut response, ranges) = view.read_txn(&self.request, &access, wait, allowance)?;
+        let (mut response, range_count) = view.read_txn(&self.request, &access, wait, allowance)?;
         let counters = services.actors.store_counters();
-        counters.ranges.inc_by(ranges);
-        if ranges > 1 {
+        counters.ranges.inc_by(range_count);
+        // As in etcd's metrics, a single read does not count as a transaction.
+        if range_count > 1 {
             counters.txns.inc();
         }
         response.header = Some(services.actors.header(view));
@@ -175,16 +180,17 @@ impl ViewRead<TxnResponse> for TxnRead {
 /// Estimates the cost of a read-only transaction. Counts the keys of all comparisons and of both
 /// branches.
 fn txn_cost(view: &View, request: &TxnRequest) -> Cost {
+    // A comparison costs as much as a read of its key range.
     let compared = request.compare.iter().map(|compare| RangeRequest {
         key: compare.key.clone(),
         range_end: compare.range_end.clone(),
         ..RangeRequest::default()
     });
-    let ranges =
-        request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
-            Some(Request::RequestRange(range)) => Some(range.clone()),
-            _ => None,
-        });
+    let ops = request.success.iter().chain(&request.failure);
+    let ranges = ops.filter_map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => Some(range.clone()),
+        _ => None,
+    });
     Cost::of(view, compared.chain(ranges))
 }
 

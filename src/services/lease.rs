@@ -34,11 +34,9 @@ pub(crate) async fn grant(
     let Outcome::LeaseGrant(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
-    call.services
-        .actors
-        .lease_manager()
-        .name_lease_holder(response.id, call.record.client_name().into())
-        .await;
+    // Record which client was granted the lease, for reports of the leases per client.
+    let client = call.record.client_name().into();
+    call.services.actors.lease_manager().name_lease_holder(response.id, client).await;
     response.header = call.header(applied.revision, applied.term);
     Ok(response.into())
 }
@@ -64,6 +62,8 @@ pub(crate) async fn keep_alive(
     requests: Requests<LeaseKeepAliveRequest>,
 ) -> Result<Responses<LeaseKeepAliveResponse>, ServiceError> {
     let actors = call.services.actors.clone();
+    // Yields the future of a response for each request. The state becomes `None` after an error,
+    // which ends the stream.
     let renewals = stream::unfold(Some((call, requests)), |state| async {
         let (call, mut requests) = state?;
         let renewal = match requests.next().await? {
@@ -74,11 +74,13 @@ pub(crate) async fn keep_alive(
                 Err(error)
             }
         };
-        let state = renewal.is_ok().then_some((call, requests));
-        Some((ready(renewal).try_flatten(), state))
+        let next_state = renewal.is_ok().then_some((call, requests));
+        // `renewal` is a `Result` of a future. Turn it into a future of a `Result`.
+        let response = ready(renewal).try_flatten();
+        Some((response, next_state))
     });
-    let limit = move || actors.lease_manager().stream_keep_alives_max();
-    Ok(read_ahead(renewals.boxed(), limit).boxed())
+    let in_flight_max = move || actors.lease_manager().stream_keep_alives_max();
+    Ok(read_ahead(renewals.boxed(), in_flight_max).boxed())
 }
 
 /// Sends a keep-alive to the LeaseManager, and returns the future of its response.
@@ -106,21 +108,22 @@ fn read_ahead<F: Future + Unpin>(
     limit: impl Fn() -> usize,
 ) -> impl Stream<Item = F::Output> {
     let mut futures = futures.fuse();
-    let mut taken = VecDeque::new();
+    let mut queue = VecDeque::new();
     stream::poll_fn(move |context| {
-        while (taken.is_empty() || taken.len() < limit())
+        // The queue always accepts one future, even if the limit is 0.
+        while (queue.is_empty() || queue.len() < limit())
             && let Poll::Ready(Some(future)) = futures.poll_next_unpin(context)
         {
-            taken.push_back(future);
+            queue.push_back(future);
         }
-        let Some(first) = taken.front_mut() else {
+        let Some(oldest) = queue.front_mut() else {
             // Free the queue's spare capacity, so that an idle stream does not keep the memory of
             // its largest burst.
-            taken.shrink_to(1);
+            queue.shrink_to(1);
             return if futures.is_done() { Poll::Ready(None) } else { Poll::Pending };
         };
-        let output = ready!(first.poll_unpin(context));
-        taken.pop_front();
+        let output = ready!(oldest.poll_unpin(context));
+        queue.pop_front();
         Poll::Ready(Some(output))
     })
 }

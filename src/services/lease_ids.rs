@@ -1,4 +1,4 @@
-//! Ids for leases whose client did not choose an id.
+//! Generates the id of a new lease if the client did not choose one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -16,9 +16,11 @@ pub(super) struct LeaseIds(AtomicU64);
 impl LeaseIds {
     pub(super) fn new(member_id: MemberId, now: SystemTime) -> Self {
         const LOW_40_BITS: u128 = 0xff_ffff_ffff;
-        let ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-        let ms = u64::try_from(ms & LOW_40_BITS).unwrap_or_default();
-        Self(AtomicU64::new(member_id.get() << 48 | ms << 8))
+        let now_ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
+        let time_bits = u64::try_from(now_ms & LOW_40_BITS).unwrap_or_default();
+        // From the highest bit down: 16 bits of the member's id, 40 bits of time, 8 zero bits.
+        let first_id = (member_id.get() << 48) | (time_bits << 8);
+        Self(AtomicU64::new(first_id))
     }
 
     pub(super) fn next(&self) -> i64 {

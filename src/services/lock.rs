@@ -6,11 +6,12 @@ use castd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResp
 use super::contest::Entrant;
 use super::{Call, ServiceResult, kv};
 
-/// Responds when the client holds the lock.
+/// Waits until the client holds the lock, and returns the key that represents its ownership.
 pub(crate) async fn lock(call: Call, request: LockRequest) -> ServiceResult<LockResponse> {
     let LockRequest { name, lease } = request;
-    let (entrant, header) = Entrant::enter(&call, "mutex", &name, lease, None).await?;
-    Ok(LockResponse { header, key: entrant.key }.into())
+    // "mutex" is the prefix of error messages. A lock's key needs no value.
+    let (holder, header) = Entrant::enter(&call, "mutex", &name, lease, None).await?;
+    Ok(LockResponse { header, key: holder.key }.into())
 }
 
 pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> ServiceResult<UnlockResponse> {

@@ -49,12 +49,14 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
         let name = AlarmType::try_from(alarm.kind).map_or("UNKNOWN", |kind| kind.as_str_name());
         errors.push(format!("memberID:{} alarm:{name} ", alarm.member_id.get()));
     }
-    let downgrade_info = match view.cluster().downgrade.0 {
+    let downgrade_target = view.cluster().downgrade.0;
+    let downgrade_info = match downgrade_target {
         Some(target) => DowngradeInfo { enabled: true, target_version: target.to_string() },
         None => DowngradeInfo::default(),
     };
     let options = &call.services.options;
     let db_sizes = view.reported_db_sizes();
+    let cluster_version = view.cluster().version.as_deref();
     let response = StatusResponse {
         header: call.header(view.revision(), view.applied_term()),
         version: options.version.clone(),
@@ -68,9 +70,7 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
         errors,
         db_size_in_use: signed(db_sizes.in_use_bytes),
         is_learner: actors.is_learner(),
-        storage_version: storage_version(view.cluster().version.as_deref())
-            .unwrap_or_default()
-            .to_owned(),
+        storage_version: storage_version(cluster_version).unwrap_or_default().to_owned(),
         db_size_quota: actors.quota().signed_bytes(),
         downgrade_info: Some(downgrade_info),
     };
@@ -108,6 +108,7 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> ServiceResult
     let started = Instant::now();
     let threads = &call.services.read_threads;
     let term = view.applied_term();
+    // The hashes of the last few compactions are stored. For any other revision, compute the hash.
     let found = match actors.compaction_hash(request.revision) {
         Some(found) => found,
         None => threads.run(Cost::Scan, move |wait| view.hash_kv(request.revision, wait)).await??,

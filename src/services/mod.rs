@@ -49,11 +49,11 @@ pub use state::{ServiceOptions, Services};
 
 use futures::stream::BoxStream;
 
-/// The result of a handler with one response.
+/// The result of a handler that returns a single response, not a stream.
 pub(crate) type ServiceResult<M> = Result<Reply<M>, ServiceError>;
 
-/// The requests of a stream.
+/// The incoming requests of a streaming RPC.
 pub(crate) type Requests<M> = BoxStream<'static, Result<M, ServiceError>>;
 
-/// The responses of a stream.
+/// The outgoing responses of a streaming RPC.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, ServiceError>>;

@@ -33,15 +33,17 @@ use crate::threads::acquire;
 /// bit that gRPC does not use.
 pub(crate) const PREVIEW_MARK: [u8; PREFIX_BYTES] = [0x80, 0, 0, 0, 0];
 
-/// When the budget for unsent bytes is full, a piece waits at most this long for its client to
-/// read. The piece is then dropped, because other requests may be waiting for its memory.
+/// How long a piece of a response is kept for a slow client while the budget for unsent bytes is
+/// full. After this time the piece is dropped and later read again, because other requests may be
+/// waiting for its memory.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The interval at which a waiting response switches to the newest view of the store.
 const VIEW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Streams one message in pieces. `message` is a plan that was made from `view`. Only the first
-/// chunk has a nonzero `responses` count, so that the message is counted once.
+/// Streams one large message, which is read from the store piece by piece. `message` describes what
+/// to read from `view`. Only the first chunk has a nonzero `responses` count, so that the message
+/// is counted once.
 ///
 /// # Errors
 /// When the message is too long for gRPC.
@@ -53,7 +55,8 @@ pub(super) fn send(
     send_all(services, view, vec![message])
 }
 
-/// As [`send`], for several messages.
+/// Streams several large messages in order, each with its gRPC header. A separate task reads them
+/// from `view` piece by piece.
 pub(super) fn send_all(
     services: &Arc<Services>,
     view: Arc<View>,
@@ -97,30 +100,36 @@ type Sender = mpsc::Sender<Result<Chunk, ServiceError>>;
 struct Task {
     services: Arc<Services>,
     plan: Arc<MessagePlan>,
-    /// The newest known view in which the plan is readable.
+    /// The view of the store from which `plan` is read. It is the newest known view that still has
+    /// all key-value pairs of the response.
     view: Arc<View>,
-    /// Set once a compaction has made the plan unreadable in the newest view. The task then has to
-    /// keep its old `view`, which is allowed only for a limited time.
+    /// Set once a compaction may have removed some of the response's key-value pairs from the
+    /// store. The task then has to keep its old `view`, which is allowed only for a limited time.
     kept: Option<KeptView>,
-    /// The number of messages in the plan. The first chunk reports this count and resets it to 0.
+    /// The value for the `responses` field of the next chunk: the number of messages for the first
+    /// chunk, and 0 for all later chunks.
     responses: u32,
 }
 
 impl Task {
+    /// Sends the response. The JSON gateway first gets a preview: an extra copy of the response,
+    /// from which it computes the length.
     async fn run(&mut self, sender: &Sender) -> Result<(), ServiceError> {
         let services = Arc::clone(&self.services);
-        let _turn = self.wait(acquire(&services.large_responses)).await?;
+        // Limits the number of large responses that this connection sends at the same time.
+        let _permit = self.wait(acquire(&services.large_responses)).await?;
         if services.sends_previews {
-            self.send_mark(sender).await?;
+            self.send_preview_mark(sender).await?;
             self.send_pieces(sender).await?;
-            self.send_mark(sender).await?;
+            self.send_preview_mark(sender).await?;
         }
         self.send_pieces(sender).await
     }
 
-    async fn send_mark(&mut self, sender: &Sender) -> Result<(), ServiceError> {
-        let room = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
-        room.send(Ok(Chunk::new(vec![Bytes::from_static(&PREVIEW_MARK)], 0)));
+    /// Sends [`PREVIEW_MARK`], which marks the start or the end of a preview.
+    async fn send_preview_mark(&mut self, sender: &Sender) -> Result<(), ServiceError> {
+        let permit = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
+        permit.send(Ok(Chunk::new(vec![Bytes::from_static(&PREVIEW_MARK)], 0)));
         Ok(())
     }
 
@@ -132,13 +141,14 @@ impl Task {
         let mut next = Some(Position::default());
         let mut sent_bytes = 0;
         while let Some(position) = next.clone() {
-            let room = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
+            let permit = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
             let (piece, _reservation) = self.read(position).await?;
             if services.budget.has_room_to_send() {
-                room.send(Ok(self.chunk(services.budget.hold(piece.bytes).slice(sent_bytes..))));
+                let unsent = services.budget.hold(piece.bytes).slice(sent_bytes..);
+                permit.send(Ok(self.chunk(unsent)));
             } else {
                 // The budget has no room for a whole piece, so send it in small frames.
-                drop(room);
+                drop(permit);
                 sent_bytes += self.send_frames(sender, &piece.bytes[sent_bytes..]).await;
                 if sent_bytes < piece.bytes.len() {
                     // The client is slow. Drop the piece, and read it again when there is room.
@@ -157,10 +167,10 @@ impl Task {
         let services = Arc::clone(&self.services);
         // A piece can exceed `PIECE_BYTES` by its last item. At worst, that item is a watch event
         // with a value and a previous value, each as large as a request.
-        let most_bytes =
+        let piece_bytes_max =
             services.options.max_request_bytes.saturating_mul(2).saturating_add(PIECE_BYTES);
-        let mut reservation = self.wait(services.budget.reserve(most_bytes)).await?;
-        let thread = self.wait(services.read_threads.permit(Cost::Page)).await?;
+        let mut reservation = self.wait(services.budget.reserve(piece_bytes_max)).await?;
+        let thread_permit = self.wait(services.read_threads.permit(Cost::Page)).await?;
         let plan = Arc::clone(&self.plan);
         let view = Arc::clone(&self.view);
         let read = move |wait| {
@@ -168,7 +178,7 @@ impl Task {
             reservation.shrink_to(piece.bytes.capacity());
             (piece, reservation)
         };
-        services.read_threads.run_with(thread, read).await
+        services.read_threads.run_with(thread_permit, read).await
     }
 
     /// Sends `bytes` as small, copied chunks, until all are sent or [`PIECE_TIMEOUT`] has passed.
@@ -177,8 +187,10 @@ impl Task {
         let deadline = Instant::now() + PIECE_TIMEOUT;
         let mut sent_bytes = 0;
         for frame in bytes.chunks(SMALL_RESPONSE_BYTES) {
-            let Ok(Ok(room)) = timeout_at(deadline, sender.reserve()).await else { break };
-            room.send(Ok(self.chunk(Bytes::copy_from_slice(frame))));
+            // Stop if the deadline passes, or if the client has gone.
+            let Ok(Ok(permit)) = timeout_at(deadline, sender.reserve()).await else { break };
+            let chunk = self.chunk(Bytes::copy_from_slice(frame));
+            permit.send(Ok(chunk));
             sent_bytes += frame.len();
         }
         sent_bytes
@@ -189,7 +201,8 @@ impl Task {
         Chunk::new(vec![part], std::mem::take(&mut self.responses))
     }
 
-    /// Waits for `event`, and switches to newer views meanwhile.
+    /// Waits for `event`. Meanwhile, regularly switches to the newest view of the store, so that a
+    /// long wait keeps no old view in memory.
     async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, ServiceError> {
         let mut event = pin!(event);
         loop {
@@ -200,8 +213,9 @@ impl Task {
         }
     }
 
-    /// Switches to the newest view if the plan is still readable in it. Otherwise keeps the old
-    /// view, and fails once that view has been kept for too long.
+    /// Switches to the newest view of the store, unless a compaction may have removed some of the
+    /// response's key-value pairs. In that case keeps the old view, and fails once that view has
+    /// been kept for too long.
     fn renew_view(&mut self) -> Result<(), ServiceError> {
         let newest = self.services.actors.view();
         if self.plan.is_readable_in(&newest) {
@@ -211,10 +225,7 @@ impl Task {
         let views = &self.services.compacted_views;
         let now = Instant::now();
         let kept = self.kept.get_or_insert_with(|| views.keep(self.view.compact_revision(), now));
-        if views.has_expired(kept, self.services.options.budgets.compacted_views, now) {
-            Err(compacted())
-        } else {
-            Ok(())
-        }
+        let views_max = self.services.options.budgets.compacted_views;
+        if views.has_expired(kept, views_max, now) { Err(compacted()) } else { Ok(()) }
     }
 }

@@ -1,4 +1,5 @@
-//! `KV/RangeStream`: a range in several responses, so that neither side keeps all of it in memory.
+//! `KV/RangeStream`: sends a range as several responses, so that neither the member nor the client
+//! has to keep the whole range in memory.
 
 use std::sync::Arc;
 
@@ -36,13 +37,16 @@ pub(crate) async fn range_stream(
         call.read_index().await?;
     }
     let caller = call.caller().await?;
-    let responses = stream::unfold(Some(RangeReader::new(call, caller, request)), |reader| async {
+    let first_state = Some(RangeReader::new(call, caller, request));
+    // The state becomes `None` after the last page or an error, which ends the stream.
+    let pages = stream::unfold(first_state, |reader| async {
         match reader?.next().await {
-            Ok((page, reader)) => Some((Ok(page), reader)),
+            Ok((page, next_state)) => Some((Ok(page), next_state)),
             Err(error) => Some((Err(error), None)),
         }
     });
-    Ok(responses.try_flatten().boxed())
+    // Each page is itself a stream of chunks.
+    Ok(pages.try_flatten().boxed())
 }
 
 /// Reads a range page by page, with one response for each page. Each page is read from the newest
@@ -56,7 +60,7 @@ struct RangeReader {
     /// Number of keys that may still be sent before the client's `limit` is reached.
     remaining_keys: i64,
     sent_keys: i64,
-    /// The header of the view at the start of the stream.
+    /// The response header, as of the start of the stream.
     header: ResponseHeader,
 }
 
@@ -64,6 +68,8 @@ impl RangeReader {
     fn new(call: Call, caller: Caller, mut request: RangeRequest) -> Self {
         let remaining_keys = if request.limit > 0 { request.limit } else { i64::MAX };
         let header = call.services.actors.header(&call.services.actors.view());
+        // If the client asks for the newest revision, fix it now, so that all pages are read at the
+        // same revision.
         if request.revision <= 0 {
             request.revision = header.revision;
         }
@@ -81,10 +87,14 @@ impl RangeReader {
         let work = move |wait| {
             let view = self.call.services.actors.view();
             let (plan, is_last) = self.plan(&view, wait)?;
-            Ok::<_, Error>((view, plan, (!is_last).then_some(self)))
+            let reader = if is_last { None } else { Some(self) };
+            Ok::<_, Error>((view, plan, reader))
         };
         let (view, plan, reader) = services.read_threads.run(cost, work).await??;
-        Ok((pieces::send(&services, view, plan.into_field(RANGE_RESPONSE))?, reader))
+        // Wrap the `RangeResponse` in a `RangeStreamResponse`.
+        let message = plan.into_field(RANGE_RESPONSE);
+        let chunks = pieces::send(&services, view, message)?;
+        Ok((chunks, reader))
     }
 
     /// Selects the pairs of the next page. Returns the plan for encoding the page's
@@ -93,23 +103,24 @@ impl RangeReader {
         self.call.services.actors.store_counters().ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
         // Halve the key limit until the page is small enough.
-        let (pairs, found) = loop {
-            let (pairs, found) = view.plan_page(&self.request, &access, wait)?;
+        let (pairs, summary) = loop {
+            let (pairs, summary) = view.plan_page(&self.request, &access, wait)?;
             let can_shrink = is_paged(&self.request) && self.request.limit > 1;
             if !can_shrink || pairs.size_bytes() <= PAGE_BYTES_MAX {
-                break (pairs, found);
+                break (pairs, summary);
             }
             self.request.limit /= 2;
         };
-        if found.more && (found.pairs as i64) < self.remaining_keys {
-            self.advance(found, pairs.size_bytes() as usize);
+        let has_next_page = summary.more && (summary.pairs as i64) < self.remaining_keys;
+        if has_next_page {
+            self.advance(summary, pairs.size_bytes() as usize);
             return Ok((pairs, false));
         }
         // Only the last response has the count, because counting can take as long as reading.
         let counted = view.range(&self.count_request(), &access, wait)?;
         let count = self.sent_keys + counted.count;
         let header = RangeResponse { header: Some(self.header), ..Default::default() };
-        let totals = RangeResponse { more: found.more, count, ..Default::default() };
+        let totals = RangeResponse { more: summary.more, count, ..Default::default() };
         let plan =
             MessagePlan::from_fields(&header).chain(pairs).chain(MessagePlan::from_fields(&totals));
         Ok((plan, true))
@@ -121,14 +132,15 @@ impl RangeReader {
         RangeRequest { count_only: true, ..self.request.clone() }
     }
 
-    /// Prepares the request for the page after `found`.
-    fn advance(&mut self, found: RangeSummary, page_bytes: usize) {
-        let keys = found.pairs as i64;
+    /// Updates the counters and the request for the next page. `page` and `page_bytes` describe the
+    /// page that was just read.
+    fn advance(&mut self, page: RangeSummary, page_bytes: usize) {
+        let keys = page.pairs as i64;
         self.sent_keys += keys;
         self.remaining_keys -= keys;
-        self.request.key = found.next_key;
-        let target = self.call.services.options.max_request_bytes;
-        let limit = next_limit(self.request.limit, page_bytes, target);
+        self.request.key = page.next_key;
+        let target_bytes = self.call.services.options.max_request_bytes;
+        let limit = next_limit(self.request.limit, page_bytes, target_bytes);
         self.request.limit = limit.min(self.remaining_keys);
     }
 }

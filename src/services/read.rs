@@ -1,4 +1,5 @@
-//! Decides on which thread a response is read and encoded, and whether it is sent in pieces.
+//! Decides on which thread a response is read and encoded. Also decides whether it is built as a
+//! whole, or is read and sent piece by piece.
 
 use std::sync::Arc;
 
@@ -37,11 +38,12 @@ pub(super) trait ViewRead<M>: Send + 'static {
     ) -> Result<M, ReadError<W::Miss>>;
 }
 
-/// What a read thread returns.
+/// The result of a read on a read thread.
 enum Read<M> {
     /// The complete response.
     Whole(Reply<M>),
-    /// The plan of a large response, and the view from which its pieces are to be read.
+    /// A large response that still has to be read piece by piece. The `MessagePlan` describes what
+    /// to read from the `View`.
     Planned(Arc<View>, MessagePlan),
 }
 
@@ -67,12 +69,14 @@ impl Call {
             let mut allowance = allowance(&self.services);
             match request.read(&self.services, &view, NoWait, &mut allowance) {
                 Ok(response) => {
+                    // The ranges whose pairs did not fit into the response are read afterwards.
                     let ranges = allowance.into_deferred();
                     let deferred =
                         (!ranges.is_empty()).then(|| Box::new(DeferredPairs { ranges, view }));
                     return self.complete(response, kind, deferred).await;
                 }
                 Err(ReadError::Refused(error)) => return Err(error.into()),
+                // A value has to be read from the disk, so repeat the read on a read thread.
                 Err(ReadError::NotInMemory(_)) => {}
             }
         }
@@ -83,11 +87,12 @@ impl Call {
             let mut allowance = allowance(&services);
             let response =
                 request.read(&services, &view, wait, &mut allowance).map_err(Error::from)?;
-            let mut ranges = allowance.into_deferred();
-            if ranges.is_empty() {
+            let mut deferred_ranges = allowance.into_deferred();
+            if deferred_ranges.is_empty() {
                 return Reply::counted(response, &services.budget).map(Read::Whole);
             }
-            let plan = view.plan_response(kind(response), &mut ranges, wait);
+            // Some pairs did not fit into the response, so it is sent piece by piece.
+            let plan = view.plan_response(kind(response), &mut deferred_ranges, wait);
             Ok(Read::Planned(view, plan))
         })
         .await
@@ -108,7 +113,8 @@ impl Call {
         let Some(mut deferred) = deferred else {
             return Reply::counted(response, &self.services.budget);
         };
-        self.on_read_thread(Cost::of(&deferred.view, deferred.ranges.requests()), move |wait| {
+        let cost = Cost::of(&deferred.view, deferred.ranges.requests());
+        self.on_read_thread(cost, move |wait| {
             let plan = deferred.view.plan_response(kind(response), &mut deferred.ranges, wait);
             Ok(Read::Planned(deferred.view, plan))
         })
@@ -152,8 +158,8 @@ impl Call {
     }
 }
 
-/// The number of bytes of key-value pairs that a response may read in one step. The allowance is
-/// small while the budget for unsent bytes is full.
+/// Returns the size limit for the key-value pairs of a response that is built as a whole. The limit
+/// is lower while the memory budget for unsent bytes is full.
 fn allowance(services: &Services) -> Allowance {
     let has_room = services.budget.has_room_to_send();
     Allowance::new(if has_room { WHOLE_RESPONSE_BYTES } else { SMALL_RESPONSE_BYTES })

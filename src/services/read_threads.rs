@@ -27,15 +27,19 @@ const PAGES_MAX: usize = 8;
 /// sort all keys.
 const SCANS_MAX: usize = 2;
 
+/// The maximum number of concurrent reads of cost [`Cost::Report`].
+const REPORTS_MAX: usize = 1;
+
 /// How expensive a read is. The cost decides on which thread the read runs, and which concurrency
 /// limit applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cost {
-    /// A few milliseconds at most. Runs on the network thread.
+    /// A read that takes a few milliseconds at most. It runs on the network thread.
     Short,
-    /// Few keys, but each key may have a long history to search.
+    /// A read of few keys that may still be slow, for example because it searches each key's
+    /// history for a past revision.
     Page,
-    /// Many keys.
+    /// A read of many keys.
     Scan,
     /// A backup. It reads the whole store, at the pace at which the client receives it.
     Snapshot,
@@ -71,11 +75,13 @@ impl Cost {
 /// the keys at the newest revision, because that is cheap.
 fn keys_to_read(view: &View, request: &RangeRequest) -> i64 {
     let is_newest = request.revision <= 0 || request.revision >= view.revision();
+    let is_single_key = request.range_end.is_empty();
     // Counting the keys at the newest revision is about as cheap as reading a single key.
-    if request.range_end.is_empty() || (request.count_only && is_newest) {
+    if is_single_key || (request.count_only && is_newest) {
         return 1;
     }
-    if (1..=SHORT_READ_KEYS).contains(&request.limit) && !examines_all_keys(request) {
+    let has_small_limit = (1..=SHORT_READ_KEYS).contains(&request.limit);
+    if has_small_limit && !examines_all_keys(request) {
         return request.limit;
     }
     view.count(&request.key, &request.range_end)
@@ -84,7 +90,8 @@ fn keys_to_read(view: &View, request: &RangeRequest) -> i64 {
 /// Whether `request` has to examine all keys of its range despite its limit, because it sorts or
 /// filters them.
 fn examines_all_keys(request: &RangeRequest) -> bool {
-    request.sort_order != 0 || request.sort_target != 0 || has_revision_filter(request)
+    let has_sort_option = request.sort_order != 0 || request.sort_target != 0;
+    has_sort_option || has_revision_filter(request)
 }
 
 /// A guard that decrements the gauge of running reads when it is dropped.
@@ -110,19 +117,20 @@ impl ReadThreads {
     pub(super) fn new(running: IntGauge, snapshots_max: usize) -> Self {
         Self {
             running,
-            // One thread for each permit. The `+ 1` is for the single report.
-            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + snapshots_max + 1),
+            // The pool has one thread for each permit of the four semaphores below.
+            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + snapshots_max + REPORTS_MAX),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            reports: Arc::new(Semaphore::new(1)),
+            reports: Arc::new(Semaphore::new(REPORTS_MAX)),
             snapshots: Arc::new(Semaphore::new(snapshots_max)),
         }
     }
 
-    /// Runs `work` when a thread is free, as [`Threads::run`].
+    /// Waits until a read of this `cost` may start, and runs `work` on a read thread. Once started,
+    /// `work` completes even if the future is dropped.
     ///
     /// # Errors
-    /// As [`Threads::run`].
+    /// `Internal` when `work` panics or the member stops.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         cost: Cost,
@@ -142,10 +150,10 @@ impl ReadThreads {
         .await
     }
 
-    /// As [`Self::run`], with a permit from [`Self::permit`].
+    /// Runs `work` on a read thread. The caller has already got `permit` from [`Self::permit`].
     ///
     /// # Errors
-    /// As [`Threads::run`].
+    /// `Internal` when `work` panics or the member stops.
     #[expect(clippy::disallowed_methods, reason = "the threads run no async tasks")]
     pub(super) async fn run_with<T: Send + 'static>(
         &self,
@@ -155,6 +163,7 @@ impl ReadThreads {
         self.running.inc();
         let running = Running(self.running.clone());
         let work = || {
+            // Move the guard into the closure, so that the gauge is decremented when `work` ends.
             let _running = running;
             work(MayWait::on_this_thread())
         };

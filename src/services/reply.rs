@@ -10,11 +10,11 @@ use super::budget::ResponseBudget;
 use super::encoder::Encoder;
 use super::{Responses, ServiceError};
 
-/// The longest message that is sent, in bytes: gRPC clients cannot receive longer messages.
+/// The maximum size of a response message. gRPC clients cannot receive longer messages.
 pub(crate) const SEND_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Responses up to this size are not counted in the response budget, because they take no more than
-/// roughly the memory that their HTTP/2 stream needs anyway.
+/// Responses up to this size are not counted in the response budget, because their HTTP/2 stream
+/// needs about as much memory anyway.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
 /// Bytes that gRPC puts before each message: a compression flag and the length.
@@ -37,7 +37,7 @@ impl<M: Message + Default> Reply<M> {
     /// now, and its bytes count against `budget` until they are sent.
     ///
     /// # Errors
-    /// As [`prefix`].
+    /// `ResourceExhausted` when the message is too long for gRPC.
     pub(super) fn counted(message: M, budget: &ResponseBudget) -> Result<Self, ServiceError> {
         let length = message.encoded_len();
         if length <= SMALL_RESPONSE_BYTES {
@@ -47,20 +47,23 @@ impl<M: Message + Default> Reply<M> {
         frame.reserve_exact(length);
         let mut encoder = Encoder::new(frame);
         message.encode_raw(&mut encoder);
-        let chunk = Chunk::new(encoder.into_parts(budget), 1);
+        let response_count = 1;
+        let chunk = Chunk::new(encoder.into_parts(budget), response_count);
         Ok(Self::Encoded(stream::once(ready(Ok(chunk))).boxed()))
     }
 
     /// The message, decoded if necessary.
     ///
     /// # Errors
-    /// When a piece cannot be read.
+    /// When a part of a large message cannot be read from the store.
     pub(super) async fn into_message(self) -> Result<M, ServiceError> {
         match self {
             Self::Message(message) => Ok(message),
             Self::Encoded(chunks) => {
                 let parts: Vec<Bytes> = chunks.map_ok(|chunk| chunk.parts).try_concat().await?;
-                M::decode(parts.concat().get(PREFIX_BYTES..).unwrap_or_default())
+                let frame = parts.concat();
+                let without_prefix = frame.get(PREFIX_BYTES..).unwrap_or_default();
+                M::decode(without_prefix)
                     .map_err(|error| ServiceError::new(Code::Internal, format!("castd: {error}")))
             }
         }

@@ -20,7 +20,7 @@ use super::read_threads::Cost;
 use super::stalls::Transfer;
 use super::{Call, Responses, ServiceError, Services};
 
-/// Bytes of the file in one response, as in etcd.
+/// The number of bytes of the backup file that each response carries. The value is etcd's.
 const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The maximum number of responses that are queued for the client. The limit is low, so that
@@ -31,12 +31,16 @@ const CHUNKS_AHEAD: usize = 4;
 /// requests. The pause lasts a third of the time that the batch took.
 const CHUNKS_WITHOUT_PAUSE: u32 = 8;
 
-/// The upper limit for the pause after a batch of responses. If a batch took long, the client is
-/// slow, and the thread has already been idle while it waited for the client.
+/// The maximum length of the backup thread's pause after a batch of responses. If a batch took
+/// long, the thread was already idle while it waited for a slow client, so a short pause is enough.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
-/// The interval at which a waiting backup looks for a stalled backup to end.
+/// While a new backup waits to start, it checks at this interval whether the client of a running
+/// backup has stopped reading. If so, the running backup is aborted.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which a waiting backup checks whether enough memory is free.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a backup is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -64,11 +68,14 @@ pub(crate) async fn snapshot(
         tracing::warn!("sending a backup of a quarantined member, whose data may be wrong");
     }
     let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
+    // The output of this future is the error that ends the stream, or `None` if there is no error
+    // to send.
     let sending = async move {
         let started = Instant::now();
         let view = export.view();
-        let scrubbed_revision = view.is_scrubbed().then(|| view.compact_revision());
-        let transfer = services.backups.begin(scrubbed_revision, key_bytes(view));
+        // A view is 'scrubbed' if its compaction has finished freeing records.
+        let finished_compact_revision = view.is_scrubbed().then(|| view.compact_revision());
+        let transfer = services.backups.begin(finished_compact_revision, key_bytes(view));
         let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
@@ -91,45 +98,46 @@ pub(crate) async fn snapshot(
     };
     // `sending` runs as a separate task, because the response stream is not polled while its client
     // does not read. If the backup fails, the task's error becomes the last item of the stream.
-    let failure =
-        stream::once(tokio::spawn(sending)).filter_map(|joined| ready(joined.ok().flatten()));
+    let task = tokio::spawn(sending);
+    let failure = stream::once(task).filter_map(|joined| ready(joined.ok().flatten()));
     Ok(ReceiverStream::new(received).chain(failure).boxed())
 }
 
 /// Waits until there is a free thread and enough memory for another backup. While it waits, it ends
 /// running backups whose clients have stopped reading.
 async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
-    let mut permit = pin!(async {
+    let mut acquiring = pin!(async {
         let permit = services.read_threads.permit(Cost::Snapshot).await;
         while !has_memory(services) {
-            tokio::time::sleep(STALL_CHECK_INTERVAL / 10).await;
+            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
         }
         permit
     });
-    if let Ok(permit) = tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
+    if let Ok(permit) = tokio::time::timeout(STALL_CHECK_INTERVAL, &mut acquiring).await {
         return permit;
     }
     tracing::warn!("a snapshot waits for other snapshots");
     loop {
-        match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
+        match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut acquiring).await {
             Ok(permit) => return permit,
-            Err(_) => services.backups.end_longest(),
+            Err(_) => services.backups.end_longest_stalled(),
         }
     }
 }
 
 /// Whether another backup fits into memory. A running backup keeps keys in memory that a compaction
-/// would otherwise free. The member's memory plan reserves room for one extra copy of the keys, and
-/// all backups share that room.
+/// would otherwise free. The member sets aside memory for one extra copy of the keys, and all
+/// backups share that memory.
 fn has_memory(services: &Services) -> bool {
     let view = services.actors.view();
     let kept_bytes = services.backups.compacted_bytes(view.compact_revision());
-    kept_bytes == 0 || kept_bytes + key_bytes(&view) <= services.options.budgets.keys.used_bytes
+    let limit_bytes = services.options.budgets.keys.used_bytes;
+    kept_bytes == 0 || kept_bytes + key_bytes(&view) <= limit_bytes
 }
 
-/// An upper bound for the memory that the keys of `view` take. While a compaction is in progress,
-/// the store's blocks still hold long keys that `key_memory` no longer counts, so the size of the
-/// database is added.
+/// An upper bound for the memory that the keys of `view` take. While a compaction is still freeing
+/// records (the view is not 'scrubbed'), those records hold long keys that `key_memory` no longer
+/// counts. The size of the database is then added to cover these keys.
 fn key_bytes(view: &View) -> u64 {
     let used_bytes = view.key_memory().used_bytes;
     if view.is_scrubbed() { used_bytes } else { used_bytes + view.db_size() }
@@ -139,14 +147,15 @@ fn key_bytes(view: &View) -> u64 {
 /// SHA-256. Returns the size of the file.
 fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Interruption> {
     let send_response = |response: SnapshotResponse| {
-        let sent = futures::executor::block_on(transfer.wait_for(chunks.send(Ok(response))));
-        match sent {
+        let sending = transfer.wait_for(chunks.send(Ok(response)));
+        match futures::executor::block_on(sending) {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(Interruption::Cancelled),
             None => Err(Interruption::Stalled),
         }
     };
     let version = export.meta().cluster.version.clone().unwrap_or_default();
+    // Use the format of etcd 3.7, or of the cluster version if that is lower.
     let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
     let total_bytes = database.bytes();
     tracing::info!({ "total-bytes" = total_bytes }, "sending database snapshot to client");
@@ -155,6 +164,7 @@ fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Int
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     let mut sent_chunks = 0_u32;
     let mut batch_started = Instant::now();
+    // Sends the buffer `chunk` and leaves it empty. Pauses after each batch of chunks.
     let mut send_chunk = |chunk: &mut Vec<u8>| {
         remaining_bytes -= chunk.len() as u64;
         digest.update(chunk);
@@ -163,14 +173,16 @@ fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Int
         send_response(SnapshotResponse { header: None, remaining_bytes, blob, version })?;
         sent_chunks += 1;
         if sent_chunks.is_multiple_of(CHUNKS_WITHOUT_PAUSE) {
-            std::thread::sleep((batch_started.elapsed() / 3).min(PAUSE_MAX));
+            let pause = batch_started.elapsed() / 3;
+            std::thread::sleep(pause.min(PAUSE_MAX));
             batch_started = Instant::now();
         }
         Ok(())
     };
     database.write(|mut bytes| {
         while !bytes.is_empty() {
-            let (fitting, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - chunk.len()));
+            let free_bytes = CHUNK_BYTES - chunk.len();
+            let (fitting, rest) = bytes.split_at(bytes.len().min(free_bytes));
             chunk.extend_from_slice(fitting);
             bytes = rest;
             if chunk.len() == CHUNK_BYTES {

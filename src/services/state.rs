@@ -1,4 +1,4 @@
-//! What all requests share: the actor system, options, metrics and limits.
+//! The state that all requests share: the actor system, options, metrics and limits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,15 +41,16 @@ pub struct ServiceOptions {
     pub version: String,
     /// The maximum size of a proposal. A received gRPC message may be 512 KiB larger.
     pub max_request_bytes: usize,
-    /// The memory for requests, responses and keys.
+    /// The memory limits for requests, responses and keys.
     pub budgets: ServiceBudgets,
-    /// The most operations in a transaction.
+    /// The maximum number of operations in a transaction.
     pub max_txn_ops: usize,
     /// How long a member waits for a heartbeat before it calls an election.
     pub election_timeout: Duration,
     /// A request that takes longer than this is logged as slow.
     pub slow_request: Duration,
-    /// A read that takes longer than this is logged with etcd's warning about a slow apply.
+    /// A read that takes longer than this is logged as slow. The warning has the same text as
+    /// etcd's warning about a slow apply.
     pub slow_apply: Duration,
     /// Receives the tracing spans of calls. `None` if distributed tracing is off.
     pub traces: Option<Traces>,
@@ -58,7 +59,7 @@ pub struct ServiceOptions {
     /// Whether a client that sends no token is authenticated by its TLS certificate
     /// (`--client-cert-auth`). The certificate's common name is then the user name.
     pub accepts_certificates: bool,
-    /// Makes and verifies tokens.
+    /// Creates and verifies auth tokens.
     pub tokens: Arc<Tokens>,
     /// Hashes and verifies passwords.
     pub passwords: Arc<Passwords>,
@@ -70,7 +71,7 @@ impl ServiceOptions {
         self.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
     }
 
-    /// How long a proposal or a read index may take.
+    /// The time limit for a proposal or a read index request.
     pub fn request_timeout(&self) -> Duration {
         castd_actors::framework::request_timeout(self.election_timeout)
     }
@@ -78,6 +79,7 @@ impl ServiceOptions {
 
 impl Default for ServiceOptions {
     fn default() -> Self {
+        const BCRYPT_COST: u32 = 10;
         Self {
             version: "3.7.1".to_owned(),
             max_request_bytes: 1536 * 1024,
@@ -96,7 +98,7 @@ impl Default for ServiceOptions {
             extensive_metrics: false,
             accepts_certificates: false,
             tokens: Arc::new(Tokens::Simple),
-            passwords: Arc::new(Passwords::new(10)),
+            passwords: Arc::new(Passwords::new(BCRYPT_COST)),
         }
     }
 }
@@ -120,7 +122,7 @@ pub struct Services {
     pub(crate) metrics: Arc<Metrics>,
     /// All metrics of the member.
     pub(super) registry: Registry,
-    /// Records the calls of this connection.
+    /// Collects diagnostics about this connection's requests.
     pub(crate) observer: Arc<Observer>,
     pub(super) lease_ids: Arc<LeaseIds>,
     pub(super) read_threads: Arc<ReadThreads>,
@@ -128,13 +130,13 @@ pub struct Services {
     pub(crate) uploads: Uploads,
     pub(super) backups: Stalls,
     pub(super) compacted_views: CompactedViews,
-    /// Limits the responses that one connection sends in pieces.
+    /// Limits the number of large responses that one connection sends at the same time.
     pub(super) large_responses: Arc<Semaphore>,
     /// The common name in the client's TLS certificate, which serves as a user name. `None` without
     /// a certificate, or without `--client-cert-auth`.
     pub(crate) common_name: Option<Arc<str>>,
-    /// Whether a large response is preceded by a preview: an extra copy from which the JSON gateway
-    /// computes the length. See [pieces](super::pieces).
+    /// Whether a large response is sent twice. The JSON gateway uses the first copy, the preview,
+    /// only to compute the response's length. See [pieces](super::pieces).
     pub(crate) sends_previews: bool,
     /// Counts the reads through the v2 API.
     pub(crate) v2_reads: Arc<V2Reads>,
@@ -224,7 +226,8 @@ impl Services {
         self.phase.clone()
     }
 
-    /// Returns a future that resolves when a stream that starts now must end. Its output is:
+    /// Returns a future that resolves when a newly opened stream has to be ended. Its output is the
+    /// reason:
     /// - `Stopped` when the member shuts down.
     /// - `NoLeader` when the member has had no leader for too long, if `requires_leader` is set.
     /// - `Quarantined` when the member is quarantined, if `uses_keys` is set.
@@ -265,7 +268,7 @@ fn future_changes<T>(receiver: &watch::Receiver<T>) -> watch::Receiver<T> {
     receiver
 }
 
-/// The current leader, and the time since which this member has known that leader.
+/// The current leader, and the time at which this member learned of it.
 #[derive(Clone, Copy)]
 pub(crate) struct KnownLeader {
     /// The leader's id; [`MemberId::NONE`] if there is no leader.
@@ -274,8 +277,9 @@ pub(crate) struct KnownLeader {
     pub(crate) since: SystemTime,
 }
 
-/// Notifies the streams that require a leader when this member has no leader. Streams are expensive
-/// to reopen, so they are notified only after several election timeouts without a leader.
+/// Detects that this member has no leader, and then notifies the streams that require one. Streams
+/// are expensive to reopen, so they are notified only after several election timeouts without a
+/// leader.
 pub(crate) struct LeaderMonitor {
     losses: watch::Sender<u64>,
     leader: watch::Sender<KnownLeader>,
@@ -289,7 +293,8 @@ impl LeaderMonitor {
         Self { losses: watch::Sender::new(0), leader }
     }
 
-    /// Checks for a leader once every election timeout, until dropped.
+    /// Checks once per election timeout whether this member has a leader. Runs until the future is
+    /// dropped.
     pub(crate) async fn run(self, actors: ActorSystem, election_timeout: Duration) {
         let mut leaderless_ticks = 0;
         let mut ticks = std::pin::pin!(ticks(election_timeout));
@@ -300,6 +305,7 @@ impl LeaderMonitor {
             }
             leaderless_ticks = if leader == MemberId::NONE { leaderless_ticks + 1 } else { 0 };
             if leaderless_ticks >= LEADERLESS_TIMEOUTS {
+                // Each change of this counter ends the streams that require a leader.
                 self.losses.send_modify(|losses| *losses += 1);
             }
         }

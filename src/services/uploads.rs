@@ -16,7 +16,7 @@ const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The assumed size of a body whose length is not known in advance.
 const UNKNOWN_BODY_BYTES: u64 = 256 << 10;
 
-/// About this many copies of a body are in memory while it is parsed and proposed.
+/// About this many copies of a JSON request body are in memory while it is parsed and proposed.
 const COPIES: usize = 3;
 
 /// The longest time for which a request keeps its memory reservation. Without this limit, a slow
@@ -27,18 +27,19 @@ const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The memory for large bodies. Clones share it.
+/// The memory budget for large request bodies. All clones share one budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Uploads {
-    /// For JSON requests, which wait in their sockets until memory is free.
-    reserved: MemoryPool,
-    /// For gRPC requests, which cannot wait, and are refused if no memory is free.
-    counted: MemoryPool,
+    /// The memory for JSON requests. If no memory is free, a request waits, and its body stays in
+    /// the socket.
+    json_pool: MemoryPool,
+    /// The memory for gRPC requests. They cannot wait, so they are refused if no memory is free.
+    grpc_pool: MemoryPool,
     refusals: Arc<AtomicU64>,
 }
 
-/// Tracks the memory of the bytes that one gRPC request has received so far. The memory is released
-/// on drop.
+/// The memory that is reserved for the part of one gRPC request that has arrived so far. The memory
+/// is released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct Received {
     /// Received bytes for which no memory has been reserved yet.
@@ -57,7 +58,7 @@ impl Uploads {
     /// gRPC requests and JSON requests each get a budget of `budget_bytes`.
     pub(crate) fn new(budget_bytes: u64) -> Self {
         let pool = || MemoryPool::new(budget_bytes);
-        Self { reserved: pool(), counted: pool(), refusals: Arc::default() }
+        Self { json_pool: pool(), grpc_pool: pool(), refusals: Arc::default() }
     }
 
     /// The number of requests that were refused for lack of memory.
@@ -74,7 +75,7 @@ impl Uploads {
         received.uncounted_bytes += bytes;
         if received.uncounted_bytes as u64 > SMALL_BODY_BYTES {
             let uncounted_bytes = std::mem::take(&mut received.uncounted_bytes);
-            let Some(reservation) = self.counted.try_reserve(uncounted_bytes) else {
+            let Some(reservation) = self.grpc_pool.try_reserve(uncounted_bytes) else {
                 self.refusals.fetch_add(1, Relaxed);
                 return Err(Error::TooManyRequests);
             };
@@ -84,8 +85,8 @@ impl Uploads {
     }
 
     /// Waits until there is memory for a JSON body, and reserves it. `length` is the body's length
-    /// if known, and `max_bytes` is the most that will be read. Returns `None` for a small body,
-    /// which needs no reservation.
+    /// if known, and `max_bytes` is the maximum number of bytes that will be read. Returns `None`
+    /// for a small body, which needs no reservation.
     pub(crate) async fn reserve(
         &self,
         length: Option<u64>,
@@ -95,7 +96,8 @@ impl Uploads {
         if bytes <= SMALL_BODY_BYTES {
             return None;
         }
-        Some(self.reserved.reserve((bytes as usize).saturating_mul(COPIES)).await)
+        let needed_bytes = (bytes as usize).saturating_mul(COPIES);
+        Some(self.json_pool.reserve(needed_bytes).await)
     }
 }
 
@@ -129,13 +131,16 @@ pub(crate) async fn release_after<T>(
 async fn stalled_body_loses_reservation_before_progressing_body() {
     let uploads = Uploads::new(600 << 10);
     let missing = AtomicU64::new(100);
+    // A body of 100 KiB reserves 300 KiB, so two bodies use up the budget.
     let reserve = || uploads.reserve(Some(100 << 10), usize::MAX);
+    // The first body receives one more byte at each check. The second body always lacks one byte.
     let moving =
         release_after(reserve().await, || missing.fetch_sub(1, Relaxed), std::future::pending());
     let stalled = release_after(reserve().await, || 1, std::future::pending());
     tokio::select! {
         () = moving => unreachable!(),
         () = stalled => unreachable!(),
+        // A third body gets memory while the first body has been checked only a few times.
         _ = reserve() => assert!(missing.load(Relaxed) > 90),
     }
 }

@@ -1,4 +1,4 @@
-//! Checks of requests that need no state.
+//! Validates requests, as far as that is possible without the member's state.
 //!
 //! The checks and their order match etcd's. The order matters, because a client sees only the first
 //! error.
@@ -53,7 +53,8 @@ pub(super) fn range_stream(request: &RangeRequest) -> Result<(), ServiceError> {
     Ok(())
 }
 
-/// Whether keys are filtered by their revisions.
+/// Whether `request` sets a bound on the mod revision or the create revision. A bound of 0 is not
+/// set.
 pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
     let bounds = [
         request.min_mod_revision,
@@ -116,7 +117,7 @@ pub(super) fn lease_ttl(ttl_s: i64) -> Result<(), Error> {
 /// Checks the name of a new user or role.
 ///
 /// # Errors
-/// `InvalidArgument` when the name is too long to be a key in a backup.
+/// `InvalidArgument` when the name is too long for a backup, which stores the name as a bbolt key.
 pub(super) fn name(name: &str) -> Result<(), ServiceError> {
     const NAME_BYTES_MAX: usize = 32 << 10;
     if name.len() > NAME_BYTES_MAX {
@@ -130,6 +131,8 @@ pub(super) fn name(name: &str) -> Result<(), ServiceError> {
 fn txn_ops(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {
     let longest_branch = request.success.len().max(request.failure.len());
     let longest_list = request.compare.len().max(longest_branch);
+    // The longest list counts against the limit. The remainder is the limit for nested
+    // transactions.
     let Some(nested_ops_max) = ops_max.checked_sub(longest_list) else {
         return Err(Error::TooManyOps);
     };
@@ -149,6 +152,7 @@ fn operation(op: &RequestOp, ops_max: usize) -> Result<(), Error> {
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete_range(request),
         Some(Request::RequestTxn(request)) => txn_ops(request, ops_max),
+        // etcd returns this error for an empty operation.
         None => Err(Error::KeyNotFound),
     }
 }

@@ -55,7 +55,7 @@ fn range_needs_key_and_known_sort_options() {
     }
     let (code, text) = parts(Error::InvalidSortOption);
     assert_eq!((code, &*text), (Code::InvalidArgument, "etcdserver: invalid sort option"));
-    // Unusual, but valid.
+    // These requests are unusual, but valid.
     for unusual in [
         RangeRequest { limit: -5, ..get("k") },
         RangeRequest { revision: -1, ..get("k") },

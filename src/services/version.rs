@@ -22,14 +22,15 @@ pub(crate) async fn downgrade(
         }
         Ok(DowngradeAction::Enable) => {
             let ver = validate(&call, &request.version).await?.to_string();
-            propose(&call, Op::DowngradeInfoSet(DowngradeInfoSetRequest { enabled: true, ver }))
-                .await?;
+            let enable = DowngradeInfoSetRequest { enabled: true, ver };
+            propose(&call, Op::DowngradeInfoSet(enable)).await?;
         }
         Ok(DowngradeAction::Cancel) => {
             call.read_index().await?;
-            // There is something to cancel only if a downgrade is in progress.
-            if check_no_downgrade(&call).is_err() {
-                propose(&call, Op::DowngradeInfoSet(DowngradeInfoSetRequest::default())).await?;
+            let is_downgrade_in_progress = check_no_downgrade(&call).is_err();
+            if is_downgrade_in_progress {
+                let disable = DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+                propose(&call, Op::DowngradeInfoSet(disable)).await?;
             }
         }
         // castd's upgrade action is not part of etcd's `DowngradeAction` enum.
@@ -41,10 +42,12 @@ pub(crate) async fn downgrade(
 }
 
 /// Validates and returns the target of a downgrade: one minor version below the cluster version.
-async fn validate(call: &Call, target: &str) -> Result<EtcdVersion, Error> {
-    let target = parse(target)?;
+async fn validate(call: &Call, text: &str) -> Result<EtcdVersion, Error> {
+    // `None` stands for a well-formed version that castd does not know.
+    let target = parse(text)?;
     call.read_index().await?;
-    let allowed = EtcdVersion::from_minor(current_version(call)?.minor() - 1);
+    let current = current_version(call)?;
+    let allowed = EtcdVersion::from_minor(current.minor() - 1);
     let Some(target) = target else { return Err(Error::InvalidDowngradeTarget) };
     if Some(target) != allowed {
         return Err(Error::InvalidDowngradeTarget);
@@ -68,7 +71,9 @@ async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
         return Err(refusal(Code::FailedPrecondition, reason));
     }
     for (id, info) in call.services.actors.peer_versions().await? {
-        let reason = match info.and_then(|info| info.cluster_version.parse::<EtcdVersion>().ok()) {
+        let newest_supported =
+            info.and_then(|info| info.cluster_version.parse::<EtcdVersion>().ok());
+        let reason = match newest_supported {
             Some(newest) if newest >= target => continue,
             Some(newest) => format!("member {id} supports versions up to {newest}"),
             None => format!("member {id} does not answer"),
@@ -83,6 +88,7 @@ async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
 /// Parses a version such as `3.6`, `3.6.2` or `3.6.0-rc.1`. Returns `None` if the format is valid
 /// but castd does not know the version.
 fn parse(text: &str) -> Result<Option<EtcdVersion>, Error> {
+    // Cut off a suffix such as `-rc.1` or `+build`.
     let release = text.split(['-', '+']).next().unwrap_or_default();
     let numbers: Result<Vec<u32>, _> = release.split('.').map(str::parse).collect();
     let (major, minor) = match numbers.as_deref() {

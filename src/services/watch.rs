@@ -34,8 +34,9 @@ pub(crate) async fn watch(
     let was_token_ahead = call.is_token_ahead();
     match call.caller().await {
         Ok(_) => {}
-        // Catching up has not changed whether the token is ahead, so the token is really invalid.
-        // As in etcd, the stream opens, and each watch request on it is refused.
+        // The token is really invalid: either it was never ahead, or it is still ahead after this
+        // member has caught up. As in etcd, the stream opens, and each watch request on it is
+        // refused.
         Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {}
         // The token may be valid: this member cannot catch up with the login, or has skipped the
         // login's entry by installing a snapshot. Fail the whole stream, because clients retry a
@@ -58,7 +59,7 @@ pub(crate) async fn watch(
     })
 }
 
-/// Spawns the task that passes requests to the hub.
+/// Spawns the task that forwards the client's requests to the watch hub.
 fn spawn_forwarder(
     handle: Arc<WatchStreamHandle>,
     call: Call,
@@ -78,7 +79,8 @@ fn spawn_forwarder(
     tokio::spawn(forwarding).abort_handle()
 }
 
-/// Passes requests to the hub until there are no more.
+/// Forwards the client's requests to the watch hub, until the client sends no more requests or the
+/// hub closes the stream.
 ///
 /// # Errors
 /// When receiving a request from the client fails.
@@ -89,9 +91,9 @@ async fn forward(
 ) -> Result<(), ServiceError> {
     loop {
         let (batch, state) = next_batch(requests).await;
-        // The future of `ask` is boxed, so that a stream needs its memory only while it waits for
-        // the hub. Most of the time, a stream waits for requests instead.
-        if !batch.is_empty() && !Box::pin(ask(handle, call, batch)).await {
+        // The future of `send_to_hub` is boxed, so that it takes memory only while the stream waits
+        // for the hub. Most of the time, a stream waits for the client's requests instead.
+        if !batch.is_empty() && !Box::pin(send_to_hub(handle, call, batch)).await {
             // The hub has closed the stream, which ends the responses too.
             return Ok(());
         }
@@ -103,18 +105,18 @@ async fn forward(
     }
 }
 
-/// Passes a batch to the hub, with the permissions that the client has now. Returns false when
-/// the hub has closed the stream.
-async fn ask(handle: &WatchStreamHandle, call: &Call, batch: Vec<RequestUnion>) -> bool {
+/// Sends a batch of requests to the watch hub, together with the client's current permissions.
+/// Returns false when the hub has closed the stream.
+async fn send_to_hub(handle: &WatchStreamHandle, call: &Call, batch: Vec<RequestUnion>) -> bool {
     let access = call.access().await.unwrap_or_else(Access::denied);
-    let request = |request| match request {
+    let to_hub_request = |request| match request {
         RequestUnion::CreateRequest(create) => {
             StreamRequest::Create(create, access.clone(), call.created_revision)
         }
         RequestUnion::CancelRequest(cancel) => StreamRequest::Cancel(cancel.watch_id),
         RequestUnion::ProgressRequest(_) => StreamRequest::Progress,
     };
-    handle.ask(batch.into_iter().map(request).collect()).await
+    handle.ask(batch.into_iter().map(to_hub_request).collect()).await
 }
 
 /// The state of the client's request stream after a batch has been read from it.
@@ -153,8 +155,9 @@ where
     }
 }
 
-/// Reads events that were too large for the hub to encode from the store, and streams them as one
-/// watch response. If the watcher has set `fragment`, the response may be split into fragments.
+/// Streams one watch response whose events were too large for the watch hub to encode. The events
+/// are read from the store here instead. If the watcher has set `fragment`, the response may be
+/// split into fragments.
 pub(super) fn read_deferred(
     services: Arc<Services>,
     events: Box<DeferredEvents>,
@@ -166,11 +169,12 @@ pub(super) fn read_deferred(
         if view.compact_revision() > filter.revision {
             return Err(pieces::compacted());
         }
-        let fragments = filter.plan(&view, fragment_bytes.map_or(u64::MAX, |bytes| bytes as u64));
-        let count = fragments.len();
-        let response = |(events, number): (MessagePlan, usize)| {
+        let fragment_bytes_max = fragment_bytes.map_or(u64::MAX, |bytes| bytes as u64);
+        let fragments = filter.plan(&view, fragment_bytes_max);
+        let fragment_count = fragments.len();
+        let build_response = |(events, number): (MessagePlan, usize)| {
             // `number` starts at 1. The `fragment` flag is set on all fragments except the last.
-            let fragment = number < count;
+            let fragment = number < fragment_count;
             // A header may name a revision only once all events of that revision are sent. So every
             // fragment except the last names the previous revision.
             let revision = if fragment { filter.revision - 1 } else { header.revision };
@@ -178,7 +182,9 @@ pub(super) fn read_deferred(
             let fields = WatchResponse { header, watch_id, fragment, ..Default::default() };
             MessagePlan::from_fields(&fields).chain(events)
         };
-        Ok((view, fragments.into_iter().zip(1..).map(response).collect()))
+        let numbered = fragments.into_iter().zip(1..);
+        let responses: Vec<MessagePlan> = numbered.map(build_response).collect();
+        Ok((view, responses))
     };
     let sending = async move {
         let (view, responses) = services.read_threads.run(Cost::Page, plan).await??;
@@ -198,11 +204,13 @@ pub(crate) struct WatchStream {
     /// ended.
     request_error: Option<oneshot::Receiver<ServiceError>>,
     forwarder: AbortHandle,
-    /// Keeps the stream open in the hub.
+    /// The watch hub keeps the stream open for as long as this handle exists.
     _handle: Arc<WatchStreamHandle>,
 }
 
 impl WatchStream {
+    /// Returns the error if receiving the client's requests has failed. Returns `None` if the
+    /// requests are still arriving, or have ended normally.
     fn poll_request_error(&mut self, context: &mut Context<'_>) -> Option<ServiceError> {
         let receiver = self.request_error.as_mut()?;
         match Pin::new(receiver).poll(context) {
@@ -219,6 +227,7 @@ impl Stream for WatchStream {
     type Item = Result<Chunk, ServiceError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        // Finish a large response before taking the next response from the hub.
         if let Some(pieces) = &mut self.pieces {
             match ready!(pieces.poll_next_unpin(context)) {
                 None => self.pieces = None,
@@ -227,6 +236,7 @@ impl Stream for WatchStream {
         }
         match self.responses.poll_recv(context) {
             Poll::Ready(Some(mut chunk)) => {
+                // Events that were too large for the hub to encode are sent after this chunk.
                 if let Some(events) = chunk.deferred.take() {
                     self.pieces = Some(read_deferred(Arc::clone(&self.services), events));
                 }

@@ -26,7 +26,8 @@ const CASTCTL_0E5D8CA: Release = &[
     ("check", "perf datascale"),
 ];
 
-/// Lists only the parent commands whose subcommands have changed since the previous release.
+/// The subcommands of `castctl` at commit ea0acc4. Parent commands whose subcommands are unchanged
+/// since the previous release are left out.
 const CASTCTL_EA0ACC4: Release = &[
     (
         "",
@@ -68,7 +69,7 @@ fn check(root: &Command, release: Release) {
     for (parent, names) in release {
         let parent = root.find_subcommand(parent).unwrap_or(root);
         for name in names.split(' ') {
-            // clap adds the command `help`.
+            // All subcommands of the release, including `help`, which clap adds by itself.
             let all = || names.split(' ').chain(["help"]);
             let is_unique =
                 |prefix: &&str| all().filter(|other| other.starts_with(prefix)).count() == 1;

@@ -15,6 +15,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     castd_ctl::run(args.into_iter().collect(), run_offline)
 }
 
+/// Runs a command that works on local files instead of contacting a member.
 fn run_offline(command: OfflineCommand) -> Result<(), Failure> {
     utl::with_log(|| match command {
         OfflineCommand::Defrag { data_dir, wal_dir, timeout } => {

@@ -56,7 +56,7 @@ use crate::wal_writer::{
 use crate::watch_hub::{HubEdges, HubMessage, HubMetrics, HubSettings, WatchHubHandle};
 use crate::{LogIndex, MemberId};
 
-/// A read index that is not confirmed is requested again after this time, as in etcd.
+/// A read index request is sent again if it is still unanswered after this time, as in etcd.
 const READ_RETRY: Duration = Duration::from_millis(500);
 
 /// Why the actors cannot start.
@@ -77,7 +77,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Incarnation {
     /// The time at which the process started, in milliseconds. The ids of proposals and reads are
-    /// derived from this time, so the time must differ between the runs of a member.
+    /// derived from this time, so it must be different each time a member starts.
     pub started_ms: u64,
     /// Seed of the random election timeouts; different for each member.
     pub seed: u64,
@@ -86,10 +86,11 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// The incarnation of a process that starts now, with a random seed and the real clock.
+    /// The values for a real process that starts now: the current time, a random seed and the real
+    /// clock.
     pub fn now() -> Self {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let started_ms = u64::try_from(since.as_millis()).unwrap_or(0);
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let started_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(0);
         Self { started_ms, seed: rand::random(), clock: Clock::real() }
     }
 }
@@ -104,19 +105,19 @@ pub struct Assembled {
     pub apply_loop: ApplyLoop,
     /// Renews and expires leases.
     pub lease_manager: LeaseManager,
-    /// Compacts automatically.
+    /// The actor that runs automatic compactions of the key-value store.
     pub compactor: Compactor,
     /// Compares versions and hashes with the other members.
     pub cluster_monitor: ClusterMonitor,
     /// Owns the key-value store.
     pub mvcc: Mvcc,
-    /// Writes the log.
+    /// The actor that writes the WAL.
     pub wal: WalWriter<WalToRaft>,
     /// Writes checkpoints.
     pub checkpoint_writer: CheckpointWriter,
-    /// The arguments that create PeerTransport.
+    /// The arguments for PeerTransport's constructor.
     pub peers: PeerParts,
-    /// The arguments that create WatchHub's shards.
+    /// The arguments for the constructors of WatchHub's shards.
     pub hub: HubParts,
     pub(super) wal_handle: WalHandle,
     pub(super) checkpointer: CheckpointerHandle,
@@ -128,11 +129,11 @@ impl std::fmt::Debug for Assembled {
     }
 }
 
-/// The arguments that create PeerTransport.
+/// The arguments for PeerTransport's constructor.
 pub struct PeerParts {
     /// PeerTransport's settings.
     pub settings: PeerSettings,
-    /// PeerTransport's connections to other actors.
+    /// The mailboxes and shared state through which PeerTransport talks to other actors.
     pub edges: PeerEdges,
     /// PeerTransport's inbox.
     pub messages: Inbox<PeerMessage>,
@@ -140,12 +141,12 @@ pub struct PeerParts {
     pub metrics: PeerMetrics,
 }
 
-/// The arguments that create WatchHub's shards.
+/// The arguments for the constructors of WatchHub's shards.
 #[derive(Debug)]
 pub struct HubParts {
     /// The settings of all shards.
     pub settings: HubSettings,
-    /// The shards' connections to other actors.
+    /// The handles through which the shards read the state of other actors.
     pub edges: HubEdges,
     /// The metrics that all shards share.
     pub metrics: HubMetrics,
@@ -169,7 +170,7 @@ struct PublishedState {
     v2: Published<V2Store>,
 }
 
-/// Creates and connects all actors, which take over the store and the log in `opened`.
+/// Creates and connects all actors. They take ownership of the store and the log in `opened`.
 ///
 /// # Errors
 /// When raft rejects its settings, or a metric's name is already registered.
@@ -181,11 +182,15 @@ pub fn assemble(
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
+
     let credits = Credits::new(config.budgets.pending_bytes as usize);
     let member_id = identity.member_id;
-    let first_id = first_proposal_id(identity.member_id, incarnation.started_ms);
+    let first_id = first_proposal_id(member_id, incarnation.started_ms);
     let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);
-    let view = Publisher::new(store.view(applied, applied_term, cluster.clone().into()));
+
+    // Each publisher goes to the actor that owns the state. The other actors get readers.
+    let initial_view = store.view(applied, applied_term, cluster.clone().into());
+    let view = Publisher::new(initial_view);
     let compaction_hashes = Publisher::new(Vec::new());
     let raft_status = Publisher::new(RaftStatus::default());
     let peer_status = Publisher::new(PeerStatus::default());
@@ -201,10 +206,12 @@ pub fn assemble(
         tokens: tokens.reader(),
         v2: v2.reader(),
     };
-    let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), Arc::new(Semaphore::new(MVCC_QUERIES_MAX)));
+    let query_permits = Arc::new(Semaphore::new(MVCC_QUERIES_MAX));
+    let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), query_permits);
     let assembler =
         Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc };
 
+    // Create each actor with its inboxes and its publishers.
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
     let block_files = opened.checkpoints.block_files();
     store.set_block_files(block_files.clone());
@@ -263,6 +270,7 @@ impl Assembler<'_> {
         &self.config.registry
     }
 
+    /// Creates the WalWriter actor and the handle for sending to it.
     fn wal(
         &self,
         wal: Wal,
@@ -285,6 +293,7 @@ impl Assembler<'_> {
         Ok(checkpoint_writer(checkpoints, Box::new(events), metrics, mailbox_registry))
     }
 
+    /// Creates the Mvcc actor. `replay_end` is the last index in the raft log at startup.
     fn mvcc(
         &self,
         store: Store,
@@ -302,9 +311,9 @@ impl Assembler<'_> {
             checkpointer,
         };
         let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
-        // Start a checkpoint at half of `unsaved_bytes_max` at the latest. The other half is room
-        // for the writes that arrive while the checkpoint is being written.
         let policy = self.config.checkpoint_policy;
+        // Start a checkpoint when half of `unsaved_bytes_max` is used, or earlier. The other half
+        // is room for the writes that arrive while the checkpoint is being written.
         let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);
         let settings = MvccSettings {
             unsaved_bytes_max,
@@ -335,8 +344,9 @@ impl Assembler<'_> {
             status,
             metrics: RaftMetrics::new(self.metrics_registry())?,
         };
+        let core = RaftCore::new(settings, log)?;
         Ok(RaftNode::new(
-            RaftCore::new(settings, log)?,
+            core,
             edges,
             self.config.heartbeat,
             requests,
@@ -433,21 +443,22 @@ impl Assembler<'_> {
         Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
     }
 
+    /// Prepares the arguments for WatchHub's shards. `shards` has the two inboxes of each shard.
     fn hub(
         &self,
         shards: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
     ) -> Result<HubParts, StartError> {
         let Identity { cluster_id, member_id } = self.identity;
-        Ok(HubParts {
-            settings: HubSettings {
-                response_bytes_max: self.config.watch_response_bytes_max,
-                log_bytes: self.config.budgets.watch_log_bytes as usize / shards.len(),
-                ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
-            },
-            edges: HubEdges { view: self.published.view.clone() },
-            metrics: HubMetrics::new(self.metrics_registry())?,
-            shards,
-        })
+        // The shards share the memory budget for recent events equally.
+        let log_bytes_per_shard = self.config.budgets.watch_log_bytes as usize / shards.len();
+        let settings = HubSettings {
+            response_bytes_max: self.config.watch_response_bytes_max,
+            log_bytes: log_bytes_per_shard,
+            ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
+        };
+        let edges = HubEdges { view: self.published.view.clone() };
+        let metrics = HubMetrics::new(self.metrics_registry())?;
+        Ok(HubParts { settings, edges, metrics, shards })
     }
 
     /// Prepares PeerTransport's arguments, and queues the list of members as its first message.
@@ -470,12 +481,17 @@ impl Assembler<'_> {
         settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
         settings.learner_queues_bytes = self.config.budgets.learner_queues_bytes as usize;
-        // The initial state of a cluster that castd has bootstrapped counts as entry 1.
+        // When castd bootstraps a cluster, the initial state has the applied index 1. If this
+        // member's log begins there, PeerTransport must refuse initial members that run etcd,
+        // because etcd bootstraps a different log.
         let starts_at_bootstrap = self.published.view.get().applied_index() == LogIndex::new(1);
         settings.has_founding_log = starts_at_bootstrap && cluster.members.len() > 1;
+
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         let sent = self.mailboxes.peer_transport.try_send(members);
         assert!(sent.is_ok(), "a new mailbox has room");
+
+        // The peers whose requests get a metric label of their own.
         let known_callers = Publisher::new(BTreeSet::new());
         let metrics = PeerMetrics::new(self.metrics_registry(), known_callers.reader())?;
         Ok(PeerParts {
@@ -537,8 +553,8 @@ impl Assembler<'_> {
             watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),
             peer_service: None,
         };
-        // PeerService answers the questions of other members through a clone of the handle. So the
-        // handle is built first, and receives the service afterwards.
+        // PeerService needs a clone of the handle to answer the requests of peers. So the handle is
+        // built first without the service, and the service is added afterwards.
         let edges = ServiceEdges {
             raft: self.mailboxes.raft_inbound,
             transport: actors.shared.peer_transport.clone(),
@@ -553,8 +569,8 @@ impl Assembler<'_> {
 
 fn lease_settings(config: &ActorSystemConfig) -> (LeaseSettings, KeepAliveSettings) {
     let election = config.election;
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let election_ms = ms(election);
+    let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let election_ms = to_ms(election);
     let leases = LeaseSettings {
         promotion_grace_ms: election_ms,
         ttl_min_s: lease_ttl_min_s(election),
@@ -562,7 +578,8 @@ fn lease_settings(config: &ActorSystemConfig) -> (LeaseSettings, KeepAliveSettin
         ..LeaseSettings::default()
     };
     let keep_alives = KeepAliveSettings {
-        timeout_ms: ms(request_timeout(election)),
+        timeout_ms: to_ms(request_timeout(election)),
+        // Must stay well below `promotion_grace_ms`.
         confirmation_valid_ms: election_ms / 2,
         ..KeepAliveSettings::default()
     };
@@ -575,16 +592,18 @@ fn raft_settings(
     member_id: MemberId,
     applied: LogIndex,
 ) -> RaftSettings {
-    let ticks = |time: Duration| {
-        let ticks = time.as_nanos() / config.heartbeat.as_nanos().max(1);
+    // One raft tick lasts one heartbeat interval.
+    let to_ticks = |time: Duration| {
+        let tick_ns = config.heartbeat.as_nanos().max(1);
+        let ticks = time.as_nanos() / tick_ns;
         Ticks::new(u64::try_from(ticks).unwrap_or(u64::MAX))
     };
     RaftSettings {
         member_id,
-        election_ticks: ticks(config.election),
-        request_timeout_ticks: ticks(request_timeout(config.election)),
+        election_ticks: to_ticks(config.election),
+        request_timeout_ticks: to_ticks(request_timeout(config.election)),
         budgets: config.budgets.raft,
-        read_retry_ticks: ticks(READ_RETRY).max(Ticks::new(1)),
+        read_retry_ticks: to_ticks(READ_RETRY).max(Ticks::new(1)),
         seed: incarnation.seed,
         pre_vote: config.pre_vote,
         serves_as_learner: config.serves_as_learner,
@@ -592,6 +611,7 @@ fn raft_settings(
         snapshot_count: config.snapshot_count,
         catchup_entries: config.catchup_entries,
         applied,
+        // `run` only has to differ after each restart, as the first proposal id does.
         run: first_proposal_id(member_id, incarnation.started_ms),
     }
 }
@@ -599,7 +619,9 @@ fn raft_settings(
 /// The shortest TTL of a lease, as in etcd: 1.5 election timeouts, rounded up to whole seconds. A
 /// lease thus outlives the election of a new leader.
 fn lease_ttl_min_s(election: Duration) -> i64 {
-    i64::try_from((election.as_millis() * 3).div_ceil(2000)).unwrap_or(i64::MAX)
+    let ttl_ms = (election.as_millis() * 3).div_ceil(2);
+    let ttl_s = ttl_ms.div_ceil(1000);
+    i64::try_from(ttl_s).unwrap_or(i64::MAX)
 }
 
 /// Tells RaftNode which entries are durable.

@@ -18,13 +18,14 @@ use crate::raft_node::{MembershipRules, RaftBudgets};
 pub enum WatchThreads {
     /// One shard, on RaftNode's thread.
     Consensus,
-    /// This number of shards, each on a thread of its own.
+    /// The given number of shards. Each shard has a dedicated thread.
     Own(NonZeroUsize),
 }
 
 impl WatchThreads {
     /// The number of shards.
     pub fn shards(self) -> usize {
+        // Without dedicated threads there is still one shard.
         self.own().max(1)
     }
 
@@ -40,19 +41,20 @@ impl WatchThreads {
 /// Memory limits of the actors' queues, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Budgets {
-    /// Limits of the log entries that RaftNode holds in memory.
+    /// Memory limits for the log entries that RaftNode holds in memory.
     pub raft: RaftBudgets,
-    /// Limit of the writes from this member's clients that are not answered yet. Must not exceed
+    /// Memory limit for the unanswered writes of this member's clients. Must not exceed
     /// [`Self::PENDING_BYTES_MAX`].
     pub pending_bytes: u64,
-    /// Limit of the values that stay in memory because no checkpoint has saved them yet.
+    /// Memory limit for unsaved values. A value stays in memory until a checkpoint has written it
+    /// to disk.
     pub unsaved_bytes: u64,
-    /// Limit of the recent events that WatchHub keeps in memory, for all shards together.
+    /// Memory limit for WatchHub's buffers of recent events, summed over all shards.
     pub watch_log_bytes: u64,
-    /// Limit of the log entries that wait to be sent to learners, for all learners together.
+    /// Memory limit for the log entries that are queued for learners, summed over all learners.
     pub learner_queues_bytes: u64,
-    /// An upper limit on mailbox capacities, in messages; at least 2. It applies only to mailboxes
-    /// whose senders can handle a full mailbox. Only the simulator lowers this limit.
+    /// Maximum capacity of a mailbox, in messages; at least 2. Only the simulator lowers this
+    /// value. It applies only to mailboxes whose senders can handle a full mailbox.
     pub mailbox_capacity_max: usize,
 }
 
@@ -79,7 +81,7 @@ impl Default for Budgets {
 /// Settings of the connections to other members.
 #[derive(Clone, Debug, Default)]
 pub struct PeerConfig {
-    /// Connects to the members.
+    /// Opens the network connections to peers.
     pub dialer: Dialer,
     /// This member's advertised peer URLs.
     pub advertised_urls: Vec<String>,
@@ -104,10 +106,10 @@ pub struct ActorSystemConfig {
     /// Whether this member serves all client requests while it is a learner. Such a learner is
     /// called a read replica.
     pub serves_as_learner: bool,
-    /// Whether the only voter of a cluster campaigns at once, instead of waiting for an election
-    /// timeout.
+    /// Whether this member campaigns at once if it is the cluster's only voter, instead of waiting
+    /// for an election timeout.
     pub campaign_at_once: bool,
-    /// The rules by which membership changes are refused.
+    /// The rules that decide whether a membership change is allowed.
     pub rules: MembershipRules,
     /// The space quota.
     pub quota: Quota,
@@ -126,10 +128,10 @@ pub struct ActorSystemConfig {
     pub compaction: AutoCompaction,
     /// How fast compacted revisions are freed.
     pub scrub: ScrubPace,
-    /// Whether to hash, for each compaction, the history as it was before that compaction. Hashing
-    /// needs a thread, so the single-threaded simulator turns it off.
+    /// Whether each compaction also computes a hash of the key-value history as it was before the
+    /// compaction. Hashing needs a thread, so the single-threaded simulator turns it off.
     pub hash_compactions: bool,
-    /// Which versions and hashes are compared with the peers, and how often.
+    /// ClusterMonitor's settings: which corruption and version checks run, and how often.
     pub monitor: MonitorSettings,
     /// Where WatchHub runs.
     pub watch_threads: WatchThreads,
@@ -138,9 +140,9 @@ pub struct ActorSystemConfig {
     /// A watch response above this size is split into fragments, if the watcher has asked for
     /// fragments.
     pub watch_fragment_bytes: usize,
-    /// If a watcher's events of one revision exceed this size in total, WatchHub does not encode
-    /// them. The stream reads them from the store while sending; see
-    /// [`DeferredEvents`](crate::watch_hub::DeferredEvents).
+    /// Size limit for the events that one revision produces for one watcher. Above this size,
+    /// WatchHub does not encode the events. Instead, the watch stream reads them from the store
+    /// while it sends them; see [`DeferredEvents`](crate::watch_hub::DeferredEvents).
     pub watch_response_bytes_max: usize,
     /// How to reach other members.
     pub peers: PeerConfig,

@@ -46,8 +46,8 @@ pub struct ActorSystem {
     pub(super) shared: Arc<Shared>,
     pub(super) proposer: Proposer,
     pub(super) watch_hub: WatchHubHandle,
-    /// Serves the requests of other members. `None` only in the handle that the service itself
-    /// holds, because that handle is created before the service.
+    /// Serves the requests of peers. The service itself holds an `ActorSystem`, which is created
+    /// before the service. This field is `None` only in that `ActorSystem`.
     pub(super) peer_service: Option<PeerService>,
 }
 
@@ -97,7 +97,8 @@ impl ActorSystem {
         self.shared.view.get()
     }
 
-    /// The store of etcd's v2 API. The returned receiver can wait for changes of that store.
+    /// Subscribes to the store of etcd's v2 API. The receiver gives the current store, and can wait
+    /// for changes.
     pub fn v2_store(&self) -> watch::Receiver<Arc<V2Store>> {
         self.shared.v2.subscribe()
     }
@@ -107,7 +108,7 @@ impl ActorSystem {
         self.shared.raft_status.get()
     }
 
-    /// The API for changes of the membership and of the leader.
+    /// The API for membership changes and leadership transfers.
     pub fn raft(&self) -> RaftHandle<'_> {
         RaftHandle {
             member_id: self.shared.identity.member_id,
@@ -154,18 +155,20 @@ impl ActorSystem {
         self.shared.peer_status.get()
     }
 
-    /// The members in the applied state. If a member has no client URLs there, they are taken from
-    /// the WAL entries that were read at startup, which may not be committed.
+    /// Lists the members, as of the last applied entry. Missing client URLs are filled in from the
+    /// WAL entries that were read at startup, even if these entries are not committed.
     ///
-    /// A member that has lost its disk must find out that it has run before. The evidence is that a
-    /// peer knows its client URLs. A peer must therefore report these URLs even if that peer has
-    /// just restarted and not applied its log yet.
+    /// This lets a member detect that it has lost its disk: if a peer knows its client URLs, the
+    /// member must have run before. The peer must be able to report the URLs even right after a
+    /// restart, when it has not applied its log yet.
     pub fn members_with_wal_urls(&self) -> Vec<MemberInfo> {
         let mut members: Vec<MemberInfo> =
             self.view().cluster().members.values().cloned().collect();
-        for member in members.iter_mut().filter(|member| member.client_urls.is_empty()) {
-            member.client_urls =
-                self.shared.wal_client_urls.get(&member.id).cloned().unwrap_or_default();
+        for member in &mut members {
+            if member.client_urls.is_empty() {
+                let wal_urls = self.shared.wal_client_urls.get(&member.id);
+                member.client_urls = wal_urls.cloned().unwrap_or_default();
+            }
         }
         members
     }
@@ -180,14 +183,15 @@ impl ActorSystem {
         let member_id = self.shared.identity.member_id;
         let view = self.view();
         let known = view.cluster().members.get(&member_id);
-        if known.is_some_and(|member| member.name == name && member.client_urls == client_urls) {
+        let is_published =
+            known.is_some_and(|member| member.name == name && member.client_urls == client_urls);
+        if is_published {
             return Ok(());
         }
         let client_urls = client_urls.to_vec();
         let member_attributes = Some(MemberAttributes { name: name.to_owned(), client_urls });
-        let published =
-            ClusterMemberAttrSetRequest { member_id: member_id.get(), member_attributes };
-        self.propose(&Caller::internal(), Op::ClusterMemberAttrSet(published)).await.map(|_| ())
+        let request = ClusterMemberAttrSetRequest { member_id: member_id.get(), member_attributes };
+        self.propose(&Caller::internal(), Op::ClusterMemberAttrSet(request)).await.map(|_| ())
     }
 
     /// Whether this member is a learner.
@@ -207,11 +211,12 @@ impl ActorSystem {
         !self.shared.serves_as_learner && self.is_learner()
     }
 
-    /// The memory budget for keys above which this member refuses puts. `own` is the budget of this
-    /// member alone.
+    /// The limit on the memory that keys may use. Above this limit, this member refuses puts. `own`
+    /// is this member's own limit, which ignores the peers.
     ///
-    /// Only the member that receives a put checks a budget, but all members store the key. A read
-    /// replica therefore uses the smallest of its own budget and the voters' budgets.
+    /// Every member stores a new key, but only the member that receives the put checks its limit.
+    /// So a read replica (a learner that serves clients) also respects the voters' limits, and uses
+    /// the smallest limit.
     pub fn key_budget(&self, own: KeyBudget) -> KeyBudget {
         if !self.is_replica() {
             return own;
@@ -237,7 +242,8 @@ impl ActorSystem {
         self.shared.mailbox_registry.all()
     }
 
-    /// The store's metric counters. Code that reads keys from a view must increment them itself.
+    /// The metric counters of the key-value store. A caller that reads keys directly from a
+    /// [`View`] must increment these counters itself.
     pub fn store_counters(&self) -> &StoreCounters {
         &self.shared.store_counters
     }
@@ -248,8 +254,8 @@ impl ActorSystem {
         self.header_at(view.revision(), view.applied_term())
     }
 
-    /// As [`Self::header`], for a caller that has only the revision and the applied term of the
-    /// view.
+    /// Builds a response header with this member's ids and the given `revision` and `raft_term`.
+    /// Use [`Self::header`] if a [`View`] is at hand.
     pub fn header_at(&self, revision: i64, raft_term: Term) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.shared.identity.cluster_id.get(),
@@ -278,8 +284,8 @@ impl ActorSystem {
         Some(username)
     }
 
-    /// Revokes, on this member only, the simple tokens whose login entry is at or before `index` in
-    /// the log.
+    /// Revokes the simple tokens of all logins up to and including log index `index`. Affects only
+    /// this member.
     pub async fn revoke_tokens_up_to(&self, index: LogIndex) {
         // Fails only when the member stops.
         let _ = self.shared.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
@@ -295,8 +301,8 @@ impl ActorSystem {
         self.propose_with_notice(caller, op, None).await
     }
 
-    /// As [`Self::propose`]. In addition, `committed` receives the time at which the entry was
-    /// committed.
+    /// Replicates and applies a write, like [`Self::propose`]. Also reports to `committed` the time
+    /// at which the entry was committed.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -309,8 +315,8 @@ impl ActorSystem {
         if self.shared.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
         }
-        // Check that peers that run etcd would apply the operation as castd does. Puts skip this
-        // check, because all versions apply them alike and they are the most frequent write.
+        // Refuse an operation that an etcd peer would apply differently than castd. Puts are not
+        // checked: all versions apply them alike, and they are the most frequent write.
         if !matches!(op, Op::Put(_)) {
             self.proposal_check().run(caller, &op).await?;
         }
@@ -324,6 +330,8 @@ impl ActorSystem {
             Op::Txn(mut txn) => {
                 let view = self.view();
                 prepare_txn(&mut txn, view.compact_revision());
+                // Older etcd peers skip the range requests in a branch, and so miss their errors. A
+                // range guard is a nested transaction that repeats these requests.
                 has_range_guard = add_range_guards(&mut txn, view.cluster());
                 Op::Txn(txn)
             }
@@ -331,15 +339,15 @@ impl ActorSystem {
         };
         let mut applied = self.proposer.propose_with_notice(caller, op, committed).await?;
         if has_range_guard && let Outcome::Txn(response) = &mut applied.outcome {
-            // `add_range_guards` has appended one operation to each branch. The client did not send
-            // that operation, so it must not see the response.
+            // The last response belongs to the range guard. The client did not send the guard, so
+            // it must not see that response.
             response.responses.pop();
         }
         Ok(applied)
     }
 
-    /// Waits until [`ActorSystem::view`] has everything that was committed at the time of
-    /// the call.
+    /// Waits until this member has applied every entry that was committed before this call.
+    /// Afterwards, [`ActorSystem::view`] shows these entries.
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] without waiting, if too many reads are pending;
@@ -359,24 +367,22 @@ impl ActorSystem {
     }
 
     /// Raises the NOSPACE alarm for this member, because a request that costs `cost_bytes` exceeds
-    /// the quota. Waits until Compactor has handled the request.
+    /// the quota. Compactor raises the alarm, and this call waits until Compactor is done.
     pub async fn raise_no_space_alarm(&self, cost_bytes: u64) {
         let alarm =
             Alarm { kind: AlarmType::Nospace as i32, member_id: self.shared.identity.member_id };
         if self.view().cluster().alarms.contains(&alarm) {
             return;
         }
+        let quota_exceeded = |raised| CompactorMessage::QuotaExceeded { cost_bytes, raised };
         // Compactor signals that it is done by dropping `raised`, so the result is always an error.
         // If Compactor's mailbox is full, this returns without waiting.
-        let _ = self
-            .shared
-            .compactor
-            .try_ask(|raised| CompactorMessage::QuotaExceeded { cost_bytes, raised })
-            .await;
+        let _ = self.shared.compactor.try_ask(quota_exceeded).await;
     }
 
-    /// Creates a handle and a [`RequestBatcher`] for the network thread with the number `thread`.
-    /// The handle depends on the batcher, which the caller must run on that thread.
+    /// Creates a handle for one network thread, and the [`RequestBatcher`] through which that
+    /// handle gets its replies. The caller must run the batcher on that thread. `thread` is the
+    /// number of the thread.
     pub fn with_request_batcher(&self, thread: usize) -> (Self, RequestBatcher) {
         let (batcher, replies, reads) = RequestBatcher::new(
             thread,
@@ -395,8 +401,8 @@ impl ActorSystem {
         Self { proposer, watch_hub, ..self.clone() }
     }
 
-    /// Turns this into a handle for one request. Through `withdrawal`, the caller can cancel the
-    /// proposals of that request until a leader has received them.
+    /// Returns a handle for a single request, whose proposals the caller can cancel through
+    /// `withdrawal`. A proposal can no longer be cancelled once a leader has received it.
     #[must_use]
     pub fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
         Self { proposer: self.proposer.with_withdrawal(withdrawal), ..self }
@@ -427,7 +433,8 @@ impl ActorSystem {
         self.peer_service.as_ref().map(PeerService::grpc_routes).unwrap_or_default()
     }
 
-    /// The settings of the service for other members; see [`PeerService::settings`].
+    /// The settings of the service that answers the requests of peers; see
+    /// [`PeerService::settings`].
     pub fn peer_settings(&self) -> Option<&PeerSettings> {
         self.peer_service.as_ref().map(PeerService::settings)
     }
@@ -437,7 +444,8 @@ impl ActorSystem {
         self.peer_service.as_ref().map(PeerService::http_routes).unwrap_or_default()
     }
 
-    /// Opens a watch stream.
+    /// Opens a watch stream. Returns a handle for its requests, and a receiver of its encoded
+    /// responses.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -445,7 +453,8 @@ impl ActorSystem {
         self.watch_as(Arc::default()).await
     }
 
-    /// As [`Self::watch`]. [`Self::lagging_watchers`] reports the stream under the name `client`.
+    /// Opens a watch stream like [`Self::watch`], and labels it with the name `client`.
+    /// [`Self::lagging_watchers`] shows that name.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -464,8 +473,8 @@ impl ActorSystem {
         self.watch_hub.lagging().await
     }
 
-    /// Returns the client's name and the number of watchers for each watch stream that has
-    /// watchers.
+    /// Lists the watch streams, each as its client's name and its number of watchers. Streams
+    /// without watchers are left out.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -482,17 +491,17 @@ impl ActorSystem {
         self.shared.mvcc.export().await
     }
 
-    /// Frees disk space by rewriting all blocks of the store that hold records of compacted
-    /// revisions. Reads and writes continue meanwhile.
+    /// Frees the disk space of compacted revisions, by rewriting the store's blocks that still
+    /// contain such revisions. Reads and writes continue meanwhile.
     ///
     /// # Errors
     /// [`Error::NoRoomToDefragment`], [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn defragment(&self) -> Result<(), Error> {
         self.shared.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
-        let records = DEFRAGMENT_RECORDS;
+        // Each `Scrub` message makes Mvcc do one short step of the rewrite.
         loop {
-            let step =
-                self.shared.mvcc.ask(|progress| MvccMessage::Scrub { records, progress }).await?;
+            let next_step = |progress| MvccMessage::Scrub { records: DEFRAGMENT_RECORDS, progress };
+            let step = self.shared.mvcc.ask(next_step).await?;
             if step.done {
                 return if step.has_lacked_room { Err(Error::NoRoomToDefragment) } else { Ok(()) };
             }

@@ -23,12 +23,12 @@ use crate::watch_hub::HubMessage;
 /// Maximum number of queries that wait for Mvcc. A semaphore with this many permits enforces the
 /// limit.
 pub(super) const MVCC_QUERIES_MAX: usize = 32;
-/// RaftNode installs one snapshot at a time.
+/// Maximum number of snapshot installations in progress. RaftNode installs one at a time.
 const INSTALLS_MAX: usize = 1;
-/// Mvcc requests only one checkpoint at a time.
+/// Maximum number of checkpoints in progress. Mvcc requests one at a time.
 const CHECKPOINTS_MAX: usize = 1;
 
-/// Capacity of RaftNode's mailbox for completions: reports of other actors that work is done.
+/// Capacity of the mailbox in which other actors tell RaftNode that they have completed work.
 const RAFT_COMPLETIONS: usize = 256;
 const _: () = {
     let persisted = APPEND_WINDOW;
@@ -41,7 +41,7 @@ const _: () = {
     );
 };
 
-/// Capacity for messages to ApplyLoop.
+/// Capacity of ApplyLoop's mailbox.
 const APPLY_MESSAGES: usize = 2 * COMMIT_WINDOW;
 const _: () = {
     // A member sends `RevokeTokens` once, at its start.
@@ -52,7 +52,7 @@ const _: () = {
     );
 };
 
-/// Capacity for messages to Mvcc.
+/// Capacity of Mvcc's mailbox.
 const MVCC_MESSAGES: usize = 256;
 const _: () = {
     let from_apply_loop = COMMIT_WINDOW + INSTALLS_MAX;
@@ -67,27 +67,29 @@ const _: () = {
     );
 };
 
-/// Capacity for requests to RaftNode: all proposals that fit into [`Budgets::PENDING_BYTES_MAX`],
-/// plus [`RAFT_REQUESTS_RESERVE`].
+/// Capacity of RaftNode's mailbox for requests. It is the largest number of proposals that fit into
+/// [`Budgets::PENDING_BYTES_MAX`], plus [`RAFT_REQUESTS_RESERVE`].
 const RAFT_REQUESTS: usize =
     Budgets::PENDING_BYTES_MAX as usize / REQUEST_OVERHEAD_BYTES + RAFT_REQUESTS_RESERVE;
 /// Extra room in RaftNode's mailbox for read index requests, and for proposals that come from this
 /// member's actors instead of its clients.
 const RAFT_REQUESTS_RESERVE: usize = 16_384;
-/// Capacity for batches of raft messages from other members. Their senders wait for room.
+/// Capacity of RaftNode's mailbox for batches of raft messages from peers. Senders wait while it is
+/// full.
 const RAFT_INBOUND: usize = 256;
-/// Capacity for reports to ApplyLoop that a token was used. Their senders wait for room.
+/// Capacity of ApplyLoop's mailbox for reports that a token was used. Senders wait while it is
+/// full.
 const TOKEN_USES: usize = 1024;
-/// Capacity for messages to LeaseManager. Their senders wait for room.
+/// Capacity of LeaseManager's mailbox. Senders wait while it is full.
 const LEASE_MESSAGES: usize = 4096;
-/// Capacity of each of the two mailboxes of a WatchHub shard. Their senders wait for room.
+/// Capacity of each of the two mailboxes of a WatchHub shard. Senders wait while a mailbox is full.
 const HUB_MESSAGES: usize = 128;
-/// Capacity for messages to Compactor. When the mailbox is full, new messages are dropped.
+/// Capacity of Compactor's mailbox. When it is full, new messages are dropped.
 const COMPACTOR_MESSAGES: usize = 4;
-/// Capacity for messages to ClusterMonitor. Their senders wait for room.
+/// Capacity of ClusterMonitor's mailbox. Senders wait while it is full.
 const MONITOR_MESSAGES: usize = 4;
-/// Capacity for messages to PeerTransport. When the mailbox is full, new raft messages are dropped,
-/// and raft sends them again later.
+/// Capacity of PeerTransport's mailbox. When it is full, new raft messages are dropped, and raft
+/// sends them again later.
 const PEER_MESSAGES: usize = 1024;
 
 /// The sending ends of all mailboxes.
@@ -130,6 +132,7 @@ pub(super) fn mailboxes(
     config: &ActorSystemConfig,
 ) -> (Mailboxes, Inboxes) {
     let shards = config.watch_threads.shards();
+    // Only the simulator lowers capacities, and only where the senders can handle a full mailbox.
     let limited = |capacity: usize| capacity.min(config.budgets.mailbox_capacity_max);
     let (raft_requests, raft_requests_inbox) = registry.mailbox("raft_requests", RAFT_REQUESTS);
     let (raft_inbound, raft_inbound_inbox) =
@@ -141,6 +144,7 @@ pub(super) fn mailboxes(
     let (mvcc, mvcc_inbox) = registry.thread_mailbox("mvcc", MVCC_MESSAGES);
     let (lease_manager, lease_manager_inbox) =
         registry.mailbox("lease_manager", limited(LEASE_MESSAGES));
+    // Creates one mailbox for each WatchHub shard. Returns the sending ends and the receiving ends.
     let shard_mailboxes = |kind: &str| -> (Vec<_>, Vec<_>) {
         let name = |shard| format!("watch_hub_{shard}_{kind}");
         (0..shards).map(|shard| registry.mailbox(name(shard), limited(HUB_MESSAGES))).unzip()

@@ -69,7 +69,8 @@ fn promotion_waits_until_committed_addition_is_applied() {
     let mut wal = Driver::new(member.wal, &runtime);
     let mut apply_loop = Driver::new(member.apply_loop, &runtime);
     let mut mvcc = Driver::new(member.mvcc, &runtime);
-    // Commits all proposals. Mvcc applies them only if `applies` is set.
+    // Steps the actors until all proposals are committed. The proposals are also applied if
+    // `applies` is true.
     let mut run = |applies| {
         for _ in 0..20 {
             raft_node.turn(Waker::noop());

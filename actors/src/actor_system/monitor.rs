@@ -16,8 +16,9 @@ impl ActorSystem {
     /// committed before its start.
     ///
     /// # Errors
-    /// [`InitialCheckError::Inconsistent`] if `checks_hashes` is set and the data of this member
-    /// differs from the data of a majority; [`Error::Stopped`].
+    /// [`InitialCheckError::Inconsistent`] if the initial corruption check is requested
+    /// (`checks_hashes`) and finds that this member's data differs from the majority's data;
+    /// [`Error::Stopped`].
     pub async fn begin_checks(&self, checks_hashes: bool) -> Result<(), InitialCheckError> {
         let begin = MonitorMessage::Begin { checks_hashes };
         self.shared.cluster_monitor.send(begin).await.map_err(Error::from)?;
@@ -28,15 +29,16 @@ impl ActorSystem {
         }
     }
 
-    /// Resolves when the initial corruption check fails. The check can still fail after
-    /// [`Self::begin_checks`] has returned `Ok`, because it continues until a majority of the
-    /// voters agree on the data.
+    /// Resolves when the initial corruption check fails. That can happen even after
+    /// [`Self::begin_checks`] has returned `Ok`: the check continues until a majority of the voters
+    /// have the same hash.
     pub async fn wait_for_failed_check(&self) -> InitialCheckError {
         self.wait_for_monitor(|status| status.admission == Admission::Refused).await;
         InitialCheckError::Inconsistent { member_id: self.shared.identity.member_id }
     }
 
-    /// The versions of each other member; `None` for a member that does not answer.
+    /// Asks each peer for the versions that it reports. The result is `None` for a peer that does
+    /// not answer.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -44,14 +46,15 @@ impl ActorSystem {
         self.shared.cluster_monitor.ask(MonitorMessage::PeerVersions).await
     }
 
-    /// The lower etcd version that this member reports to its peers in place of its own version, if
-    /// any; see [`MonitorStatus::held_version`].
+    /// The etcd version that this member reports to its peers, if that version is lower than its
+    /// real version. For the reason, see [`MonitorStatus::held_version`].
     pub fn held_version(&self) -> Option<EtcdVersion> {
         self.shared.monitor_status.get().held_version(self.view().cluster())
     }
 
-    /// The hash of the history before the compaction at `revision`. Only the hashes of the last few
-    /// compactions are kept.
+    /// The hash of the key-value history that was computed for the compaction at `revision`.
+    /// Returns `None` if there is no such hash: only the hashes of the last few compactions are
+    /// kept.
     pub fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
         self.shared.hashes.of_compaction(revision)
     }
@@ -74,8 +77,8 @@ impl ActorSystem {
     ) -> impl Future<Output = ()> + use<> {
         let status = self.shared.monitor_status.clone();
         async move {
-            // Cannot fail: `status` keeps the channel open.
-            let _ = status.subscribe().wait_for(|status| is_reached(status)).await;
+            // `wait_for` cannot fail, because `status` keeps the channel open.
+            let _ = status.subscribe().wait_for(|current| is_reached(current)).await;
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Answers the requests that other members send outside of raft, which are called questions.
+//! Answers *questions*: the requests that peers send outside of raft, such as forwarded lease
+//! keep-alives and requests for a hash.
 
 use castd_proto::castdpb::{Answer, Question, answer, question};
 use futures::FutureExt;
@@ -29,8 +30,8 @@ impl QuestionHandler for ActorSystem {
                 Some(question::Question::HashKv(request)) => {
                     answer::Answer::HashKv(self.answer_hash_kv(&request).await?)
                 }
-                // `Info` never arrives here, because PeerService answers it. `None` is a question
-                // of a newer castd version that this version cannot decode.
+                // `Info` never arrives here, because PeerService answers it. `None` means that a
+                // newer castd has sent a request that this version cannot decode.
                 Some(question::Question::Info(_)) | None => return Err(Error::NotCapable),
             };
             Ok(Answer { answer: Some(answer) })
@@ -44,11 +45,13 @@ impl QuestionHandler for ActorSystem {
 }
 
 impl ActorSystem {
+    /// Answers a peer's request for the hash of this member's store.
     async fn answer_hash_kv(&self, request: &question::HashKv) -> Result<answer::HashKv, Error> {
-        // A quarantined member withholds its hash, because an etcd peer would exit if it saw a
-        // different hash in its initial corruption check. There is one exception: a member that
-        // still waits for a majority answers peers that decide by majority (`counts_votes`),
-        // because they need its hash as a vote.
+        // A quarantined member refuses to give its hash, because a different hash would make an
+        // etcd peer exit in its initial corruption check.
+        //
+        // The exception is the state `Undecided`, in which the members still look for a majority of
+        // equal hashes. A castd peer sets `counts_votes`, and gets the hash to count it as a vote.
         let quarantine = self.quarantine();
         let is_hash_needed_as_vote = request.counts_votes && quarantine == Quarantine::Undecided;
         if quarantine.withholds_data() && !is_hash_needed_as_vote {
@@ -64,7 +67,7 @@ impl ActorSystem {
         // compaction.
         let compaction_hashes = self.shared.hashes.compactions.get();
         let found = match compaction_hashes.iter().find(|hash| hash.hash_revision == 0) {
-            Some(at_zero) if request.revision == 0 => HashKv { revision: 0, ..*at_zero },
+            Some(stored_hash) if request.revision == 0 => HashKv { revision: 0, ..*stored_hash },
             _ => self.shared.hashes.up_to(request.revision).await?,
         };
         Ok(answer::HashKv {
@@ -78,9 +81,9 @@ impl ActorSystem {
         &self,
         request: &question::TimeToLive,
     ) -> Result<answer::TimeToLive, Error> {
-        let Some(lease) =
-            self.lease_manager().time_to_live_as_leader(request.id, request.keys).await?
-        else {
+        let lease = self.lease_manager().time_to_live_as_leader(request.id, request.keys).await?;
+        let Some(lease) = lease else {
+            // The default answer has `found: false`.
             return Ok(answer::TimeToLive::default());
         };
         Ok(answer::TimeToLive {

@@ -19,14 +19,15 @@ use crate::mvcc::{Delivery, ReplySender};
 use crate::proposer::ReadWaiter;
 use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
 
-/// Maximum number of reply batches that wait for the network thread.
+/// Capacity of the batcher's mailbox for replies. Each message in it is one batch of replies.
 const REPLY_BATCHES_MAX: usize = 256;
-/// Limits two queues separately: the reads in the batcher's mailbox, and the reads that the batcher
-/// has taken from the mailbox and holds for the next read index.
+/// Capacity of the batcher's mailbox for linearizable reads. The batcher also stops taking reads
+/// from that mailbox while this many reads wait for the next read index request.
 const READS_MAX: usize = 16_384;
 
-/// A task on a network thread that delivers replies to the thread's requests, and lets the thread's
-/// linearizable reads share read index requests.
+/// A task that runs on each network thread and has two jobs. It passes replies to the requests that
+/// wait on that thread. It also combines the thread's linearizable reads, so that many reads share
+/// one read index request.
 #[derive(Debug)]
 pub struct RequestBatcher {
     replies: Inbox<Vec<Delivery>>,
@@ -37,6 +38,8 @@ pub struct RequestBatcher {
 }
 
 impl RequestBatcher {
+    /// Creates the batcher for the network thread with the number `thread`. Also returns the
+    /// senders through which replies and linearizable reads reach the batcher.
     pub(super) fn new(
         thread: usize,
         registry: &MailboxRegistry,
@@ -53,12 +56,13 @@ impl RequestBatcher {
     pub async fn run(mut self) {
         let mut pending_read_indexes = FuturesUnordered::new();
         let mut requested_at = Instant::now();
-        // Wakes the loop when the next read index request is due. The timer is reset only after it
-        // has expired. Most read indexes are answered before that, and so cause no timer update.
+        // Wakes the loop when the next read index request is due. To save timer updates, the timer
+        // is reset only after it has expired. Most read index requests are answered before that.
         let mut timer = pin!(sleep_until(requested_at));
         loop {
             if !self.waiting.is_empty() {
                 let now = Instant::now();
+                // The more requests are unanswered, the later the next request is due.
                 let due = requested_at + read_spacing(pending_read_indexes.len());
                 if pending_read_indexes.is_empty() || now >= due {
                     pending_read_indexes.push(self.request_read_index());
@@ -76,6 +80,7 @@ impl RequestBatcher {
                 Some(reads) = self.reads.next(), if self.waiting.len() < READS_MAX => {
                     self.waiting.extend(reads);
                 }
+                // The next two branches only wake the loop, which may then request a read index.
                 Some(()) = pending_read_indexes.next(), if !pending_read_indexes.is_empty() => {}
                 () = &mut timer, if !self.waiting.is_empty() => {}
                 else => return,
@@ -83,15 +88,17 @@ impl RequestBatcher {
         }
     }
 
-    /// Requests one read index for all waiting reads. The returned future answers the reads.
+    /// Requests one read index for all waiting reads. The returned future waits for the result, and
+    /// passes it to each of these reads.
     fn request_read_index(&mut self) -> impl Future<Output = ()> + use<> {
         let reads: Vec<ReadWaiter> = self.waiting.drain(..).collect();
-        let answer = self.raft.try_ask(|reply| RaftMessage::ReadIndex(ReadReply(reply)));
-        answer.map(move |answer| {
-            let answer = answer.unwrap_or_else(Err);
+        let pending_answer = self.raft.try_ask(|reply| RaftMessage::ReadIndex(ReadReply(reply)));
+        pending_answer.map(move |answer| {
+            // Flatten the two errors: RaftNode was not reached, or RaftNode answered with an error.
+            let result = answer.unwrap_or_else(Err);
             for read in reads {
                 // Fails only if the client no longer waits for the read.
-                let _ = read.send(answer);
+                let _ = read.send(result);
             }
         })
     }

@@ -15,8 +15,8 @@ use crate::peer_transport::PeerTransport;
 use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 
-/// The threads of the running actors. [`Running::stop`] stops the threads. Dropping this value does
-/// not.
+/// The threads of the running actors. Call [`Running::stop`] to stop them; dropping this value
+/// leaves them running.
 #[derive(Debug)]
 pub struct Running {
     consensus: Arbiter,
@@ -30,7 +30,8 @@ pub struct Running {
 }
 
 impl Running {
-    /// RaftNode's arbiter, for services that share its thread.
+    /// The actix arbiter (thread) on which RaftNode runs. Services can use it to run on the same
+    /// thread.
     pub fn consensus_arbiter(&self) -> ArbiterHandle {
         self.consensus.handle()
     }
@@ -59,7 +60,7 @@ impl Running {
     }
 }
 
-/// Creates and starts all actors, which take over the store and the log in `opened`.
+/// Creates and starts all actors. They take ownership of the store and the log in `opened`.
 ///
 /// # Errors
 /// When a thread cannot be started, raft rejects its settings, or a metric's name is already
@@ -70,15 +71,29 @@ pub fn start(
 ) -> Result<(ActorSystem, Running), StartError> {
     let incarnation = Incarnation::now();
     let assembled = assemble(opened, config, &incarnation)?;
-    let Assembled { actors, raft_node, apply_loop, lease_manager, compactor, .. } = assembled;
-    let Assembled { mvcc, wal, wal_handle, checkpoint_writer, checkpointer, .. } = assembled;
-    let Assembled { cluster_monitor, peers, hub, .. } = assembled;
+    let Assembled {
+        actors,
+        raft_node,
+        apply_loop,
+        lease_manager,
+        compactor,
+        cluster_monitor,
+        mvcc,
+        wal,
+        checkpoint_writer,
+        peers,
+        hub,
+        wal_handle,
+        checkpointer,
+    } = assembled;
 
     let runtime = Runtime { clock: incarnation.clock, fatal: FatalReport::clone(&config.fatal) };
+    // These three actors each get an OS thread.
     let wal_thread = runtime.spawn_on_thread("wal-writer", wal)?;
     let checkpointer = Checkpointer::run(checkpointer, checkpoint_writer, &runtime)?;
     let mvcc_thread = runtime.spawn_on_thread("mvcc", mvcc)?;
 
+    // The other actors run on actix arbiters, most of them on the consensus arbiter.
     let consensus = named_arbiter(c"consensus");
     let consensus_handle = consensus.handle();
     let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
@@ -127,8 +142,10 @@ fn start_hub(
         let arbiter = match config.watch_threads {
             WatchThreads::Consensus => consensus.clone(),
             WatchThreads::Own(_) => {
-                own_arbiters.push(named_arbiter(c"watch-hub"));
-                own_arbiters[shard].handle()
+                let own_arbiter = named_arbiter(c"watch-hub");
+                let handle = own_arbiter.handle();
+                own_arbiters.push(own_arbiter);
+                handle
             }
         };
         runtime.spawn_on_arbiter(&arbiter, move || {

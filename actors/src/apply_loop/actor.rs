@@ -16,7 +16,7 @@ use crate::peer_transport::PeerMessage;
 use crate::raft_node::RaftCompletion;
 use crate::v2::V2Store;
 
-/// ApplyLoop's connections to other actors.
+/// The mailboxes to which ApplyLoop sends, and the state that it publishes.
 #[derive(Debug)]
 pub struct ApplyEdges {
     /// Mvcc's mailbox, for batches of operations and for snapshots.
@@ -29,7 +29,7 @@ pub struct ApplyEdges {
     pub peers: Mailbox<PeerMessage>,
     /// The tokens of users who have logged in.
     pub tokens: Publisher<SimpleTokens>,
-    /// The store of etcd's v2 API. It is published separately from the v3 view, so that v3 writes
+    /// The store of etcd's v2 API. It is published separately from the v3 state, so that v3 writes
     /// do not wake v2 watches.
     pub v2: Publisher<V2Store>,
 }
@@ -39,8 +39,8 @@ pub struct ApplyLoop {
     core: ApplyCore,
     edges: ApplyEdges,
     messages: Inbox<ApplyMessage>,
-    /// Reports that a token was used. They have their own inbox so that they cannot fill
-    /// `messages`, which must always have room for RaftNode's messages.
+    /// The inbox for reports that a token was used. It is separate from `messages` so that these
+    /// reports cannot fill that inbox, which must always have room for RaftNode's messages.
     token_uses: Inbox<TokenUse>,
     fatal: FatalReport,
 }
@@ -57,6 +57,8 @@ impl ApplyLoop {
         Self { core, edges, messages, token_uses, fatal }
     }
 
+    /// Applies committed entries to the cluster's state, and passes the results to the other
+    /// actors.
     fn apply(&mut self, committed: Vec<Committed>, context: &mut Context<Self>) {
         match self.core.plan(committed) {
             Ok(Some(plan)) => {
@@ -65,11 +67,13 @@ impl ApplyLoop {
                 self.publish_v2();
                 self.send_batch(plan.batch);
             }
+            // There were no entries.
             Ok(None) => {}
             Err(error) => (self.fatal)(Self::NAME, error),
         }
     }
 
+    /// Applies `changes` to a copy of the table of tokens, and publishes the copy.
     fn change_tokens(&self, changes: Vec<TokenChange>) {
         if changes.is_empty() {
             return;
@@ -83,9 +87,11 @@ impl ApplyLoop {
 
     /// Publishes the v2 store if it has changed.
     fn publish_v2(&self) {
-        let v2 = &self.core.cluster().v2.0;
-        if !Arc::ptr_eq(v2, &self.edges.v2.get()) {
-            self.edges.v2.set(Arc::clone(v2));
+        let cluster = self.core.cluster();
+        let current = &cluster.v2.0;
+        let is_published = Arc::ptr_eq(current, &self.edges.v2.get());
+        if !is_published {
+            self.edges.v2.set(Arc::clone(current));
         }
     }
 
@@ -94,8 +100,8 @@ impl ApplyLoop {
             self.send_members(context);
         }
         if !plan.conf_changes.is_empty() {
-            let sent =
-                self.edges.raft.try_send(RaftCompletion::ConfChanges(plan.conf_changes.clone()));
+            let message = RaftCompletion::ConfChanges(plan.conf_changes.clone());
+            let sent = self.edges.raft.try_send(message);
             let is_full = matches!(sent, Err(SendError::Full(_)));
             assert!(!is_full, "RaftNode's mailbox has room for a completion of each pending batch");
         }
@@ -105,8 +111,10 @@ impl ApplyLoop {
     /// until there is room. The postponed send uses the list that is current at that time, so that
     /// PeerTransport never receives an old list after a newer list.
     fn send_members(&self, context: &mut Context<Self>) {
-        if self.edges.peers.try_send(PeerMessage::Members(self.core.cluster())).is_err() {
-            context.run_when_ready(self.edges.peers.clone().reserve(), |actor, _, send| {
+        let members = PeerMessage::Members(self.core.cluster());
+        if self.edges.peers.try_send(members).is_err() {
+            let wait_for_room = self.edges.peers.clone().reserve();
+            context.run_when_ready(wait_for_room, |actor, _, send| {
                 send(PeerMessage::Members(actor.core.cluster()));
             });
         }
@@ -131,19 +139,24 @@ impl ApplyLoop {
     /// Replaces the state with the state from a snapshot. Also wakes Compactor, because the
     /// snapshot may contain compacted revisions that are not freed yet.
     fn install(&mut self, install: Install, context: &mut Context<Self>) {
-        let revocations = skipped_revocations(&self.core.cluster(), &install.state.meta().cluster);
+        let snapshot_cluster = &install.state.meta().cluster;
+        // Revoke the tokens that the log entries covered by the snapshot would have revoked.
+        let revocations = skipped_revocations(&self.core.cluster(), snapshot_cluster);
         self.change_tokens(revocations);
-        self.core = ApplyCore::new(install.state.meta().cluster.clone());
+        self.core = ApplyCore::new(snapshot_cluster.clone());
         self.publish_v2();
         self.send_members(context);
         self.send_to_mvcc(MvccMessage::Install(install));
         self.wake_compactor();
     }
 
+    /// Sends without waiting. Mvcc's mailbox never fills up, because RaftNode limits the number of
+    /// unapplied batches.
     fn send_to_mvcc(&self, message: MvccMessage) {
         let sent = self.edges.mvcc.try_send(message);
+        let is_full = matches!(sent, Err(SendError::Full(_)));
         assert!(
-            !matches!(sent, Err(SendError::Full(_))),
+            !is_full,
             "Mvcc's mailbox has room for RaftNode's window and the requests of others"
         );
     }

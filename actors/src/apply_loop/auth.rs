@@ -39,9 +39,9 @@ fn needs_admin(op: &Op) -> bool {
     )
 }
 
-/// The token revocations that the log entries between `old` and `new` would have caused. A member
-/// that installs a snapshot never applies those entries, so the revocations are derived from the
-/// two states.
+/// Finds the tokens to revoke when a snapshot replaces the state `old` with the state `new`. The
+/// member never applies the log entries between these states, so it derives their revocations by
+/// comparing the states.
 ///
 /// Revoking all tokens instead would break open watch streams, which cannot switch to a new token.
 pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec<TokenChange> {
@@ -60,9 +60,11 @@ pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec
     changes
 }
 
-/// Applies the auth operation in the log entry at `index`, which `username` has requested. Appends
-/// the resulting changes of simple tokens to `token_changes`. Deleting a user or changing a
-/// password revokes the tokens of that user.
+/// Applies a login or a change of the auth state. `index` is the log index of the operation, and
+/// `username` is the user who requested it.
+///
+/// Appends the resulting changes of simple tokens to `token_changes`. For example, deleting a user
+/// or changing a password revokes the tokens of that user.
 pub(super) fn apply(
     cluster: &mut Arc<ClusterState>,
     op: Op,
@@ -84,7 +86,8 @@ pub(super) fn apply(
         return Ok(Outcome::Authenticate(token));
     }
     let state = &mut Arc::make_mut(cluster).auth;
-    let before = (state.is_enabled(), state.revision());
+    let was_enabled = state.is_enabled();
+    let old_revision = state.revision();
     match &op {
         Op::AuthEnable(_) => state.enable()?,
         Op::AuthDisable(_) => {
@@ -108,7 +111,7 @@ pub(super) fn apply(
         Op::AuthRoleRevokePermission(request) => state.revoke_permission(request)?,
         _ => {}
     }
-    let has_changed = before != (state.is_enabled(), state.revision());
+    let has_changed = state.is_enabled() != was_enabled || state.revision() != old_revision;
     if has_changed {
         log_change(&op, username);
     }
@@ -117,45 +120,48 @@ pub(super) fn apply(
 
 /// Logs a change of the auth state with etcd's messages and fields. The additional field
 /// `changed-by` names the user who requested the change.
-fn log_change(op: &Op, by: &str) {
+fn log_change(op: &Op, caller: &str) {
     match op {
-        Op::AuthEnable(_) => info!({ "changed-by" = by }, "enabled authentication"),
-        Op::AuthDisable(_) => info!({ "changed-by" = by }, "disabled authentication"),
+        Op::AuthEnable(_) => info!({ "changed-by" = caller }, "enabled authentication"),
+        Op::AuthDisable(_) => info!({ "changed-by" = caller }, "disabled authentication"),
         Op::AuthUserAdd(request) => {
-            info!({ "user-name" = request.name, "changed-by" = by }, "added a user");
+            info!({ "user-name" = request.name, "changed-by" = caller }, "added a user");
         }
         Op::AuthUserDelete(request) => {
-            info!({ "user-name" = request.name, "changed-by" = by }, "deleted a user");
+            info!({ "user-name" = request.name, "changed-by" = caller }, "deleted a user");
         }
         Op::AuthUserChangePassword(request) => {
-            info!({ "user-name" = request.name, "changed-by" = by }, "changed a password of a user");
+            info!(
+                { "user-name" = request.name, "changed-by" = caller },
+                "changed a password of a user"
+            );
         }
         Op::AuthUserGrantRole(AuthUserGrantRoleRequest { user, role }) => info!(
-            { "user-name" = user, "added-role-name" = role, "changed-by" = by },
+            { "user-name" = user, "added-role-name" = role, "changed-by" = caller },
             "granted a role to a user"
         ),
         Op::AuthUserRevokeRole(AuthUserRevokeRoleRequest { name, role }) => info!(
-            { "user-name" = name, "revoked-role-name" = role, "changed-by" = by },
+            { "user-name" = name, "revoked-role-name" = role, "changed-by" = caller },
             "revoked a role from a user"
         ),
         Op::AuthRoleAdd(request) => {
-            info!({ "role-name" = request.name, "changed-by" = by }, "created a role");
+            info!({ "role-name" = request.name, "changed-by" = caller }, "created a role");
         }
         Op::AuthRoleDelete(request) => {
-            info!({ "role-name" = request.role, "changed-by" = by }, "deleted a role");
+            info!({ "role-name" = request.role, "changed-by" = caller }, "deleted a role");
         }
         Op::AuthRoleGrantPermission(AuthRoleGrantPermissionRequest { name, perm: Some(perm) }) => {
             info!(
                 // etcd logs the role's name as `user-name`.
                 { "user-name" = name, "permission-name" = perm.perm_type().as_str_name(),
                   "key" = %text(&perm.key), "range-end" = %text(&perm.range_end),
-                  "changed-by" = by },
+                  "changed-by" = caller },
                 "granted/updated a permission to a user"
             );
         }
         Op::AuthRoleRevokePermission(request) => info!(
             { "role-name" = request.role, "key" = %text(&request.key),
-              "range-end" = %text(&request.range_end), "changed-by" = by },
+              "range-end" = %text(&request.range_end), "changed-by" = caller },
             "revoked a permission on range"
         ),
         _ => {}

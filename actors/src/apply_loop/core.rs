@@ -27,18 +27,19 @@ pub struct Plan {
     /// Whether the members or their peer URLs have changed. If so, PeerTransport needs the new list
     /// of members.
     pub members_changed: bool,
-    /// Changes of the simple tokens. They must be applied before the batch is sent.
+    /// Changes to the table of simple tokens. They must be applied before `batch` is sent to Mvcc.
     pub token_changes: Vec<TokenChange>,
 }
 
-/// The cluster's state, which committed entries change.
+/// ApplyLoop's state machine. It applies committed entries to the cluster's state (members, alarms,
+/// version, users).
 #[derive(Debug)]
 pub struct ApplyCore {
     cluster: Arc<ClusterState>,
 }
 
 impl ApplyCore {
-    /// Starts with the state of a checkpoint.
+    /// Creates the state machine from the cluster's state in a checkpoint or a snapshot.
     pub fn new(cluster: ClusterState) -> Self {
         Self { cluster: Arc::new(cluster) }
     }
@@ -48,7 +49,8 @@ impl ApplyCore {
         Arc::clone(&self.cluster)
     }
 
-    /// Turns committed entries into one batch of operations; `None` when there are no entries.
+    /// Applies committed entries to the cluster's state. Returns what ApplyLoop must send as a
+    /// result, including one batch of operations for Mvcc. Returns `None` if there are no entries.
     ///
     /// # Errors
     /// When an entry cannot be decoded. The member must stop then.
@@ -67,7 +69,8 @@ impl ApplyCore {
             token_changes: Vec::new(),
         };
         let has_several_batches = committed.len() > 1;
-        for CommittedEntry { entry, reply } in committed.into_iter().flat_map(|c| c.entries) {
+        let entries = committed.into_iter().flat_map(|batch| batch.entries);
+        for CommittedEntry { entry, reply } in entries {
             let index = LogIndex::new(entry.index);
             plan.batch.index = index;
             plan.batch.term = Term::new(entry.term);
@@ -79,7 +82,7 @@ impl ApplyCore {
                 plan.batch.operations.push(Operation { name, kind, access, reply });
             }
         }
-        // A deliberate bug, which tests inject to prove that they detect it.
+        // Fault injection: swap two operations, to prove that the tests detect this bug.
         if has_several_batches
             && is_injected(InjectedFault::AppliedOutOfOrder)
             && plan.batch.operations.len() > 1
@@ -91,7 +94,8 @@ impl ApplyCore {
         Ok(has_entries.then_some(plan))
     }
 
-    /// Applies an entry to the cluster's state; returns its operation, if it has one.
+    /// Applies an entry to the cluster's state. Returns the operation for Mvcc, as its name, its
+    /// content and the caller's permissions. Returns `None` for an empty entry.
     fn apply_entry(
         &mut self,
         entry: Entry,
@@ -110,16 +114,19 @@ impl ApplyCore {
         }
         let index = LogIndex::new(entry.index);
         let (header, mut op) = decode_request(entry.data).map_err(|error| error.to_string())?;
+        // The rules depend on whether castd or etcd has proposed the entry.
         let rules = Rules::of(&header);
         // Adapt the transaction so that castd gets the same result as members that run etcd.
         if let Op::Txn(txn) = &mut op {
             rules.translate_txn(txn);
             if rules == Rules::Etcd {
+                // Older etcd releases skip the range requests directly in a branch.
                 remove_outer_ranges(txn, &self.cluster);
             }
         }
-        // castd replicates its `PeerRules` in a range request for a reserved key, which etcd
-        // ignores. Such a request counts only if castd has proposed it.
+        // `PeerRules` say which behavior of its etcd peers castd must imitate. A change of these
+        // rules is encoded as a range request for a reserved key, so that etcd ignores it. The
+        // change counts only if castd has proposed it.
         if rules == Rules::Castd
             && let Some(peer_rules) = PeerRules::from_op(&op)
         {
@@ -153,15 +160,17 @@ impl ApplyCore {
         Ok(Some((name, kind, access)))
     }
 
-    /// Applies an operation that changes the cluster's state, and returns its outcome as `Decided`.
-    /// An operation on keys or leases is only converted, for Mvcc to apply.
+    /// Applies an operation on the cluster's state at once, and returns its outcome in
+    /// `OperationKind::Decided`. An operation on keys or leases is not applied here. It is returned
+    /// as the matching `OperationKind`, which Mvcc applies later.
     fn apply_operation(&mut self, op: Op) -> OperationKind {
         if let Some(error) = self.check_alarms(&op) {
             return OperationKind::Decided(Err(error));
         }
         match op {
             Op::V2(request) => {
-                let result = Arc::make_mut(&mut self.cluster).apply_v2(&request);
+                let cluster = Arc::make_mut(&mut self.cluster);
+                let result = cluster.apply_v2(&request);
                 OperationKind::Decided(Ok(Outcome::V2(result)))
             }
             Op::Put(request) => OperationKind::Put(request),
@@ -171,15 +180,19 @@ impl ApplyCore {
             Op::LeaseGrant(request) => OperationKind::LeaseGrant(request),
             Op::LeaseRevoke(request) => OperationKind::LeaseRevoke(request),
             Op::LeaseCheckpoint(request) => OperationKind::LeaseCheckpoint(request),
-            Op::Alarm(request) => OperationKind::Decided(Ok(Outcome::Alarm(self.alarm(&request)))),
-            Op::ClusterMemberAttrSet(published) => {
+            Op::Alarm(request) => {
+                let response = self.alarm(&request);
+                OperationKind::Decided(Ok(Outcome::Alarm(response)))
+            }
+            Op::ClusterMemberAttrSet(request) => {
                 let cluster = Arc::make_mut(&mut self.cluster);
-                let attributes = published.member_attributes.unwrap_or_default();
-                if let Some(member) = cluster.members.get_mut(&MemberId::new(published.member_id)) {
+                let attributes = request.member_attributes.unwrap_or_default();
+                let member_id = MemberId::new(request.member_id);
+                if let Some(member) = cluster.members.get_mut(&member_id) {
                     member.name = attributes.name;
                     member.client_urls = attributes.client_urls;
                 }
-                // The index of the v2 API counts this as one change.
+                // Advance the index of the v2 API by one.
                 cluster.record_in_v2(1);
                 OperationKind::Decided(Ok(Outcome::Done))
             }
@@ -196,7 +209,7 @@ impl ApplyCore {
                 {
                     tracing::info!({ "target-version" = %target }, "The server is ready to downgrade");
                 }
-                // The index of the v2 API counts this as one change.
+                // Advance the index of the v2 API by one.
                 cluster.record_in_v2(1);
                 OperationKind::Decided(Ok(Outcome::Done))
             }
@@ -243,8 +256,7 @@ impl ApplyCore {
         None
     }
 
-    /// Lists, raises or disarms alarms. The response has the alarms that were listed, raised or
-    /// disarmed.
+    /// Lists, raises or disarms alarms. The response contains the affected alarms.
     fn alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let alarm = Alarm { kind: request.alarm, member_id: MemberId::new(request.member_id) };
         // `AlarmType::None` means all types for `Get`, and makes `Activate` do nothing.
@@ -314,6 +326,7 @@ fn operation_name(op: &Op) -> OperationName {
     }
 }
 
+/// Whether the operation reads or changes keys or leases, so that a CORRUPT alarm blocks it.
 fn touches_keys(op: &Op) -> bool {
     matches!(
         op,
@@ -350,8 +363,8 @@ mod tests {
         entry_of("", index, op)
     }
 
-    /// An entry that `username` has proposed. Its auth revision is `u64::MAX`, so that it is never
-    /// outdated.
+    /// Builds an entry that `username` has proposed. Its auth revision is `u64::MAX`, so that the
+    /// entry is never refused for an old auth revision.
     fn entry_of(username: &str, index: u64, op: Op) -> CommittedEntry {
         let username = username.to_owned();
         let auth_revision = u64::MAX;
@@ -566,7 +579,7 @@ mod tests {
 
     #[test]
     fn entry_of_newer_version_is_an_error() {
-        // An empty field with an unknown number, as a newer version would write it.
+        // An empty protobuf field with an unknown field number, as a newer version would write it.
         let entry =
             Entry { index: 9, term: 1, data: vec![0xf2, 0x3f, 0].into(), ..Entry::default() };
         let committed = Committed { entries: vec![CommittedEntry { entry, reply: None }] };

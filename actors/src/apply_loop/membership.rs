@@ -46,14 +46,16 @@ pub(super) fn apply_change(
         MemberChange::Remove { .. } => OperationName::ClusterMemberRemove,
         MemberChange::Update { .. } => OperationName::ClusterMemberUpdate,
     };
-    // The proposal id is 0, because no proposer waits for this copy of the change.
+    // Encode the change again, for raft. The proposal id is 0, because no proposer waits for raft's
+    // copy.
     let mut conf_change = conf_change(0, &change);
     let keeps_raft_configuration =
         outcome.is_err() || matches!(change, MemberChange::Update { .. });
     if keeps_raft_configuration {
+        // raft ignores a change with this id.
         conf_change.node_id = raft::INVALID_ID;
     }
-    // A deliberate bug, which tests inject to prove that they detect it.
+    // Fault injection: add a learner as a voter, to prove that the tests detect this bug.
     if conf_change.change_type() == ConfChangeType::AddLearnerNode
         && is_injected(InjectedFault::LearnerInQuorum)
     {

@@ -1,10 +1,13 @@
 //! ApplyLoop: turns committed entries into operations, in log order.
 //!
 //! Owns the cluster's state (members, alarms, version, users) and the simple tokens. The cluster's
-//! state decides the effect of an entry: for example, an alarm makes a put fail. Receives committed
-//! entries from RaftNode. Receives reports from the network services that a token was used. Sends,
-//! in this order: membership changes to RaftNode and PeerTransport, the batch of operations to
-//! Mvcc, and notice of compactions to Compactor.
+//! state decides the effect of an entry: for example, an alarm makes a put fail.
+//!
+//! Receives committed entries from RaftNode, and reports of token use from the network services.
+//!
+//! For each batch of entries, ApplyLoop first sends the membership changes to RaftNode and
+//! PeerTransport. It then sends the operations to Mvcc. Finally, it wakes Compactor if the batch
+//! has a compaction.
 //!
 //! Never answers a client. Even when ApplyLoop has decided an operation's outcome itself, Mvcc
 //! sends the answer. Clients are thus answered in log order, and only after readers can see the
@@ -33,8 +36,8 @@ pub enum ApplyMessage {
     Committed(Committed),
     /// Replace the whole state with the state from a snapshot.
     Install(Install),
-    /// On this member only, revoke the tokens whose login entry is at or before this log index.
-    /// Then reply.
+    /// Revoke the tokens of all logins up to and including this log index, and then reply. Affects
+    /// only this member.
     RevokeTokens(LogIndex, tokio::sync::oneshot::Sender<()>),
 }
 
@@ -43,7 +46,7 @@ pub enum ApplyMessage {
 pub struct Install {
     /// The index of the snapshot's last entry.
     pub index: LogIndex,
-    /// The term of that entry.
+    /// The term of the snapshot's last entry.
     pub term: Term,
     /// The snapshot's state.
     pub state: ReceivedSnapshot,

@@ -22,20 +22,21 @@ use castd_storage::auth::Secret;
 use crate::LogIndex;
 use crate::framework::Clock;
 
-/// Number of shards in the table of tokens. The table is copied on write, and with shards a login
-/// copies only the list of shards and one shard, instead of all tokens.
+/// Number of shards in the table of tokens. The table is copied on write. Sharding keeps a login
+/// cheap: it copies one shard and the list of shards, instead of all tokens.
 const SHARDS: usize = 512;
 
-/// The precision of a token's recorded last use. A request reports its use of a token only if the
-/// recorded use is at least this old. For short TTLs, the precision is a tenth of the TTL instead.
+/// How far a token's recorded time of last use may lag behind its real last use. A request updates
+/// the recorded time only if that time is at least this old. If a tenth of the TTL is shorter, it
+/// replaces this value.
 ///
-/// Because the last use may be unreported, a token stays valid for its TTL plus the precision, and
-/// so never expires early. etcd has the same precision.
+/// A token stays valid for its TTL plus this lag, so that it never expires early. etcd has the same
+/// precision.
 const USE_PRECISION_MS: u64 = 1000;
 
 /// Reports that a request has used a token.
 pub struct TokenUse {
-    /// The token's random part.
+    /// The token's random part. A token has the form `<random part>.<log index>`.
     random: Arc<str>,
     used_ms: u64,
 }
@@ -64,7 +65,7 @@ pub enum TokenChange {
         /// The user.
         username: String,
     },
-    /// Revokes the tokens whose login entry is at or before this log index.
+    /// Revokes the tokens of all logins up to and including this log index.
     RevokeUpTo(LogIndex),
     /// Revokes all tokens.
     Clear,
@@ -73,12 +74,13 @@ pub enum TokenChange {
 /// Splits a token into its random part and the log index at its end.
 pub fn split_token(token: &str) -> Option<(&str, LogIndex)> {
     let (random, index) = token.rsplit_once('.')?;
-    // An etcd that issues JWTs instead of simple tokens logs its logins with an empty random part.
-    // Such a login yields no simple token.
+    // If etcd is set to issue JWTs, the log entries of its logins have an empty random part. Such a
+    // login creates no simple token.
     if random.is_empty() {
         return None;
     }
-    Some((random, LogIndex::new(index.parse().ok()?)))
+    let index = index.parse().ok()?;
+    Some((random, LogIndex::new(index)))
 }
 
 /// The valid simple tokens. ApplyLoop owns them, and publishes a copy after each change. Copies
@@ -86,21 +88,22 @@ pub fn split_token(token: &str) -> Option<(&str, LogIndex)> {
 #[derive(Clone)]
 pub struct SimpleTokens {
     shards: Vec<Arc<Shard>>,
-    /// How long a token is valid after its recorded use.
+    /// How long a token stays valid after its last recorded use: the TTL plus `precision_ms`.
     lifetime_ms: u64,
-    /// A use of a token is reported only if the recorded use is at least this old; see
-    /// [`USE_PRECISION_MS`].
+    /// A request updates a token's recorded time of last use only if that time is at least this
+    /// old; see [`USE_PRECISION_MS`].
     precision_ms: u64,
     clock: Clock,
 }
 
-/// Tokens by their random part.
+/// One shard of the table of tokens. The key is the random part of a token, without the log index
+/// at its end.
 type Shard = HashMap<Arc<str>, Token>;
 
 #[derive(Clone)]
 struct Token {
     username: Arc<str>,
-    /// The index of the login's entry.
+    /// The log index of the login that created the token.
     index: LogIndex,
     /// The time of the login or of the last reported use.
     used_ms: u64,
@@ -115,12 +118,14 @@ impl fmt::Debug for SimpleTokens {
 }
 
 impl SimpleTokens {
-    /// An empty table of tokens that expire when they are not used for `ttl`.
+    /// Creates an empty table. A token expires when it has not been used for `ttl`.
     pub fn new(ttl: Duration, clock: Clock) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let precision_ms = USE_PRECISION_MS.min(ttl_ms / 10);
+        // The recorded last use may be `precision_ms` too old, which must not shorten the TTL.
+        let lifetime_ms = ttl_ms.saturating_add(precision_ms);
         let shards = std::iter::repeat_n(Arc::default(), SHARDS).collect();
-        Self { shards, lifetime_ms: ttl_ms.saturating_add(precision_ms), precision_ms, clock }
+        Self { shards, lifetime_ms, precision_ms, clock }
     }
 
     /// The user to whom the token belongs, if it is valid. Does not count as a use of the token.
@@ -134,16 +139,18 @@ impl SimpleTokens {
     pub(crate) fn check(&self, token: &str) -> Option<(Arc<str>, Option<TokenUse>)> {
         let now_ms = self.clock.now_ms();
         let (random, index) = split_token(token)?;
-        let (random, stored) = self.shards[shard_of(random)].get_key_value(random)?;
+        let shard = &self.shards[shard_of(random)];
+        let (stored_random, stored) = shard.get_key_value(random)?;
         let unused_ms = now_ms.saturating_sub(stored.used_ms);
         // A token that castd has issued ends with the index of the login's entry. A token that etcd
         // has issued ends with that index minus one. Both are accepted.
         let has_login_index = index <= stored.index && stored.index.entries_since(index) <= 1;
-        if !has_login_index || unused_ms >= self.lifetime_ms {
+        let is_expired = unused_ms >= self.lifetime_ms;
+        if !has_login_index || is_expired {
             return None;
         }
         let report = if unused_ms >= self.precision_ms {
-            Some(TokenUse { random: Arc::clone(random), used_ms: now_ms })
+            Some(TokenUse { random: Arc::clone(stored_random), used_ms: now_ms })
         } else {
             None
         };
@@ -154,7 +161,8 @@ impl SimpleTokens {
     pub(crate) fn apply(&mut self, change: TokenChange) {
         match change {
             TokenChange::Use(TokenUse { random, used_ms }) => {
-                if let Some(token) = self.shard_mut(&random).get_mut(&random) {
+                let shard = self.shard_mut(&random);
+                if let Some(token) = shard.get_mut(&random) {
                     token.used_ms = token.used_ms.max(used_ms);
                 }
             }
@@ -163,7 +171,7 @@ impl SimpleTokens {
                 let now_ms = self.clock.now_ms();
                 let lifetime_ms = self.lifetime_ms;
                 let shard = self.shard_mut(random);
-                // Use the occasion to remove the expired tokens of this shard.
+                // Each login also removes the expired tokens of its shard.
                 shard.retain(|_, token| now_ms.saturating_sub(token.used_ms) < lifetime_ms);
                 let token = Token { username: username.into(), index, used_ms: now_ms };
                 shard.insert(random.into(), token);
@@ -197,8 +205,8 @@ mod tests {
 
     use super::*;
 
-    /// Uses a token as a request does. Returns whether the use was reported, or `None` for an
-    /// invalid token.
+    /// Checks and renews a token, as a request does. Returns whether a renewal was needed, or
+    /// `None` for an invalid token.
     fn use_token(tokens: &mut SimpleTokens, token: &str) -> Option<bool> {
         let (_, report) = tokens.check(token)?;
         let Some(report) = report else { return Some(false) };

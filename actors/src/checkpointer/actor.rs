@@ -1,4 +1,4 @@
-//! The actor: one OS thread that writes one checkpoint after the other.
+//! The checkpointer actor. It runs on its own OS thread, and writes one checkpoint at a time.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -10,8 +10,8 @@ use crate::framework::{
     Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
 
-/// How often an idle checkpointer closes deleted files that are no longer read. Closing them frees
-/// their disk space.
+/// How often an idle checkpointer closes the deleted files that have no readers left. The disk
+/// space of a deleted file is freed only when the file is closed.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The checkpointer's running thread. The process may end without waiting for the thread, because
@@ -59,13 +59,15 @@ impl CheckpointerHandle {
     /// When the mailbox is full or the checkpointer has stopped. The [`SendError`] returns the job
     /// to the caller.
     pub fn try_write(&self, job: CheckpointJob) -> Result<(), SendError<CheckpointJob>> {
-        let job_of = |message| match message {
+        // A failed send returns the message. Unwrap it, so that the error carries the job.
+        let into_job = |message| match message {
             CheckpointMessage::Write(job) => job,
             CheckpointMessage::Stop => unreachable!("the message sent was not Stop"),
         };
-        self.messages.try_send(CheckpointMessage::Write(job)).map_err(|error| match error {
-            SendError::Full(message) => SendError::Full(job_of(message)),
-            SendError::Closed(message) => SendError::Closed(job_of(message)),
+        let sent = self.messages.try_send(CheckpointMessage::Write(job));
+        sent.map_err(|error| match error {
+            SendError::Full(message) => SendError::Full(into_job(message)),
+            SendError::Closed(message) => SendError::Closed(into_job(message)),
         })
     }
 }
@@ -102,15 +104,19 @@ impl Actor for CheckpointWriter {
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(message) = context.take_one(&self.inbox) else { return };
-        let CheckpointMessage::Write(job) = message else {
-            context.stop();
-            return;
+        let job = match message {
+            CheckpointMessage::Write(job) => job,
+            CheckpointMessage::Stop => {
+                context.stop();
+                return;
+            }
         };
         let started = Instant::now();
         let result = self.store.write(&job);
         self.inbox.stats().record_busy_time(started);
         match result {
             Ok(checkpoint) => {
+                // A checkpoint is abandoned if the disk has no room for it.
                 if checkpoint.is_abandoned {
                     self.metrics.add_failure();
                 } else {

@@ -24,14 +24,15 @@ use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus};
 
-/// The interval of ticks, and so the precision of ClusterMonitor's pauses and timeouts.
+/// The time between two ticks of ClusterMonitor. Its pauses and timeouts end only at a tick.
 pub const TICK: Duration = Duration::from_millis(100);
 
 /// A comparison that finds a new difference is repeated after this delay, to confirm the
 /// difference.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
-/// ClusterMonitor's connections to other actors.
+/// What ClusterMonitor needs from the rest of the member: mailboxes, published state, and the
+/// member's id and version.
 #[derive(Debug)]
 pub struct MonitorEdges {
     /// This member's id.
@@ -40,14 +41,14 @@ pub struct MonitorEdges {
     pub own_version: Option<Version>,
     /// Proposes the cluster version, alarms, and the rules for peers that run etcd.
     pub proposer: Proposer,
-    /// RaftNode's mailbox, for changes of the quarantine. A quarantined member avoids leading and
-    /// sends no snapshots.
+    /// RaftNode's mailbox, used to tell RaftNode when this member enters or leaves quarantine. A
+    /// quarantined member avoids leading and sends no snapshots.
     pub raft_requests: Mailbox<RaftMessage>,
-    /// PeerTransport's mailbox, for requests for the peers' versions and hashes.
+    /// PeerTransport's mailbox, used to ask the peers for their versions and hashes.
     pub transport: Mailbox<PeerMessage>,
-    /// The newest view, and the hashes of compactions.
+    /// Gives access to the newest applied state, and to the hashes of recent compactions.
     pub hashes: StoreHashes,
-    /// Shows whether this member leads.
+    /// Raft's status, which shows whether this member is the leader.
     pub raft: Published<RaftStatus>,
     /// Shows the connected peers, and whether each runs castd or etcd.
     pub peers: Published<PeerStatus>,
@@ -71,17 +72,17 @@ struct Participants {
     connected: BTreeSet<MemberId>,
 }
 
-/// The actor that compares this member's version and store with its peers.
+/// The actor that compares this member with its peers, by version and by the hash of the store.
 pub struct ClusterMonitor {
     schedule: Schedule,
     divergence: Divergence,
     warnings: Warnings,
-    /// The revision of the newest compaction on whose hash all members have agreed.
+    /// The revision of the newest compaction for which all members have reported the same hash.
     checked_compaction: i64,
     /// Whether this member has applied everything that was committed before its start.
     has_caught_up: bool,
     admission: Admission,
-    /// The members and the connected peers when the last divergence check began.
+    /// The membership and the connected peers at the start of the last comparison of hashes.
     compared_among: Participants,
     /// The last value that was sent to RaftNode in a `SetQuarantined` message.
     sent_quarantined: bool,
@@ -97,8 +98,8 @@ pub struct ClusterMonitor {
 }
 
 impl ClusterMonitor {
-    /// Creates the actor with its inbox. A stored quarantine takes effect at once, before RaftNode
-    /// runs.
+    /// Creates the actor. If the member was quarantined before its restart, the quarantine takes
+    /// effect during this call, before RaftNode runs.
     pub fn new(
         settings: MonitorSettings,
         edges: MonitorEdges,
@@ -156,7 +157,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// Starts the checks that are due.
+    /// Wakes the checks that wait for a timeout, publishes the status, and starts the checks that
+    /// are due.
     fn tick(&mut self, context: &mut Context<Self>) {
         let now_ms = self.now_ms();
         self.tick_ms.set(Arc::new(now_ms));
@@ -165,25 +167,26 @@ impl ClusterMonitor {
         if self.is_comparison_outdated() {
             self.schedule.hurry_divergence();
         }
-        for check in self.schedule.take_due(now_ms, self.edges.raft.get().is_leader) {
+        let is_leader = self.edges.raft.get().is_leader;
+        for check in self.schedule.take_due(now_ms, is_leader) {
             self.start_check(check, context);
         }
     }
 
-    /// Runs `steps` in the background, on a clone of [`Checks`]. When the steps have finished,
-    /// calls `then` on the actor with their result.
+    /// Runs the async closure `task` in the background, and passes it a clone of [`Checks`]. When
+    /// the task has finished, calls `then` with the actor and the task's result.
     fn spawn<T: 'static>(
         &self,
         context: &mut Context<Self>,
-        steps: impl AsyncFnOnce(Checks) -> T + 'static,
+        task: impl AsyncFnOnce(Checks) -> T + 'static,
         then: impl FnOnce(&mut Self, &mut Context<Self>, T) + 'static,
     ) {
         let checks = self.checks.clone();
-        context.run_when_ready(async move { steps(checks).await }, then);
+        context.run_when_ready(async move { task(checks).await }, then);
     }
 
     /// Runs the checks that must pass before clients are served, and then starts the periodic
-    /// checks.
+    /// checks. `checks_hashes` says whether to run the initial corruption check.
     fn begin(&mut self, checks_hashes: bool, context: &mut Context<Self>) {
         assert!(!self.has_caught_up, "the checks begin once");
         self.has_caught_up = true;
@@ -202,41 +205,54 @@ impl ClusterMonitor {
             }
             checks.update_peer_rules().await;
         };
+        // Run `first_checks`, then compare the hashes, and only then accept clients.
         self.spawn(context, first_checks, move |monitor, context, ()| {
             monitor.check_divergence(context, move |monitor, context| {
-                if runs_initial_check && monitor.divergence.quarantine() == Quarantine::None {
-                    tracing::info!("initial corruption checking passed; no corruption");
-                }
-                monitor.log_enabled_checks();
-                monitor.schedule.begin(monitor.now_ms(), monitor.view().db_size());
-                monitor.admission = Admission::Granted;
-                // Start the periodic checks without waiting for the next tick, because a new
-                // cluster has no cluster version until they have run.
-                monitor.tick(context);
+                monitor.finish_startup(runs_initial_check, context);
             });
         });
     }
 
+    /// Lets the member accept clients, and starts the periodic checks.
+    fn finish_startup(&mut self, ran_initial_check: bool, context: &mut Context<Self>) {
+        if ran_initial_check && self.divergence.quarantine() == Quarantine::None {
+            tracing::info!("initial corruption checking passed; no corruption");
+        }
+        self.log_enabled_checks();
+        self.schedule.begin(self.now_ms(), self.view().db_size());
+        self.admission = Admission::Granted;
+        // Start the periodic checks without waiting for the next tick, because a new cluster has no
+        // cluster version until they have run.
+        self.tick(context);
+    }
+
     fn log_enabled_checks(&self) {
-        if let Some(interval) = self.schedule.pause(Check::NewestHashes, 0) {
+        // The interval of this check does not depend on the size of the store.
+        let store_bytes = 0;
+        if let Some(interval) = self.schedule.pause(Check::NewestHashes, store_bytes) {
             tracing::info!(?interval, "enabled corruption checking");
         }
     }
 
+    /// Starts a periodic check in the background. Most checks run only on the leader.
     fn start_check(&mut self, check: Check, context: &mut Context<Self>) {
         let is_leader = self.edges.raft.get().is_leader;
         // A quarantined leader raises no CORRUPT alarm for a peer, since its own data is suspect.
         let may_accuse_peers = is_leader && !self.divergence.quarantine().withholds_data();
-        // The peers have one interval of the check to answer with their hashes. (The store size, 0
-        // here, does not affect the checks that use this timeout.)
-        let timeout = self.schedule.pause(check, 0).unwrap_or_default();
-        let finish = move |monitor: &mut Self, _: &mut Context<Self>, ()| monitor.finish(check);
+        // The two hash checks of the leader use their interval as the timeout for the peers'
+        // answers. These intervals do not depend on the size of the store.
+        let store_bytes = 0;
+        let timeout = self.schedule.pause(check, store_bytes).unwrap_or_default();
+        let schedule_next_run =
+            move |monitor: &mut Self, _: &mut Context<Self>, ()| monitor.finish(check);
         match check {
             Check::ClusterVersion if is_leader => {
-                self.spawn(context, async |checks| checks.update_cluster_version().await, finish);
+                let update = async |checks: Checks| checks.update_cluster_version().await;
+                self.spawn(context, update, schedule_next_run);
             }
             Check::Downgrade if is_leader => {
-                self.spawn(context, async |checks| checks.finish_downgrade().await, finish);
+                let end_downgrade = async |checks: Checks| checks.finish_downgrade().await;
+                self.spawn(context, end_downgrade, schedule_next_run);
             }
             Check::NewestHashes if may_accuse_peers => {
                 let compare = async move |checks: Checks| {
@@ -244,7 +260,7 @@ impl ClusterMonitor {
                         tracing::warn!(%error, "failed to check hash KV");
                     }
                 };
-                self.spawn(context, compare, finish);
+                self.spawn(context, compare, schedule_next_run);
             }
             Check::CompactionHashes if may_accuse_peers => self.check_compactions(timeout, context),
             Check::Divergence => {
@@ -264,10 +280,12 @@ impl ClusterMonitor {
         self.schedule.finish(check, self.now_ms(), self.view().db_size());
     }
 
+    /// Compares the members' hashes of the compactions that were not checked yet, in the
+    /// background.
     fn check_compactions(&mut self, timeout: Duration, context: &mut Context<Self>) {
-        let checked = self.checked_compaction;
+        let checked_revision = self.checked_compaction;
         let compare =
-            async move |checks: Checks| checks.compare_compactions(checked, timeout).await;
+            async move |checks: Checks| checks.compare_compactions(checked_revision, timeout).await;
         self.spawn(context, compare, |monitor, _, result| {
             match result {
                 Ok(revision) => {
@@ -280,13 +298,15 @@ impl ClusterMonitor {
         });
     }
 
-    /// Logs new warnings about peers that run etcd, and proposes new rules for these peers if the
-    /// current rules no longer fit.
+    /// Warns about etcd peers whose data could diverge from this member's data. Also proposes new
+    /// `PeerRules` (the etcd behavior that castd imitates) if the current rules no longer match the
+    /// peers' etcd versions.
     fn check_peer_rules(&mut self, context: &mut Context<Self>) {
         let view = self.view();
         let peers = self.edges.peers.get();
         self.warnings.update(view.cluster(), &peers);
-        if new_peer_rules(self.edges.member_id, view.cluster(), &peers).is_none() {
+        let new_rules = new_peer_rules(self.edges.member_id, view.cluster(), &peers);
+        if new_rules.is_none() {
             self.finish(Check::PeerRules);
             return;
         }
@@ -294,32 +314,40 @@ impl ClusterMonitor {
         self.spawn(context, update, |monitor, _, ()| monitor.finish(Check::PeerRules));
     }
 
-    /// Runs an extra tick whenever the status of the peers changes. When a peer that runs etcd
-    /// connects or leaves, the matching `PeerRules` are thus proposed without delay.
+    /// Runs an extra tick whenever the status of the peers changes. castd thus adapts its
+    /// `PeerRules` at once when an etcd peer connects or leaves.
     fn tick_on_peer_changes(&mut self, context: &mut Context<Self>) {
         let mut peers = self.edges.peers.subscribe();
-        context.run_when_ready(async move { peers.changed().await }, |monitor, context, _| {
+        let next_change = async move { peers.changed().await };
+        context.run_when_ready(next_change, |monitor, context, _| {
+            // Subscribe again, for the change after this one.
             monitor.tick_on_peer_changes(context);
             monitor.tick(context);
         });
     }
 
     fn participants(&self) -> Participants {
-        let connected = self.edges.peers.get().active_since.keys().copied().collect();
-        Participants { members: self.view().cluster().conf_state(), connected }
+        let peer_status = self.edges.peers.get();
+        // `active_since` has an entry for each connected peer.
+        let connected = peer_status.active_since.keys().copied().collect();
+        let members = self.view().cluster().conf_state();
+        Participants { members, connected }
     }
 
-    /// Whether the last divergence check should be repeated at once. That is the case if the
-    /// membership has changed since. It is also the case if that check found no majority and
-    /// another peer has connected since.
+    /// Whether the comparison of hashes must be repeated at once. A change of the membership always
+    /// requires that. A newly connected peer requires it only if the last comparison found no
+    /// majority of equal hashes.
     fn is_comparison_outdated(&self) -> bool {
         let now = self.participants();
         let before = &self.compared_among;
         if now.members != before.members {
             return true;
         }
-        let has_new_peer = || !now.connected.is_subset(&before.connected);
-        self.schedule.is_retrying() && has_new_peer()
+        let found_no_majority = self.schedule.is_retrying();
+        if !found_no_majority {
+            return false;
+        }
+        now.connected.iter().any(|peer| !before.connected.contains(peer))
     }
 
     /// Compares this member's store with the stores of its peers, if there is a reason to suspect a
@@ -331,6 +359,7 @@ impl ClusterMonitor {
     ) {
         self.compared_among = self.participants();
         if !self.divergence.needs_comparison(&self.edges.peers.get()) {
+            // There is nothing to compare, so no early retry is needed.
             self.schedule.set_decided(true);
             then(self, context);
             return;
@@ -338,8 +367,8 @@ impl ClusterMonitor {
         self.compare_after(Duration::ZERO, context, then);
     }
 
-    /// Waits for `delay`, collects the digests of all members, and passes them and `then` to
-    /// [`Self::record_digests`].
+    /// Waits for `delay`, and then collects the digests (store hashes) of all members.
+    /// [`Self::record_digests`] evaluates the digests, and calls `then`.
     fn compare_after(
         &mut self,
         delay: Duration,
@@ -360,9 +389,11 @@ impl ClusterMonitor {
         });
     }
 
-    /// Updates and stores the quarantine according to the digests, and then calls `then`. A new
-    /// difference is first confirmed by another comparison. If the initial corruption check fails,
-    /// `then` is never called.
+    /// Decides from the members' digests (store hashes) whether this member is quarantined, saves
+    /// that state to disk, and then calls `then`.
+    ///
+    /// If the digests show a new difference, the comparison is first repeated to confirm it. If the
+    /// initial corruption check fails, `then` is never called.
     fn record_digests(
         &mut self,
         digests: &Digests,
@@ -387,9 +418,9 @@ impl ClusterMonitor {
                 self.schedule.set_decided(outcome == Outcome::Decided);
             }
         }
-        // A single digest is this member's own, so no peer has answered.
+        let has_only_own_digest = digests.len() == 1;
         let starts_without_comparison =
-            self.admission == Admission::Pending && outcome == Outcome::Open && digests.len() == 1;
+            self.admission == Admission::Pending && outcome == Outcome::Open && has_only_own_digest;
         if starts_without_comparison {
             tracing::warn!("failed to get hash from remote peer; serving without a comparison");
         }
@@ -401,17 +432,18 @@ impl ClusterMonitor {
             // Fails only when the member stops.
             let _ = run_blocking(move |_| quarantine.store(&dir)).await;
         };
-        // Update the metrics last. Once a comparison shows in the metrics, its quarantine has
-        // already been published and stored.
         let compared_peer_count = digests.len().saturating_sub(1) as u64;
         self.spawn(context, store_quarantine, move |monitor, context, ()| {
+            // The metrics are updated last, so that they show a comparison only after the resulting
+            // quarantine state has been published and saved.
             monitor.metrics.differing_peers.set(monitor.divergence.differing_peers() as i64);
             monitor.metrics.comparisons.inc_by(compared_peer_count);
             then(monitor, context);
         });
     }
 
-    /// Tells RaftNode of a changed quarantine, and publishes a changed [`MonitorStatus`].
+    /// Publishes the [`MonitorStatus`] if it has changed. Also tells RaftNode when this member
+    /// enters or leaves quarantine.
     fn publish(&mut self) {
         let quarantine = self.divergence.quarantine();
         let is_quarantined = quarantine.withholds_data();
@@ -423,10 +455,12 @@ impl ClusterMonitor {
             }
         }
         let before = *self.edges.status.get();
+        // Ignore the cluster versions that this member only replays while it catches up.
         let version = if self.has_caught_up { self.view().cluster().minor_version() } else { None };
         let highest_version = before.highest_version.max(version);
         let status = MonitorStatus { highest_version, quarantine, admission: self.admission };
-        // `None` and `Lifted` look the same to clients, so a change between them is not logged.
+        // Log only the changes that clients notice. `Quarantine::None` and `Quarantine::Lifted`
+        // look the same to them.
         if quarantine.error() != before.quarantine.error() {
             quarantine.log(self.edges.member_id);
         }
@@ -454,7 +488,8 @@ impl Actor for ClusterMonitor {
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
-        for message in context.take_batch(&mut self.messages).unwrap_or_default() {
+        let messages = context.take_batch(&mut self.messages).unwrap_or_default();
+        for message in messages {
             match message {
                 MonitorMessage::Begin { checks_hashes } => self.begin(checks_hashes, context),
                 MonitorMessage::PeerVersions(reply) => {

@@ -1,5 +1,5 @@
-//! Runs ClusterMonitor's checks. Each check asks the peers, has their answers judged by a function
-//! without I/O, and proposes the result.
+//! Runs ClusterMonitor's checks. Each check asks the peers, passes their answers to a pure function
+//! that evaluates them, and proposes the resulting change.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::corruption::{Comparison, compare_compaction, difference};
-use super::hashes::Revisions;
+use super::hashes::{NEWEST_REVISION, Revisions};
 use super::peer_rules::{check_members_can_apply, new_peer_rules};
 use super::peers::Peers;
 use super::versions::{Version, is_downgraded, next_version};
@@ -35,7 +35,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Proposes a new cluster version if the versions that the members report call for a change.
+    /// Asks all members for their versions, and proposes a new cluster version if one is needed.
     /// Call this only on the leader.
     pub(super) async fn update_cluster_version(&self) {
         let reported = self.reported_versions().await;
@@ -58,16 +58,18 @@ impl Checks {
             return;
         }
         tracing::info!({ "cluster-version" = %target }, "the cluster has been downgraded");
-        let end = Op::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-        if let Err(error) = self.propose(end).await {
+        // The default request has `enabled: false`, which ends the downgrade.
+        let end_downgrade = Op::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+        if let Err(error) = self.propose(end_downgrade).await {
             tracing::warn!(%error, "failed to cancel downgrade");
         }
     }
 
     /// The versions of all members; `None` for a member that does not answer.
     async fn reported_versions(&self) -> Vec<Option<Version>> {
-        let held = self.status.get().held_version(self.peers.view.get().cluster());
-        let own = held.map(Version::from).or(self.own_version);
+        // This member may report a lower version than its real one; see `held_version`.
+        let held_version = self.status.get().held_version(self.peers.view.get().cluster());
+        let own = held_version.map(Version::from).or(self.own_version);
         let mut versions = Vec::new();
         for (_, info) in self.peers.ask_versions().await {
             versions.push(info.and_then(|info| Version::parse(&info.version)));
@@ -76,8 +78,8 @@ impl Checks {
         versions
     }
 
-    /// Proposes the `PeerRules` that match the etcd versions of the connected peers, unless these
-    /// rules are already in effect.
+    /// Proposes new `PeerRules` (the etcd behavior that castd imitates) if the current rules do not
+    /// match the etcd versions of the connected peers.
     pub(super) async fn update_peer_rules(&self) {
         let own_id = self.peers.own_id;
         let peers = self.peer_status.get();
@@ -92,9 +94,9 @@ impl Checks {
     /// Compares the hashes of all members at this member's newest revision, and raises the CORRUPT
     /// alarm for the first peer that differs. Call this only on the leader.
     pub(super) async fn compare_newest_hashes(&self, timeout: Duration) -> Result<(), Error> {
-        // Revision 0 stands for the newest revision.
-        let own = self.hashes.up_to(0).await?;
+        let own = self.hashes.up_to(NEWEST_REVISION).await?;
         let answers = self.peers.ask_hashes(&self.peers.ids(), own.hash_revision, timeout).await;
+        // Read after the answers have arrived, so that no healthy peer can be ahead.
         let newest = self.newest_revisions().await?;
         for (id, answer) in &answers {
             if let Ok(answer) = answer
@@ -109,22 +111,27 @@ impl Checks {
         Ok(())
     }
 
-    /// Compares the members' hashes of the compactions after revision `checked`, newest first.
-    /// Skips a compaction if a member has no hash for it and the other members agree. Stops at the
-    /// first compaction on which all members agree, or on which they differ. In the second case,
-    /// raises the CORRUPT alarm for the differing members.
+    /// Compares the members' hashes for each compaction after `checked_revision`, newest first.
+    /// Call this only on the leader.
     ///
-    /// Returns the revision of the newest compaction on which all members have agreed, which is
-    /// `checked` if there is no newer one. Call this only on the leader.
+    /// If all members have the same hash, the check ends. If the hashes differ, the check raises
+    /// the CORRUPT alarm for the differing members, and ends. If a member has no hash and the
+    /// others agree, the check goes on to the next older compaction.
+    ///
+    /// Returns the revision of the compaction for which all members have the same hash, or
+    /// `checked_revision` if the check found none.
     pub(super) async fn compare_compactions(
         &self,
-        checked: i64,
+        checked_revision: i64,
         timeout: Duration,
     ) -> Result<i64, Error> {
         let hashes = self.hashes.compactions.get();
         let comparable = hashes.iter().filter(|hash| hash.is_comparable);
-        for own in comparable.rev().take_while(|hash| hash.hash_revision > checked) {
+        for own in comparable.rev() {
             let revision = own.hash_revision;
+            if revision <= checked_revision {
+                break;
+            }
             let answers = self.peers.ask_hashes(&self.peers.ids(), revision, timeout).await;
             match compare_compaction(self.peers.own_id, own, &answers) {
                 Comparison::Incomplete => tracing::warn!(
@@ -147,11 +154,12 @@ impl Checks {
                 }
             }
         }
-        Ok(checked)
+        Ok(checked_revision)
     }
 
-    /// Waits for a read index, and returns this member's revision and compact revision. A peer that
-    /// reported a higher value before this call must have diverged.
+    /// Catches up with the leader through a read index, and returns this member's revision and
+    /// compact revision. If a peer reported a higher value before this call, that peer must have
+    /// diverged.
     pub(super) async fn newest_revisions(&self) -> Result<Revisions, Error> {
         self.proposer.read_index().await?;
         let view = self.peers.view.get();
@@ -164,6 +172,7 @@ impl Checks {
         self.propose(Op::Alarm(AlarmRequest { action, member_id: member_id.get(), alarm })).await
     }
 
+    /// Proposes an operation on this member's own behalf, if all members can apply it.
     async fn propose(&self, op: Op) -> Result<(), Error> {
         let caller = Caller::internal();
         let peers = self.peer_status.get();

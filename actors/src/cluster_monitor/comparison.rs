@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 
 use super::Quarantine;
 use super::checks::Checks;
-use super::hashes::Revisions;
+use super::hashes::{NEWEST_REVISION, Revisions};
 use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
 use crate::MemberId;
@@ -19,10 +19,10 @@ use crate::cluster::quorum;
 use crate::framework::Error;
 use crate::mvcc::HashKv;
 
-/// The shortest timeout for a peer's hash, as in etcd.
+/// The minimum time to wait for a peer to answer a hash request, as in etcd.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(7);
-/// The timeout for a peer's hash is this factor times the time that this member needed for its own
-/// hash, but at least [`ANSWER_TIMEOUT_MIN`].
+/// A peer may take this many times as long to compute its hash as this member took. The timeout is
+/// at least [`ANSWER_TIMEOUT_MIN`].
 const ANSWER_TIMEOUT_FACTOR: u32 = 10;
 
 /// What a peer's answer to a hash request says about the peer's data.
@@ -30,21 +30,22 @@ const ANSWER_TIMEOUT_FACTOR: u32 = 10;
 enum Reading {
     /// The peer's digest, which can be compared with this member's digest.
     Digest(Digest),
-    /// The peer's revision differs even after a read index, so the peer has diverged. The caller
-    /// then asks for the peer's newest hash, to find out which members have the same data as that
-    /// peer.
+    /// The peer has diverged: its revision differs from this member's, and a read index has ruled
+    /// out lag. The caller then asks for the peer's newest hash, to find out which members agree
+    /// with that peer.
     OtherRevision,
     /// The answer proves neither agreement nor a difference.
     NotComparable,
 }
 
-/// The revision at which the peers should hash their stores, to match the hash `own`.
+/// The revision to put in the hash requests to the peers, so that their answers can be compared
+/// with this member's hash `own`.
 ///
-/// That is normally the hashed revision. If the hashed revision is also the compact revision, a
-/// peer would answer with its stored hash from before the compaction. In that case this returns 0,
-/// which asks for the peer's newest revision.
+/// That is normally `own.hash_revision`. But if the store was compacted at exactly that revision, a
+/// peer would answer with its stored hash from before the compaction. In that case the peers are
+/// asked for their newest revision instead.
 fn revision_to_request(own: &HashKv) -> i64 {
-    if own.hash_revision == own.compact_revision { 0 } else { own.hash_revision }
+    if own.hash_revision == own.compact_revision { NEWEST_REVISION } else { own.hash_revision }
 }
 
 fn own_digest(own: &HashKv) -> Digest {
@@ -52,7 +53,8 @@ fn own_digest(own: &HashKv) -> Digest {
 }
 
 /// Interprets a peer's answer by comparing it with this member's hash `own`. `newest` has this
-/// member's revisions, read with a read index after the answer arrived.
+/// member's revisions. The caller must read them after the answer has arrived, and after catching
+/// up through a read index.
 fn interpret_answer(
     own: &HashKv,
     newest: Revisions,
@@ -69,13 +71,15 @@ fn interpret_answer(
         Err(_) => return Reading::NotComparable,
     };
     let digest = Digest::new(answer, revision_to_request(own));
-    let differs = own.contradicts(digest.hash, digest.compact_revision)
-        || digest.compact_revision > newest.compact_revision;
+    let has_other_hash = own.contradicts(digest.hash, digest.compact_revision);
+    let has_unknown_compaction = digest.compact_revision > newest.compact_revision;
+    let differs = has_other_hash || has_unknown_compaction;
     let differs_at_same_revision = differs && digest.revision == own.hash_revision;
     if differs_at_same_revision {
         Reading::Digest(digest)
     } else if answer.revision > newest.revision {
-        // This member has caught up after the answer, so a healthy peer cannot have been ahead.
+        // The peer is ahead, although this member caught up after the answer arrived. A healthy
+        // peer cannot be ahead then.
         Reading::OtherRevision
     } else if digest == own_digest(own) {
         Reading::Digest(digest)
@@ -84,10 +88,12 @@ fn interpret_answer(
     }
 }
 
-/// Whether this member may be judged by the digests at an `older` revision, instead of by the
-/// `newest` digests, which gave no majority. Two conditions must hold at the older revision. A
-/// majority must have the same data as this member. And the difference between the members must
-/// already be visible.
+/// Whether a comparison at an `older` revision can replace the `newest` comparison, which found no
+/// majority of equal hashes.
+///
+/// It can if two conditions hold at the older revision. First, a majority has the same data as this
+/// member. Second, the peers that differ now already differed then. A peer that only lags is
+/// exempt, but at least one peer must have differed.
 ///
 /// If a majority disagrees with this member at the older revision, the answer is `false`. This
 /// member then keeps waiting instead of exiting, because the other members need its hash to reach
@@ -98,19 +104,18 @@ fn can_use_older_digests(
     own_id: MemberId,
     voters: &[MemberId],
 ) -> bool {
-    let (Some(own_older), Some(own)) = (older.get(&own_id), newest.get(&own_id)) else {
-        return false;
-    };
+    let Some(own_older) = older.get(&own_id) else { return false };
+    let Some(own_newest) = newest.get(&own_id) else { return false };
     if Verdict::of(*own_older, older, voters) != Verdict::Confirmed {
         return false;
     }
     let mut shows_difference = false;
-    for (id, digest) in newest {
-        if digest == own {
+    for (id, peer_newest) in newest {
+        if peer_newest == own_newest {
             continue;
         }
         let differed_already = older.get(id).is_some_and(|peer_older| peer_older != own_older);
-        let is_lagging = digest.revision < own.revision;
+        let is_lagging = peer_newest.revision < own_newest.revision;
         if differed_already {
             shows_difference = true;
         } else if !is_lagging {
@@ -122,8 +127,8 @@ fn can_use_older_digests(
 }
 
 impl Checks {
-    /// The digests of this member and of the peers that give a comparable hash in time. Empty if
-    /// this member has no peers.
+    /// Collects the digests (store hashes) of this member and its peers. A peer is left out if it
+    /// gives no comparable hash in time. The result is empty if this member has no peers.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -131,18 +136,21 @@ impl Checks {
         if self.peers.ids().is_empty() {
             return Ok(Digests::new());
         }
-        let newest = self.digests_at(0).await?;
+        let newest = self.digests_at(NEWEST_REVISION).await?;
         if self.status.get().quarantine != Quarantine::Undecided {
             return Ok(newest);
         }
-        Ok(self.compare_with_lagging_voters(&newest).await.unwrap_or(newest))
+        // This member still waits for a majority. A lagging voter's hash may help to reach one.
+        let older = self.compare_with_lagging_voters(&newest).await;
+        Ok(older.unwrap_or(newest))
     }
 
-    /// Looks for a majority at the older revision of a lagging voter, if the `newest` digests give
-    /// no majority. Returns the digests at that older revision if they confirm this member's data.
+    /// If the `newest` digests have no majority of equal hashes, repeats the comparison at the
+    /// older revisions that lagging peers have reached. Returns the digests of the first such
+    /// revision at which a majority agrees with this member.
     ///
-    /// Waiting for the lagging voter is not an option. It may need a snapshot to catch up, and
-    /// members send no snapshots while they wait for a majority.
+    /// This member cannot simply wait for a lagging voter to catch up. That voter may need a
+    /// snapshot, and members send no snapshots while they wait for a majority.
     async fn compare_with_lagging_voters(&self, newest: &Digests) -> Option<Digests> {
         let own_id = self.peers.own_id;
         let voters = self.voters();
@@ -150,14 +158,14 @@ impl Checks {
         if Verdict::of(own, newest, &voters) != Verdict::Undecided {
             return None;
         }
-        // The older revisions that this member can still hash.
         let first_uncompacted = own.compact_revision.max(0) + 1;
-        let comparable = first_uncompacted..own.revision;
+        // The older revisions that this member can still hash.
+        let hashable_revisions = first_uncompacted..own.revision;
         let mut lagging_revisions = BTreeSet::new();
-        // A request for revision 0 makes each peer answer with its newest revision.
-        for (_, answer) in self.ask_all(0, ANSWER_TIMEOUT_MIN).await {
+        // Only the revision in each answer is of interest here, not the hash.
+        for (_, answer) in self.ask_all(NEWEST_REVISION, ANSWER_TIMEOUT_MIN).await {
             if let Ok(answer) = answer
-                && comparable.contains(&answer.revision)
+                && hashable_revisions.contains(&answer.revision)
             {
                 lagging_revisions.insert(answer.revision);
             }
@@ -177,41 +185,46 @@ impl Checks {
         let timer = &self.peers.timer;
         let started_ms = timer.clock.now_ms();
         let own = self.hashes.up_to(revision).await?;
-        let took = Duration::from_millis(timer.clock.now_ms() - started_ms);
-        let timeout = ANSWER_TIMEOUT_MIN.max(ANSWER_TIMEOUT_FACTOR * took);
+        let own_hash_time = Duration::from_millis(timer.clock.now_ms() - started_ms);
+        let timeout = ANSWER_TIMEOUT_MIN.max(ANSWER_TIMEOUT_FACTOR * own_hash_time);
         let mut answers = self.ask_all(revision_to_request(&own), timeout).await;
+
+        // If a peer has answered with a lower revision, ask it again. Such a peer may lag or may
+        // have diverged, because a request for the newest hash does not make a peer catch up. A
+        // request for this member's revision does. The peer then returns `FutureRevision` only if
+        // it has diverged.
         for (peer, answer) in &mut answers {
-            // A peer that is asked for its newest hash answers without catching up first. A lower
-            // revision in its answer may therefore be lag or divergence. To tell which, ask for
-            // this member's revision: the peer then catches up, and returns `FutureRevision` only
-            // if it has diverged.
             let is_behind =
                 answer.as_ref().is_ok_and(|hash| (1..own.hash_revision).contains(&hash.revision));
             if is_behind {
                 let deadline_ms = timer.deadline_ms(timeout);
                 *answer = match self.peers.ask_hash(*peer, own.hash_revision, deadline_ms).await {
-                    // The peer was only lagging. This second hash is the stored one from before the
-                    // compaction, and is not comparable. Treat it as a missing answer.
+                    // The peer was only lagging. But it has now sent the hash that it stored before
+                    // its compaction, which is not comparable. Treat that as a missing answer.
                     Ok(_) => Err(Error::Timeout),
                     Err(error) => Err(error),
                 };
             }
         }
+
         // If the read index fails, this member may itself be lagging, so a higher revision of a
         // peer proves nothing. With `Revisions::MAX`, no peer counts as ahead.
         let newest = self.newest_revisions().await.unwrap_or(Revisions::MAX);
+
+        // Turns an answer into a digest, or into `None` if the answer proves nothing.
         let peer_digest = async |(peer, answer): &(MemberId, Result<answer::HashKv, Error>)| {
             let digest = match interpret_answer(&own, newest, answer) {
                 Reading::Digest(digest) => digest,
                 Reading::OtherRevision => {
                     let deadline_ms = timer.deadline_ms(timeout);
-                    let peer_newest = self.peers.ask_hash(*peer, 0, deadline_ms).await.ok()?;
+                    let peer_newest =
+                        self.peers.ask_hash(*peer, NEWEST_REVISION, deadline_ms).await.ok()?;
                     // A peer that has compacted at revision 0 answers with the hash of that
                     // compaction instead of its newest hash. That answer is of no use here.
                     if peer_newest.revision <= 0 {
                         return None;
                     }
-                    Digest::new(&peer_newest, 0)
+                    Digest::new(&peer_newest, NEWEST_REVISION)
                 }
                 Reading::NotComparable => return None,
             };
@@ -233,19 +246,22 @@ impl Checks {
         let peers = &self.peers;
         let deadline_ms = self.peers.timer.deadline_ms(timeout);
         let voters = self.voters();
-        let mut missing = peers.ids();
+        let mut unanswered = peers.ids();
         let ask = async |id: MemberId| (id, peers.ask_hash(id, revision, deadline_ms).await);
-        let mut asking: FuturesUnordered<_> = missing.iter().copied().map(ask).collect();
+        let mut requests: FuturesUnordered<_> = unanswered.iter().copied().map(ask).collect();
         let mut answers = Answers::new();
-        let is_complete = |missing: &[MemberId]| {
-            let answered = voters.iter().filter(|id| !missing.contains(id)).count();
-            let connected = &self.peer_status.get().active_since;
-            answered >= quorum(voters.len()) && !missing.iter().any(|id| connected.contains_key(id))
+        let can_stop_waiting = |unanswered: &[MemberId]| {
+            // If this member is a voter, it counts as having answered.
+            let answered_voters = voters.iter().filter(|id| !unanswered.contains(id)).count();
+            let has_majority = answered_voters >= quorum(voters.len());
+            let peer_status = self.peer_status.get();
+            let is_connected = |id: &MemberId| peer_status.active_since.contains_key(id);
+            has_majority && !unanswered.iter().any(is_connected)
         };
-        while !is_complete(&missing)
-            && let Some((id, answer)) = asking.next().await
+        while !can_stop_waiting(&unanswered)
+            && let Some((id, answer)) = requests.next().await
         {
-            missing.retain(|peer| *peer != id);
+            unanswered.retain(|peer| *peer != id);
             answers.push((id, answer));
         }
         answers

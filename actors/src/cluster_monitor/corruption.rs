@@ -14,8 +14,8 @@ use crate::mvcc::HashKv;
 /// Why a member must not begin to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitialCheckError {
-    /// A majority of the voters agree on data that differs from this member's data. The message
-    /// matches etcd's.
+    /// A majority of the voters agree on data that differs from this member's data. The error text
+    /// is the same as in etcd.
     #[error("{member_id} found data inconsistency with peers")]
     Inconsistent {
         /// This member's id.
@@ -26,9 +26,11 @@ pub enum InitialCheckError {
     Failed(#[from] Error),
 }
 
-/// Checks a peer's answer on the leader, and returns a log message if the answer proves that the
-/// peer is corrupt. `own` is the leader's hash at the revision that the peer was asked for.
-/// `newest` has the leader's revisions, read after the answer arrived.
+/// Returns a log message if a peer's `answer` to the leader's hash request proves that the peer is
+/// corrupt.
+///
+/// `own` is the leader's hash at the requested revision. `newest` has the leader's revisions, which
+/// must be read after the answer has arrived.
 pub(super) fn difference(
     own: &HashKv,
     newest: Revisions,
@@ -49,9 +51,9 @@ pub(super) fn difference(
 pub(super) enum Comparison {
     /// All members have the same hash.
     Equal,
-    /// Some members gave no comparable hash. All other members have the same hash.
+    /// Some members gave no comparable hash. The remaining members all have the same hash.
     Incomplete,
-    /// The hashes of these members differ from the hash of a quorum. If no quorum agrees on a hash,
+    /// Lists the members whose hash differs from the majority's hash. If no hash has a majority,
     /// the list holds only the member id 0, which stands for the whole cluster.
     Corrupt(Vec<MemberId>),
 }
@@ -73,15 +75,14 @@ pub(super) fn compare_compaction(own_id: MemberId, own: &HashKv, answers: &Answe
     }
     let member_count = answers.len() + 1;
     let majority = quorum(member_count);
-    let majority_hash =
-        members_by_hash.iter().find(|(_, ids)| ids.len() >= majority).map(|(hash, _)| *hash);
-    match majority_hash {
-        None => Comparison::Corrupt(vec![MemberId::NONE]),
-        Some(hash) => {
-            members_by_hash.remove(&hash);
-            Comparison::Corrupt(members_by_hash.into_values().flatten().collect())
-        }
-    }
+    let majority_group = members_by_hash.iter().find(|(_, ids)| ids.len() >= majority);
+    let Some((&majority_hash, _)) = majority_group else {
+        // Without a majority, the whole cluster counts as corrupt.
+        return Comparison::Corrupt(vec![MemberId::NONE]);
+    };
+    members_by_hash.remove(&majority_hash);
+    let minority = members_by_hash.into_values().flatten().collect();
+    Comparison::Corrupt(minority)
 }
 
 #[cfg(test)]

@@ -27,35 +27,36 @@ pub(super) enum Outcome {
     /// The comparison has found a new difference, and must be repeated. A difference counts only if
     /// two comparisons in a row show it.
     Repeat,
-    /// A majority of the voters agree on the data, either with this member or against it.
+    /// A majority of the voters have the same hash. This member's hash may or may not equal it.
     Decided,
-    /// No majority of the voters agree on the data, so the next comparison should come soon.
+    /// No hash is shared by a majority of the voters, so the next comparison should come soon.
     Open,
     /// The initial corruption check has failed, so the member must exit.
     Exit,
 }
 
-/// The results of past comparisons of this member's store, and the quarantine that follows from
-/// them.
+/// Remembers how this member's store compared with its peers' stores, and derives the quarantine
+/// state from these results.
 #[derive(Debug)]
 pub(super) struct Divergence {
     own_id: MemberId,
     quarantine: Quarantine,
     /// Whether the initial corruption check is running.
     is_in_initial_check: bool,
-    /// Whether a majority has yet to confirm this member's data. Becomes true when the data is
-    /// imported from etcd, and when the initial corruption check begins.
+    /// Whether this member still waits for a majority to confirm its data. Becomes true when the
+    /// data is imported from etcd, and when the initial corruption check begins.
     needs_majority: bool,
     /// The verdict and the differing peers of the last comparison.
     last: Option<(Verdict, BTreeSet<MemberId>)>,
-    /// Number of peers whose store equalled this member's in the last comparison.
+    /// Number of peers whose store matched this member's store in the last comparison.
     agreeing: usize,
-    /// The peers whose store differed from this member's at their last comparison.
+    /// The peers whose store differed from this member's store when it was last compared.
     differing: BTreeSet<MemberId>,
 }
 
 impl Divergence {
-    /// Starts with the quarantine that was `stored` before the restart.
+    /// Creates the state at startup. `stored` is the quarantine state from before the restart.
+    /// `is_taken_over` says whether the data was imported from etcd at this start.
     pub(super) fn new(own_id: MemberId, stored: Quarantine, is_taken_over: bool) -> Self {
         Self {
             own_id,
@@ -68,8 +69,8 @@ impl Divergence {
         }
     }
 
-    /// Ends a wait for a majority (`Quarantine::Undecided`) that was stored before the restart.
-    /// Called when the member starts with the initial corruption check turned off.
+    /// Discards the state `Quarantine::Undecided`, so that the member no longer waits for a
+    /// majority. Called at startup if the initial corruption check is turned off.
     pub(super) fn end_wait(&mut self) {
         if self.quarantine == Quarantine::Undecided {
             self.quarantine = Quarantine::None;
@@ -100,11 +101,12 @@ impl Divergence {
         self.differing.len()
     }
 
-    /// Whether the stores must be compared. They must while a peer runs etcd, a peer is known to
-    /// differ, this member's data awaits confirmation by a majority, or a quarantine state is set.
+    /// Whether this member must compare its store with its peers' stores.
     pub(super) fn needs_comparison(&self, peers: &PeerStatus) -> bool {
-        peers.oldest_etcd().is_some()
-            || !self.differing.is_empty()
+        let has_etcd_peer = peers.oldest_etcd().is_some();
+        let has_differing_peer = !self.differing.is_empty();
+        has_etcd_peer
+            || has_differing_peer
             || self.needs_majority
             || self.quarantine != Quarantine::None
     }
@@ -118,17 +120,23 @@ impl Divergence {
     /// member has no peers.
     pub(super) fn record(&mut self, digests: &Digests, voters: &[MemberId]) -> Outcome {
         let own = digests.get(&self.own_id);
-        let verdict = own.map_or(Verdict::Confirmed, |own| Verdict::of(*own, digests, voters));
-        let other_digests = digests.iter().filter(|(_, digest)| Some(*digest) != own);
-        let differing: BTreeSet<MemberId> = other_digests.map(|(id, _)| *id).collect();
+        let verdict = match own {
+            Some(own) => Verdict::of(*own, digests, voters),
+            // This member has no peers that could disagree.
+            None => Verdict::Confirmed,
+        };
+        let differing_digests = digests.iter().filter(|(_, digest)| Some(*digest) != own);
+        let differing: BTreeSet<MemberId> = differing_digests.map(|(id, _)| *id).collect();
         let previous = self.last.replace((verdict, differing.clone()));
+        // A difference counts only if two comparisons in a row give the same result.
         let is_new_difference = !differing.is_empty() && previous != self.last;
         if is_new_difference {
             return Outcome::Repeat;
         }
-        self.log(digests, &differing, previous.is_none());
-        // The `+ 1` excludes the digest of this member.
-        self.agreeing = digests.len().saturating_sub(differing.len() + 1);
+        let is_first_comparison = previous.is_none();
+        self.log(digests, &differing, is_first_comparison);
+        let answered_peers = digests.len().saturating_sub(1);
+        self.agreeing = answered_peers.saturating_sub(differing.len());
         // A peer that gave no digest this time keeps its previous result.
         self.differing.retain(|peer| !digests.contains_key(peer));
         self.differing.extend(differing);
@@ -136,20 +144,23 @@ impl Divergence {
         self.apply_verdict(verdict, is_only_voter)
     }
 
-    /// Updates the quarantine as in the table in the documentation of this module.
+    /// Updates the quarantine state according to the verdict of a comparison. The table at the top
+    /// of this file lists the cases.
     fn apply_verdict(&mut self, verdict: Verdict, is_only_voter: bool) -> Outcome {
-        use Quarantine::{Active, Lifted, None, Undecided};
         self.quarantine = match (self.quarantine, verdict) {
-            // The only voter always agrees with itself. That is no evidence that its data, which
-            // was found to be wrong, has become right.
-            (known @ (Active | Lifted), _) if is_only_voter => known,
-            (_, Verdict::Confirmed) => None,
+            // A sole voter always agrees with itself. That does not prove that its data, which was
+            // found to be wrong, has become right.
+            (Quarantine::Active | Quarantine::Lifted, _) if is_only_voter => self.quarantine,
+            (_, Verdict::Confirmed) => Quarantine::None,
             (_, Verdict::Outvoted) if self.is_in_initial_check => return Outcome::Exit,
-            (None, Verdict::Outvoted) => Active,
-            (None, Verdict::Undecided) if self.is_in_initial_check => Undecided,
-            (unchanged, _) => unchanged,
+            (Quarantine::None, Verdict::Outvoted) => Quarantine::Active,
+            (Quarantine::None, Verdict::Undecided) if self.is_in_initial_check => {
+                Quarantine::Undecided
+            }
+            _ => self.quarantine,
         };
-        if self.quarantine != Undecided {
+        // The initial check goes on only while this member waits for a majority.
+        if self.quarantine != Quarantine::Undecided {
             self.is_in_initial_check = false;
         }
         if verdict == Verdict::Confirmed {
@@ -162,7 +173,11 @@ impl Divergence {
     /// comparison, or if its data differed before.
     fn log(&self, digests: &Digests, differing: &BTreeSet<MemberId>, is_first: bool) {
         let Some(own) = digests.get(&self.own_id) else { return };
-        for (peer, digest) in digests.iter().filter(|(peer, _)| **peer != self.own_id) {
+        for (peer, digest) in digests {
+            if *peer == self.own_id {
+                continue;
+            }
+            let differed_before = self.differing.contains(peer);
             let id = format_args!("{peer}");
             let revision = own.revision;
             if differing.contains(peer) {
@@ -171,7 +186,7 @@ impl Divergence {
                       "remote-peer-revision" = digest.revision, "remote-peer-hash" = digest.hash },
                     "data differs from that of remote peer"
                 );
-            } else if is_first || self.differing.contains(peer) {
+            } else if is_first || differed_before {
                 tracing::info!({ "remote-peer-id" = %id, revision }, "data equals that of remote peer");
             }
         }

@@ -11,8 +11,8 @@ const fn id(number: u64) -> MemberId {
 
 const THREE: [MemberId; 3] = [id(1), id(2), id(3)];
 
-/// Builds one digest from each hash, for the members with the ids 1, 2, 3 and so on. The hash 0
-/// stands for a member that does not answer.
+/// Builds the digests of a cluster. The first hash belongs to member 1, the second to member 2, and
+/// so on. The hash 0 stands for a member that does not answer.
 fn digests(hashes: impl IntoIterator<Item = u32>) -> Digests {
     let answered = (1..).map(id).zip(hashes).filter(|(_, hash)| *hash != 0);
     answered.map(|(id, hash)| (id, Digest { revision: 9, compact_revision: -1, hash })).collect()
@@ -121,8 +121,8 @@ struct Cluster<'a> {
     voters: Vec<MemberId>,
     has_initial_check: bool,
     is_running: Vec<bool>,
-    /// The divergence state of each member; `None` for a member that runs etcd or has not compared
-    /// its data yet.
+    /// Each member's `Divergence`. It is `None` if the member runs etcd, or has not compared its
+    /// data yet.
     cores: Vec<Option<Divergence>>,
     is_lag_over: bool,
 }
@@ -145,7 +145,8 @@ impl Cluster<'_> {
         2 * (0..self.kinds.len()).filter(|at| has(*at)).count() > self.kinds.len()
     }
 
-    /// Starts a member. An etcd exits in its initial check if any peer differs.
+    /// Starts the member at index `at`. A member that runs etcd exits in its initial corruption
+    /// check if the hash of any peer differs.
     fn start(&mut self, at: usize) {
         let Kind { hash, is_etcd, is_lagging } = self.kinds[at];
         let differs = |peer| ![0, hash].contains(&self.hash_seen_by(at, peer));
@@ -178,8 +179,8 @@ impl Cluster<'_> {
     }
 }
 
-/// Starts the members in the order of `kinds`. If a majority with the correct data is running in
-/// the end, checks that exactly the castd members with the correct data serve keys.
+/// Starts the members in the order of `kinds`. If a majority with the correct data ends up running,
+/// asserts that each castd member serves keys if and only if its data is correct.
 fn run_cluster(kinds: &[Kind], has_initial_check: bool) {
     let mut cluster = Cluster {
         kinds,

@@ -3,6 +3,9 @@
 use crate::framework::{Error, Published, run_blocking};
 use crate::mvcc::{HashKv, View};
 
+/// In a request for a hash, this revision stands for the newest revision of the store.
+pub(super) const NEWEST_REVISION: i64 = 0;
+
 /// The revision and the compact revision of a store.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Revisions {
@@ -11,31 +14,33 @@ pub(super) struct Revisions {
 }
 
 impl Revisions {
-    /// The highest possible revisions. Compared with these, no peer counts as ahead.
+    /// The highest possible revisions. A member uses them when it cannot confirm its own revisions,
+    /// so that no peer seems to be ahead of it.
     pub(super) const MAX: Self = Self { revision: i64::MAX, compact_revision: i64::MAX };
 }
 
 /// Looks up or computes hashes of the store. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]
 pub struct StoreHashes {
-    /// The newest view.
+    /// The newest applied state of the store.
     pub view: Published<View>,
     /// The hashes of the last compactions, oldest first.
     pub compactions: Published<Vec<HashKv>>,
 }
 
 impl StoreHashes {
-    /// The hash of the history before the compaction at `revision`. Only the hashes of the last few
-    /// compactions are kept.
+    /// The hash of the key-value history that was computed for the compaction at `revision`.
+    /// Returns `None` if there is no such hash: only the hashes of the last few compactions are
+    /// kept.
     pub fn of_compaction(&self, revision: i64) -> Option<HashKv> {
-        // Callers pass 0 to mean the newest revision, so 0 must not match a compaction at revision
-        // 0.
-        if revision == 0 {
+        // A request for the newest revision (0) must not match a compaction at revision 0.
+        if revision == NEWEST_REVISION {
             return None;
         }
         let hashes = self.compactions.get();
         let found = hashes.iter().find(|hash| hash.hash_revision == revision)?;
-        Some(HashKv { revision: self.view.get().revision(), ..*found })
+        let current_revision = self.view.get().revision();
+        Some(HashKv { revision: current_revision, ..*found })
     }
 
     /// The hash of the history up to `revision`; 0 stands for the newest revision.
@@ -43,6 +48,7 @@ impl StoreHashes {
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Stopped`].
     pub async fn up_to(&self, revision: i64) -> Result<HashKv, Error> {
+        // Reuse the stored hash of a compaction, if it can be compared with the peers' hashes.
         if let Some(hash) = self.of_compaction(revision)
             && hash.is_comparable
         {

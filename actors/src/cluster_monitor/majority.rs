@@ -14,17 +14,18 @@ use crate::cluster::quorum;
 pub struct Digest {
     /// The revision up to which the history was hashed.
     pub revision: i64,
-    /// The revision from which the history was hashed.
+    /// The store's compact revision, at which the hashed history begins.
     pub compact_revision: i64,
-    /// The hash of that history.
+    /// The hash of the key-value history from `compact_revision` to `revision`.
     pub hash: u32,
 }
 
 impl Digest {
-    /// Builds the digest from a member's `answer` to a request for its hash at `revision`. If
-    /// `revision` is 0, the member has hashed its newest revision, which the answer names.
-    pub fn new(answer: &answer::HashKv, revision: i64) -> Self {
-        let revision = if revision == 0 { answer.revision } else { revision };
+    /// Builds a digest from a member's `answer` to a hash request. `requested_revision` is the
+    /// revision in that request. The value 0 asks for the member's newest revision, which is then
+    /// taken from the answer.
+    pub fn new(answer: &answer::HashKv, requested_revision: i64) -> Self {
+        let revision = if requested_revision == 0 { answer.revision } else { requested_revision };
         Self { revision, compact_revision: answer.compact_revision, hash: answer.hash }
     }
 }
@@ -32,15 +33,15 @@ impl Digest {
 /// The digests of the members that have answered, by member id.
 pub type Digests = BTreeMap<MemberId, Digest>;
 
-/// What the voters' digests say about one member's data.
+/// The result of comparing one member's hash with the hashes of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// A majority of the voters have the same data as the member.
     Confirmed,
     /// All voters that have answered have the same data as the member, but they are not a majority.
     Unopposed,
-    /// At least one voter has different data than the member, and no majority of the voters agree
-    /// with each other.
+    /// At least one voter has different data than the member, and no hash is shared by a majority
+    /// of the voters.
     Undecided,
     /// A majority of the voters agree with each other, and their data differs from the member's
     /// data.
@@ -48,14 +49,15 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Whether a majority of the voters agree with each other, either with the member or against
-    /// it.
+    /// Whether a majority of the voters have the same hash, regardless of the member's own hash.
     pub fn is_decided(self) -> bool {
         matches!(self, Self::Confirmed | Self::Outvoted)
     }
 
-    /// Judges the member whose digest is `own`. `digests` must also contain that member's digest.
+    /// Compares one member's digest, `own`, with the digests of the voters. `digests` must include
+    /// `own`.
     pub fn of(own: Digest, digests: &Digests, voters: &[MemberId]) -> Self {
+        // Each voter that has answered votes for its own digest.
         let votes = || voters.iter().filter_map(|id| digests.get(id));
         for digest in votes() {
             let agreeing = votes().filter(|other| *other == digest).count();

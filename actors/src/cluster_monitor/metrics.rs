@@ -2,7 +2,7 @@
 
 use prometheus::{IntCounter, IntGauge, Registry};
 
-/// The results of the comparisons of this member's store with its peers.
+/// Metrics about the comparisons of this member's store with its peers' stores.
 #[derive(Clone, Debug)]
 pub struct MonitorMetrics {
     pub(super) comparisons: IntCounter,

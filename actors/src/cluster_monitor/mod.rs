@@ -56,9 +56,8 @@ use crate::{EtcdVersion, MemberId};
 /// Messages to ClusterMonitor.
 #[derive(Debug)]
 pub enum MonitorMessage {
-    /// This member has applied everything that was committed before its start. Run the checks that
-    /// must pass before clients are served, publish their result as an [`Admission`], and begin the
-    /// periodic checks.
+    /// Run the startup checks, publish their result as an [`Admission`], and begin the periodic
+    /// checks. Sent once this member has applied everything that was committed before its start.
     Begin {
         /// Whether to run the initial corruption check.
         checks_hashes: bool,
@@ -84,7 +83,7 @@ pub struct MonitorSettings {
     pub has_initial_check: bool,
     /// The directory in which the [`Quarantine`] state is stored, so that it survives restarts.
     pub quarantine_dir: Option<PathBuf>,
-    /// The quarantine that was stored in `quarantine_dir` at the start.
+    /// The quarantine state that was read from `quarantine_dir` at startup.
     pub quarantine: Quarantine,
 }
 
@@ -116,12 +115,12 @@ impl MonitorStatus {
     /// The version that this member reports to its peers in place of its real etcd version. `None`
     /// if the member reports its real version.
     ///
-    /// The leader raises the cluster version to the lowest version that the members report. After
-    /// that, an older etcd can no longer rejoin. To prevent this, castd holds its reported version
-    /// back: it reports the highest cluster version that it has seen since its start, as if it were
-    /// an etcd of that version.
+    /// The leader raises the cluster version to the lowest version that any member reports. Once it
+    /// is raised, an older etcd can no longer rejoin. castd therefore avoids raising it, and
+    /// pretends to be an etcd of the cluster's version. More exactly, it reports the highest
+    /// cluster version that it has seen since its start.
     ///
-    /// A downgrade thus works as in etcd. A member reports the lower version only after a restart.
+    /// A downgrade thus works as in etcd: a member reports the target version only after a restart.
     /// The downgrade can be cancelled until the first member has restarted, and ends when all
     /// members have restarted.
     pub fn held_version(&self, cluster: &ClusterState) -> Option<EtcdVersion> {
@@ -130,7 +129,8 @@ impl MonitorStatus {
         // because a leader that runs etcd 3.5 would otherwise adopt 3.4 as the cluster version.
         let highest = self.highest_version.unwrap_or(EtcdVersion::V3_5);
         let held = current.max(highest);
-        // 3.7 is castd's real version, so there is nothing to hold back from 3.7 on.
+        // 3.7 is castd's real version, so no lower version is reported once the cluster has reached
+        // 3.7.
         (held < EtcdVersion::V3_7).then_some(held)
     }
 }

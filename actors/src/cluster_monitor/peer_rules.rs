@@ -22,20 +22,23 @@ pub(super) fn check_members_can_apply(
     caller: &Caller,
     op: &Op,
 ) -> Result<(), Error> {
-    // A member exits when it finds an unknown operation in the log.
+    // Refuse an operation that is newer than the cluster version, because a member exits when it
+    // finds an unknown operation in the log.
     if introduced_in(op).is_some_and(|version| !cluster.is_at_least(version)) {
         return Err(Error::NotCapable);
     }
     for id in cluster.members.keys() {
         if *id != own_id {
-            check_proposal(op, caller, cluster, peers.programs.get(id).copied())?;
+            // The program says whether the peer runs castd or etcd, and which release of etcd.
+            let program = peers.programs.get(id).copied();
+            check_proposal(op, caller, cluster, program)?;
         }
     }
     Ok(())
 }
 
-/// The [`PeerRules`] that match the etcd versions of the connected peers; `None` if these rules are
-/// already in effect.
+/// Computes the [`PeerRules`] (the etcd behavior that castd imitates) for the etcd versions of the
+/// connected peers. Returns `None` if these rules are already in effect.
 pub(super) fn new_peer_rules(
     own_id: MemberId,
     cluster: &ClusterState,
@@ -49,14 +52,15 @@ pub(super) fn new_peer_rules(
         // A disconnected peer may have switched between castd and etcd since its last connection,
         // so its program counts as unknown (`None`).
         let is_connected = peers.active_since.contains_key(&member.id);
-        programs.push(if is_connected { peers.programs.get(&member.id).copied() } else { None });
+        let program = if is_connected { peers.programs.get(&member.id).copied() } else { None };
+        programs.push(program);
     }
     let current = cluster.peer_rules.0;
     let wanted = current.for_peers(&programs);
     (wanted != current).then_some(wanted)
 }
 
-/// The roles and peers that were warned about, so that each warning is logged once.
+/// Remembers which roles and peers have caused a warning, so that each warning is logged only once.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     /// The auth revision at which `roles` was last computed.
@@ -71,7 +75,8 @@ impl Warnings {
     /// Logs a warning for each role or peer that could make castd and etcd diverge, unless that
     /// warning was already logged.
     pub(super) fn update(&mut self, cluster: &ClusterState, peers: &PeerStatus) {
-        if peers.oldest_etcd().is_none() {
+        let has_etcd_peer = peers.oldest_etcd().is_some();
+        if !has_etcd_peer {
             *self = Self::default();
             return;
         }
@@ -79,13 +84,16 @@ impl Warnings {
         self.warn_about_peers(&cluster.auth, peers);
     }
 
+    /// Warns once about each role for which etcd and castd may apply a permission grant
+    /// differently.
     fn warn_about_roles(&mut self, auth: &AuthState) {
         if self.auth_revision == auth.revision() {
             return;
         }
         self.auth_revision = auth.revision();
         let roles: BTreeSet<String> = auth.ambiguous_roles().cloned().collect();
-        for role in roles.difference(&self.roles) {
+        let new_roles = roles.difference(&self.roles);
+        for role in new_roles {
             tracing::warn!(
                 { "role-name" = role },
                 "role has over twelve permissions, and several for one key: if one of these is granted \
@@ -96,6 +104,8 @@ impl Warnings {
         self.roles = roles;
     }
 
+    /// Warns once about each etcd peer that skips permission checks in transactions, if
+    /// authentication is enabled.
     fn warn_about_peers(&mut self, auth: &AuthState, peers: &PeerStatus) {
         let already_warned = std::mem::take(&mut self.peers);
         if !auth.is_enabled() {
@@ -103,6 +113,7 @@ impl Warnings {
         }
         for (id, program) in &peers.programs {
             let Program::Etcd(release) = program else { continue };
+            // There is a release to update to only if the peer still has the defect.
             let Some(fixed_release) = release.fix_for(Difference::TxnPermissions) else { continue };
             self.peers.insert(*id);
             if !already_warned.contains(id) {

@@ -12,12 +12,13 @@ use crate::framework::{Clock, Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, ask_peer};
 
-/// Timeout for a member's answer to a request for its versions.
+/// How long to wait for a peer to report its versions.
 const INFO_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before a member that is not connected yet is asked again.
+/// The pause before a failed hash request is retried, for example because the peer is not connected
+/// yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The hashes that other members have answered with, by member id.
+/// The peers' answers to a hash request: each peer's id, with its hash or an error.
 pub(super) type Answers = Vec<(MemberId, Result<answer::HashKv, Error>)>;
 
 /// A timer that is driven by ClusterMonitor's ticks: a sleep ends at the first tick after its
@@ -35,7 +36,8 @@ pub(super) struct Timer {
 impl Timer {
     /// The time that the clock will show when `duration` has passed.
     pub(super) fn deadline_ms(&self, duration: Duration) -> u64 {
-        self.clock.now_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        self.clock.now_ms().saturating_add(duration_ms)
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {
@@ -51,7 +53,7 @@ impl Timer {
     }
 }
 
-/// The other members of the cluster.
+/// Sends requests for versions and hashes to the other members of the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Peers {
     pub(super) own_id: MemberId,
@@ -61,16 +63,19 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    /// The ids of all members except this member.
     pub(super) fn ids(&self) -> Vec<MemberId> {
         let view = self.view.get();
         view.cluster().members.keys().copied().filter(|id| *id != self.own_id).collect()
     }
 
-    /// The versions of each other member; `None` for a member that does not answer.
+    /// Asks each peer for the versions that it reports. The result is `None` for a peer that does
+    /// not answer.
     pub(super) async fn ask_versions(&self) -> Vec<(MemberId, Option<answer::Info>)> {
         let deadline_ms = self.timer.deadline_ms(INFO_TIMEOUT);
         let ask = |id: MemberId| async move {
-            match self.ask(id, question::Question::Info(question::Info {}), deadline_ms).await {
+            let question = question::Question::Info(question::Info {});
+            match self.ask(id, question, deadline_ms).await {
                 Ok(answer::Answer::Info(info)) => (id, Some(info)),
                 _ => (id, None),
             }
@@ -78,7 +83,7 @@ impl Peers {
         join_all(self.ids().into_iter().map(ask)).await
     }
 
-    /// Asks these members for their hash at `revision`.
+    /// Asks the members in `ids` concurrently for their hash at `revision`.
     pub(super) async fn ask_hashes(
         &self,
         ids: &[MemberId],
@@ -100,20 +105,13 @@ impl Peers {
         deadline_ms: u64,
     ) -> Result<answer::HashKv, Error> {
         loop {
+            // With `counts_votes`, even a peer that waits for a majority gives its hash.
             let question =
                 question::Question::HashKv(question::HashKv { revision, counts_votes: true });
             match self.ask(member, question, deadline_ms).await {
                 Ok(answer::Answer::HashKv(hash)) => return Ok(hash),
                 Ok(_) => return Err(Error::NotCapable),
-                // These errors are the member's final answer, so a retry would not help.
-                Err(
-                    error @ (Error::Compacted
-                    | Error::FutureRevision
-                    | Error::NotCapable
-                    | Error::Quarantined),
-                ) => {
-                    return Err(error);
-                }
+                Err(error) if is_final_answer(error) => return Err(error),
                 // There is no time left for a retry.
                 Err(error) if self.timer.deadline_ms(RETRY_INTERVAL) >= deadline_ms => {
                     return Err(error);
@@ -123,6 +121,7 @@ impl Peers {
         }
     }
 
+    /// Sends one request to the member `to`, and waits for the answer until `deadline_ms`.
     async fn ask(
         &self,
         to: MemberId,
@@ -134,8 +133,16 @@ impl Peers {
         // not be reproducible.
         tokio::select! {
             biased;
-            answer = asking => answer?.answer.ok_or(Error::NotCapable),
+            response = asking => response?.answer.ok_or(Error::NotCapable),
             () = self.timer.sleep_until(deadline_ms) => Err(Error::Timeout),
         }
     }
+}
+
+/// Whether a hash request that failed with `error` would fail again if it were retried.
+fn is_final_answer(error: Error) -> bool {
+    matches!(
+        error,
+        Error::Compacted | Error::FutureRevision | Error::NotCapable | Error::Quarantined
+    )
 }

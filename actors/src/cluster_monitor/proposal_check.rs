@@ -13,8 +13,8 @@ use crate::mvcc::{MvccHandle, View};
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 
-/// Checks that peers that run etcd would apply a write as castd does. The check borrows the handles
-/// that it needs, and runs in the task of the client's request.
+/// Checks whether the etcd peers would apply a write with the same result as castd. The check
+/// borrows the handles that it needs, and runs in the task of the client's request.
 #[derive(Debug)]
 pub(crate) struct ProposalCheck<'a> {
     pub(crate) member_id: MemberId,
@@ -28,10 +28,12 @@ impl ProposalCheck<'_> {
     /// Checks that all peers apply an operation with the same result as this member.
     pub(crate) async fn run(&self, caller: &Caller, op: &Op) -> Result<(), Error> {
         let peers = self.peer_status.get();
+        // A `Difference` is a known way in which older etcd releases behave differently from castd.
         let any_peer_has = |difference| peers.programs.values().any(|peer| peer.has(difference));
         if let Op::Txn(txn) = op {
             if any_peer_has(Difference::NestedPutWithoutSpace) && has_nested_txn(txn) {
-                // Catch up first, so that the checks below see the newest alarms and permissions.
+                // Such a peer would apply nested puts despite a NOSPACE alarm. Catch up, so that
+                // the checks below see the newest alarms and permissions.
                 Box::pin(self.proposer.read_index()).await?;
             }
             if any_peer_has(Difference::TxnPermissions) {
@@ -45,14 +47,15 @@ impl ProposalCheck<'_> {
     /// particular, a put with a lease needs write permission for all keys attached to that lease.
     async fn check_txn_permissions(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Error> {
         let access = self.view.get().cluster().auth.access(caller);
+        // `check_permissions` checks everything except the leases of puts, and returns their ids.
         let leases = check_permissions(txn, &access)?;
         if leases.is_empty() || access.check_admin().is_ok() {
             return Ok(());
         }
         self.proposer.read_index().await?;
         for id in leases {
-            let keys = self.mvcc.lease_keys(id).await?.unwrap_or_default().keys;
-            for key in &keys {
+            let lease = self.mvcc.lease_keys(id).await?.unwrap_or_default();
+            for key in &lease.keys {
                 // The empty range end selects this single key.
                 access.check_write(key, b"")?;
             }

@@ -11,14 +11,14 @@ use std::path::Path;
 use crate::MemberId;
 use crate::framework::Error;
 
-/// Whether a member is quarantined. The state survives restarts as an empty file in the checkpoint
-/// directory, whose name tells the state.
+/// Whether a member is quarantined. To survive restarts, the state is stored as an empty file in
+/// the checkpoint directory. The file's name identifies the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quarantine {
     /// The member is not quarantined.
     #[default]
     None,
-    /// The member is quarantined.
+    /// The member is quarantined, because its data differs from the majority's data.
     Active,
     /// The initial corruption check has found a difference, but no majority of the voters agree yet
     /// on which data is right. Until they do, the member acts as if it were quarantined. However,
@@ -37,7 +37,8 @@ impl Quarantine {
         (Self::Undecided, "quarantine.undecided"),
     ];
 
-    /// The error for requests that use keys, if the member must not serve them.
+    /// The error with which the member refuses requests for keys in this state; `None` if it serves
+    /// them.
     pub fn error(self) -> Option<Error> {
         match self {
             Self::Active => Some(Error::Quarantined),
@@ -46,7 +47,8 @@ impl Quarantine {
         }
     }
 
-    /// Whether the member serves no keys, sends no snapshot and avoids leading.
+    /// Whether the member must keep its data to itself. If so, it serves no keys, sends no
+    /// snapshots, and avoids being the leader.
     pub fn withholds_data(self) -> bool {
         self.error().is_some()
     }
@@ -64,11 +66,13 @@ impl Quarantine {
         Ok(Self::None)
     }
 
-    /// Replaces the state in a member's checkpoint directory, durably.
+    /// Saves this state durably in a member's checkpoint directory, and removes the file of the
+    /// previous state.
     ///
     /// # Errors
     /// When a file cannot be created or removed.
     pub fn write(self, snap_dir: &Path) -> io::Result<()> {
+        // Fail if the directory was removed or replaced while the member was running.
         crate::pinned::check(snap_dir)?;
         // Create the new file before removing the old file, so that a crash leaves at least one.
         for (state, name) in Self::FILES {
@@ -85,7 +89,8 @@ impl Quarantine {
         File::open(snap_dir)?.sync_all()
     }
 
-    /// Logs that the member `id` has entered this state, and what the operator can do.
+    /// Logs that the member `id` has entered this state. The message also tells the operator what
+    /// to do.
     pub(super) fn log(self, id: MemberId) {
         match self {
             Self::Active => tracing::error!(
@@ -108,9 +113,11 @@ impl Quarantine {
     /// Writes the state to `snap_dir`, unless that state is already stored there. A failure is only
     /// logged, because the next check tries again.
     pub(super) fn store(self, snap_dir: &Path) {
-        if Self::read(snap_dir).ok() != Some(self)
-            && let Err(error) = self.write(snap_dir)
-        {
+        let is_already_stored = Self::read(snap_dir).ok() == Some(self);
+        if is_already_stored {
+            return;
+        }
+        if let Err(error) = self.write(snap_dir) {
             tracing::error!(%error, dir = %snap_dir.display(), "failed to store the quarantine");
         }
     }

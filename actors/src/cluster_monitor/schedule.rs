@@ -7,16 +7,17 @@ use super::MonitorSettings;
 
 /// How often the leader asks all members for their versions.
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
-/// The pause between two divergence checks is the store's size divided by this number, in seconds.
-/// A large store is compared less often because etcd peers delay writes while they hash.
+/// The pause between two runs of [`Check::Divergence`], in seconds, is the store's size divided by
+/// this number. A large store is checked less often, because etcd peers delay writes while they
+/// hash their stores.
 const BYTES_PER_PAUSE_SECOND: u64 = 500_000;
-/// The shortest pause between two divergence checks, except for retries after a check that found no
-/// majority.
+/// The shortest pause between two runs of [`Check::Divergence`]. The pause before a retry may be
+/// shorter. The check is retried if no majority of the voters agreed on the data.
 const DIVERGENCE_PAUSE_MIN: Duration = Duration::from_secs(5);
-/// The longest pause between two divergence checks.
+/// The longest pause between two runs of [`Check::Divergence`].
 const DIVERGENCE_PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// The pause before the first retry of a divergence check that found no majority. The pause doubles
-/// with each further retry.
+/// The pause before the first retry of [`Check::Divergence`], after no majority of the voters
+/// agreed on the data. The pause doubles with each further retry.
 const DIVERGENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A periodic check.
@@ -24,16 +25,19 @@ const DIVERGENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) enum Check {
     /// The leader updates the cluster version.
     ClusterVersion,
-    /// The leader ends a downgrade that is complete.
+    /// The leader checks whether all members run the target version of a downgrade, and if so ends
+    /// the downgrade.
     Downgrade,
-    /// The leader compares the hashes of all members at its newest revision.
+    /// The leader compares the hashes of all members' stores at the leader's newest revision.
     NewestHashes,
-    /// The leader compares the hashes of compactions.
+    /// The leader compares the hashes that the members computed for their recent compactions.
     CompactionHashes,
-    /// A member compares its store with the stores of its peers, mainly while a peer runs etcd.
+    /// A member compares its store with the stores of its peers. This check is mainly for clusters
+    /// in which a peer runs etcd.
     Divergence,
-    /// A member proposes new `PeerRules` if the current rules no longer match the etcd versions of
-    /// its peers.
+    /// A member checks that the `PeerRules` still match the versions of its etcd peers, and
+    /// otherwise proposes new rules. The rules say which version-specific etcd behavior castd
+    /// imitates.
     PeerRules,
 }
 
@@ -45,8 +49,8 @@ pub(super) struct Schedule {
     /// When each check is due. A check that is running or disabled has no entry.
     due_ms: BTreeMap<Check, u64>,
     was_leader: bool,
-    /// The shortened pause before the next divergence check. `Some` only if the last divergence
-    /// check found no majority.
+    /// The pause before [`Check::Divergence`] is retried. `Some` only if no majority of the voters
+    /// agreed on the data in the last run.
     retry_pause: Option<Duration>,
 }
 
@@ -59,7 +63,9 @@ impl Schedule {
     /// Begins the periodic checks.
     pub(super) fn begin(&mut self, now_ms: u64, store_bytes: u64) {
         use Check::{CompactionHashes, Divergence, Downgrade, NewestHashes};
-        self.due_ms.extend([(Check::ClusterVersion, now_ms), (Check::PeerRules, now_ms)]);
+        // These two checks are due at once.
+        self.due_ms.insert(Check::ClusterVersion, now_ms);
+        self.due_ms.insert(Check::PeerRules, now_ms);
         // These checks first run after one pause, as if they had just finished.
         for check in [Downgrade, NewestHashes, CompactionHashes, Divergence] {
             self.finish(check, now_ms, store_bytes);
@@ -75,7 +81,8 @@ impl Schedule {
         let is_due = |check: &Check, due_ms: &mut u64| {
             *due_ms <= now_ms || (is_new_leader && *check == Check::ClusterVersion)
         };
-        self.due_ms.extract_if(.., is_due).map(|(check, _)| check).collect()
+        let due_entries = self.due_ms.extract_if(.., is_due);
+        due_entries.map(|(check, _due_ms)| check).collect()
     }
 
     /// Schedules the next run of a check that has ended.
@@ -111,7 +118,8 @@ impl Schedule {
         }
     }
 
-    /// Whether the divergence check is being retried, because its last run found no majority.
+    /// Whether [`Check::Divergence`] is being retried, because no majority of the voters agreed on
+    /// the data in its last run.
     pub(super) fn is_retrying(&self) -> bool {
         self.retry_pause.is_some()
     }
@@ -124,11 +132,15 @@ impl Schedule {
             Check::NewestHashes => self.settings.newest_hashes_interval,
             Check::CompactionHashes => self.settings.compaction_hashes_interval,
             Check::Divergence => {
-                let pause = Duration::from_secs(store_bytes / BYTES_PER_PAUSE_SECOND);
-                let pause = pause.clamp(DIVERGENCE_PAUSE_MIN, DIVERGENCE_PAUSE_MAX);
-                Some(self.retry_pause.map_or(pause, |retry| retry.min(pause)))
+                let pause_for_size = Duration::from_secs(store_bytes / BYTES_PER_PAUSE_SECOND);
+                let regular_pause =
+                    pause_for_size.clamp(DIVERGENCE_PAUSE_MIN, DIVERGENCE_PAUSE_MAX);
+                match self.retry_pause {
+                    Some(retry_pause) => Some(retry_pause.min(regular_pause)),
+                    None => Some(regular_pause),
+                }
             }
-            // This check runs at every tick.
+            // No pause: this check runs at every tick of ClusterMonitor's timer.
             Check::PeerRules => Some(Duration::ZERO),
         }
     }

@@ -19,12 +19,17 @@ impl Version {
 
     /// Parses a version; `None` if it is invalid.
     pub fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.split('.').map(|part| part.parse().ok());
-        let version = Self { major: parts.next()??, minor: parts.next()??, patch: parts.next()?? };
-        parts.next().is_none().then_some(version)
+        let mut parts = text.split('.');
+        let major = parts.next()?.parse::<u32>().ok()?;
+        let minor = parts.next()?.parse::<u32>().ok()?;
+        let patch = parts.next()?.parse::<u32>().ok()?;
+        if parts.next().is_some() {
+            return None;
+        }
+        Some(Self { major, minor, patch })
     }
 
-    /// The version with patch 0, as in cluster versions.
+    /// This version with its patch number set to 0. Cluster versions always have this form.
     pub fn without_patch(self) -> Self {
         Self { patch: 0, ..self }
     }
@@ -56,9 +61,11 @@ pub(super) fn next_version(
     reported: &[Option<Version>],
 ) -> Option<Version> {
     let current = cluster.version.as_deref().and_then(Version::parse);
-    let Some(target) = cluster.downgrade.0.map(Version::from) else {
+    let downgrade_target: Option<EtcdVersion> = cluster.downgrade.0;
+    let Some(target) = downgrade_target.map(Version::from) else {
         return choose_version(current, reported);
     };
+    // During a downgrade, the cluster version drops to the target once all members have answered.
     let is_above_target = current.is_some_and(|current| current > target);
     let have_all_answered = !reported.contains(&None);
     (is_above_target && have_all_answered).then_some(target)
@@ -66,7 +73,8 @@ pub(super) fn next_version(
 
 /// Whether all members report the `target` version of a downgrade.
 pub(super) fn is_downgraded(target: EtcdVersion, reported: &[Option<Version>]) -> bool {
-    reported.iter().all(|version| version.map(Version::without_patch) == Some(target.into()))
+    let target = Version::from(target);
+    reported.iter().all(|version| version.map(Version::without_patch) == Some(target))
 }
 
 /// The new cluster version when no downgrade is in progress; `None` if the version stays. Once all
@@ -75,13 +83,13 @@ pub(super) fn is_downgraded(target: EtcdVersion, reported: &[Option<Version>]) -
 fn choose_version(current: Option<Version>, reported: &[Option<Version>]) -> Option<Version> {
     // `None` if any member has not answered.
     let all_versions: Option<Vec<Version>> = reported.iter().copied().collect();
-    let oldest =
-        all_versions.and_then(|versions| versions.into_iter().min()).map(Version::without_patch);
-    match (current, oldest) {
-        (None, oldest) => Some(oldest.unwrap_or(Version::OLDEST)),
-        (Some(current), Some(oldest)) if current < oldest => Some(oldest),
-        _ => None,
-    }
+    let lowest = all_versions.and_then(|versions| versions.into_iter().min());
+    let lowest = lowest.map(Version::without_patch);
+    let Some(current) = current else {
+        // The cluster has no version yet, so it gets one even if a member has not answered.
+        return Some(lowest.unwrap_or(Version::OLDEST));
+    };
+    lowest.filter(|lowest| *lowest > current)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The actor: runs the [`Schedule`], paces scrubbing, hashes compactions and raises the NOSPACE
-//! alarm.
+//! The Compactor actor. It compacts according to the [`Schedule`], frees compacted revisions in
+//! small steps (*scrubbing*), hashes compactions, and raises the NOSPACE alarm.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,22 +27,23 @@ const HASHES_MAX: usize = 10;
 /// Maximum number of compactions that wait to be hashed.
 const HASHES_WAITING_MAX: usize = 4;
 
-/// Limit for the unsaved values that the views of waiting compactions keep in memory. On a busy
-/// machine, compactions can wait long for their hashes.
+/// Memory limit for the compactions that wait to be hashed, which can take long on a busy machine.
+/// Each waiting compaction holds a [`View`] of the store. The limit counts the values in these
+/// views that are not on disk yet.
 const HASHES_WAITING_BYTES_MAX: u64 = 32 << 20;
 
-/// Pause of automatic defragmentation after the disk had no room.
+/// How long automatic defragmentation is suspended after the disk ran out of space.
 const NO_ROOM_PAUSE_MS: u64 = 60_000;
 
 const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The interval at which the schedule is checked.
+/// How often Compactor checks whether an automatic compaction or defragmentation is due.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pace of scrubbing, which frees compacted revisions in small steps.
 #[derive(Clone, Copy, Debug)]
 pub struct ScrubPace {
-    /// Records in one step.
+    /// Number of records that one step processes.
     pub records: usize,
     /// The pause between steps.
     pub pause: Duration,
@@ -51,13 +52,14 @@ pub struct ScrubPace {
 /// Compactor's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct CompactorSettings {
-    /// The pace of scrubbing.
+    /// How fast the records of compacted revisions are freed.
     pub pace: ScrubPace,
     /// The member's space quota.
     pub quota: Quota,
     /// The member's id, for its alarms.
     pub member_id: MemberId,
-    /// Whether this member is a read replica while it is a learner.
+    /// Whether this member acts as a read replica, which serves clients although it is a learner.
+    /// Has no effect while the member is a voter.
     pub serves_as_learner: bool,
 }
 
@@ -66,11 +68,11 @@ pub struct CompactorSettings {
 pub struct CompactorEdges {
     /// Proposes compactions and alarms.
     pub proposer: Proposer,
-    /// Executes scrub steps.
+    /// Mvcc's mailbox, for requests to free compacted revisions and to defragment.
     pub mvcc: ThreadMailbox<MvccMessage>,
-    /// The newest view.
+    /// The newest read-only state of the store.
     pub view: Published<View>,
-    /// Shows whether this member leads.
+    /// Raft's status, which tells whether this member is the leader.
     pub raft: Published<RaftStatus>,
     /// The hashes of the last compactions, oldest first.
     pub hashes: Publisher<Vec<HashKv>>,
@@ -84,18 +86,21 @@ pub struct Compactor {
     /// The NOSPACE alarm is being raised.
     is_raising_alarm: bool,
     quota_warnings: Throttle,
-    /// A scrub step or the pause after it is pending.
+    /// Whether Compactor is waiting for Mvcc to free a batch of compacted records (a *scrub step*),
+    /// or is pausing after such a step.
     is_scrubbing: bool,
-    /// A message arrived during the pending scrub step, so there may be more records to free.
+    /// Whether a message arrived while `is_scrubbing` was set. The message may stem from a new
+    /// compaction, so there may be more records to free.
     must_scrub_again: bool,
-    /// When the current scrub began with its first step.
+    /// When Compactor began to free the compacted records; `None` once all are freed.
     scrub_started_ms: Option<u64>,
     /// The earliest time of the next automatic defragmentation.
     next_defragmentation_ms: u64,
-    /// Has one permit, which a `Defragment` holds until Mvcc has handled it. Otherwise the requests
-    /// would fill the mailbox of a stalled Mvcc, where ApplyLoop's batches must always fit.
-    defragment_window: Arc<Semaphore>,
-    /// The compact revision of the last finished scrub.
+    /// A semaphore with one permit, so that at most one `Defragment` request is in Mvcc's mailbox.
+    /// Otherwise these requests would fill the mailbox of a stalled Mvcc, which must always have
+    /// room for ApplyLoop's batches.
+    defragment_permit: Arc<Semaphore>,
+    /// The revision of the last compaction whose records are completely freed.
     scrubbed_revision: i64,
     /// The compactions that wait to be hashed, oldest first.
     to_hash: VecDeque<HashRequest>,
@@ -122,7 +127,7 @@ impl Compactor {
             must_scrub_again: false,
             scrub_started_ms: None,
             next_defragmentation_ms: 0,
-            defragment_window: Arc::new(Semaphore::new(1)),
+            defragment_permit: Arc::new(Semaphore::new(1)),
             scrubbed_revision,
             to_hash: VecDeque::new(),
             is_hashing: false,
@@ -131,11 +136,13 @@ impl Compactor {
     }
 
     /// Queues a compaction for hashing. Each waiting compaction keeps its history in memory, so the
-    /// request is dropped if the queue is full. That compaction is then never compared with the
-    /// other members.
+    /// request is dropped if the queue is full. This member then has no hash of that compaction to
+    /// compare with the other members.
     fn hash(&mut self, request: HashRequest, context: &mut Context<Self>) {
         let kept_bytes: u64 = self.to_hash.iter().map(|queued| queued.view.unsaved_bytes()).sum();
-        if self.to_hash.len() < HASHES_WAITING_MAX && kept_bytes < HASHES_WAITING_BYTES_MAX {
+        let has_room =
+            self.to_hash.len() < HASHES_WAITING_MAX && kept_bytes < HASHES_WAITING_BYTES_MAX;
+        if has_room {
             self.to_hash.push_back(request);
         } else {
             request.dropped_hashes.inc();
@@ -149,22 +156,23 @@ impl Compactor {
     fn hash_next(&mut self, context: &mut Context<Self>) {
         let Some(request) = self.to_hash.pop_front() else { return };
         let HashRequest { view, previous, dropped_hashes } = request;
-        let (done, hash) = oneshot::channel();
+        let (hash_sender, hash_receiver) = oneshot::channel();
         #[expect(clippy::disallowed_methods, reason = "the thread has no other task")]
-        let hashing = std::thread::Builder::new().name("hash".to_owned()).spawn(move || {
-            // The member may be stopping.
-            let _ = done.send(view.hash_compaction(previous, MayWait::on_this_thread()));
+        let spawned = std::thread::Builder::new().name("hash".to_owned()).spawn(move || {
+            let hash = view.hash_compaction(previous, MayWait::on_this_thread());
+            // The send fails if the member is stopping, and then the hash is not needed.
+            let _ = hash_sender.send(hash);
         });
-        if let Err(error) = hashing {
+        if let Err(error) = spawned {
             tracing::warn!(%error, "cannot start a thread to hash a compaction");
             dropped_hashes.inc();
             return;
         }
         self.is_hashing = true;
-        context.run_when_ready(hash, move |compactor, context, hash| {
+        context.run_when_ready(hash_receiver, move |compactor, context, received| {
             compactor.is_hashing = false;
             compactor.hash_next(context);
-            let Ok(hash) = hash else {
+            let Ok(hash) = received else {
                 // The thread has panicked.
                 dropped_hashes.inc();
                 return;
@@ -176,13 +184,15 @@ impl Compactor {
             );
             let mut hashes = compactor.edges.hashes.get().to_vec();
             hashes.push(hash);
-            hashes.drain(..hashes.len().saturating_sub(HASHES_MAX));
+            let excess_count = hashes.len().saturating_sub(HASHES_MAX);
+            hashes.drain(..excess_count);
             compactor.edges.hashes.set(hashes.into());
         });
     }
 
-    /// Raises the NOSPACE alarm for a write that costs `cost_bytes`, unless the alarm is already
-    /// being raised. Many writes may exceed the quota before the alarm is active.
+    /// Raises the NOSPACE alarm for a write that needs `cost_bytes` of the quota. Does nothing if
+    /// the alarm is already being raised, because many writes may exceed the quota before the alarm
+    /// is active. Drops `raised` when done, which wakes the waiting caller.
     fn raise_alarm(
         &mut self,
         cost_bytes: u64,
@@ -207,14 +217,14 @@ impl Compactor {
         }
         self.is_raising_alarm = true;
         let proposer = self.edges.proposer.clone();
-        let view = self.edges.view.clone();
+        let newest_view = self.edges.view.clone();
         let raise = async move {
-            // This member may be catching up. Later entries may have raised the alarm already,
-            // or freed space.
+            // Catch up with the leader first. Entries that this member has not applied yet may have
+            // raised the alarm already, or freed space.
             proposer.read_index().await?;
-            let alarm = AlarmType::Nospace as i32;
-            let view = view.get();
-            let is_active = view.cluster().alarms.contains(&Alarm { kind: alarm, member_id });
+            let no_space = AlarmType::Nospace as i32;
+            let view = newest_view.get();
+            let is_active = view.cluster().alarms.contains(&Alarm { kind: no_space, member_id });
             if is_active || quota.admits(view.db_sizes(), cost_bytes) {
                 return Ok(());
             }
@@ -226,7 +236,7 @@ impl Compactor {
             let request = AlarmRequest {
                 action: AlarmAction::Activate as i32,
                 member_id: member_id.get(),
-                alarm,
+                alarm: no_space,
             };
             proposer.propose(&Caller::internal(), Op::Alarm(request)).await.map(drop)
         };
@@ -239,6 +249,7 @@ impl Compactor {
         });
     }
 
+    /// On the leader, proposes an automatic compaction if one is due.
     fn compact_if_due(&mut self, context: &mut Context<Self>) {
         let now_ms = context.now_ms();
         let view = self.edges.view.get();
@@ -261,18 +272,19 @@ impl Compactor {
         context.run_when_ready(compact, |_, _, ()| {});
     }
 
-    /// Starts a defragmentation if enough space is unused. Mvcc then sends this actor a
-    /// `Compacted`, and the following scrub steps rewrite the blocks.
+    /// Asks Mvcc to defragment if enough of the database's space is unused. Mvcc responds with
+    /// [`CompactorMessage::Compacted`], so that [`Self::scrub`] does the rewriting in small steps.
     fn defragment_if_due(&mut self, context: &mut Context<Self>) {
         let sizes = self.edges.view.get().db_sizes();
         let is_paused = context.now_ms() < self.next_defragmentation_ms;
         if self.is_scrubbing || is_paused || !self.settings.quota.wants_defragmentation(sizes) {
             return;
         }
-        let Ok(permit) = Arc::clone(&self.defragment_window).try_acquire_owned() else { return };
-        let (begun, _) = QueryReply::new(Some(permit));
+        // The permit is unavailable while Mvcc has not handled the previous request.
+        let Ok(permit) = Arc::clone(&self.defragment_permit).try_acquire_owned() else { return };
+        let (reply, _) = QueryReply::new(Some(permit));
         // If the mailbox is full, the next check tries again.
-        if self.edges.mvcc.try_send(MvccMessage::Defragment { begun }).is_ok() {
+        if self.edges.mvcc.try_send(MvccMessage::Defragment { begun: reply }).is_ok() {
             tracing::info!(
                 { "current-db-size-bytes" = sizes.total_bytes,
                   "current-db-size-in-use-bytes" = sizes.in_use_bytes },
@@ -281,36 +293,43 @@ impl Compactor {
         }
     }
 
-    /// Sends the next scrub step to Mvcc, unless a step is pending.
+    /// Asks Mvcc to free the next batch of compacted records (a *scrub step*). Further steps
+    /// follow, with pauses between them, until no work is left. If a step is pending already, only
+    /// notes that another step must follow.
     fn scrub(&mut self, context: &mut Context<Self>) {
         if self.is_scrubbing {
             self.must_scrub_again = true;
             return;
         }
-        let (progress, answer) = QueryReply::new(None);
-        let message = MvccMessage::Scrub { records: self.settings.pace.records, progress };
+        let (reply, answer) = QueryReply::new(None);
+        let message = MvccMessage::Scrub { records: self.settings.pace.records, progress: reply };
         self.is_scrubbing = true;
         self.scrub_started_ms.get_or_insert(context.now_ms());
-        // If the mailbox is full, writes go first and the step is repeated after the pause.
-        let sent = self.edges.mvcc.try_send(message).is_ok();
-        let step = async move { if sent { answer.await.ok() } else { None } };
+        // Do not wait for room in Mvcc's mailbox, because writes have priority. If the mailbox is
+        // full, the step is tried again after the pause.
+        let is_sent = self.edges.mvcc.try_send(message).is_ok();
+        let step = async move { if is_sent { answer.await.ok() } else { None } };
         context.run_when_ready(step, |compactor, context, progress| match progress {
             Some(progress) if progress.done => {
                 compactor.log_finished_scrub(progress.marked, context.now_ms());
                 if progress.has_lacked_room {
                     compactor.pause_defragmentation(context.now_ms());
                 }
-                compactor.finish_step(context, true);
+                compactor.finish_scrubbing(context);
             }
+            // Work is left, or Mvcc has not run the step.
             _ => {
                 let pause = compactor.settings.pace.pause;
                 context.run_after(pause, |compactor, context| {
-                    compactor.finish_step(context, false);
+                    compactor.is_scrubbing = false;
+                    compactor.scrub(context);
                 });
             }
         });
     }
 
+    /// Suspends automatic defragmentation for [`NO_ROOM_PAUSE_MS`] and logs a warning, unless it is
+    /// suspended already.
     fn pause_defragmentation(&mut self, now_ms: u64) {
         if now_ms >= self.next_defragmentation_ms {
             self.next_defragmentation_ms = now_ms + NO_ROOM_PAUSE_MS;
@@ -320,8 +339,8 @@ impl Compactor {
         }
     }
 
-    /// Logs etcd's message for a finished compaction, unless this revision was logged already.
-    /// Scripts wait for the message.
+    /// Logs that the compaction to `revision` has finished, unless that was logged already. The
+    /// message has etcd's wording, because scripts wait for it.
     fn log_finished_scrub(&mut self, revision: i64, now_ms: u64) {
         let Some(started_ms) = self.scrub_started_ms.take() else { return };
         let previous = std::mem::replace(&mut self.scrubbed_revision, revision);
@@ -336,11 +355,11 @@ impl Compactor {
         }
     }
 
-    fn finish_step(&mut self, context: &mut Context<Self>, is_done: bool) {
+    /// Called when Mvcc has freed all compacted records. Starts again if a message has arrived
+    /// meanwhile, because another compaction may have left more records to free.
+    fn finish_scrubbing(&mut self, context: &mut Context<Self>) {
         self.is_scrubbing = false;
-        if !is_done {
-            self.scrub(context);
-        } else if self.must_scrub_again {
+        if self.must_scrub_again {
             self.must_scrub_again = false;
             self.scrub(context);
         }
@@ -357,17 +376,19 @@ impl Actor for Compactor {
         if self.settings.quota.unused_bytes_max.is_some() {
             context.run_interval(CHECK_INTERVAL, Self::defragment_if_due);
         }
-        // Continues the scrubbing that a restart has interrupted.
+        // The member may have stopped before it had freed all compacted records, so resume that
+        // work.
         self.scrub(context);
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(batch) = context.take_batch(&mut self.messages) else { return };
-        // Every message starts a scrub, because a `Compacted` may have been dropped at the full
-        // mailbox.
+        // Look for compacted records to free after a message of any kind, because a `Compacted`
+        // message may have been dropped while the mailbox was full.
         self.scrub(context);
         for message in batch {
             match message {
+                // The call of `scrub` above has handled this message.
                 CompactorMessage::Compacted => {}
                 CompactorMessage::Hash(request) => self.hash(request, context),
                 CompactorMessage::QuotaExceeded { cost_bytes, raised } => {
@@ -393,7 +414,8 @@ mod tests {
     use crate::mvcc::{ScrubProgress, Store};
     use crate::{LogIndex, Term};
 
-    /// A Compactor on a manual clock, whose messages to Mvcc stay in the mailbox.
+    /// A Compactor with a clock that the test sets. No Mvcc runs, so the messages to Mvcc stay in
+    /// its mailbox.
     struct World {
         driver: Driver<Compactor>,
         mailbox: Mailbox<CompactorMessage>,
@@ -439,7 +461,8 @@ mod tests {
     #[test]
     fn hashes_are_counted_as_dropped_when_queue_is_full() {
         let mut world = World::new(Quota::default());
-        // The first request is hashed at once, the next ones fill the queue, and two are too many.
+        // Counts the dropped requests. The first request is hashed at once, the following requests
+        // fill the queue, and the last two requests are dropped.
         let dropped = IntCounter::new("dropped", "Dropped hashes.").unwrap();
         for _ in 0..1 + HASHES_WAITING_MAX + 2 {
             let view = world.view.get();

@@ -9,12 +9,12 @@ pub enum AutoCompaction {
     Off,
     /// Keeps the revisions of the last `retention_ms` milliseconds.
     Periodic {
-        /// The retention in milliseconds.
+        /// How long revisions are kept, in milliseconds.
         retention_ms: u64,
     },
     /// Keeps the newest `retention` revisions.
     Revision {
-        /// The retention in revisions.
+        /// Number of revisions to keep.
         retention: i64,
     },
 }
@@ -36,20 +36,21 @@ struct Sample {
 
 /// The schedule of automatic compaction.
 ///
-/// The periodic mode works as in etcd, with a period of one hour or the retention, whichever is
-/// shorter. The store's revision is sampled ten times per period. Once the retention time has
-/// passed since the start, there is one compaction per period. Its target is the newest sample that
-/// is at least as old as the retention.
+/// The periodic mode works as in etcd. A *period* is one hour, or the retention time if that is
+/// shorter. Ten times per period, the schedule records the store's revision as a sample. The first
+/// compaction is due when the retention time has passed, and then one is due in each period. It
+/// compacts to the revision of the newest sample that is at least as old as the retention time.
 #[derive(Debug)]
 pub struct Schedule {
     mode: AutoCompaction,
-    /// The samples of the periodic mode, oldest first.
+    /// The revisions that the periodic mode has recorded, oldest first.
     samples: VecDeque<Sample>,
     next_sample_ms: u64,
     next_compaction_ms: u64,
-    /// The revision of the last compaction that became due.
+    /// The target revision of the most recently scheduled compaction.
     last_target: i64,
-    /// The revision to which this member compacts as soon as it is the leader.
+    /// The target revision of a compaction that is due. A follower keeps it until it becomes the
+    /// leader.
     due: Option<i64>,
 }
 
@@ -76,9 +77,11 @@ impl Schedule {
         self.mode != AutoCompaction::Off
     }
 
-    /// The revision to compact to, if a compaction is due. `revision` is the store's newest
-    /// revision. Only the leader gets a revision. Followers call this method too, to keep their
-    /// schedule current, so that a change of the leader does not delay compactions.
+    /// Returns the revision to compact to, if a compaction is due and this member is the leader.
+    /// `revision` is the store's newest revision.
+    ///
+    /// Followers always get `None`, but must call this method too. It keeps their schedule current,
+    /// so that a leader change does not delay compactions.
     pub fn due_revision(&mut self, now_ms: u64, revision: i64, is_leader: bool) -> Option<i64> {
         let target = match self.mode {
             AutoCompaction::Off => return None,
@@ -98,6 +101,8 @@ impl Schedule {
         if is_leader { self.due.take() } else { None }
     }
 
+    /// If a compaction is due, returns its target, which is `retention` revisions below the store's
+    /// newest `revision`.
     fn target_in_revision_mode(
         &mut self,
         now_ms: u64,
@@ -122,11 +127,13 @@ impl Schedule {
         let period_ms = retention_ms.min(HOUR_MS);
         if now_ms >= self.next_sample_ms {
             self.samples.push_back(Sample { at_ms: now_ms, revision });
-            self.next_sample_ms = now_ms + (period_ms / SAMPLES_PER_PERIOD).max(1);
+            let sample_interval_ms = (period_ms / SAMPLES_PER_PERIOD).max(1);
+            self.next_sample_ms = now_ms + sample_interval_ms;
         }
         if now_ms < self.next_compaction_ms {
             return None;
         }
+        // Remove all samples that are old enough. The last sample removed is the target.
         let mut target = None;
         while let Some(sample) = self.samples.front()
             && sample.at_ms + retention_ms <= now_ms
@@ -143,8 +150,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Runs a schedule for `hours`, with a new revision and a check each second. Returns the time
-    /// in seconds and the target revision of each compaction.
+    /// Simulates `hours` hours. In each second, the store gains one revision and the schedule is
+    /// checked. Returns each compaction as (time in seconds, target revision).
     fn compactions(mode: AutoCompaction, hours: u64) -> Vec<(u64, i64)> {
         let mut schedule = Schedule::new(mode, 0);
         let seconds = 0..=hours * 3600;
@@ -156,7 +163,7 @@ mod tests {
     #[test]
     fn short_retention_compacts_once_per_retention() {
         // The first sample has revision 0, which needs no compaction. So the first compaction comes
-        // after two retentions.
+        // after twice the retention time.
         let done = compactions(AutoCompaction::Periodic { retention_ms: 300_000 }, 1);
         assert_eq!((done.len(), done[0].0), (11, 600));
         for (at, target) in done {

@@ -3,8 +3,8 @@
 //! **Owns** the schedule of automatic compaction, and the pace of *scrubbing*. Scrubbing frees the
 //! records of compacted revisions.
 //!
-//! **Receives** notice of each compaction from ApplyLoop, and requests to hash a compaction from
-//! Mvcc. Mvcc and the network services also report writes that exceed the quota.
+//! **Receives** a message from ApplyLoop after each compaction. Mvcc sends it requests to hash a
+//! compaction. Mvcc and the network services also report writes that exceed the quota.
 //!
 //! **Sends** proposals for alarms and, on the leader, for compactions. Asks Mvcc to scrub in small
 //! steps with pauses between them, so that clients notice no delay. Publishes a hash of the history
@@ -27,16 +27,17 @@ use crate::mvcc::View;
 /// Messages to Compactor. Senders never wait: a message is dropped when the mailbox is full.
 #[derive(Debug)]
 pub enum CompactorMessage {
-    /// A compaction has left records to free, so start scrubbing. Dropping this message at a full
-    /// mailbox is harmless, because Compactor starts scrubbing after a message of any kind.
+    /// A compaction was applied, so start to free its obsolete records. This message can safely be
+    /// dropped when the mailbox is full, because a message of any other kind also starts that work.
     Compacted,
-    /// Hash the history as it was before a compaction. If this message is dropped, it is not sent
-    /// again, and this member never compares that compaction's hash with the other members.
+    /// Hash the store's history as it was before a compaction. If this message is dropped, it is
+    /// not sent again. This member then has no hash of that compaction to compare with the other
+    /// members.
     Hash(HashRequest),
     /// A write exceeds this member's space quota: raise the NOSPACE alarm. If this message is
     /// dropped, the next write above the quota sends it again.
     QuotaExceeded {
-        /// The number of bytes that the write counts against the quota.
+        /// How many bytes of the quota the write needs.
         cost_bytes: u64,
         /// Compactor drops this sender to tell the waiting caller that it has handled the message.
         /// Nothing is ever sent on it.
@@ -44,7 +45,8 @@ pub enum CompactorMessage {
     },
 }
 
-/// A request to hash the history up to a compaction's revision, as it was before the compaction.
+/// A request to hash the store's history up to the revision of a compaction. The hash includes the
+/// records that this compaction removes.
 #[derive(Debug)]
 pub struct HashRequest {
     /// The store after the compaction. The compacted records are not freed yet.

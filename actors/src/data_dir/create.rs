@@ -25,6 +25,7 @@ const GROUP_BYTES: usize = 16 << 20;
 /// # Errors
 /// When a file cannot be written.
 pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Result<(), OpenError> {
+    // A value cache of size 0, which caches nothing.
     let values = Arc::new(ValueCache::without_metrics(0));
     let dir = RealDataDir { wal, snap: snap_dir.to_path_buf(), values: Arc::clone(&values) };
     let ImportedMember { mut store, meta, applied, hard_state, entries } = member;
@@ -37,12 +38,13 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
     let (mut wal, _) = create_log(&dir, &marker, identity)?;
     let hard_state_with_commit = |commit| {
-        let hard_state = Some(HardState { commit, ..hard_state });
-        Append { hard_state, ..Append::default() }
+        let updated = HardState { commit, ..hard_state };
+        Append { hard_state: Some(updated), ..Append::default() }
     };
-    // The hard state is written twice, so that the log is valid at every point. The first write has
-    // the term and the vote, which must precede the entries of that term. The second write has the
-    // final commit index, which must follow the entries that it covers.
+    // Write the hard state both before and after the entries, so that the log is valid at every
+    // point. The term and the vote must precede the entries of that term. The final commit index
+    // must follow the entries that it covers, so this first write has the checkpoint's index as its
+    // commit index.
     wal.append(&hard_state_with_commit(index.get()))?;
     for entry in entries {
         wal.append(&Append { entries: vec![entry], ..Append::default() })?;
@@ -64,6 +66,7 @@ pub(super) fn write_checkpoint(
     applied: EntryId,
     reclaim: Reclaim,
 ) -> Result<(), StoreError> {
+    // A checkpoint saves only sealed blocks, which are no longer merged with other blocks.
     store.seal_blocks();
     let view = store.view(applied.index, applied.term, Arc::new(meta.cluster.clone()));
     let job = CheckpointJob {
@@ -80,7 +83,8 @@ pub(super) fn write_checkpoint(
     Ok(())
 }
 
-/// Creates a log that begins after `marker`.
+/// Creates an empty log that begins after the index in `marker`. Returns the log on disk and its
+/// content in memory.
 pub(super) fn create_log(
     dir: &dyn DataDir,
     marker: &SnapshotMarker,

@@ -13,10 +13,10 @@ use crate::wal_writer::{self, Identity, Recovered, SnapshotMarker, Wal, WalError
 /// Why a member's data cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// An error of the checkpoint store.
+    /// The checkpoint store has reported an error.
     #[error(transparent)]
     Checkpoint(#[from] StoreError),
-    /// An error of the log.
+    /// The WAL has reported an error.
     #[error(transparent)]
     Wal(#[from] WalError),
     /// The content of a checkpoint is invalid.
@@ -38,7 +38,7 @@ pub enum OpenError {
 #[derive(Debug, Default)]
 pub(super) struct Log {
     pub(super) hard_state: HardState,
-    /// Entries after the checkpoint, without a gap.
+    /// The consecutive log entries that follow the checkpoint.
     pub(super) entries: Vec<Entry>,
 }
 
@@ -61,7 +61,7 @@ pub(crate) trait DataDir {
     fn open_checkpoints(&self) -> Result<Box<dyn CheckpointStore>, StoreError>;
 }
 
-/// Directories on a real disk.
+/// A member's WAL directory and checkpoint directory on a real (not simulated) disk.
 pub(super) struct RealDataDir {
     pub(super) wal: WalOptions,
     pub(super) snap: PathBuf,

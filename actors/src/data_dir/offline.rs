@@ -22,16 +22,16 @@ use crate::{ClusterId, EntryId, LogIndex, MemberId};
 /// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;
 
-/// Defragmentation keeps rewritten values in memory until a checkpoint saves them. It writes a
-/// checkpoint whenever these values exceed this size.
+/// Maximum size of the rewritten values that a defragmentation keeps in memory. Above this size, it
+/// writes a checkpoint, which saves the values to disk.
 const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 
 /// Number of records that one call of `Store::scrub` processes. Scrubbing frees the records of
 /// compacted revisions.
 const RECORDS_PER_SCRUB_STEP: usize = 100_000;
 
-/// The error for a block file (a file of a checkpoint that holds values) that cannot be read or
-/// written while a tool works on the data of a stopped member.
+/// A tool could not read or write a block file of a stopped member. Block files are the files of a
+/// checkpoint that hold the values.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct BlockFileFailure(String);
@@ -48,12 +48,14 @@ pub struct BlockFileFailure(String);
 pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
     work: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|cause| {
-        match cause.downcast::<BlockFileFailure>() {
-            Ok(failure) => Err(E::from(*failure)),
-            Err(panic) => resume_unwind(panic),
-        }
-    })
+    let payload = match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => return result,
+        Err(payload) => payload,
+    };
+    match payload.downcast::<BlockFileFailure>() {
+        Ok(failure) => Err(E::from(*failure)),
+        Err(other_panic) => resume_unwind(other_panic),
+    }
 }
 
 /// Opens the data of a stopped member. `wal_dir` must have a log.
@@ -65,11 +67,13 @@ pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError
     // data.
     let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
-    // `catch_block_file_failure` turns this unwinding into an error.
+    // If a block file cannot be read or written, unwind the stack. `catch_block_file_failure`
+    // catches the unwinding and returns an error.
     let fail = |reason: &str| resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
     // The cache has size 0, because a tool reads each stored value only once.
     let values = Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)));
-    open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, false)
+    let force_new = false;
+    open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, force_new)
 }
 
 impl Opened {
@@ -80,19 +84,23 @@ impl Opened {
     /// When the checkpoint cannot be written.
     pub fn defragment(&mut self) -> Result<(), StoreError> {
         self.apply_committed().map_err(StoreError::Caller)?;
-        // A store that knows its block files stops rewriting when free disk space falls to a
-        // reserve. Turn that off: the member is stopped, so a full disk only makes this command
-        // fail.
+        // Turn off the store's check for free disk space, which needs the block files. That check
+        // stops the rewriting before the disk is full. Here the member is stopped, so a full disk
+        // only makes this command fail.
         self.store.set_block_files(None);
-        // First finish marking the records that the last compaction has made obsolete.
+        // The last compaction may not have marked all its obsolete records as dead yet. Finish that
+        // first.
         while self.store.is_marking() {
             self.store.scrub(RECORDS_PER_SCRUB_STEP);
         }
         let meta = self.meta();
         let applied = EntryId { index: self.applied, term: self.applied_term };
         self.store.defragment();
+        // Rewrite the store in steps. Write a checkpoint whenever too many rewritten values are in
+        // memory, and once more at the end.
         loop {
             let is_done = self.store.scrub(RECORDS_PER_SCRUB_STEP).done;
+            // The last checkpoint has no limit on the bytes that it copies to free disk space.
             let reclaim = if is_done { Reclaim::All } else { Reclaim::Paced };
             if is_done || self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
                 write_checkpoint(
@@ -109,19 +117,21 @@ impl Opened {
         }
     }
 
-    /// Applies the committed entries. Returns the state after them, raft's hard state, and the
-    /// entries that may not be committed.
+    /// Applies the committed entries. Returns the resulting state, raft's hard state, and the
+    /// remaining entries, which are not known to be committed.
     ///
     /// # Errors
     /// When the log cannot be read.
     pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), String> {
         let (mut hard_state, mut pending) = self.apply_committed()?;
+        let is_only_voter = self.cluster.conf_state().voters == [self.identity.member_id.get()];
+        let is_membership_change = |entry: &Entry| entry.entry_type() != EntryType::EntryNormal;
         // If this member is the only voter, every entry in its log is committed, even beyond the
         // commit index on disk. That holds only if no pending entry changes the membership.
-        let is_only_voter = self.cluster.conf_state().voters == [self.identity.member_id.get()];
-        if is_only_voter && pending.iter().all(|entry| entry.entry_type() == EntryType::EntryNormal)
-        {
-            hard_state.commit = pending.last().map_or(hard_state.commit, |last| last.index);
+        if is_only_voter && !pending.iter().any(is_membership_change) {
+            if let Some(last) = pending.last() {
+                hard_state.commit = last.index;
+            }
             self.apply(&std::mem::take(&mut pending))?;
         }
         let meta = self.meta();
@@ -130,8 +140,8 @@ impl Opened {
     }
 
     /// Applies all entries of the log, and returns the resulting state. As with
-    /// `--force-new-cluster`, entries beyond the stored commit index are applied too, because that
-    /// index may lag behind writes that clients saw acknowledged.
+    /// `--force-new-cluster`, entries beyond the commit index on disk are applied too, because that
+    /// index may lag behind writes that were acknowledged to clients.
     ///
     /// # Errors
     /// When the log cannot be read, or the member has not received its first snapshot.
@@ -144,22 +154,26 @@ impl Opened {
         self.into_export().map(|(export, ..)| export)
     }
 
-    /// Applies the committed entries. Returns raft's hard state, and the entries that may not be
-    /// committed.
+    /// Applies the committed entries. Returns raft's hard state, and the remaining entries, which
+    /// are not known to be committed.
     fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
         let state = self.log.initial_state().map_err(|error| error.to_string())?;
         let first = self.applied + 1;
         let last = self.log.last();
-        let entries = if first > last {
-            Ok(Vec::new())
+        let mut entries = if first > last {
+            Vec::new()
         } else {
-            self.log.entries(first.get(), last.get() + 1, None, GetEntriesContext::empty(false))
+            let size_limit: Option<u64> = None;
+            let can_async = false;
+            let context = GetEntriesContext::empty(can_async);
+            let read = self.log.entries(first.get(), last.get() + 1, size_limit, context);
+            read.map_err(|error| error.to_string())?
         };
-        let mut committed = entries.map_err(|error| error.to_string())?;
         let commit = state.hard_state.commit;
-        let committed_count = committed.partition_point(|entry| entry.index <= commit);
-        let pending = committed.split_off(committed_count);
-        self.apply(&committed)?;
+        let committed_count = entries.partition_point(|entry| entry.index <= commit);
+        let pending = entries.split_off(committed_count);
+        // Only the committed entries are left in `entries`.
+        self.apply(&entries)?;
         Ok((state.hard_state, pending))
     }
 
@@ -171,9 +185,11 @@ impl Opened {
         for chunk in entries.chunks(BATCH_ENTRIES) {
             let entries =
                 chunk.iter().cloned().map(|entry| CommittedEntry { entry, reply: None }).collect();
+            // `plan` applies the changes to the cluster's state, and returns the operations for the
+            // store.
             let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
             for operation in plan.batch.operations {
-                // A refused operation has no effect.
+                // Ignore the result: no client waits for it, and a refused operation has no effect.
                 let _ = self.store.apply(operation.kind, &operation.access, None, &mut Vec::new());
             }
             self.store.finish_batch();
@@ -185,6 +201,7 @@ impl Opened {
         Ok(())
     }
 
+    /// The metadata that a checkpoint of the current state would have.
     fn meta(&self) -> StoreMeta {
         StoreMeta {
             cluster_id: self.identity.cluster_id,

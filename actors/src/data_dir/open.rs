@@ -24,13 +24,13 @@ use crate::raft_node::LogStore;
 use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalOptions};
 use crate::{EntryId, LogIndex, MemberId, Term};
 
-/// Number of blocks of a checkpoint that are read ahead while the store is built.
+/// Maximum number of checkpoint blocks that are read from disk but not yet loaded into the store.
 const BLOCKS_AHEAD: usize = 64;
 
 /// The advice that ends the error messages about a missing log or checkpoint.
 const IF_LOST: &str = "if it is lost, move this member's data away and start it with 'castd join'";
 
-/// How a member without data starts.
+/// How a member starts if its data directory is empty.
 #[derive(Clone, Debug)]
 pub enum InitialState {
     /// The member is one of the founders of a new cluster. All founders start with this same list
@@ -50,9 +50,9 @@ impl InitialState {
         }
     }
 
-    /// Index and term of the initial state. In a new cluster the initial state counts as entry 1,
-    /// although no log has such an entry. The leader thus cannot send its log from the start, and
-    /// must send a snapshot to each member that joins later.
+    /// The log index and term that the initial state has. In a new cluster it counts as entry 1,
+    /// although no log contains such an entry. So the leader cannot send a complete log to a member
+    /// that joins later, and must send a snapshot.
     fn position(&self) -> EntryId {
         match self {
             Self::Bootstrap(_) => EntryId { index: LogIndex::new(1), term: Term::new(1) },
@@ -61,7 +61,7 @@ impl InitialState {
     }
 }
 
-/// A member's opened data.
+/// Everything that [`open`] has loaded from a member's data directory.
 pub struct Opened {
     /// The member and cluster that the data belongs to.
     pub identity: Identity,
@@ -71,9 +71,9 @@ pub struct Opened {
     pub cluster: ClusterState,
     /// The checkpoint's raft index.
     pub applied: LogIndex,
-    /// The term of that index.
+    /// The term of the entry at index `applied`.
     pub applied_term: Term,
-    /// Raft's log after the checkpoint.
+    /// Raft's in-memory log, with the entries that follow the checkpoint.
     pub log: LogStore,
     /// The log on disk, ready for appends.
     pub wal: Wal,
@@ -81,7 +81,8 @@ pub struct Opened {
     pub checkpoints: Box<dyn CheckpointStore>,
     /// The leases at the checkpoint.
     pub leases: Vec<LeaseMeta>,
-    /// Client URLs by member id, from log entries that may not be committed.
+    /// The client URLs that members have published in the log, by member id. These log entries are
+    /// not necessarily committed.
     pub wal_client_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
@@ -113,7 +114,8 @@ pub fn has_checkpoint(snap_dir: &Path, values: Arc<ValueCache>) -> Result<bool, 
     Ok(SledStore::open(snap_dir, SledStoreOptions::default(), values)?.current().is_some())
 }
 
-/// [`open`] on a real or a simulated disk.
+/// Opens or creates a member's data in `dir`, which is on a real or a simulated disk. See [`open`]
+/// for the other arguments.
 pub(crate) fn open_in(
     dir: &dyn DataDir,
     identity: Identity,
@@ -134,6 +136,7 @@ pub(crate) fn open_in(
         write_first_checkpoint(checkpoints.as_mut(), identity, initial_state)?;
     }
     let (mut store, meta, checkpoint) = load_checkpoint(checkpoints.as_mut(), snap_dir)?;
+    // The identity on disk takes precedence over the argument.
     let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
     let (mut wal, mut log) = open_wal(dir, &checkpoint, &meta, identity)?;
     if meta.origin == Origin::Initial {
@@ -182,8 +185,11 @@ fn client_urls_in_log(
     }
     let mut client_urls = BTreeMap::new();
     for entry in entries {
-        if entry.get_entry_type() == EntryType::EntryNormal
-            && let Ok((_, Op::ClusterMemberAttrSet(published))) = decode_request(entry.data.clone())
+        if entry.get_entry_type() != EntryType::EntryNormal {
+            continue;
+        }
+        let Ok((_, operation)) = decode_request(entry.data.clone()) else { continue };
+        if let Op::ClusterMemberAttrSet(published) = operation
             && let Some(attributes) = published.member_attributes
         {
             client_urls.insert(MemberId::new(published.member_id), attributes.client_urls);
@@ -248,17 +254,17 @@ fn load_checkpoint(
     let checkpoint = checkpoints.current().ok_or_else(|| unreadable("it is missing".to_owned()))?;
     let meta = StoreMeta::from_bytes(&checkpoint.meta).map_err(|e| unreadable(e.to_string()))?;
     let compact_revision = meta.compact_revision;
-    let (blocks, received) = crossbeam_channel::bounded(BLOCKS_AHEAD);
+    let (block_sender, block_receiver) = crossbeam_channel::bounded(BLOCKS_AHEAD);
     let mut store = std::thread::scope(|scope| {
-        let building = scope.spawn(move || build_store(&received, compact_revision));
+        let builder_thread = scope.spawn(move || build_store(&block_receiver, compact_revision));
         let loaded = checkpoints.load(&mut |block| {
             // Fails only if the thread that builds the store has panicked.
-            let _ = blocks.send(block);
+            let _ = block_sender.send(block);
             Ok(())
         });
         // Closing the channel lets `build_store` return.
-        drop(blocks);
-        let store = building.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        drop(block_sender);
+        let store = builder_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         loaded.map(|()| store).map_err(OpenError::from)
     })?;
     store.finish_load(&meta);
@@ -275,7 +281,8 @@ fn open_wal(
 ) -> Result<(Wal, Log), OpenError> {
     let index = checkpoint.applied_index;
     let term = checkpoint.applied_term;
-    // The marker needs only the index and the term, because the checkpoint has the list of members.
+    // A snapshot marker tells the WAL after which entry the log continues. The marker's list of
+    // members stays empty, because the checkpoint has that list.
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
     if !dir.has_wal()? {
         return match meta.origin {
@@ -290,15 +297,17 @@ fn open_wal(
     }
     let (wal, recovered) = match meta.origin {
         Origin::Log => dir.open_wal(index)?,
-        // A crash may have come before the log was reset to this checkpoint.
+        // The member may have crashed after it wrote this checkpoint, but before it reset the log
+        // to the checkpoint's index.
         Origin::Initial | Origin::Installed => dir.open_wal_at_snapshot(&marker)?,
     };
     check_log(dir.wal_dir(), &recovered, &marker, identity)?;
     Ok((wal, Log { hard_state: recovered.hard_state, entries: recovered.entries }))
 }
 
-/// Checks that the log and the checkpoint belong together: same member and cluster, and the same
-/// term at the checkpoint's index. Also logs a torn write that was cut off the log.
+/// Checks that the log and the checkpoint belong together: they must have the same member, the same
+/// cluster, and the same term at the checkpoint's index. Also warns if recovery has truncated a
+/// torn write at the end of the log.
 fn check_log(
     dir: &Path,
     recovered: &Recovered,
@@ -315,6 +324,8 @@ fn check_log(
             identity.cluster_id,
         )));
     }
+    // `after_term` is the term of the entry at the checkpoint's index, if the log still has that
+    // entry.
     if let Some(term) = recovered.after_term
         && term != checkpoint.term
     {
@@ -325,10 +336,11 @@ fn check_log(
             checkpoint.term,
         )));
     }
-    if let Some(cut) = &recovered.cut {
+    if let Some(torn_tail) = &recovered.cut {
         tracing::warn!(
-            path = %cut.path.display(), offset = cut.offset, bytes = cut.bytes,
-            detail = cut.detail, "truncated a torn write at the end of the log; it was never acknowledged"
+            path = %torn_tail.path.display(), offset = torn_tail.offset, bytes = torn_tail.bytes,
+            detail = torn_tail.detail,
+            "truncated a torn write at the end of the log; it was never acknowledged"
         );
     }
     Ok(())

@@ -126,8 +126,9 @@ impl Dir {
         SledStore::open(&self.snap(), SledStoreOptions::default(), values()).unwrap()
     }
 
-    /// A directory with a checkpoint from a snapshot at index 50. Its log has entries of term 4 up
-    /// to index 30, the commit index 20, and a vote in term 5.
+    /// The directory of a member that has just saved a snapshot at index 50 as its checkpoint. The
+    /// log is still the old one: it has entries of term 4 up to index 30. The hard state has commit
+    /// index 20 and a vote in term 5.
     fn installed(origin: Origin) -> Self {
         let dir = Self::bootstrapped();
         dir.log(puts(2..=30, 4), hard_state(5, 3, 20));
@@ -210,7 +211,7 @@ fn members_after_log(opened: &Opened) -> Vec<(MemberId, bool)> {
     let mut cluster = opened.cluster.clone();
     for entry in entries(opened).iter().filter(|e| e.entry_type() == EntryType::EntryConfChange) {
         let change = decode_member_change(&entry.data).unwrap();
-        // Refused changes have no effect, as in ApplyLoop.
+        // Ignore the error: an invalid change has no effect, just as in a running member.
         let _ = cluster.change(&change);
     }
     cluster.members.values().map(|member| (member.id, member.is_learner)).collect()
@@ -256,7 +257,7 @@ fn interrupted_first_start_is_completed() {
     dir.write_first_checkpoint();
     drop(wal_writer::create(dir.wal(), IDENTITY).unwrap());
     assert_eq!(log_state(&dir.open().unwrap()), expected);
-    // The log has its snapshot marker, but the checkpoint does not record yet that a log exists.
+    // The log is completely created, but the checkpoint does not yet record that a log exists.
     let dir = Dir::new();
     dir.write_first_checkpoint();
     let mut wal = wal_writer::create(dir.wal(), IDENTITY).unwrap();
@@ -299,8 +300,8 @@ fn installed_snapshot_restarts_log_after_it() {
     let opened = dir.open().unwrap();
     assert_eq!((opened.applied.get(), opened.log.last_index()), (50, Ok(60)));
     drop(opened);
-    // The next checkpoint is a regular one: it results from applying the log entries after the
-    // snapshot marker.
+    // The next checkpoint does not come from a snapshot, but from applying the log entries that
+    // follow the snapshot.
     dir.write_checkpoint(57, 12, Origin::Log, &cluster(&[]));
     let error = error_text(dir.open());
     assert!(error.contains("entry 57 is of term 6"), "{error}");
@@ -330,8 +331,8 @@ fn snapshot_marker_restarts_log_with_and_without_later_entries() {
         LogState::new(56, 60, hard_state(5, 3, 58), vec![1, 2, 3], vec![])
     );
     drop(opened);
-    // The log has a snapshot marker beyond the newest checkpoint, which means that the snapshot's
-    // state is lost.
+    // The log records a snapshot that is newer than the newest checkpoint. So the checkpoint with
+    // that snapshot's state is lost.
     let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(55)).unwrap();
     wal.append_snapshot_marker(&marker(90, 5)).unwrap();
     wal.write().unwrap();
@@ -365,7 +366,8 @@ fn force_new_cluster_removes_other_members() {
     let mut log = puts(2..=5, 2);
     log.push(change_entry(6, 2, &add(id(4))));
     log.push(change_entry(7, 3, &MemberChange::Remove { id: id(3) }));
-    // The disk does not show whether the following entries were committed.
+    // The following entries are beyond the commit index on disk, so they may or may not be
+    // committed.
     log.extend(puts(8..=8, 3));
     log.push(change_entry(9, 3, &MemberChange::Remove { id: OWN }));
     log.extend(puts(10..=12, 3));

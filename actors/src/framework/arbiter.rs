@@ -1,4 +1,4 @@
-//! Starts actix arbiters (threads that several actors share) with a thread name.
+//! Starts named actix arbiters. An arbiter is a thread that several actors share.
 
 use std::ffi::CStr;
 
@@ -8,6 +8,8 @@ use actix::Arbiter;
 pub fn named_arbiter(name: &'static CStr) -> Arbiter {
     let arbiter = Arbiter::new();
     // The name is only for diagnostics, so a failure is ignored.
-    arbiter.spawn_fn(move || rustix::thread::set_name(name).unwrap_or_default());
+    arbiter.spawn_fn(move || {
+        let _ = rustix::thread::set_name(name);
+    });
     arbiter
 }

@@ -10,7 +10,7 @@ pub(crate) fn timer_now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// A monotonic clock. Clones read the same clock.
+/// A monotonic clock. All clones of a clock show the same time.
 #[derive(Clone, Debug)]
 pub struct Clock {
     start: Instant,
@@ -19,12 +19,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// The system's monotonic clock, starting at 0 now.
+    /// The system's monotonic clock. [`Self::now_ms`] counts from the moment of this call.
     pub fn real() -> Self {
         Self { start: timer_now(), manual_ms: None }
     }
 
-    /// A clock that moves only when the caller stores a new time, in milliseconds, in `ms`.
+    /// A clock that the caller sets by hand. It reads the current time, in milliseconds, from `ms`.
     pub fn manual(ms: Arc<AtomicU64>) -> Self {
         Self { manual_ms: Some(ms), ..Self::real() }
     }

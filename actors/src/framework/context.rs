@@ -12,8 +12,9 @@ use futures::stream::FuturesUnordered;
 use super::mailbox::BATCH_MAX;
 use super::{Clock, Inbox, MailboxStats, ThreadInbox};
 
-/// If a tick runs late by more than this, the next interval counts from the time at which the tick
-/// ran. Otherwise it counts from the time at which the tick was due.
+/// How late a tick of a periodic timer may run without shifting the later ticks. Within this
+/// tolerance, the next interval starts when the tick was due. Beyond it, the next interval starts
+/// when the tick actually ran.
 const TICK_TOLERANCE: Duration = Duration::from_millis(5);
 
 type Callback<A> = Box<dyn FnOnce(&mut A, &mut Context<A>)>;
@@ -22,27 +23,30 @@ type Callback<A> = Box<dyn FnOnce(&mut A, &mut Context<A>)>;
 /// each step and callback.
 pub struct Context<A> {
     clock: Clock,
-    /// Waking this makes the driver run another turn of the actor.
+    /// The waker that makes the driver run the actor again.
     waker: Waker,
     /// The pending timers, by deadline and sequence number. The sequence number orders timers with
     /// the same deadline.
     timers: BTreeMap<(Instant, u64), Callback<A>>,
     /// Number of timers created so far, which is the sequence number of the newest timer.
     timer_count: u64,
-    /// The deadline that [`Self::wake_at`] has set. It is cleared at the start of each turn.
+    /// The deadline that [`Self::wake_at`] has set. It is cleared each time the driver runs the
+    /// actor.
     wake_at: Option<Instant>,
     futures: FuturesUnordered<LocalBoxFuture<'static, Callback<A>>>,
-    /// While the actor handles a batch: the counters of the batch's mailbox, and the real time at
-    /// which the batch was taken. Used to measure the actor's busy time.
+    /// Measures how long the actor is busy with its current batch of messages. Holds the counters
+    /// of the batch's mailbox, and the real time at which the batch was taken. `None` between
+    /// batches.
     batch: Option<(Arc<MailboxStats>, Instant)>,
-    /// Whether the current step has taken a batch of the maximum size, so that the inbox may have
-    /// more messages.
+    /// Whether the current call of `Actor::step` has taken a batch of the maximum size. If so, the
+    /// inbox may have more messages.
     has_full_batch: bool,
     is_stopped: bool,
 }
 
 impl<A: 'static> Context<A> {
-    /// The current time. In the simulator the time is virtual, and stands still during a turn.
+    /// The current time. In the simulator the time is virtual, and does not advance while the actor
+    /// runs.
     pub fn now(&self) -> Instant {
         self.clock.now()
     }
@@ -53,7 +57,7 @@ impl<A: 'static> Context<A> {
     }
 
     /// Takes a batch of waiting messages; `None` if the inbox is empty. If messages remain in the
-    /// inbox or arrive later, the driver runs another step.
+    /// inbox or arrive later, the driver calls the actor's `step` again.
     pub fn take_batch<M>(&mut self, inbox: &mut Inbox<M>) -> Option<Vec<M>> {
         self.end_batch();
         let batch = inbox.take_and_register(&self.waker)?;
@@ -63,17 +67,17 @@ impl<A: 'static> Context<A> {
     }
 
     /// Takes the next message; `None` if the inbox is empty. If messages remain in the inbox or
-    /// arrive later, the driver runs another turn.
+    /// arrive later, the driver calls the actor's `step` again.
     pub fn take_one<M>(&self, inbox: &ThreadInbox<M>) -> Option<M> {
         inbox.take_and_register(&self.waker)
     }
 
-    /// Causes another turn as soon as possible.
+    /// Makes the driver run the actor again as soon as possible.
     pub fn wake(&self) {
         self.waker.wake_by_ref();
     }
 
-    /// Makes the driver run the next turn no later than `deadline`.
+    /// Makes the driver run the actor again no later than `deadline`.
     pub fn wake_at(&mut self, deadline: Instant) {
         self.wake_at = Some(deadline);
     }
@@ -86,8 +90,9 @@ impl<A: 'static> Context<A> {
     ) {
         self.futures.push(Box::pin(async move {
             let output = future.await;
-            Box::new(|actor: &mut A, context: &mut Self| then(actor, context, output))
-                as Callback<A>
+            // The future cannot access the actor, so it returns a callback that the driver runs.
+            let callback = move |actor: &mut A, context: &mut Self| then(actor, context, output);
+            Box::new(callback) as Callback<A>
         }));
     }
 
@@ -96,13 +101,13 @@ impl<A: 'static> Context<A> {
         self.run_at(self.now() + delay, Box::new(then));
     }
 
-    /// Calls `tick` after each interval. If the process was paused for several intervals, `tick` is
-    /// called only once, because a burst of ticks would cause false timeouts.
+    /// Calls `tick` once per `interval`. If the process was paused for several intervals, the
+    /// missed calls are merged into one, because a burst of ticks would cause false timeouts.
     pub fn run_interval(&mut self, interval: Duration, tick: fn(&mut A, &mut Self)) {
         self.tick_at(self.now() + interval, interval, tick);
     }
 
-    /// Ends the actor after this turn.
+    /// Stops the actor once the driver's current [turn](super::Driver::turn) has ended.
     pub fn stop(&mut self) {
         self.is_stopped = true;
     }
@@ -132,7 +137,7 @@ impl<A: 'static> Context<A> {
     }
 }
 
-/// The methods for the driver.
+/// Methods that only the [`Driver`](super::Driver) calls.
 impl<A: 'static> Context<A> {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
@@ -148,25 +153,30 @@ impl<A: 'static> Context<A> {
         }
     }
 
+    /// Prepares for a run of the actor: stores the current `waker`, and clears the deadline that
+    /// the previous run has set.
     pub(super) fn begin_turn(&mut self, waker: &Waker) {
         self.waker.clone_from(waker);
         self.wake_at = None;
     }
 
-    /// Returns false if the step may have left messages in an [`Inbox`].
+    /// Call this after each `Actor::step`. Returns false if the step took a batch of the maximum
+    /// size, so that an [`Inbox`] may have more messages.
     pub(super) fn end_step(&mut self) -> bool {
         self.end_batch();
-        !std::mem::take(&mut self.has_full_batch)
+        let may_have_more_messages = std::mem::take(&mut self.has_full_batch);
+        !may_have_more_messages
     }
 
-    /// Runs the timers that were due at `turn_start`. A timer that has become due since then waits
-    /// for the next turn, so that the messages that have arrived meanwhile are handled first.
+    /// Runs the timers that were due at `turn_start`, when the driver began to run the actor. A
+    /// timer that became due later waits for the next run, so that the actor first handles the
+    /// messages that have arrived meanwhile.
     pub(super) fn run_timers(&mut self, actor: &mut A, turn_start: Instant) {
-        // Timers that the callbacks create have higher sequence numbers, so they sort after this
-        // key even if they are due at once.
-        let last_due = (turn_start, self.timer_count);
+        // The highest key of a timer that may run now. A timer that a callback creates has a higher
+        // sequence number, so it does not run now even if it is due at once.
+        let last_due_key = (turn_start, self.timer_count);
         while let Some(timer) = self.timers.first_entry()
-            && *timer.key() <= last_due
+            && *timer.key() <= last_due_key
         {
             let callback = timer.remove();
             callback(actor, self);
@@ -174,7 +184,7 @@ impl<A: 'static> Context<A> {
     }
 
     /// Polls the futures, and runs the callback of each finished future. If a callback starts a new
-    /// future, that future is first polled in the next turn.
+    /// future, that future is first polled when the driver runs the actor again.
     pub(super) fn run_callbacks(&mut self, actor: &mut A) {
         let mut task = task::Context::from_waker(&self.waker);
         let mut ready = Vec::new();
@@ -187,7 +197,7 @@ impl<A: 'static> Context<A> {
         for callback in ready {
             callback(actor, self);
         }
-        // A new future cannot wake the actor before its first poll, so request a turn for it.
+        // A new future cannot wake the actor before its first poll, so request another run.
         let has_new_futures = self.futures.len() > pending_before;
         if has_new_futures {
             self.wake();
@@ -196,8 +206,8 @@ impl<A: 'static> Context<A> {
 
     /// The earlier of the next timer's deadline and the deadline from [`Self::wake_at`].
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let timer = self.timers.keys().next().map(|(deadline, _)| *deadline);
-        timer.into_iter().chain(self.wake_at).min()
+        let next_timer = self.timers.keys().next().map(|(deadline, _)| *deadline);
+        [next_timer, self.wake_at].into_iter().flatten().min()
     }
 
     pub(super) fn is_stopped(&self) -> bool {

@@ -6,8 +6,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::share::{Share, SharePermit};
 
-/// The memory that a pending request uses in addition to its data: for its stream, its call and its
-/// log entry. A measurement with 5,000 puts that waited for a leader showed 7 KB per request.
+/// The memory that a pending request uses in addition to its data, for its stream, the state of its
+/// call and its log entry. The measured value was 7 KB per request, with 5,000 puts waiting for a
+/// leader.
 pub const REQUEST_OVERHEAD_BYTES: usize = 8192;
 
 /// Limits the memory of all pending requests. A request holds a [`Permit`] until it is
@@ -27,8 +28,10 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Also counts this request, which has `bytes` of data, against the per-connection limits in
-    /// `share`. Waits while the connection has too many writes in raft. Returns `None` if the
+    /// Extends this permit, so that its request also counts against the limits of one client
+    /// connection (`share`). `bytes` is the size of the request's data.
+    ///
+    /// Waits while the connection has too many writes proposed to raft. Returns `None` if the
     /// connection's pending writes use too much memory.
     pub async fn within(self, share: &Arc<Share>, bytes: usize) -> Option<Self> {
         let share_permit = share.acquire(bytes + REQUEST_OVERHEAD_BYTES).await?;
@@ -37,22 +40,24 @@ impl Permit {
 }
 
 impl Credits {
-    /// Allows `bytes` for all requests together, their overhead included.
+    /// Creates a memory limit of `bytes` for all pending requests together. Each request counts
+    /// with its data plus a fixed overhead.
     pub fn new(bytes: usize) -> Self {
         Self { kib: Arc::new(Semaphore::new(bytes / 1024)), total_bytes: bytes }
     }
 
     /// Creates the limits for a new client connection. One connection may use three quarters of the
-    /// credits, so that a quarter remains for other connections.
+    /// total memory limit, so that a quarter remains for other connections.
     pub fn new_share(&self) -> Arc<Share> {
         Share::new(self.total_bytes / 4 * 3)
     }
 
     /// A permit for a request with `bytes` of data; `None` when the limit is reached.
     pub fn try_acquire(&self, bytes: usize) -> Option<Permit> {
-        let kib = u32::try_from((bytes + REQUEST_OVERHEAD_BYTES).div_ceil(1024)).ok()?;
-        let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib).ok()?;
-        Some(Permit { _kib: kib, _share: None })
+        let needed_bytes = bytes + REQUEST_OVERHEAD_BYTES;
+        let needed_kib = u32::try_from(needed_bytes.div_ceil(1024)).ok()?;
+        let reserved = Arc::clone(&self.kib).try_acquire_many_owned(needed_kib).ok()?;
+        Some(Permit { _kib: reserved, _share: None })
     }
 }
 

@@ -1,16 +1,17 @@
-//! Runs an actor. A member and the simulator use the same [`Driver`].
+//! Runs an actor. Production and the simulator use the same [`Driver`].
 //!
-//! In one *turn*, the driver calls the actor's step, then its due timers, then the callbacks of its
-//! ready futures. So an actor sees the messages that have arrived before it sees a timeout. The
-//! caller decides when turns happen: [`Runtime`] on threads, the simulator in virtual time.
+//! In one *turn*, the driver calls [`Actor::step`], then the due timers, then the callbacks of the
+//! finished futures. So an actor handles the messages that have already arrived before it handles a
+//! timeout. The driver's owner decides when turns happen: [`Runtime`] runs them on threads, and the
+//! simulator runs them in virtual time.
 
 use std::task::Waker;
 use std::time::Instant;
 
 use super::{Context, FatalReport, Runtime, fail_stop};
 
-/// Maximum number of steps in one turn, so that a flood of messages cannot starve the timers and
-/// the other actors of the thread.
+/// Maximum number of consecutive calls of [`Actor::step`] in one [`Driver::turn`]. The limit keeps
+/// a flood of messages from starving the timers and the other actors on the thread.
 const STEPS_MAX: usize = 16;
 
 /// A state machine that receives messages through mailboxes, and reads the time from its
@@ -37,7 +38,7 @@ pub struct Driver<A> {
 }
 
 impl<A: Actor> Driver<A> {
-    /// Starts the actor. The caller must run the first turn right away, without waiting for a
+    /// Starts the actor. The caller must then call [`Self::turn`] right away, without waiting for a
     /// wake-up.
     pub fn new(mut actor: A, runtime: &Runtime) -> Self {
         let Runtime { clock, fatal } = runtime.clone();
@@ -46,7 +47,8 @@ impl<A: Actor> Driver<A> {
         Self { actor, context, fatal }
     }
 
-    /// Runs one turn. The next turn is due when `waker` is woken, or at [`Self::deadline`].
+    /// Runs the actor once: handles its waiting messages, its due timers and its finished futures.
+    /// Call this again when `waker` is woken, or at [`Self::deadline`].
     pub fn turn(&mut self, waker: &Waker) {
         let Self { actor, context, fatal } = self;
         if context.is_stopped() {
@@ -64,6 +66,7 @@ impl<A: Actor> Driver<A> {
                 }
             }
             if !is_drained {
+                // Messages may be left, so request another turn for them.
                 context.wake();
             }
             context.run_timers(actor, turn_start);
@@ -71,8 +74,8 @@ impl<A: Actor> Driver<A> {
         });
     }
 
-    /// When the next turn is due even if nothing wakes the actor; `None` if the actor waits for no
-    /// timer.
+    /// When [`Self::turn`] must be called again even if nothing wakes the actor; `None` if the
+    /// actor has no timer.
     pub fn deadline(&self) -> Option<Instant> {
         self.context.deadline()
     }
@@ -82,7 +85,7 @@ impl<A: Actor> Driver<A> {
         self.context.is_stopped()
     }
 
-    /// The actor, for inspection between turns.
+    /// The actor, so that its state can be inspected between calls of [`Self::turn`].
     pub fn actor(&self) -> &A {
         &self.actor
     }

@@ -1,5 +1,5 @@
-//! Tests of the order of messages, timers and callbacks within a turn, and of what causes the next
-//! turn.
+//! Tests of `Driver::turn`: the order in which it handles messages, timers and callbacks, and the
+//! events that make another turn due.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

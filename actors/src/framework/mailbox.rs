@@ -76,12 +76,12 @@ impl MailboxStats {
         self.sent.load(Relaxed).saturating_sub(self.taken.load(Relaxed))
     }
 
-    /// Messages taken so far.
+    /// Number of messages that the actor has taken from the mailbox so far.
     pub fn taken(&self) -> u64 {
         self.taken.load(Relaxed)
     }
 
-    /// Batches taken so far.
+    /// Number of message batches that the actor has taken from the mailbox so far.
     pub fn batches(&self) -> u64 {
         self.batches.load(Relaxed)
     }
@@ -135,11 +135,12 @@ impl MailboxRegistry {
         (mailbox, ThreadInbox { receiver, stats, waker })
     }
 
-    /// All mailboxes.
+    /// The counters of all registered mailboxes.
     pub fn all(&self) -> Vec<Arc<MailboxStats>> {
         self.0.read().clone()
     }
 
+    /// Creates the counters of a new mailbox, and adds them to the registry.
     fn register(&self, name: String, capacity: usize) -> Arc<MailboxStats> {
         let stats = MailboxStats::new(name, capacity);
         self.0.write().push(Arc::clone(&stats));
@@ -166,7 +167,7 @@ impl<M> Mailbox<M> {
         self.sender.same_channel(&other.sender)
     }
 
-    /// Number of further messages that the mailbox can take now.
+    /// Number of free slots in the mailbox at this moment.
     pub fn room(&self) -> usize {
         self.sender.capacity()
     }
@@ -236,8 +237,11 @@ impl<M> Mailbox<M> {
         Answer { receiver: Ok(answer) }.await
     }
 
-    /// Like [`Self::ask`], but never waits for room. The message is sent during this call. If the
-    /// mailbox is full, the returned future fails.
+    /// Sends a request without waiting for room, and returns a future for the answer. `question`
+    /// gets the reply channel, and builds the message that contains it. If the mailbox is full, the
+    /// returned future fails.
+    ///
+    /// Unlike [`Self::ask`], this sends the message during the call.
     pub fn try_ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> M) -> Answer<T> {
         let (reply, answer) = oneshot::channel();
         match self.try_send(question(reply)) {
@@ -247,7 +251,7 @@ impl<M> Mailbox<M> {
     }
 }
 
-/// A future that resolves to the answer to [`Mailbox::try_ask`]. It fails with
+/// The future that [`Mailbox::try_ask`] returns. It resolves to the actor's answer. It fails with
 /// [`Error::TooManyRequests`] if the mailbox was full, and with [`Error::Stopped`] if the actor has
 /// ended or has dropped the reply channel.
 #[derive(Debug)]
@@ -298,8 +302,9 @@ impl<M> Inbox<M> {
         Some(batch)
     }
 
-    /// Like [`Self::try_take`], and also registers `waker` to be woken by the next message. After a
-    /// full batch `waker` is not registered, so the caller must call again.
+    /// Takes a batch of queued messages; `None` if there are none. Also registers `waker`, so that
+    /// the next message wakes it. If the batch has the maximum size, `waker` is not registered, and
+    /// the caller must call again.
     pub(super) fn take_and_register(&mut self, waker: &Waker) -> Option<Vec<M>> {
         let mut context = Context::from_waker(waker);
         let mut batch = Vec::new();
@@ -335,6 +340,7 @@ impl<M> Stream for Inbox<M> {
         let mut batch = Vec::new();
         match self.receiver.poll_recv_many(context, &mut batch, BATCH_MAX) {
             Poll::Pending => Poll::Pending,
+            // Zero messages mean that the inbox is closed.
             Poll::Ready(0) => Poll::Ready(None),
             Poll::Ready(taken) => {
                 self.stats.record_batch(taken);

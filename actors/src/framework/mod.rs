@@ -102,7 +102,7 @@ pub use throttle::Throttle;
 pub use ticks::ticks;
 
 /// The time after which a client's request fails with a timeout. As in etcd, this is five seconds
-/// for queues and the disk, plus twice the election timeout `election`.
-pub fn request_timeout(election: std::time::Duration) -> std::time::Duration {
-    std::time::Duration::from_secs(5) + 2 * election
+/// for queueing and disk I/O, plus twice the election timeout.
+pub fn request_timeout(election_timeout: std::time::Duration) -> std::time::Duration {
+    std::time::Duration::from_secs(5) + 2 * election_timeout
 }

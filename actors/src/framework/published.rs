@@ -14,12 +14,12 @@ use tokio::sync::watch;
 pub struct Publisher<T>(Published<T>);
 
 impl<T> Publisher<T> {
-    /// Publishes a first state.
+    /// Creates a publisher whose initial state is `first`.
     pub fn new(first: T) -> Self {
         Self(Published::new(first))
     }
 
-    /// A reader of this state and of all later states.
+    /// Returns a handle that always reads the newest published state.
     pub fn reader(&self) -> Published<T> {
         self.0.clone()
     }
@@ -31,8 +31,8 @@ impl<T> Publisher<T> {
 
     /// Publishes `next` and wakes all subscribers.
     pub fn set(&self, next: Arc<T>) {
-        // `send_replace` returns the previous state, so it is dropped after the channel's lock is
-        // released. This matters because dropping a large tree takes time.
+        // `send_replace` returns the previous state, which is thus dropped only after the channel's
+        // lock is released. This matters because a state can be a large tree that is slow to drop.
         let _previous = self.0.channel.send_replace(next);
     }
 }
@@ -47,8 +47,9 @@ impl<T> Publisher<T> {
 /// ```
 #[derive(Debug)]
 pub struct Published<T> {
-    /// Readers hold a sender instead of a receiver, because a sender keeps the channel open. After
-    /// the publisher is dropped, subscribers then keep waiting instead of getting an error.
+    /// The channel that holds the state. This is a sender rather than a receiver, because a sender
+    /// keeps the channel open. So after the publisher is dropped, subscribers keep waiting instead
+    /// of getting an error.
     channel: watch::Sender<Arc<T>>,
 }
 
@@ -71,8 +72,8 @@ impl<T> Published<T> {
 
     /// Returns a receiver with which a task can wait for changes.
     ///
-    /// Every [`Publisher::set`] wakes the waiting task. So avoid long waits on a state that is
-    /// replaced after every write to the store.
+    /// Every [`Publisher::set`] wakes the waiting task. Some states are replaced after every write
+    /// to the store. Avoid long waits on such a state, because the task would wake for each write.
     pub fn subscribe(&self) -> watch::Receiver<Arc<T>> {
         self.channel.subscribe()
     }

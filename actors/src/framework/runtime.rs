@@ -28,7 +28,8 @@ pub struct Runtime {
 }
 
 impl Default for Runtime {
-    /// For tests and examples: real time, and an actor's panic ends only its thread or task.
+    /// A runtime for tests and examples. It uses real time. An actor's panic ends only the actor's
+    /// thread or task, not the process.
     fn default() -> Self {
         Self { clock: Clock::real(), fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")) }
     }
@@ -57,8 +58,11 @@ impl Runtime {
         actor: impl Actor + Send,
     ) -> io::Result<JoinHandle<()>> {
         let runtime = self.clone();
-        thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(move || {
-            let parker = Arc::new(Parker { thread: thread::current(), is_woken: true.into() });
+        let builder = thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
+        builder.spawn(move || {
+            // Start with a pending wake-up, so that the actor runs at once.
+            let is_woken = AtomicBool::new(true);
+            let parker = Arc::new(Parker { thread: thread::current(), is_woken });
             let waker = Waker::from(Arc::clone(&parker));
             let mut driver = Driver::new(actor, &runtime);
             while !driver.is_stopped() {
@@ -69,12 +73,12 @@ impl Runtime {
     }
 }
 
-/// Puts an actor's thread to sleep between turns. It never spins or yields, because on a busy core
-/// each yield would give a whole time slice to another process.
+/// Puts an actor's thread to sleep while the actor has no work. It never spins or yields, because
+/// on a busy core each yield would give a whole time slice to another process.
 struct Parker {
     thread: Thread,
-    /// Whether a wake-up is pending. The token of `thread::park` cannot record this alone: a
-    /// blocking send during a turn also parks the thread, and may consume the token.
+    /// Whether a wake-up is pending. The wake-up token of `thread::park` is not enough for this.
+    /// The actor may make a blocking send, which also parks the thread and may consume the token.
     is_woken: AtomicBool,
 }
 
@@ -111,9 +115,10 @@ impl<A: Actor> actix::Actor for Driver<A> {
     }
 }
 
-/// A future that runs one turn of the driver each time actix polls it.
+/// A future that calls [`Driver::turn`] each time actix polls it. It completes when the actor
+/// stops.
 struct Turns {
-    /// Wakes the task no later than the driver's next deadline.
+    /// A timer that makes actix poll this future no later than the driver's next deadline.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -131,12 +136,14 @@ impl<A: Actor> ActorFuture<Driver<A>> for Turns {
             return Poll::Ready(());
         }
         let Some(deadline) = driver.deadline() else { return Poll::Pending };
-        // A running timer is only moved to an earlier time. If the deadline has moved later, the
-        // timer fires too early and causes one idle turn. That is cheaper than resetting the timer
-        // in every turn.
+        // Reset a running timer only if the deadline has moved earlier. If the deadline has moved
+        // later, the timer fires too early and causes one needless poll. That is cheaper than
+        // resetting the timer in every poll.
         if self.timer.is_elapsed() || deadline < self.timer.deadline().into_std() {
             self.timer.as_mut().reset(deadline.into());
         }
+        // Polling registers the waker with the timer. If the timer has already fired, ask actix to
+        // poll again at once.
         if self.timer.as_mut().poll(task).is_ready() {
             task.waker().wake_by_ref();
         }

@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::Semaphore;
 
-/// Maximum number of writes that one connection may have proposed to raft at a time. Its further
-/// writes wait, so that writes of other connections can overtake them. If a commit takes 10 ms,
-/// this limit allows a connection about 25,000 writes a second.
+/// Maximum number of concurrent raft proposals per client connection. Further writes of that
+/// connection wait, so that writes of other connections can overtake them. If a commit takes 10 ms,
+/// this limit allows about 25,000 writes a second per connection.
 const PROPOSED_MAX: usize = 256;
 
 /// Counts and limits the pending writes of one client connection.
 #[derive(Debug)]
 pub struct Share {
-    /// Each write that is proposed to raft holds one permit.
+    /// Limits the connection's concurrent raft proposals. Each proposed write holds one permit.
     proposed: Semaphore,
     /// The total size of the writes that are proposed or wait to be proposed.
     pending_bytes: AtomicUsize,
@@ -31,7 +31,8 @@ pub struct SharePermit {
 }
 
 impl Share {
-    /// A share that refuses writes while more than `bytes_max` are pending.
+    /// Creates the limits of a connection. Its writes are refused while its pending writes exceed
+    /// `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Arc<Self> {
         let proposed = Semaphore::new(PROPOSED_MAX);
         Arc::new(Self { proposed, pending_bytes: AtomicUsize::new(0), bytes_max })
@@ -47,8 +48,9 @@ impl Share {
         if bytes_before > self.bytes_max {
             return None;
         }
-        // The semaphore's permit is returned when the `SharePermit` is dropped.
-        self.proposed.acquire().await.ok()?.forget();
+        let semaphore_permit = self.proposed.acquire().await.ok()?;
+        // Keep the semaphore's permit taken. Dropping the `SharePermit` gives it back.
+        semaphore_permit.forget();
         permit.is_proposed = true;
         Some(permit)
     }
@@ -57,7 +59,9 @@ impl Share {
 impl Drop for SharePermit {
     fn drop(&mut self) {
         self.share.pending_bytes.fetch_sub(self.bytes, Relaxed);
-        self.share.proposed.add_permits(usize::from(self.is_proposed));
+        if self.is_proposed {
+            self.share.proposed.add_permits(1);
+        }
     }
 }
 

@@ -8,7 +8,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// Reports that an actor has failed. It gets the actor's name and the reason, and must not return.
+/// A handler for the failure of an actor. Its arguments are the actor's name and the reason. It
+/// must not return.
 pub type FatalReport = Arc<dyn Fn(&'static str, String) + Send + Sync>;
 
 /// Runs `step` for the actor with the name `actor`. If `step` panics, reports the panic through

@@ -10,7 +10,7 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// Allows the first event at once.
+    /// Creates a throttle that allows its first event at once, and then one event per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self { interval, last: None }
     }

@@ -6,13 +6,13 @@ use futures::stream::{Stream, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::IntervalStream;
 
-/// A stream that ticks after each `interval`, counted from now. If the process was paused for
-/// several intervals, the stream ticks only once. A burst of ticks would look like elapsed time,
-/// and cause false timeouts.
+/// A stream that ticks once per `interval`, first at one `interval` from now. If the process was
+/// paused for several intervals, the missed ticks are merged into one. A burst of ticks would look
+/// like elapsed time, and cause false timeouts.
 pub fn ticks(interval: Duration) -> impl Stream<Item = ()> {
     let mut ticks = interval_at(Instant::now() + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    IntervalStream::new(ticks).map(drop)
+    IntervalStream::new(ticks).map(|_tick_time| ())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The actor around [`LeaseCore`] and [`KeepAliveQueue`].
+//! The LeaseManager actor. It connects [`LeaseCore`] and [`KeepAliveQueue`] to timers and to the
+//! other actors.
 
 use std::time::Duration;
 
@@ -22,10 +23,10 @@ use crate::{LogIndex, MemberId, Term};
 
 /// The interval at which the leader looks for expired leases.
 pub const TICK: Duration = Duration::from_millis(100);
-/// How often waiting keep-alives are retried and timed out.
+/// How often waiting keep-alives are retried and checked for a timeout.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause between two calls of [`LeaseCore::step`]. RaftNode shares this actor's thread, and
-/// cannot run during a step.
+/// The pause between two calls of [`LeaseCore::step`]. It lets RaftNode run, which shares this
+/// actor's thread.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum number of leases in one answer to [`LeaseMessage::List`].
 pub const LEASES_PER_PAGE: usize = 8192;
@@ -33,21 +34,21 @@ pub const LEASES_PER_PAGE: usize = 8192;
 /// LeaseManager's connections to other actors.
 #[derive(Debug)]
 pub struct LeaseEdges {
-    /// Proposes revocations and checkpoints.
+    /// Proposes lease revocations and lease checkpoints to raft.
     pub proposer: Proposer,
-    /// Shows the leader and the term.
+    /// Raft's status, for the current leader and term.
     pub raft: Published<RaftStatus>,
     /// RaftNode's mailbox, for requests to confirm that this member is still the leader.
     pub raft_requests: Mailbox<RaftMessage>,
     /// PeerTransport's mailbox, for forwarding keep-alives to the leader.
     pub peers: Mailbox<PeerMessage>,
-    /// Shows whether the leader runs etcd.
+    /// The status of the peers, which tells whether the leader runs etcd.
     pub peer_status: Published<PeerStatus>,
     /// LeaseManager's own mailbox.
     pub own: Mailbox<LeaseMessage>,
 }
 
-/// The actor; see the module's documentation.
+/// The actor that renews leases, and revokes them when they expire.
 pub struct LeaseManager {
     core: LeaseCore,
     keep_alives: KeepAliveQueue<KeepAliveReply>,
@@ -62,7 +63,7 @@ pub struct LeaseManager {
     is_retrying: bool,
     /// Whether a timer for the next [`LeaseCore::step`] is running.
     is_stepping: bool,
-    /// Whether a batch of revocations is proposed, and some of its outcomes are still missing.
+    /// Whether a batch of revocations was proposed and has not completed yet.
     is_revoking: bool,
 }
 
@@ -124,8 +125,8 @@ impl LeaseManager {
         self.process_keep_alives(context);
     }
 
-    /// Calls [`LeaseCore::step`] from a timer until the core has no work left. RaftNode can use the
-    /// thread in the pauses between the steps.
+    /// Calls [`LeaseCore::step`] repeatedly from a timer, until [`LeaseCore`] has no work left.
+    /// RaftNode, which shares this actor's thread, can run in the pauses between the calls.
     fn schedule_core_steps(&mut self, context: &mut Context<Self>) {
         if self.is_stepping || !self.core.has_work() {
             return;
@@ -145,6 +146,7 @@ impl LeaseManager {
             return;
         }
         let now_ms = context.now_ms();
+        // A lease must not expire while one of its keep-alives waits for an answer.
         self.keep_alives.postpone_expiry(&mut self.core, now_ms);
         let expired = self.core.take_expired(now_ms);
         let term = match self.core.leader_term() {
@@ -160,11 +162,13 @@ impl LeaseManager {
         let committed_before = self.edges.raft.get().committed;
         let proposer = self.edges.proposer.clone();
         let revocations = async move {
+            // Each `async move` block below captures this reference, not the proposer itself.
             let proposer = &proposer;
             let revoke = |id: i64| async move {
                 tracing::debug!(lease = format!("{id:016x}"), "lease expired");
-                let revoke = Op::LeaseRevoke(LeaseRevokeRequest { id });
-                (id, proposer.propose_in_term(term, revoke).await.map(|_| ()))
+                let operation = Op::LeaseRevoke(LeaseRevokeRequest { id });
+                let outcome = proposer.propose_in_term(term, operation).await;
+                (id, outcome.map(|_response| ()))
             };
             join_all(expired.into_iter().map(revoke)).await
         };
@@ -195,6 +199,7 @@ impl LeaseManager {
                 }
             }
         }
+        // The size of the next batch depends on how many other entries were committed meanwhile.
         let new_entries = self.edges.raft.get().committed.entries_since(committed_before);
         let other_entries = new_entries.saturating_sub(outcomes.len() as u64);
         self.core.batch_applied(other_entries);
@@ -204,6 +209,8 @@ impl LeaseManager {
         }
     }
 
+    /// On the leader, proposes the lease checkpoints that are due. A checkpoint records a lease's
+    /// remaining TTL in the raft log.
     fn propose_checkpoints(&mut self, context: &mut Context<Self>) {
         let due = self.core.take_due_checkpoints(context.now_ms());
         let Some(term) = self.core.leader_term() else { return };
@@ -232,8 +239,9 @@ impl LeaseManager {
         context.run_when_ready(proposal, then);
     }
 
-    /// Answers the keep-alives that can be answered now. For the others, starts what they wait for:
-    /// a leadership confirmation, the clearing of a checkpoint, or a request to the leader.
+    /// Answers the keep-alives that can be answered now. For each other keep-alive, starts the
+    /// request that it needs: confirming the leadership, clearing the lease's checkpoint, or
+    /// forwarding to the leader.
     fn process_keep_alives(&mut self, context: &mut Context<Self>) {
         let role = self.update_role(context);
         let now_ms = context.now_ms();
@@ -241,6 +249,7 @@ impl LeaseManager {
         self.carry_out(context, effects);
     }
 
+    /// Retries the delayed keep-alives, and fails the keep-alives that have timed out.
     fn retry_keep_alives(&mut self, context: &mut Context<Self>) {
         let role = self.update_role(context);
         let now_ms = context.now_ms();
@@ -297,7 +306,7 @@ impl LeaseManager {
         let own = self.edges.own.clone();
         let confirmation = async move {
             let is_confirmed = matches!(answer.await, Ok(Ok(())));
-            // Fails only when this actor has ended.
+            // The send fails only when this actor has ended.
             let _ = own.send(LeaseMessage::LeadershipConfirmed { batch_id, is_confirmed }).await;
         };
         context.run_when_ready(confirmation, |_, _, ()| {});
@@ -313,9 +322,9 @@ impl LeaseManager {
         ids: &[i64],
     ) {
         let checkpoints = ids.iter().map(|id| LeaseCheckpoint { id: *id, remaining_ttl: 0 });
-        let checkpoint =
-            Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: checkpoints.collect() });
-        self.propose(context, term, checkpoint, move |manager, context, outcome| {
+        let request = LeaseCheckpointRequest { checkpoints: checkpoints.collect() };
+        let operation = Op::LeaseCheckpoint(request);
+        self.propose(context, term, operation, move |manager, context, outcome| {
             manager.keep_alives.checkpoints_cleared(batch_id, outcome.is_ok(), &mut manager.core);
             manager.process_keep_alives(context);
         });
@@ -326,11 +335,13 @@ impl LeaseManager {
     fn forward(&self, context: &mut Context<Self>, batch_id: u64, to: MemberId, ids: Vec<i64>) {
         let keep_alives = question::KeepAlive { ids, accepts_partial: true };
         let question = Question { question: Some(question::Question::KeepAlive(keep_alives)) };
-        let answer =
+        let pending_response =
             self.edges.peers.try_ask(|reply| PeerMessage::Ask { to, question, token: None, reply });
         let request = async move {
-            match answer.await??.answer {
-                Some(answer::Answer::KeepAlive(answer)) => Ok(answer.ttl_s),
+            // The first `?` covers PeerTransport's mailbox, the second the request to the peer.
+            let response = pending_response.await??;
+            match response.answer {
+                Some(answer::Answer::KeepAlive(renewed)) => Ok(renewed.ttl_s),
                 _ => Err(Error::NotLeader),
             }
         };
@@ -377,7 +388,9 @@ impl LeaseManager {
                 let batch = self.follower_batches.add(ids.len(), accepts_partial, reply);
                 let from_peer = true;
                 for (index, id) in ids.into_iter().enumerate() {
-                    let reply = (Receiver::Follower { batch, index }, permits.split(1));
+                    // Each keep-alive takes one of the batch's permits.
+                    let permit = permits.split(1);
+                    let reply = (Receiver::Follower { batch, index }, permit);
                     self.keep_alives.add(id, from_peer, reply, now_ms);
                 }
             }

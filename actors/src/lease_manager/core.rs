@@ -22,10 +22,11 @@ use crate::Term;
 use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::{LeaseChange, LeaseMeta};
 
-/// Maximum number of revocations in a batch while there are no other writes.
+/// Maximum number of expired leases that are revoked in one batch while the cluster has no other
+/// writes.
 const BATCH_MAX_IDLE: usize = 128;
-/// Maximum number of revocations in a batch while there are a few other writes. It is lower than
-/// [`BATCH_MAX_IDLE`], because a batch delays those writes.
+/// Maximum number of expired leases that are revoked in one batch while the cluster has a light
+/// load of other writes. It is lower than [`BATCH_MAX_IDLE`], because a batch delays those writes.
 const BATCH_MAX_FEW_WRITES: usize = 64;
 /// Maximum number of revocations in any batch.
 const BATCH_MAX: usize = 256;
@@ -41,20 +42,20 @@ pub struct LeaseSettings {
     pub promotion_grace_ms: u64,
     /// Number of leases that one [`LeaseCore::step`] handles.
     pub leases_per_step: usize,
-    /// Whether a leader writes lease checkpoints, and whether a new leader starts a lease with its
-    /// checkpointed time instead of its full TTL.
+    /// Whether lease checkpoints are used. If so, the leader records each lease's remaining TTL in
+    /// the raft log. A new leader then continues with that remaining TTL instead of the full TTL.
     ///
-    /// Even if this is off, a leader clears an existing checkpoint when it renews the lease.
-    /// Otherwise the outdated checkpoint would stay, because a leader that runs etcd would never
-    /// clear it.
+    /// Even if this is off, a leader clears a lease's existing checkpoint when it renews the lease.
+    /// Otherwise the outdated checkpoint would stay, because a later leader that runs etcd would
+    /// never clear it.
     pub uses_checkpoints: bool,
     /// The time between two checkpoints of a lease. A lease with less time left than this gets no
     /// checkpoint.
     pub checkpoint_interval_ms: u64,
     /// Maximum number of leases that are checkpointed in one tick.
     pub checkpoints_per_tick: usize,
-    /// If [`LeaseCore`] is not given the time for longer than this, it assumes that the process was
-    /// paused. A pause does not count towards a lease's TTL.
+    /// If more time than this passes between two readings of the clock, [`LeaseCore`] assumes that
+    /// the process was paused. A pause does not count towards a lease's TTL.
     pub stall_ms: u64,
     /// The minimum TTL; shorter TTLs are raised to it. The raft log can contain shorter TTLs,
     /// because an etcd member proposes the TTL exactly as its client sent it.
@@ -92,32 +93,33 @@ pub enum KeepAliveOutcome {
     NotFound,
 }
 
-/// All leases and their expiry; see the module's documentation.
+/// Tracks all leases and decides when they expire. The module's documentation explains how.
 #[derive(Debug)]
 pub struct LeaseCore {
     settings: LeaseSettings,
     clock: LeaseClock,
     leases: BTreeMap<i64, Lease>,
-    /// The expiries and checkpoints of this epoch.
+    /// The upcoming expiries and lease checkpoints, ordered by time.
     schedule: Schedule,
+    /// The number of the current *epoch*. A new epoch starts when this member gains or loses the
+    /// leadership, or installs a snapshot. It invalidates all stored expiry times.
     epoch: u64,
     epoch_start_ms: u64,
-    /// The grace period of this epoch. It is added to the TTL of each lease that existed when the
-    /// epoch started.
+    /// Extra time that is added to the TTL of each lease that already existed at `epoch_start_ms`.
     grace_ms: u64,
-    /// The lease id at which [`Self::step`] continues to schedule leases; `None` when there is
-    /// nothing left to schedule.
+    /// The lease id at which [`Self::step`] continues to add leases to `schedule`; `None` when no
+    /// leases are left to add.
     next_to_schedule: Option<Bound<i64>>,
-    /// Schedules and leases of earlier epochs, which [`Self::step`] frees.
+    /// Obsolete schedules and leases. [`Self::step`] frees them a few at a time.
     garbage: Garbage,
     /// Maximum number of revocations in the next batch.
     batch_limit: usize,
-    /// The term in which this member leads.
+    /// The term in which this member is the leader; `None` if it is not the leader.
     leader_term: Option<Term>,
 }
 
 impl LeaseCore {
-    /// Starts as a follower, with the leases from the store's checkpoint.
+    /// Creates the state of a follower. `leases` are the leases that were loaded from disk.
     pub fn new(
         settings: LeaseSettings,
         leases: impl IntoIterator<Item = LeaseMeta>,
@@ -143,19 +145,20 @@ impl LeaseCore {
     /// Replaces all leases, after a snapshot was installed.
     pub fn reset(&mut self, leases: impl IntoIterator<Item = LeaseMeta>, now_ms: u64) {
         let ttl_min_s = self.settings.ttl_min_s;
-        let leases = leases.into_iter().map(|LeaseMeta { id, ttl_s, remaining_s }| {
+        let new_leases = leases.into_iter().map(|LeaseMeta { id, ttl_s, remaining_s }| {
             let granted_ttl_s = ttl_s.max(ttl_min_s);
             (id, Lease { granted_ttl_s, checkpointed_ttl_s: remaining_s, ..Lease::default() })
         });
-        let replaced = std::mem::replace(&mut self.leases, leases.collect());
-        self.garbage.add_leases(replaced);
-        let now_ms = self.clock.at(now_ms);
+        let old_leases = std::mem::replace(&mut self.leases, new_leases.collect());
+        // The old leases are freed in small steps, because dropping them at once could take long.
+        self.garbage.add_leases(old_leases);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         self.start_epoch(now_ms);
     }
 
     /// Updates the leases after Mvcc has applied a grant, a revocation or a lease checkpoint.
     pub fn apply_change(&mut self, change: LeaseChange, now_ms: u64) {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         match change {
             LeaseChange::Granted { id, ttl_s } => self.apply_grant(id, ttl_s, now_ms),
             LeaseChange::Revoked { id, keys } => self.apply_revocation(id, keys),
@@ -171,13 +174,14 @@ impl LeaseCore {
         self.restart_ttl(id, granted_ttl_s, now_ms);
     }
 
+    /// Removes a revoked lease, and adapts the size of the next batch of revocations.
     fn apply_revocation(&mut self, id: i64, deleted_keys: usize) {
         if let Some(lease) = self.leases.remove(&id) {
             self.schedule.remove(id, &lease, self.epoch);
         }
-        // The time that a revocation takes grows with the lease's keys. Assume that the next leases
-        // have as many keys, and shrink the next batch so that it deletes about `BATCH_MAX` keys at
-        // most.
+        // A revocation takes longer the more keys it deletes. Assume that the next leases have as
+        // many keys as this lease, and shrink the next batch so that it deletes at most about
+        // `BATCH_MAX` keys.
         let affordable_leases = BATCH_MAX / deleted_keys.max(1);
         self.batch_limit = self.batch_limit.min(affordable_leases).max(1);
     }
@@ -191,9 +195,9 @@ impl LeaseCore {
         if remaining_s != 0 || self.leader_term.is_none() {
             return;
         }
-        // The checkpoint was cleared, and this member is the leader. The previous leader may have
-        // proposed this entry in order to renew the lease, just before this member was elected. So
-        // treat the entry as a renewal.
+        // This member is the leader, and the entry clears the checkpoint. A leader clears a
+        // checkpoint in order to renew the lease. The previous leader may have done so just before
+        // this member was elected, so treat the entry as a renewal.
         let renewed_expiry_ms = now_ms.saturating_add(millis(lease.granted_ttl_s));
         if renewed_expiry_ms > lease.expires_ms {
             self.set_expiry(id, renewed_expiry_ms, now_ms);
@@ -204,11 +208,13 @@ impl LeaseCore {
     /// expired lease can be renewed until its revocation is proposed.
     pub fn keep_alive(&mut self, id: i64, now_ms: u64) -> KeepAliveOutcome {
         debug_assert!(self.leader_term.is_some(), "only a leader renews leases");
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         let Some(lease) = self.leases.get(&id) else { return KeepAliveOutcome::NotFound };
         if lease.is_revoking {
             return KeepAliveOutcome::Revoking;
         }
+        // Whether a checkpoint is proposed but not applied yet. The lease's flag is outdated if it
+        // was set in an earlier epoch, that is, before the last leadership change or snapshot.
         let is_checkpointing = lease.is_checkpointing && lease.epoch == self.epoch;
         if lease.checkpointed_ttl_s > 0 || is_checkpointing {
             return KeepAliveOutcome::HasCheckpoint;
@@ -220,7 +226,7 @@ impl LeaseCore {
 
     /// Whether any lease has expired and still needs its revocation to be proposed.
     pub fn has_expired(&mut self, now_ms: u64) -> bool {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         self.schedule.expiries.first().is_some_and(|expiry| expiry.at_ms <= now_ms)
     }
 
@@ -228,7 +234,7 @@ impl LeaseCore {
     /// for an answer. Unlike a renewal, this needs no confirmation of the leadership, because the
     /// client gets no answer that it could rely on.
     pub fn postpone(&mut self, id: i64, now_ms: u64) {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         if let Some(lease) = self.leases.get(&id)
             && !lease.is_revoking
             && self.expires_ms(lease) <= now_ms
@@ -248,17 +254,18 @@ impl LeaseCore {
 
     /// A lease's remaining time; `None` if the lease does not exist.
     pub fn time_to_live(&mut self, id: i64, now_ms: u64) -> Option<Remaining> {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         let lease = self.leases.get(&id)?;
         let left_ms = self.expires_ms(lease).saturating_sub(now_ms);
-        // Subtract 1 ms for the part of the current millisecond that has passed. So a lease that
-        // was just renewed for 10 s reports 9 s.
+        // Part of the current millisecond has already passed, so subtract 1 ms. As a result, a
+        // lease that was just renewed for 10 s reports 9 s.
         let ttl_s = i64::try_from(left_ms.saturating_sub(1) / 1000).unwrap_or(i64::MAX);
         Some(Remaining { granted_ttl_s: lease.granted_ttl_s, ttl_s })
     }
 
-    /// The expiries of up to `count` leases, in order of their ids. Starts after the id `after`, or
-    /// with the first lease. The times are precise only on the leader.
+    /// Returns the expiry times of up to `count` leases, in order of their ids. The list starts
+    /// after the id `after`, or at the first lease if `after` is `None`. The times are precise only
+    /// on the leader.
     pub fn list(&self, after: Option<i64>, count: usize) -> Vec<LeaseDeadline> {
         let start = after.map_or(Unbounded, Excluded);
         let page = self.leases.range::<i64, _>((start, Unbounded)).take(count);
@@ -275,7 +282,8 @@ impl LeaseCore {
         self.leases.len()
     }
 
-    /// See [`LeaseSettings::promotion_grace_ms`].
+    /// The extra time that a new leader gives all leases; see
+    /// [`LeaseSettings::promotion_grace_ms`].
     pub(super) fn promotion_grace_ms(&self) -> u64 {
         self.settings.promotion_grace_ms
     }
@@ -294,22 +302,24 @@ impl LeaseCore {
         self.change_term(term, self.settings.promotion_grace_ms, now_ms);
     }
 
-    /// Like [`Self::set_leader_term`], for a leader that was elected before the election timeout
-    /// had passed. The grace period is two election timeouts instead of one. This makes up for the
-    /// faster election, so that clients have as much time to reconnect as they would have with
-    /// etcd.
+    /// Sets the term in which this member leads, after it won an *early* election: one that ended
+    /// before the election timeout had passed.
+    ///
+    /// Unlike [`Self::set_leader_term`], this extends the leases by two election timeouts instead
+    /// of one. Clients then have as much time to reconnect as after etcd's slower election.
     pub fn set_early_leader_term(&mut self, term: Option<Term>, now_ms: u64) {
         self.change_term(term, 2 * self.settings.promotion_grace_ms, now_ms);
     }
 
-    /// Starts a new epoch with the grace period `grace_ms`, unless `term` is unchanged.
+    /// Records the term in which this member leads. If the term has changed, restarts the TTLs of
+    /// all leases, and adds `grace_ms` to each.
     fn change_term(&mut self, term: Option<Term>, grace_ms: u64, now_ms: u64) {
         if self.leader_term == term {
             return;
         }
         self.leader_term = term;
         self.grace_ms = grace_ms;
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         // A deliberate bug that tests can switch on: a new leader keeps the old expiry times.
         if term.is_some() && is_injected(InjectedFault::LeaseNotRenewedByLeader) {
             return;
@@ -317,11 +327,13 @@ impl LeaseCore {
         self.start_epoch(now_ms);
     }
 
-    /// Invalidates all expiry times. A leader then starts to schedule the leases again.
+    /// Invalidates the expiry times of all leases. On a leader, also begins to compute the new
+    /// expiry times; [`Self::step`] continues that work.
     fn start_epoch(&mut self, now_ms: u64) {
         self.epoch += 1;
         self.epoch_start_ms = now_ms;
         self.garbage.add_schedule(std::mem::take(&mut self.schedule));
+        // `Unbounded` means that scheduling begins with the first lease.
         self.next_to_schedule = if self.schedules_expiry() { Some(Unbounded) } else { None };
         self.step();
     }
@@ -331,8 +343,8 @@ impl LeaseCore {
         self.next_to_schedule.is_some() || !self.garbage.is_empty()
     }
 
-    /// Does a small part of the work that follows the start of an epoch: schedules a few leases,
-    /// and frees some data of earlier epochs.
+    /// Does a small part of the work that follows a leadership change or a snapshot. It computes
+    /// the new expiry times of a few leases, and frees some obsolete data.
     pub fn step(&mut self) {
         self.schedule_leases();
         self.garbage.free(self.settings.leases_per_step.max(1));
@@ -346,14 +358,11 @@ impl LeaseCore {
         let mut leases_left = self.settings.leases_per_step.max(1);
         for (&id, lease) in self.leases.range_mut::<i64, _>((start, Unbounded)) {
             // A grant or a keep-alive may have scheduled the lease already.
-            if lease.epoch != self.epoch {
+            let is_scheduled = lease.epoch == self.epoch;
+            if !is_scheduled {
                 let ttl_ms = lease.initial_ttl_ms(self.settings.uses_checkpoints);
-                self.schedule.set_expiry(
-                    id,
-                    lease,
-                    self.epoch,
-                    ttl_start_ms.saturating_add(ttl_ms),
-                );
+                let expires_ms = ttl_start_ms.saturating_add(ttl_ms);
+                self.schedule.set_expiry(id, lease, self.epoch, expires_ms);
                 self.schedule.set_checkpoint(id, lease, checkpoint_ms);
             }
             leases_left -= 1;
@@ -372,26 +381,31 @@ impl LeaseCore {
             || is_injected(InjectedFault::LeaseNotRenewedByLeader)
     }
 
-    /// When the TTL starts for leases that were not granted or renewed in this epoch.
+    /// The time from which a lease's TTL counts, unless the lease was granted or renewed after the
+    /// last leadership change or snapshot.
     fn ttl_start_ms(&self) -> u64 {
         self.epoch_start_ms + self.grace_ms
     }
 
-    /// When a lease expires, whether or not it is scheduled yet.
+    /// When a lease expires. If the lease is not in `schedule` yet, computes its expiry time.
     fn expires_ms(&self, lease: &Lease) -> u64 {
-        if lease.epoch == self.epoch {
+        let is_scheduled = lease.epoch == self.epoch;
+        if is_scheduled {
             return lease.expires_ms;
         }
         let ttl_ms = lease.initial_ttl_ms(self.settings.uses_checkpoints);
         self.ttl_start_ms().saturating_add(ttl_ms)
     }
 
-    /// Schedules a lease unless it is scheduled already. Call this before changing the lease's
-    /// checkpoint, because the expiry of an unscheduled lease is computed from that checkpoint.
+    /// Adds a lease to `schedule`, which fixes its expiry time, unless it was added already. Call
+    /// this before changing the lease's checkpoint, because until then the expiry time is computed
+    /// from that checkpoint.
     fn ensure_scheduled(&mut self, id: i64) {
         let Some(lease) = self.leases.get(&id) else { return };
-        if lease.epoch != self.epoch {
-            self.set_expiry(id, self.expires_ms(lease), self.epoch_start_ms);
+        let is_scheduled = lease.epoch == self.epoch;
+        if !is_scheduled {
+            let expires_ms = self.expires_ms(lease);
+            self.set_expiry(id, expires_ms, self.epoch_start_ms);
         }
     }
 
@@ -399,7 +413,8 @@ impl LeaseCore {
     /// revoked. The caller must propose the revocations, and report each outcome with
     /// [`LeaseCore::apply_change`] or [`LeaseCore::revoke_failed`].
     pub fn take_expired(&mut self, now_ms: u64) -> Vec<i64> {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
+        // Only a leader lets leases expire, unless a test has injected a fault.
         if self.leader_term.is_none() && !is_injected(InjectedFault::LeaseEndedByFollower) {
             return Vec::new();
         }
@@ -431,14 +446,16 @@ impl LeaseCore {
     /// Doubles the size of the next batch of revocations, up to a limit. Call it after a batch was
     /// applied.
     ///
-    /// `other_entries` is the number of other entries that were committed during that batch, and
-    /// decides the limit. Revocations delay other writes, so the limit is lowest when there are
-    /// only a few other writes. With many other writes, the limit is half their number, so that
-    /// revocations make up a third of the new log entries.
+    /// The limit depends on `other_entries`, the number of other log entries that were committed
+    /// during that batch. Revocations delay other writes, so a light load of other writes gets a
+    /// lower limit than an idle cluster. Under a heavy load, the limit is half of `other_entries`,
+    /// so that revocations make up a third of the new log entries.
     pub fn batch_applied(&mut self, other_entries: u64) {
-        let limit = match usize::try_from(other_entries).unwrap_or(usize::MAX) {
-            0 => BATCH_MAX_IDLE,
-            others => (others / 2).clamp(BATCH_MAX_FEW_WRITES, BATCH_MAX),
+        let other_entries = usize::try_from(other_entries).unwrap_or(usize::MAX);
+        let limit = if other_entries == 0 {
+            BATCH_MAX_IDLE
+        } else {
+            (other_entries / 2).clamp(BATCH_MAX_FEW_WRITES, BATCH_MAX)
         };
         self.batch_limit = (2 * self.batch_limit).min(limit);
     }
@@ -450,7 +467,8 @@ impl LeaseCore {
             return;
         }
         lease.is_revoking = false;
-        if lease.epoch == self.epoch {
+        let has_valid_expiry = lease.epoch == self.epoch;
+        if has_valid_expiry {
             self.schedule.expiries.insert(LeaseDeadline { at_ms: lease.expires_ms, id });
         }
     }
@@ -458,7 +476,7 @@ impl LeaseCore {
     /// Returns the lease checkpoints that are due, and schedules the next checkpoint of these
     /// leases. The caller must propose the returned checkpoints.
     pub fn take_due_checkpoints(&mut self, now_ms: u64) -> Vec<LeaseCheckpoint> {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.clock.subtract_pauses(now_ms);
         let due = self.schedule.checkpoints.iter().take_while(|next| next.at_ms <= now_ms);
         let due_ids: Vec<i64> =
             due.take(self.settings.checkpoints_per_tick).map(|next| next.id).collect();
@@ -466,8 +484,8 @@ impl LeaseCore {
         for id in due_ids {
             self.schedule_checkpoint(id, now_ms);
             let Some(lease) = self.leases.get_mut(&id) else { continue };
-            let left_s = lease.expires_ms.saturating_sub(now_ms).div_ceil(1000);
-            let left_s = i64::try_from(left_s).unwrap_or(i64::MAX);
+            let left_ms = lease.expires_ms.saturating_sub(now_ms);
+            let left_s = i64::try_from(left_ms.div_ceil(1000)).unwrap_or(i64::MAX);
             // Because of the grace period after an election, a lease may have more time left than
             // its TTL. Such a lease needs no checkpoint.
             if left_s < lease.granted_ttl_s && !lease.is_revoking {
@@ -502,7 +520,8 @@ impl LeaseCore {
         self.schedule.set_checkpoint(id, lease, at_ms);
     }
 
-    /// One checkpoint interval after `now_ms`; `None` if this member writes no checkpoints.
+    /// When a lease's next checkpoint is due: one checkpoint interval after `now_ms`. `None` if
+    /// this member writes no lease checkpoints.
     fn next_checkpoint_ms(&self, now_ms: u64) -> Option<u64> {
         let writes_checkpoints = self.settings.uses_checkpoints && self.leader_term.is_some();
         writes_checkpoints.then_some(now_ms + self.settings.checkpoint_interval_ms)

@@ -28,9 +28,9 @@ pub(crate) const KEEP_ALIVES_MAX: usize = 65_536;
 /// Maximum number of unanswered keep-alives of one client stream.
 const STREAM_KEEP_ALIVES_MAX: usize = 8192;
 
-/// Maximum number of unanswered keep-alives of one client stream if the leader may run etcd. The
-/// limit is low because each keep-alive occupies one of the connections to etcd, which all streams
-/// share.
+/// Maximum number of unanswered keep-alives per client stream while the leader runs etcd, or an
+/// etcd member could become the leader. The limit is low because each keep-alive occupies a
+/// connection to etcd, and all streams share these connections.
 const STREAM_KEEP_ALIVES_MAX_FOR_ETCD: usize = 16;
 
 /// A lease's remaining time and keys.
@@ -40,7 +40,7 @@ pub struct LeaseInfo {
     pub granted_ttl_s: i64,
     /// The remaining time.
     pub ttl_s: i64,
-    /// The attached keys in order, if requested.
+    /// The keys that are attached to the lease, sorted. Empty if the caller did not ask for them.
     pub keys: Vec<Bytes>,
 }
 
@@ -71,8 +71,8 @@ impl LeaseHandle<'_> {
         self.send_keep_alive(id, access).await?.await
     }
 
-    /// As [`Self::lease_keep_alive`], but returns as soon as the keep-alive is queued. The returned
-    /// future resolves to the answer.
+    /// Queues a keep-alive for the lease `id`, and returns without waiting for the answer. The
+    /// returned future resolves to the lease's TTL in seconds, or to 0 if the lease does not exist.
     ///
     /// # Errors
     /// An error from `access` if the caller may not write one of the lease's keys.
@@ -84,9 +84,10 @@ impl LeaseHandle<'_> {
     ) -> Result<impl Future<Output = Result<i64, Error>> + Unpin + use<>, Error> {
         self.view.get().leased_keys().check_write_access(id, access)?;
         let permit = self.keep_alive_permits(1).await?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.lease_manager.send(LeaseMessage::KeepAlive { id, permit, reply }).await?;
-        Ok(answer.map(|answer| answer.unwrap_or(Err(Error::Stopped))))
+        // A dropped reply channel means that LeaseManager has stopped.
+        Ok(receiver.map(|received| received.unwrap_or(Err(Error::Stopped))))
     }
 
     /// The maximum number of unanswered keep-alives for one client stream. The limit is lower if
@@ -131,7 +132,7 @@ impl LeaseHandle<'_> {
         permits.map_err(|_| Error::Stopped)
     }
 
-    /// The lease's remaining time, and its keys if `keys` is set; `None` when the lease does
+    /// The lease's remaining time, and its keys if `with_keys` is set; `None` when the lease does
     /// not exist.
     ///
     /// # Errors
@@ -140,13 +141,14 @@ impl LeaseHandle<'_> {
     pub async fn lease_time_to_live(
         &self,
         id: i64,
-        keys: bool,
+        with_keys: bool,
         access: &Access,
     ) -> Result<Option<LeaseInfo>, Error> {
-        let lease = self.ask_leader_for_lease(id, keys).await?;
+        let lease = self.ask_leader_for_lease(id, with_keys).await?;
         let is_admin = access.check_admin().is_ok();
         if !is_admin && let Some(lease) = &lease {
             for key in &lease.keys {
+                // An empty range end stands for the single key.
                 access.check_read(key, b"")?;
             }
         }
@@ -155,22 +157,27 @@ impl LeaseHandle<'_> {
 
     /// Gets a lease's remaining time from the leader, which may be this member. Retries until the
     /// request timeout.
-    async fn ask_leader_for_lease(&self, id: i64, keys: bool) -> Result<Option<LeaseInfo>, Error> {
+    async fn ask_leader_for_lease(
+        &self,
+        id: i64,
+        with_keys: bool,
+    ) -> Result<Option<LeaseInfo>, Error> {
         let deadline = Instant::now() + self.request_timeout;
         loop {
             let leader = self.raft_status.get().leader;
             let answer = match leader {
                 MemberId::NONE => Err(Error::NoLeader),
-                own if own == self.member_id => self.time_to_live_as_leader(id, keys).await,
-                other => tokio::select! {
-                    answer = self.ask_time_to_live(other, id, keys) => answer,
-                    () = self.raft_status.wait_for_leader_change(other) => Err(Error::LeaderChanged),
+                _ if leader == self.member_id => self.time_to_live_as_leader(id, with_keys).await,
+                peer => tokio::select! {
+                    answer = self.ask_time_to_live(peer, id, with_keys) => answer,
+                    () = self.raft_status.wait_for_leader_change(peer) => Err(Error::LeaderChanged),
                     () = sleep_until(deadline) => Err(Error::Timeout),
                 },
             };
             match answer {
                 Ok(lease) => return Ok(lease),
                 Err(error @ (Error::TooManyRequests | Error::Stopped)) => return Err(error),
+                // All other errors are retried.
                 Err(_) => {}
             }
             let has_time_to_retry = Instant::now() + RETRY_INTERVAL < deadline;
@@ -184,24 +191,31 @@ impl LeaseHandle<'_> {
         }
     }
 
+    /// Asks the peer `leader` for a lease's remaining time; `None` if the lease does not exist.
     async fn ask_time_to_live(
         &self,
         leader: MemberId,
         id: i64,
-        keys: bool,
+        with_keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {
-        let question = question::Question::TimeToLive(question::TimeToLive { id, keys });
-        match ask_peer(self.peer_transport, leader, question, None).await?.answer {
-            Some(answer::Answer::TimeToLive(lease)) => Ok(lease.found.then_some(LeaseInfo {
-                granted_ttl_s: lease.granted_ttl_s,
-                ttl_s: lease.ttl_s,
-                keys: lease.keys,
-            })),
-            _ => Err(Error::NotLeader),
+        let question = question::Question::TimeToLive(question::TimeToLive { id, keys: with_keys });
+        let response = ask_peer(self.peer_transport, leader, question, None).await?;
+        let Some(answer::Answer::TimeToLive(lease)) = response.answer else {
+            return Err(Error::NotLeader);
+        };
+        if !lease.found {
+            return Ok(None);
         }
+        Ok(Some(LeaseInfo {
+            granted_ttl_s: lease.granted_ttl_s,
+            ttl_s: lease.ttl_s,
+            keys: lease.keys,
+        }))
     }
 
-    /// As [`Self::lease_time_to_live`], for a peer that believes this member to be the leader.
+    /// Answers a time-to-live request on the leader, without forwarding it. Returns the lease's
+    /// remaining time, and its keys if `with_keys` is set; `None` if the lease does not exist. The
+    /// request may come from a peer that believes this member to be the leader.
     ///
     /// # Errors
     /// [`Error::NotLeader`] if this member is not the leader, or an error of
@@ -209,15 +223,16 @@ impl LeaseHandle<'_> {
     pub async fn time_to_live_as_leader(
         &self,
         id: i64,
-        keys: bool,
+        with_keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {
-        // The read index confirms that this member is still the leader. It also waits until
-        // committed grants are applied, including a grant that another member has just answered.
+        // The read index confirms that this member is still the leader. It also waits until all
+        // committed entries are applied, so that a lease is found even if it was just granted
+        // through another member.
         self.proposer.read_index().await?;
         let remaining =
             self.lease_manager.ask(|reply| LeaseMessage::TimeToLive { id, reply }).await??;
         let Some(remaining) = remaining else { return Ok(None) };
-        let keys = if keys {
+        let keys = if with_keys {
             self.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default()
         } else {
             Vec::new()
@@ -228,8 +243,8 @@ impl LeaseHandle<'_> {
         Ok(Some(LeaseInfo { granted_ttl_s: remaining.granted_ttl_s, ttl_s, keys }))
     }
 
-    /// The ids of all leases that this member knows, in order of their expiry. Leases that are
-    /// granted or revoked during the call may be missing or included.
+    /// The ids of all leases that this member knows, in order of their expiry. A lease that is
+    /// granted or revoked during the call may or may not be listed.
     ///
     /// # Errors
     /// An error from `access` if any lease has a key that the caller may not read.
@@ -246,11 +261,12 @@ impl LeaseHandle<'_> {
                 break;
             }
         }
+        // A `LeaseDeadline` sorts by its expiry time.
         leases.sort_unstable();
         Ok(leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// Records the client of a new lease, for [`Self::leases_by_client`].
+    /// Records which client was granted the lease `id`, for [`Self::leases_by_client`].
     pub async fn name_lease_holder(&self, id: i64, client: Arc<str>) {
         // The send fails only when the member is stopping, so the error is ignored.
         let _ = self.lease_manager.send(LeaseMessage::GrantedTo { id, client }).await;

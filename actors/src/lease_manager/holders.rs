@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of tracked clients, so that a report is quick to build. Leases of further clients
-/// are not counted.
+/// Maximum number of clients whose leases are counted. The limit keeps the diagnostic report quick
+/// to build.
 const CLIENTS_MAX: usize = 10_000;
 
-/// The client of each lease, and the number of leases of each client. The maps are B-trees, because
-/// resizing a hash table would block the thread that LeaseManager shares with RaftNode.
+/// Tracks which client holds each lease, and how many leases each client holds. The maps are
+/// B-trees, because resizing a hash table would block the thread that LeaseManager shares with
+/// RaftNode.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
     by_lease: BTreeMap<i64, Arc<str>>,
@@ -31,6 +32,7 @@ impl Holders {
         self.by_lease.insert(id, client);
     }
 
+    /// Forgets the lease `id`. Also forgets its client, if the client holds no other lease.
     pub(super) fn remove(&mut self, id: i64) {
         let Some(client) = self.by_lease.remove(&id) else { return };
         match self.counts.get_mut(&client) {

@@ -3,9 +3,9 @@
 //!
 //! A leader answers once a majority has confirmed that it is still the leader. Such a
 //! *confirmation* does not wait for pending writes. One confirmation *covers* many keep-alives,
-//! which means that the leader may answer them: all keep-alives that arrived before the
-//! confirmation was requested, or up to [`KeepAliveSettings::confirmation_valid_ms`] after the
-//! request.
+//! which means that the leader may answer them. It covers every keep-alive that arrives at most
+//! [`KeepAliveSettings::confirmation_valid_ms`] after the confirmation was requested, including all
+//! earlier keep-alives.
 //!
 //! Only in the following cases does the leader also wait until the committed entries are applied:
 //!
@@ -31,17 +31,18 @@ use crate::{MemberId, Term};
 /// Limits of the queue.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepAliveSettings {
-    /// How long a keep-alive may wait.
+    /// How long a keep-alive may wait for its answer before it fails.
     pub timeout_ms: u64,
-    /// A confirmation of the leadership also covers keep-alives that arrive up to this long after
-    /// the confirmation was requested. Another member may have become the leader in that time. So
-    /// this must be well below the grace period that a new leader adds to each lease.
+    /// How long a confirmation of the leadership stays valid, counted from when it was requested.
+    /// The leader needs no new confirmation for keep-alives that arrive within this time. Another
+    /// member may become the leader meanwhile, so this must be well below the grace period that a
+    /// new leader adds to each lease.
     pub confirmation_valid_ms: u64,
     /// Maximum number of keep-alives in one request to the leader.
     pub batch_max: usize,
-    /// While fewer requests than this are pending, a new keep-alive starts its request at once.
-    /// Otherwise new keep-alives wait for the next [`KeepAliveQueue::retry`], where they share one
-    /// request.
+    /// The limit of pending requests, such as requests forwarded to the leader. Below the limit, a
+    /// new keep-alive starts its request at once. At the limit, new keep-alives wait for the next
+    /// [`KeepAliveQueue::retry`], and then share one request.
     pub immediate_requests_max: usize,
     /// Maximum number of concurrent requests to a leader that runs etcd.
     pub etcd_requests_max: usize,
@@ -66,10 +67,10 @@ pub enum Role {
     Leader(Term),
     /// This member leads, but has not applied the entries of earlier terms.
     NewLeader,
-    /// The member with this id leads.
+    /// This member is a follower. The id is the leader's.
     Follower(MemberId),
-    /// The member with this id leads, and runs etcd. etcd accepts only one lease per forwarded
-    /// request.
+    /// This member is a follower, and the leader (with this id) runs etcd. etcd accepts only one
+    /// lease per forwarded request.
     FollowerOfEtcd(MemberId),
     /// There is no leader.
     Leaderless,
@@ -91,7 +92,7 @@ pub enum Action {
     ClearCheckpoints {
         /// The id with which the caller reports the result.
         batch_id: u64,
-        /// The proposal is valid in this term only.
+        /// The proposal that clears the checkpoints must take effect only in this term.
         term: Term,
         /// The ids of the leases.
         ids: Vec<i64>,
@@ -107,14 +108,16 @@ pub enum Action {
     },
 }
 
-/// The work that the queue hands to its caller. `R` is the receiver of a keep-alive's answer.
+/// The answers that the queue's caller must send, and the requests that it must make. `R`
+/// identifies where a keep-alive's answer goes.
 #[derive(Debug)]
 pub struct Effects<R> {
-    /// The answers: a TTL in seconds, or 0 for a lease that does not exist.
+    /// Each answer with its recipient. An answer is the lease's TTL in seconds, or 0 if the lease
+    /// does not exist.
     pub answers: Vec<(R, Result<i64, Error>)>,
     /// Number of leases that this member renewed.
     pub renewed: u64,
-    /// The requests for keep-alives that cannot be answered yet.
+    /// The requests that the caller must make, so that the waiting keep-alives can be answered.
     pub actions: Vec<Action>,
 }
 
@@ -124,8 +127,8 @@ impl<R> Default for Effects<R> {
     }
 }
 
-/// Stands in place of a TTL in the leader's answer to a forwarded batch, and means that the leader
-/// has not answered this keep-alive yet.
+/// A special TTL value in the leader's answer to a forwarded batch of keep-alives. It means that
+/// the leader has not renewed this lease yet.
 pub const STILL_WAITING: i64 = -1;
 
 #[derive(Debug)]
@@ -136,9 +139,9 @@ struct KeepAlive<R> {
     /// Whether a peer forwarded the keep-alive. It is never forwarded a second time: if this member
     /// is not the leader, the peer gets an error and retries.
     from_peer: bool,
-    /// The term in which this member has applied all entries that were committed before the
-    /// keep-alive arrived; `None` until then. If the lease is still unknown in that term, it does
-    /// not exist.
+    /// Set to the leader's term once this member has applied all entries that were committed before
+    /// the keep-alive arrived. If the lease is still unknown then, and the term is unchanged, the
+    /// lease does not exist.
     applied_term: Option<Term>,
 }
 
@@ -152,13 +155,13 @@ struct Batch<R> {
 /// The request for which a batch waits.
 #[derive(Debug)]
 enum Request {
-    /// Waits for a majority to confirm the leadership. The batch itself holds no keep-alives. They
-    /// wait in [`KeepAliveQueue::unconfirmed`], because any of the pending confirmations may cover
-    /// them.
+    /// Waits for a majority to confirm the leadership. The [`Batch`] of this request is empty. The
+    /// keep-alives wait in [`KeepAliveQueue::unconfirmed`] instead, because several confirmations
+    /// can be pending, and any of them may allow the answer.
     Confirmation { requested_ms: u64 },
-    /// Waits until a read index is confirmed and applied. After that, the outcome of each
-    /// revocation that failed before the request is known. `failed_revocations` is the number of
-    /// these revocations.
+    /// Waits until a read index is confirmed and applied. `failed_revocations` counts the
+    /// revocations that had failed when the request was made. Once the read index is applied, this
+    /// member knows whether these revocations took effect.
     AppliedLog { requested_ms: u64, failed_revocations: u64 },
     /// Waits until the checkpoints of the leases are cleared in the raft log.
     ClearCheckpoints,
@@ -167,33 +170,35 @@ enum Request {
     Forward { leader: MemberId, ids: Vec<i64> },
 }
 
-/// The queue; see the module's documentation.
+/// The keep-alives that wait for their answers. The module's documentation explains what they wait
+/// for.
 #[derive(Debug)]
 pub struct KeepAliveQueue<R> {
     settings: KeepAliveSettings,
-    /// This member's role at the last call. When the role changes, the pending requests and the
-    /// confirmations are discarded.
+    /// This member's role, as last passed to [`Self::process`] or [`Self::retry`]. When the role
+    /// changes, all pending requests and leadership confirmations are discarded.
     role: Role,
     /// The keep-alives for the next [`Self::process`].
     ready: Vec<KeepAlive<R>>,
     /// The keep-alives for the next [`Self::retry`].
     delayed: Vec<KeepAlive<R>>,
-    /// The keep-alives that wait for a confirmation.
+    /// The keep-alives that wait until a majority confirms this member's leadership.
     unconfirmed: Vec<KeepAlive<R>>,
     /// The batches whose request has no result yet, by batch id.
     pending: BTreeMap<u64, Batch<R>>,
     last_batch_id: u64,
-    /// Keep-alives that arrived before this time are covered by a confirmation.
+    /// The leader may answer keep-alives that arrived before this time without confirming its
+    /// leadership again.
     confirmed_until_ms: u64,
     /// The batch id of the last [`Request::Confirmation`].
-    last_confirmation: u64,
+    last_confirmation_batch_id: u64,
     /// When the last keep-alive arrived.
     last_arrived_ms: u64,
-    /// Number of revocations that have failed so far. A failed revocation may still be applied
-    /// later.
+    /// Number of lease revocations whose proposal has returned an error so far. Such a revocation
+    /// may still be committed and applied later.
     failed_revocations: u64,
-    /// How many of the `failed_revocations` are *settled*: this member has since applied enough of
-    /// the log for [`LeaseCore`] to know whether they took effect.
+    /// Number of `failed_revocations` whose real outcome is known by now, because this member has
+    /// since applied enough of the log.
     settled_revocations: u64,
 }
 
@@ -209,7 +214,7 @@ impl<R> KeepAliveQueue<R> {
             pending: BTreeMap::new(),
             last_batch_id: 0,
             confirmed_until_ms: 0,
-            last_confirmation: 0,
+            last_confirmation_batch_id: 0,
             last_arrived_ms: 0,
             failed_revocations: 0,
             settled_revocations: 0,
@@ -238,7 +243,8 @@ impl<R> KeepAliveQueue<R> {
         }
         let lists = [&self.ready, &self.delayed, &self.unconfirmed];
         let batches = self.pending.values().map(|batch| &batch.keep_alives);
-        for keep_alive in lists.into_iter().chain(batches).flatten() {
+        let all_keep_alives = lists.into_iter().chain(batches).flatten();
+        for keep_alive in all_keep_alives {
             core.postpone(keep_alive.id, now_ms);
         }
     }
@@ -265,6 +271,7 @@ impl<R> KeepAliveQueue<R> {
             (Request::AppliedLog { requested_ms, failed_revocations }, Role::Leader(term))
                 if is_confirmed =>
             {
+                // The log is applied, so the outcome of the earlier revocations is now known.
                 self.settled_revocations = self.settled_revocations.max(failed_revocations);
                 self.record_confirmation(requested_ms);
                 for keep_alive in &mut keep_alives {
@@ -277,8 +284,8 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Records a successful confirmation that was requested at `requested_ms`, and moves the
-    /// keep-alives that it covers to `ready`.
+    /// Records that a majority has confirmed this member's leadership, in answer to a request made
+    /// at `requested_ms`. Moves the keep-alives that may now be answered to `ready`.
     fn record_confirmation(&mut self, requested_ms: u64) {
         let until_ms = self.confirmed_until_ms.max(self.covered_until_ms(requested_ms));
         self.confirmed_until_ms = until_ms;
@@ -315,6 +322,7 @@ impl<R> KeepAliveQueue<R> {
         let Request::Forward { leader, ids } = request else { return effects };
         let ttls_s = match answer {
             Ok(ttls_s) if ttls_s.len() == ids.len() => ttls_s,
+            // The request has failed, or the answer has the wrong length. Retry later.
             _ => {
                 self.delayed.append(&mut keep_alives);
                 return effects;
@@ -329,14 +337,15 @@ impl<R> KeepAliveQueue<R> {
                 ttl_s => effects.answers.push((keep_alive.reply, Ok(ttl_s))),
             }
         }
-        // Forward the unanswered keep-alives again, without any new keep-alives. The leader replies
-        // as soon as it can answer part of a batch, so in a mixed batch the slow keep-alives would
-        // be left out again.
+        // Forward the unanswered keep-alives again, in a batch of their own. The leader replies as
+        // soon as it can answer part of a batch. If new keep-alives joined the batch, the leader
+        // could answer only these, and leave the old keep-alives unanswered again.
         self.forward(unanswered, leader, &mut effects);
         effects
     }
 
-    /// Answers or forwards the keep-alives that are new, or whose wait has ended.
+    /// Answers or forwards the keep-alives in `ready`. These are new, or the request that they
+    /// waited for has completed.
     pub fn process(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
         let is_new_role = role != self.role;
         self.set_role(role);
@@ -346,16 +355,17 @@ impl<R> KeepAliveQueue<R> {
         effects
     }
 
-    /// Like [`Self::process`], but also fails the keep-alives that have timed out, and retries the
-    /// delayed keep-alives. This is slower, because it visits all keep-alives.
+    /// Fails the keep-alives that have timed out, and then answers or forwards the delayed and the
+    /// ready keep-alives. This is slower than [`Self::process`], because it visits all keep-alives.
     pub fn retry(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
         self.set_role(role);
-        // The delayed keep-alives are older, so they go first.
+        // Move the delayed keep-alives to the front of `ready`, because they are older.
         self.delayed.append(&mut self.ready);
         self.ready = mem::take(&mut self.delayed);
         let mut effects = Effects::default();
         self.time_out(now_ms, &mut effects);
-        self.process_ready(core, true, now_ms, &mut effects);
+        let may_request = true;
+        self.process_ready(core, may_request, now_ms, &mut effects);
         effects
     }
 
@@ -373,8 +383,9 @@ impl<R> KeepAliveQueue<R> {
         self.ready.append(&mut self.delayed);
         self.ready.append(&mut self.unconfirmed);
         self.confirmed_until_ms = 0;
-        // A new leader applies the entries of earlier terms before it renews any lease. By then it
-        // knows the outcome of all revocations that have failed so far.
+        // Failed revocations need no further waiting. If this member becomes the leader, it applies
+        // the entries of earlier terms before it renews any lease, and so learns whether these
+        // revocations took effect.
         self.settled_revocations = self.failed_revocations;
     }
 
@@ -386,21 +397,23 @@ impl<R> KeepAliveQueue<R> {
         for list in batches.chain([&mut self.ready, &mut self.unconfirmed]) {
             let timed_out =
                 list.extract_if(.., |keep_alive| keep_alive.arrived_ms + timeout_ms <= now_ms);
-            for late in timed_out {
-                effects.answers.push((late.reply, Err(error)));
+            for keep_alive in timed_out {
+                effects.answers.push((keep_alive.reply, Err(error)));
             }
         }
-        // The batch of a confirmation is always empty, so it is kept until its own timeout. Any
-        // other batch is kept while it has keep-alives.
+        // Drop the requests for which no keep-alive waits any more. A leadership confirmation never
+        // has keep-alives in its batch, so it is dropped only when it times out.
         self.pending.retain(|_, batch| match batch.request {
             Request::Confirmation { requested_ms } => now_ms < requested_ms + timeout_ms,
             _ => !batch.keep_alives.is_empty(),
         });
     }
 
-    /// Answers, forwards or delays each keep-alive in `ready`, depending on this member's role. If
-    /// `may_request` is false, too many requests are pending: keep-alives that need a new request,
-    /// other than a confirmation, wait for the next retry.
+    /// Answers, forwards or delays each keep-alive in `ready`, depending on this member's role.
+    ///
+    /// `may_request` is false if too many requests are pending. Then no new request is started,
+    /// except for a leadership confirmation. Keep-alives that need another request wait for the
+    /// next retry.
     fn process_ready(
         &mut self,
         core: &mut LeaseCore,
@@ -431,8 +444,9 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// On the leader, renews leases and answers their keep-alives where that is safe now. Returns
-    /// the other keep-alives, grouped by the request that they must wait for.
+    /// On the leader, renews the lease of each keep-alive in `ready` and answers the keep-alive, if
+    /// that is already safe. Returns the keep-alives that need a request first, grouped by the kind
+    /// of request.
     fn renew(
         &mut self,
         ready: Vec<KeepAlive<R>>,
@@ -448,21 +462,25 @@ impl<R> KeepAliveQueue<R> {
         );
         // A deliberate bug that tests can switch on.
         let skips_confirmation = is_injected(InjectedFault::LeaseRenewedUnconfirmed);
-        let mut waiting =
-            Waiting { confirmation: Vec::new(), log: Vec::new(), checkpoint: Vec::new() };
+        let mut waiting = Waiting {
+            for_confirmation: Vec::new(),
+            for_apply: Vec::new(),
+            for_clearing: Vec::new(),
+        };
         for keep_alive in ready {
+            // A revocation whose proposal returned an error may still take effect.
             let has_unsettled_revocations = self.settled_revocations < self.failed_revocations;
             // The grant of an unknown lease may be committed, but not applied yet.
             let may_miss_grant =
                 !core.contains(keep_alive.id) && keep_alive.applied_term != Some(term);
-            let needs_log = has_unsettled_revocations || may_miss_grant;
-            if needs_log && !skips_confirmation {
-                waiting.log.push(keep_alive);
+            let must_apply_log_first = has_unsettled_revocations || may_miss_grant;
+            if must_apply_log_first && !skips_confirmation {
+                waiting.for_apply.push(keep_alive);
                 continue;
             }
             let needs_confirmation = keep_alive.arrived_ms >= self.confirmed_until_ms;
             if needs_confirmation && !skips_confirmation {
-                waiting.confirmation.push(keep_alive);
+                waiting.for_confirmation.push(keep_alive);
                 continue;
             }
             match core.keep_alive(keep_alive.id, now_ms) {
@@ -471,7 +489,7 @@ impl<R> KeepAliveQueue<R> {
                     effects.answers.push((keep_alive.reply, Ok(ttl_s)));
                 }
                 KeepAliveOutcome::NotFound => effects.answers.push((keep_alive.reply, Ok(0))),
-                KeepAliveOutcome::HasCheckpoint => waiting.checkpoint.push(keep_alive),
+                KeepAliveOutcome::HasCheckpoint => waiting.for_clearing.push(keep_alive),
                 KeepAliveOutcome::Revoking => self.delayed.push(keep_alive),
             }
         }
@@ -479,8 +497,8 @@ impl<R> KeepAliveQueue<R> {
     }
 
     /// On the leader, starts the requests that the `waiting` keep-alives need. If `may_request` is
-    /// false, only a confirmation may be requested, and the other keep-alives wait for the next
-    /// retry.
+    /// false, only a leadership confirmation is requested. Keep-alives that need another request
+    /// then wait for the next retry.
     fn start_requests(
         &mut self,
         waiting: Waiting<R>,
@@ -489,27 +507,28 @@ impl<R> KeepAliveQueue<R> {
         now_ms: u64,
         effects: &mut Effects<R>,
     ) {
-        let Waiting { confirmation, log, checkpoint } = waiting;
-        self.confirm_leadership(confirmation, now_ms, effects);
+        let Waiting { for_confirmation, for_apply, for_clearing } = waiting;
+        self.confirm_leadership(for_confirmation, now_ms, effects);
         if !may_request {
-            self.delayed.extend(log);
-            self.delayed.extend(checkpoint);
+            self.delayed.extend(for_apply);
+            self.delayed.extend(for_clearing);
             return;
         }
-        if !log.is_empty() {
+        if !for_apply.is_empty() {
             let failed_revocations = self.failed_revocations;
             let request = Request::AppliedLog { requested_ms: now_ms, failed_revocations };
-            let batch_id = self.add_pending(request, log);
+            let batch_id = self.add_pending(request, for_apply);
             effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: true });
         }
-        if !checkpoint.is_empty() {
-            let ids = distinct_ids(&checkpoint);
-            let batch_id = self.add_pending(Request::ClearCheckpoints, checkpoint);
+        if !for_clearing.is_empty() {
+            let ids = distinct_ids(&for_clearing);
+            let batch_id = self.add_pending(Request::ClearCheckpoints, for_clearing);
             effects.actions.push(Action::ClearCheckpoints { batch_id, term, ids });
         }
     }
 
-    /// Adds keep-alives to [`Self::unconfirmed`], and requests a confirmation if necessary.
+    /// Adds keep-alives to [`Self::unconfirmed`]. If necessary, asks a majority to confirm that
+    /// this member is still the leader.
     fn confirm_leadership(
         &mut self,
         mut unconfirmed: Vec<KeepAlive<R>>,
@@ -521,21 +540,23 @@ impl<R> KeepAliveQueue<R> {
         if needs_request {
             let batch_id =
                 self.add_pending(Request::Confirmation { requested_ms: now_ms }, Vec::new());
-            self.last_confirmation = batch_id;
+            self.last_confirmation_batch_id = batch_id;
             effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: false });
         }
     }
 
-    /// Whether to request another confirmation. `added` are the keep-alives that have just started
-    /// to wait for a confirmation.
+    /// Whether to request another confirmation of this member's leadership. `added` holds the
+    /// keep-alives that have just started to wait for a confirmation.
     fn needs_confirmation(&self, added: &[KeepAlive<R>], now_ms: u64) -> bool {
-        let last_request = self.pending.get(&self.last_confirmation).map(|batch| &batch.request);
+        let last_request =
+            self.pending.get(&self.last_confirmation_batch_id).map(|batch| &batch.request);
         let Some(&Request::Confirmation { requested_ms }) = last_request else {
             // The last confirmation is no longer pending, so any waiting keep-alive needs a new
             // one.
             return !added.is_empty() || !self.unconfirmed.is_empty();
         };
-        let is_slow = now_ms > requested_ms + self.settings.confirmation_valid_ms / 4;
+        let slow_after_ms = self.settings.confirmation_valid_ms / 4;
+        let is_slow = now_ms > requested_ms + slow_after_ms;
         let has_recent_keep_alives = now_ms < self.last_arrived_ms + self.settings.timeout_ms;
         if is_slow && has_recent_keep_alives {
             // Confirmations are slow, so request the next one in advance. It will cover keep-alives
@@ -548,17 +569,22 @@ impl<R> KeepAliveQueue<R> {
         added.iter().any(|keep_alive| keep_alive.arrived_ms >= until_ms)
     }
 
-    /// A confirmation that was requested at `requested_ms` covers the keep-alives that arrive
-    /// before the returned time.
+    /// The time at which a leadership confirmation stops being valid, if it was requested at
+    /// `requested_ms`. It allows the leader to answer the keep-alives that arrive before that time.
     fn covered_until_ms(&self, requested_ms: u64) -> u64 {
         requested_ms + self.settings.confirmation_valid_ms.max(1)
     }
 
     /// Forwards keep-alives in batches of at most [`KeepAliveSettings::batch_max`].
-    fn forward(&mut self, mut all: Vec<KeepAlive<R>>, leader: MemberId, effects: &mut Effects<R>) {
-        while !all.is_empty() {
-            let count = all.len().min(self.settings.batch_max);
-            let batch = all.drain(..count).collect();
+    fn forward(
+        &mut self,
+        mut keep_alives: Vec<KeepAlive<R>>,
+        leader: MemberId,
+        effects: &mut Effects<R>,
+    ) {
+        while !keep_alives.is_empty() {
+            let count = keep_alives.len().min(self.settings.batch_max);
+            let batch = keep_alives.drain(..count).collect();
             self.forward_batch(batch, leader, effects);
         }
     }
@@ -566,26 +592,28 @@ impl<R> KeepAliveQueue<R> {
     /// Forwards keep-alives to a leader that runs etcd. Each lease gets its own request, so that
     /// its answer does not wait for other leases.
     ///
-    /// A lease has at most one pending request. Clients repeat unanswered keep-alives, and these
-    /// repetitions must not pile up in the queue for the connections to etcd.
+    /// A lease has at most one pending request. Clients resend unanswered keep-alives, and these
+    /// duplicates must not pile up while they wait for a connection to etcd.
     fn forward_to_etcd(
         &mut self,
-        all: Vec<KeepAlive<R>>,
+        keep_alives: Vec<KeepAlive<R>>,
         leader: MemberId,
         effects: &mut Effects<R>,
     ) {
         let last_sent_batch_id = self.last_batch_id;
+        // Maps each lease id to its pending batch. All keep-alives of a batch are for the same
+        // lease.
         let mut batch_of_lease = BTreeMap::new();
         for (&batch_id, batch) in &self.pending {
             if let Some(first) = batch.keep_alives.first() {
                 batch_of_lease.insert(first.id, batch_id);
             }
         }
-        for keep_alive in all {
+        for keep_alive in keep_alives {
             let id = keep_alive.id;
             let has_room = self.pending.len() < self.settings.etcd_requests_max;
             match batch_of_lease.get(&id).copied() {
-                // This call has created the lease's request, so it is not sent yet, and this
+                // The lease's batch was created earlier in this loop and is not sent yet, so this
                 // keep-alive can join it.
                 Some(batch_id) if batch_id > last_sent_batch_id => {
                     if let Some(batch) = self.pending.get_mut(&batch_id) {
@@ -626,11 +654,11 @@ impl<R> KeepAliveQueue<R> {
 /// Keep-alives at the leader, grouped by the request that they need.
 struct Waiting<R> {
     /// Keep-alives that need a confirmation of the leadership.
-    confirmation: Vec<KeepAlive<R>>,
-    /// Keep-alives that need the committed entries to be applied.
-    log: Vec<KeepAlive<R>>,
+    for_confirmation: Vec<KeepAlive<R>>,
+    /// Keep-alives that must wait until this member has applied the committed entries.
+    for_apply: Vec<KeepAlive<R>>,
     /// Keep-alives whose lease has a checkpoint that must be cleared.
-    checkpoint: Vec<KeepAlive<R>>,
+    for_clearing: Vec<KeepAlive<R>>,
 }
 
 /// The distinct lease ids of a batch, in ascending order.

@@ -14,7 +14,8 @@ use crate::mvcc::{LeaseChange, LeaseMeta};
 pub enum LeaseMessage {
     /// Changes of leases that Mvcc has applied.
     Changed(Vec<LeaseChange>),
-    /// Mvcc has applied the first entry of this term, and has reported all earlier changes.
+    /// Mvcc has applied the first entry of this term. It has already sent all lease changes from
+    /// earlier entries.
     TermApplied(Term),
     /// A snapshot has replaced the store. The message carries all leases in the snapshot.
     Reset(Vec<LeaseMeta>),
@@ -22,7 +23,7 @@ pub enum LeaseMessage {
     KeepAlive {
         /// The lease's id.
         id: i64,
-        /// Limits the number of pending keep-alives. It is released with the answer.
+        /// Counts this keep-alive against the limit of pending keep-alives, until it is answered.
         permit: OwnedSemaphorePermit,
         /// Receives the answer.
         reply: oneshot::Sender<Result<i64, Error>>,
@@ -32,8 +33,9 @@ pub enum LeaseMessage {
     ForwardedKeepAlives {
         /// The ids of the leases, at least one.
         ids: Vec<i64>,
-        /// Whether the sender accepts a partial answer, in which leases that are not renewed yet
-        /// have [`STILL_WAITING`](super::STILL_WAITING) instead of a TTL.
+        /// Whether the sender accepts an answer before all leases are renewed. In such an answer,
+        /// each lease that is not renewed yet has [`STILL_WAITING`](super::STILL_WAITING) instead
+        /// of a TTL.
         accepts_partial: bool,
         /// One permit for each id. The permits limit the number of pending keep-alives.
         permits: OwnedSemaphorePermit,
@@ -60,16 +62,16 @@ pub enum LeaseMessage {
     GrantedTo {
         /// The lease's id.
         id: i64,
-        /// The name of the client in reports.
+        /// The client's name, as diagnostic reports show it.
         client: Arc<str>,
     },
     /// Asks how many leases each client holds. Only leases announced by [`Self::GrantedTo`] count.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// RaftNode has answered a request to confirm this member's leadership. LeaseManager sends this
-    /// message to itself, so that it first handles the lease changes that are already in its
-    /// mailbox.
+    /// message to itself instead of handling the answer directly. That way, it first handles the
+    /// lease changes that are already in its mailbox.
     LeadershipConfirmed {
-        /// The batch of keep-alives that waits for the confirmation.
+        /// The id of the batch of keep-alives that waits for the confirmation.
         batch_id: u64,
         /// Whether the leadership is confirmed.
         is_confirmed: bool,

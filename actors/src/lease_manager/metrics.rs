@@ -1,4 +1,4 @@
-//! LeaseManager's metrics, under etcd's names.
+//! LeaseManager's metrics. They have the same names as in etcd.
 
 use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buckets};
 
@@ -25,11 +25,13 @@ impl LeaseMetrics {
             registry.register(Box::new(counter.clone()))?;
             Ok(counter)
         };
-        let ttl = HistogramOpts::new(
+        let ttl_options = HistogramOpts::new(
             "etcd_debugging_lease_ttl_total",
             "Granted TTLs of leases, in seconds.",
         );
-        let ttl_seconds = Histogram::with_opts(ttl.buckets(exponential_buckets(1.0, 2.0, 24)?))?;
+        // 24 buckets, whose upper bounds are 1 s, 2 s, 4 s and so on.
+        let ttl_buckets = exponential_buckets(1.0, 2.0, 24)?;
+        let ttl_seconds = Histogram::with_opts(ttl_options.buckets(ttl_buckets))?;
         registry.register(Box::new(ttl_seconds.clone()))?;
         Ok(Self {
             granted: counter("etcd_debugging_lease_granted_total", "Leases granted.")?,

@@ -14,14 +14,15 @@ pub enum Receiver {
     Client(oneshot::Sender<Result<i64, Error>>),
     /// A follower that has forwarded the keep-alive as part of a batch.
     Follower {
-        /// The number of the batch in `FollowerBatches`.
+        /// The key of the batch in `FollowerBatches`.
         batch: u64,
         /// The index of the keep-alive in the batch.
         index: usize,
     },
 }
 
-/// A keep-alive's receiver, and the permit that counts the keep-alive as pending.
+/// The destination of a keep-alive's answer, and a semaphore permit. The permit is held until the
+/// answer is sent, which limits the number of pending keep-alives.
 pub type KeepAliveReply = (Receiver, Option<OwnedSemaphorePermit>);
 
 /// Collects the answers to one batch of keep-alives that a follower has forwarded.
@@ -29,7 +30,7 @@ pub type KeepAliveReply = (Receiver, Option<OwnedSemaphorePermit>);
 struct Batch {
     /// The TTL for each keep-alive, or [`STILL_WAITING`] if it has no answer yet.
     ttls_s: Vec<i64>,
-    /// Number of answers that must still arrive before the batch is answered.
+    /// Number of keep-alives that still need an answer before the reply is sent to the follower.
     missing: usize,
     reply: oneshot::Sender<Result<Vec<i64>, Error>>,
 }
@@ -42,8 +43,9 @@ pub(super) struct FollowerBatches {
 }
 
 impl FollowerBatches {
-    /// Adds a batch of at least one keep-alive, and returns its number. If the follower accepts a
-    /// partial answer, the batch is answered as soon as any of its keep-alives has an answer.
+    /// Adds a batch of `count` keep-alives (at least one), and returns the number that identifies
+    /// the batch. If the follower accepts a partial answer, it gets the reply as soon as any
+    /// keep-alive in the batch has an answer.
     pub(super) fn add(
         &mut self,
         count: usize,
@@ -57,9 +59,10 @@ impl FollowerBatches {
         self.last_number
     }
 
-    /// Sends each answer for a client at once. An answer for a follower is stored in its batch, and
-    /// the batch is sent when it has enough answers or an error. A failed send is ignored: the
-    /// receiver has stopped waiting, and the lease stays renewed.
+    /// Delivers the answers to keep-alives. A client gets its answer at once. An answer for a
+    /// follower is stored in its batch, and the batch is sent when it has enough answers or an
+    /// error. A failed send is ignored: the receiver has stopped waiting, and the lease stays
+    /// renewed.
     pub(super) fn send(&mut self, answers: Vec<(KeepAliveReply, Result<i64, Error>)>) {
         let mut finished_batches = Vec::new();
         for ((receiver, _permit), answer) in answers {
@@ -80,6 +83,7 @@ impl FollowerBatches {
                 }
             }
         }
+        // A batch may be listed more than once. Only its first result is sent.
         for (number, result) in finished_batches {
             if let Some(Batch { ttls_s, reply, .. }) = self.batches.remove(&number) {
                 let _ = reply.send(result.map(|()| ttls_s));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The time at which a lease expires, or is due for a checkpoint. Sorts by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseDeadline {
-    /// The time on LeaseManager's clock.
+    /// The deadline, in milliseconds on LeaseManager's clock.
     pub at_ms: u64,
     /// The lease's id.
     pub id: i64,
@@ -17,10 +17,10 @@ pub(super) struct Lease {
     pub(super) granted_ttl_s: i64,
     /// The remaining TTL in the lease's last checkpoint in the log; 0 if it has no checkpoint.
     pub(super) checkpointed_ttl_s: i64,
-    /// Whether the lease's revocation is proposed.
+    /// Whether this member has proposed to revoke the lease.
     pub(super) is_revoking: bool,
-    /// The value of `LeaseCore::epoch` when the fields below were set. These fields are invalid
-    /// once a later epoch has started.
+    /// The epoch in which the fields below were set; they are invalid in any later epoch. A new
+    /// epoch starts when this member gains or loses the leadership, or installs a snapshot.
     pub(super) epoch: u64,
     /// Whether a checkpoint is proposed and not applied yet.
     pub(super) is_checkpointing: bool,
@@ -44,17 +44,19 @@ pub(super) fn millis(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }
 
-/// The expiries and checkpoints of one epoch, the earliest first.
+/// The times at which leases expire or are due for a checkpoint, the earliest first. Valid for one
+/// epoch (see [`Lease::epoch`]).
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
-    /// The expiry of each scheduled lease, unless its revocation is proposed.
+    /// The expiry times of the leases. A lease is left out while its revocation is proposed.
     pub(super) expiries: BTreeSet<LeaseDeadline>,
     /// The next checkpoint of each lease that lives long enough to need one.
     pub(super) checkpoints: BTreeSet<LeaseDeadline>,
 }
 
 impl Schedule {
-    /// Sets a lease's expiry in `epoch`, and discards the lease's state from an earlier epoch.
+    /// Sets a lease's expiry time. If the lease was last scheduled in an earlier epoch (before a
+    /// leader change or a snapshot), also resets the lease's checkpoint state.
     pub(super) fn set_expiry(&mut self, id: i64, lease: &mut Lease, epoch: u64, expires_ms: u64) {
         if lease.epoch == epoch {
             self.expiries.remove(&LeaseDeadline { at_ms: lease.expires_ms, id });
@@ -85,7 +87,8 @@ impl Schedule {
         }
     }
 
-    /// Removes a revoked lease.
+    /// Removes the deadlines of a revoked lease. The schedule contains them only if they were set
+    /// in the current `epoch`.
     pub(super) fn remove(&mut self, id: i64, lease: &Lease, epoch: u64) {
         if lease.epoch == epoch {
             self.expiries.remove(&LeaseDeadline { at_ms: lease.expires_ms, id });
@@ -107,6 +110,7 @@ impl Garbage {
         self.times.is_empty() && self.leases.is_empty()
     }
 
+    /// Takes over an outdated schedule, to free it later.
     pub(super) fn add_schedule(&mut self, schedule: Schedule) {
         for times in [schedule.expiries, schedule.checkpoints] {
             if !times.is_empty() {
@@ -115,13 +119,15 @@ impl Garbage {
         }
     }
 
+    /// Takes over outdated leases, to free them later.
     pub(super) fn add_leases(&mut self, leases: BTreeMap<i64, Lease>) {
         if !leases.is_empty() {
             self.leases.push(leases);
         }
     }
 
-    /// Frees up to `entries_max` entries.
+    /// Frees up to `entries_max` entries: first deadlines, then leases. Drops each collection that
+    /// becomes empty.
     pub(super) fn free(&mut self, entries_max: usize) {
         for _ in 0..entries_max {
             if let Some(times) = self.times.last_mut() {

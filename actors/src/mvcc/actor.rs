@@ -34,14 +34,14 @@ use crate::{LogIndex, Term};
 /// Maximum size of the key-value pairs that Mvcc copies into one reply. Further pairs are
 /// *deferred*: the reply carries a view of the store, from which the network service reads them.
 const REPLY_BYTES_MAX: usize = 16 << 10;
-/// Like [`REPLY_BYTES_MAX`], but for all replies of a batch together.
+/// Maximum total size of the key-value pairs that Mvcc copies into the replies of one batch.
 const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// The mailboxes that Mvcc sends to.
 #[derive(Debug)]
 pub struct MvccEdges {
-    /// RaftNode's mailbox. It receives the index of each durable checkpoint, and the applied index,
-    /// which lets RaftNode hand over more committed entries.
+    /// RaftNode's mailbox. Mvcc reports each durable checkpoint and each applied batch. When a
+    /// batch is applied, RaftNode can hand over more committed entries.
     pub raft: Mailbox<RaftCompletion>,
     /// Receives changes to leases.
     pub leases: Mailbox<LeaseMessage>,
@@ -56,12 +56,12 @@ pub struct MvccEdges {
 /// Settings of Mvcc.
 #[derive(Clone, Copy, Debug)]
 pub struct MvccSettings {
-    /// When a checkpoint is due.
+    /// The limits on the applied log that trigger the next checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
     /// Values stay in memory until a checkpoint has saved them. When the unsaved values reach this
     /// size, writes wait for the checkpoint.
     pub unsaved_bytes_max: u64,
-    /// An operation that takes longer is logged.
+    /// A warning is logged for each operation that takes longer than this to apply.
     pub slow_apply: Duration,
     /// The space quota.
     pub quota: Quota,
@@ -86,12 +86,12 @@ struct PhysicalCompaction {
 /// batch's view is published.
 struct BatchEffects {
     replies: ReplyBatch,
-    /// Replies whose key-value pairs were too large to copy. Each reply gets the view that follows
-    /// the batch, from which the network service reads the pairs.
+    /// Replies whose key-value pairs were too large to copy. Each reply gets a view of the store as
+    /// of the end of the batch. The network service reads the pairs from that view.
     deferred_replies: Vec<(Reply, Applied, DeferredRanges)>,
     lease_changes: Vec<LeaseChange>,
-    /// If writes exceeded the quota: the bytes that the last of these writes counts against the
-    /// quota.
+    /// The size (as the quota counts it) of the last write that exceeded the quota; `None` if no
+    /// write in the batch exceeded it.
     over_quota_bytes: Option<u64>,
     /// When the last operation ended.
     ended: Instant,
@@ -108,19 +108,20 @@ pub struct Mvcc {
     metrics: MvccMetrics,
     checkpoints: CheckpointSchedule,
     /// Start time of the current defragmentation.
-    defragmenting: Option<Instant>,
+    defrag_start_time: Option<Instant>,
     /// Compactions with the `physical` flag, whose replies wait until the compacted records are
     /// freed.
-    physical: Vec<PhysicalCompaction>,
+    physical_compactions: Vec<PhysicalCompaction>,
     /// Start time of each compaction whose records are not all freed yet.
-    compacting: Vec<Instant>,
-    /// How long writes have waited for a checkpoint since the last batch.
-    stalled: Duration,
-    /// The time of the last step, if writes were waiting for a checkpoint then.
+    compaction_start_times: Vec<Instant>,
+    /// How long writes have waited for a checkpoint since the last batch was applied.
+    stalled_time: Duration,
+    /// When Mvcc last found writes waiting for a checkpoint; `None` if no writes were waiting. The
+    /// time since then is not in `stalled_time` yet.
     stalled_since: Option<Instant>,
     backpressure: Backpressure,
-    /// Whether and how long Mvcc must pause before the next message, so that the checkpoint can
-    /// catch up.
+    /// The pause that Mvcc must make before it handles the next message, if any. A pause gives the
+    /// running checkpoint time to save values.
     hold: Hold,
     /// Messages that have arrived during a pause (see `hold`). The queue stays bounded, because
     /// each sender limits its number of unanswered messages.
@@ -156,10 +157,10 @@ impl Mvcc {
             settings,
             metrics,
             checkpoints,
-            defragmenting: None,
-            physical: Vec::new(),
-            compacting: Vec::new(),
-            stalled: Duration::ZERO,
+            defrag_start_time: None,
+            physical_compactions: Vec::new(),
+            compaction_start_times: Vec::new(),
+            stalled_time: Duration::ZERO,
             stalled_since: None,
             backpressure: Backpressure::new(settings.unsaved_bytes_max),
             hold: Hold::None,
@@ -172,7 +173,7 @@ impl Mvcc {
     /// only `CheckpointWritten` and `Stop`, and queues all other messages in `held`.
     fn next_message(&mut self, context: &mut Context<Self>) -> Option<MvccMessage> {
         if let Some(since) = self.stalled_since.take() {
-            self.stalled += context.now() - since;
+            self.stalled_time += context.now() - since;
         }
         while self.hold != Hold::None
             && let Some(message) = context.take_one(&self.inbox)
@@ -202,8 +203,8 @@ impl Mvcc {
     /// Takes the oldest held message, or else the next message in the inbox.
     fn oldest_message(&mut self, context: &Context<Self>) -> Option<MvccMessage> {
         if let Some(message) = self.held.pop_front() {
-            // Only reading the inbox registers a wake-up for further messages. The inbox is not
-            // read here, so request the next turn explicitly.
+            // The actor runs again only if it has polled the inbox, or asks to be woken. This
+            // branch does not poll the inbox, so it must ask.
             context.wake();
             return Some(message);
         }
@@ -216,8 +217,8 @@ impl Mvcc {
         self.stalled_since.is_some()
     }
 
-    /// Whether the mailboxes that Mvcc sends to have room for the messages of one step. A step
-    /// blocks on a full mailbox, so the simulator postpones the step until this is true.
+    /// Whether the mailboxes of the other actors have room for all messages that one call of `step`
+    /// can send. `step` blocks on a full mailbox, so the simulator waits until this is true.
     #[cfg(feature = "sim")]
     pub fn has_room(&self) -> bool {
         const MESSAGES_PER_STEP: usize = 2;
@@ -226,6 +227,7 @@ impl Mvcc {
         hub_has_room && raft.room() >= MESSAGES_PER_STEP && leases.room() >= MESSAGES_PER_STEP
     }
 
+    /// Counts and logs an operation that took too long to apply.
     fn report_slow_apply(
         &self,
         name: OperationName,
@@ -235,6 +237,7 @@ impl Mvcc {
     ) {
         self.metrics.counters.slow_applies.inc();
         let expected = self.settings.slow_apply;
+        // The expected duration is logged under both spellings of its field name.
         tracing::warn!(
             { ?took, "expected-duration" = ?expected, expected_duration = ?expected, prefix = "",
               request = format!("{name:?}:<{summary}>"), error = error.map(Error::to_string) },
@@ -248,15 +251,17 @@ impl Mvcc {
                 let started = context.now();
                 self.apply(batch);
                 self.checkpoints.add_apply_time(context.now() - started);
-                self.checkpoints.order_if_due(&mut self.store, &self.view.get());
+                // The added time may have made a checkpoint due.
+                self.checkpoints.request_if_due(&mut self.store, &self.view.get());
             }
             MvccMessage::Scrub { records, progress } => self.scrub(records, progress),
             MvccMessage::LeaseKeys { id, reply } => reply.send(self.store.leases().keys_of(id)),
             MvccMessage::CheckLeases { access, reply } => {
-                reply.send(self.store.leases().keys().check_read_access(&access));
+                let leased_keys = self.store.leases().keys();
+                reply.send(leased_keys.check_read_access(&access));
             }
             MvccMessage::Defragment { begun } => {
-                self.defragmenting.get_or_insert_with(Instant::now);
+                self.defrag_start_time.get_or_insert_with(Instant::now);
                 self.metrics.defrag.inflight.set(1);
                 self.store.defragment();
                 // Wake Compactor, so that it finishes the defragmentation even if the client
@@ -302,7 +307,9 @@ impl Mvcc {
         let records = self.store.finish_batch();
         let view = Arc::new(self.store.view(index, term, cluster));
         self.view.set(Arc::clone(&view));
-        let commit_time = ended.elapsed() + std::mem::take(&mut self.stalled);
+        // The commit time also includes the time that the batch was held back for a checkpoint.
+        let commit_time = ended.elapsed() + self.stalled_time;
+        self.stalled_time = Duration::ZERO;
         self.metrics.commit_seconds.observe(commit_time.as_secs_f64());
 
         for (reply, applied, ranges) in deferred_replies {
@@ -334,8 +341,8 @@ impl Mvcc {
         // This never blocks. RaftNode limits the batches that it has in flight, and its mailbox has
         // room for the completions of all of them.
         self.edges.raft.send_blocking(RaftCompletion::Applied { index: view.applied_index() });
-        // Estimate the work of replaying this batch after a restart. Its size in the raft log is
-        // not enough: a put with `ignore_value` is small there, but writes a whole value.
+        // Estimate the work of replaying this batch after a restart. The size in the raft log can
+        // be too low: a put with `ignore_value` is a small entry, but writes a whole value.
         let replay_bytes = log_bytes.max(writes.bytes);
         self.checkpoints.applied(replay_bytes, &mut self.store, &view);
     }
@@ -365,7 +372,8 @@ impl Mvcc {
             let reply_allowance = if reply.is_some() { Some(&mut allowance) } else { None };
             let mut outcome =
                 self.apply_operation(kind, &access, reply_allowance, &mut lease_changes);
-            reply_bytes_left -= allowed_bytes - allowance.left_bytes();
+            let copied_bytes = allowed_bytes - allowance.left_bytes();
+            reply_bytes_left -= copied_bytes;
             let deferred_ranges = allowance.into_deferred();
             // As in etcd, a write above the quota is applied, although its client gets an error.
             if outcome.is_ok()
@@ -392,7 +400,11 @@ impl Mvcc {
             match result {
                 Ok(applied) if is_physical => {
                     let compact_revision = self.store.compact_revision();
-                    self.physical.push(PhysicalCompaction { compact_revision, reply, applied });
+                    self.physical_compactions.push(PhysicalCompaction {
+                        compact_revision,
+                        reply,
+                        applied,
+                    });
                 }
                 Ok(applied) if !deferred_ranges.is_empty() => {
                     deferred_replies.push((reply, applied, deferred_ranges));
@@ -414,7 +426,7 @@ impl Mvcc {
     ) -> Result<Outcome, Error> {
         let outcome = self.store.apply(kind, access, allowance, lease_changes);
         if matches!(outcome, Ok(Outcome::Compaction(_))) {
-            self.compacting.push(Instant::now());
+            self.compaction_start_times.push(Instant::now());
         }
         outcome
     }
@@ -422,13 +434,14 @@ impl Mvcc {
     /// Asks Compactor to raise the NOSPACE alarm, without waiting for the alarm.
     fn report_quota_exceeded(&self, cost_bytes: u64) {
         let (raised, _) = oneshot::channel();
+        let message = CompactorMessage::QuotaExceeded { cost_bytes, raised };
         // If the mailbox is full, the next write above the quota notifies Compactor again.
-        let _ =
-            self.edges.compactor.try_send(CompactorMessage::QuotaExceeded { cost_bytes, raised });
+        let _ = self.edges.compactor.try_send(message);
     }
 
-    /// Asks Compactor to compute the hash of the latest compaction in `view`, which members compare
-    /// to detect corruption. `previous` is the compact revision before that compaction.
+    /// Asks Compactor to compute the hash for the latest compaction in `view`. Members compare
+    /// these hashes to detect corruption. `previous` is the compact revision before that
+    /// compaction.
     fn request_hash(&self, view: &Arc<View>, previous: i64) {
         let dropped_hashes = &self.metrics.compaction.dropped_hashes;
         let request = HashRequest {
@@ -451,9 +464,9 @@ impl Mvcc {
 
     /// Sends a message to every shard of the watch hub. This never blocks for long, because the
     /// shards never wait for Mvcc.
-    fn send_to_hub(&self, message: impl Fn() -> HubMessage) {
+    fn send_to_hub(&self, make_message: impl Fn() -> HubMessage) {
         for shard in &self.edges.hub {
-            shard.send_blocking(message());
+            shard.send_blocking(make_message());
         }
     }
 
@@ -468,17 +481,18 @@ impl Mvcc {
         self.store.replace(store);
         let before = self.view.get().applied_index();
         debug_assert!(index >= before, "a snapshot at {index} replaces the state at {before}");
-        // The injected fault is a deliberate bug that tests can switch on.
-        let applied = if is_injected(InjectedFault::SnapshotWithoutIndex) { before } else { index };
-        let view = Arc::new(self.store.view(applied, term, Arc::new(meta.cluster)));
+        // Tests can switch on a deliberate bug here: the new view keeps the old applied index.
+        let keeps_old_index = is_injected(InjectedFault::SnapshotWithoutIndex);
+        let applied_index = if keeps_old_index { before } else { index };
+        let view = Arc::new(self.store.view(applied_index, term, Arc::new(meta.cluster)));
         self.view.set(Arc::clone(&view));
         self.edges.leases.send_blocking(LeaseMessage::Reset(meta.leases));
         self.send_to_hub(|| HubMessage::Replaced(Arc::clone(&view)));
         self.checkpoints.installed(index, &mut self.store, &view);
     }
 
-    /// Handles a durable checkpoint. The values that it has saved are evicted from memory, as far
-    /// as the memory budget requires.
+    /// Handles the report that a checkpoint is durable. The saved values no longer have to stay in
+    /// memory, so the store can evict them.
     fn checkpoint_written(&mut self, checkpoint: &CheckpointWritten) {
         // RaftNode will discard its log up to the checkpoint's index, so these entries must be
         // applied.
@@ -491,12 +505,12 @@ impl Mvcc {
         self.checkpoints.written(checkpoint);
         // The next checkpoint may be due already. Check now, because an idle member has no further
         // batch that would trigger the check.
-        self.checkpoints.order_if_due(&mut self.store, &self.view.get());
+        self.checkpoints.request_if_due(&mut self.store, &self.view.get());
     }
 
-    /// Gives readers and the watch hub a new view with unchanged contents. Call this after the
-    /// store has replaced blocks of records: the old blocks stay in memory as long as an old view
-    /// refers to them.
+    /// Gives readers and the watch hub a new view with unchanged contents, so that they drop the
+    /// old view. Call this after the store has rewritten or saved records: the old view keeps the
+    /// old copies of those records in memory.
     fn publish_same_state(&self) {
         self.refresh_view();
         // The watch hub keeps the view of the last batch that it received, to read past events from
@@ -510,8 +524,8 @@ impl Mvcc {
         self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get())));
     }
 
-    /// Runs one scrub step, which frees compacted records, and answers the physical compactions
-    /// that the step finishes.
+    /// Runs one scrub step, which frees about `records` compacted records. Then answers each
+    /// compaction request with the `physical` flag whose records are now all freed.
     fn scrub(&mut self, records: usize, reply: QueryReply<ScrubProgress>) {
         let progress = self.timed_scrub(records);
         if progress.done {
@@ -519,13 +533,14 @@ impl Mvcc {
         } else {
             self.refresh_view();
         }
-        self.checkpoints.order_if_due(&mut self.store, &self.view.get());
-        for compaction in std::mem::take(&mut self.physical) {
+        self.checkpoints.request_if_due(&mut self.store, &self.view.get());
+        for compaction in std::mem::take(&mut self.physical_compactions) {
+            // `marked` is the highest compact revision whose obsolete records are all marked dead.
             let is_freed = progress.done && compaction.compact_revision <= progress.marked;
             if is_freed {
                 compaction.reply.send(Ok(compaction.applied));
             } else {
-                self.physical.push(compaction);
+                self.physical_compactions.push(compaction);
             }
         }
         reply.send(progress);
@@ -535,26 +550,27 @@ impl Mvcc {
     /// finishes the running defragmentation.
     fn timed_scrub(&mut self, records: usize) -> ScrubProgress {
         let started = Instant::now();
-        let is_marking = self.store.is_marking();
+        // Only steps that mark records as dead change the key index.
+        let changes_index = self.store.is_marking();
         let dead_before = self.store.dead_records_total();
         let progress = self.store.scrub(records);
         let metrics = &self.metrics.compaction;
         metrics.add_dead_records(self.store.dead_records_total() - dead_before);
-        if !self.compacting.is_empty() {
-            metrics.observe_pause(is_marking, started.elapsed());
+        if !self.compaction_start_times.is_empty() {
+            metrics.observe_pause(changes_index, started.elapsed());
         }
         if progress.done {
-            if let Some(started) = self.defragmenting.take() {
+            if let Some(defrag_started) = self.defrag_start_time.take() {
                 // Only a checkpoint frees disk space, so request one now. Skip that if the disk has
                 // no room for the unsaved values, which the checkpoint must also write.
                 if self.store.has_room_for_checkpoint() {
                     self.checkpoints.free_disk_space();
                 }
                 self.metrics.defrag.inflight.set(0);
-                self.metrics.defrag.seconds.observe(started.elapsed().as_secs_f64());
+                self.metrics.defrag.seconds.observe(defrag_started.elapsed().as_secs_f64());
             }
-            for started in self.compacting.drain(..) {
-                metrics.observe_total(started.elapsed());
+            for compaction_started in self.compaction_start_times.drain(..) {
+                metrics.observe_total(compaction_started.elapsed());
             }
         }
         progress
@@ -564,19 +580,19 @@ impl Mvcc {
 /// Returns the bytes that an operation counts against the space quota, and its summary for the log
 /// message about slow operations.
 fn cost_and_summary(kind: &OperationKind) -> (u64, Summary) {
-    let of_txn = |request: &TxnRequest| (txn_cost_bytes(request), request.into());
+    let of_txn = |request: &TxnRequest| (txn_cost_bytes(request), Summary::from(request));
     match kind {
-        OperationKind::Put(request) => (put_cost_bytes(request), request.into()),
-        OperationKind::DeleteRange(request) => (0, request.into()),
+        OperationKind::Put(request) => (put_cost_bytes(request), Summary::from(request)),
+        OperationKind::DeleteRange(request) => (0, Summary::from(request)),
         OperationKind::Txn(request) => of_txn(request),
         OperationKind::PackedTxn(packed) => of_txn(&packed.unpack()),
         OperationKind::Compaction(request) => {
-            (0, Detail::Compaction { revision: request.revision }.into())
+            (0, Summary::from(Detail::Compaction { revision: request.revision }))
         }
         OperationKind::LeaseGrant(request) => {
-            (LEASE_COST_BYTES, Detail::Lease { id: request.id }.into())
+            (LEASE_COST_BYTES, Summary::from(Detail::Lease { id: request.id }))
         }
-        OperationKind::LeaseRevoke(request) => (0, Detail::Lease { id: request.id }.into()),
+        OperationKind::LeaseRevoke(request) => (0, Summary::from(Detail::Lease { id: request.id })),
         OperationKind::LeaseCheckpoint(_) | OperationKind::Decided(_) => (0, Summary::default()),
     }
 }

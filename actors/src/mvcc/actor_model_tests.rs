@@ -21,7 +21,7 @@ use crate::{EntryId, LogIndex};
 enum Op {
     Put(u8, u16),
     Delete(u8),
-    /// `Compact(n)` compacts up to `n / 255` of the current revision.
+    /// `Compact(n)` compacts up to the current revision times `n / 255`.
     Compact(u8),
 }
 
@@ -182,7 +182,8 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let one = range.0.index(steps.len());
         let other = range.1.index(steps.len());
-        // The follower misses the steps from `missed` on, and gets a snapshot at `installed`.
+        // The follower does not apply the steps `missed..=installed`. Instead, it gets a snapshot
+        // of the state after step `installed`.
         let missed = one.min(other);
         let installed = one.max(other);
         let mut leader = Store::default();

@@ -1,4 +1,4 @@
-//! The messages that Mvcc sends for installed snapshots, checkpoints and compactions.
+//! Tests of the messages that Mvcc sends for installed snapshots, checkpoints and compactions.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -181,7 +181,8 @@ impl TestActor {
     }
 }
 
-/// Mvcc with a checkpoint store that lets the test decide when a checkpoint is durable.
+/// A running Mvcc actor, with a checkpoint store in which the test decides when each checkpoint
+/// becomes durable.
 struct World {
     mvcc: TestActor,
     started: Receiver<CheckpointJob>,
@@ -206,9 +207,9 @@ impl World {
         self.mvcc.apply(index, vec![OperationKind::Put(put)]);
     }
 
-    /// Applies a put and a compaction up to that put's revision, and waits until Mvcc has applied
-    /// both. `index` is used as the revision, so every earlier entry must have contained exactly
-    /// one put.
+    /// Applies the entry `index`, and waits until Mvcc is done with it. The entry holds a put, and
+    /// a compaction up to the revision `index`. That is the put's revision only if each earlier
+    /// entry has raised the revision by one.
     fn put_and_compact(&mut self, index: u64) {
         let put = PutRequest { key: "mine".into(), ..put() };
         let compaction = CompactionRequest { revision: index as i64, physical: false };
@@ -236,7 +237,8 @@ impl World {
     }
 }
 
-/// Waits for the next message. `batch` keeps the rest of the messages that were received together.
+/// Waits for the next message. The inbox delivers several messages at once, so `batch` stores the
+/// remaining messages for later calls.
 pub(super) fn next<M>(inbox: &mut Inbox<M>, batch: &mut Vec<M>) -> M {
     if batch.is_empty() {
         batch.extend(futures::executor::block_on(inbox.next()).expect("Mvcc runs"));
@@ -248,7 +250,7 @@ fn put() -> PutRequest {
     PutRequest { value: Bytes::from_static(b"v"), ..PutRequest::default() }
 }
 
-/// A snapshot of another member at index 50.
+/// Builds a snapshot from another member. Its raft index is 50, and its revision is `revisions`.
 fn snapshot(revisions: i64) -> ReceivedSnapshot {
     let mut store = Store::default();
     store.lease_grant(&LeaseGrantRequest { id: 7, ttl: 60 }).unwrap();
@@ -430,7 +432,8 @@ fn hash_is_counted_as_dropped_when_compactor_mailbox_is_full() {
     world.put_and_compact(7);
     assert_eq!(world.dropped_hashes(), 2);
 
-    // With room in the mailbox, the next compaction is hashed, but the dropped ones are not.
+    // Once the mailbox has room again, the next compaction is hashed. The dropped hash requests are
+    // not repeated.
     world.mvcc.compactor.try_take().unwrap();
     world.put_and_compact(8);
     let messages = world.mvcc.compactor.try_take().unwrap();

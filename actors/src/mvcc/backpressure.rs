@@ -20,7 +20,7 @@ pub(super) enum Hold {
 #[derive(Clone, Copy, Debug)]
 struct Checkpoint {
     /// When the checkpoint was requested.
-    ordered: Instant,
+    requested_at: Instant,
     /// The estimated size of the checkpoint.
     bytes: u64,
 }
@@ -28,7 +28,7 @@ struct Checkpoint {
 impl Checkpoint {
     /// The time that the checkpoint has taken up to `now`, divided by its size.
     fn seconds_per_byte(self, now: Instant) -> f64 {
-        (now - self.ordered).as_secs_f64() / self.bytes as f64
+        (now - self.requested_at).as_secs_f64() / self.bytes as f64
     }
 }
 
@@ -63,15 +63,19 @@ impl Backpressure {
         if !is_writing {
             return Hold::None;
         }
-        // Count a checkpoint as at least a quarter of the limit. The time of a smaller checkpoint
-        // is mostly fixed overhead, which would make the disk look slow.
+        // Estimate the checkpoint's size as at least a quarter of `unsaved_bytes_max`. A smaller
+        // checkpoint spends most of its time on fixed overhead, which would make the disk look
+        // slow.
         let bytes = unsaved_bytes.max(self.unsaved_bytes_max / 4).max(1);
-        let current = self.current.get_or_insert(Checkpoint { ordered: now, bytes });
+        let current = self.current.get_or_insert(Checkpoint { requested_at: now, bytes });
         if unsaved_bytes >= self.unsaved_bytes_max {
             return Hold::UntilCheckpoint;
         }
         let half = self.unsaved_bytes_max / 2;
-        let added_above_half = unsaved_bytes.saturating_sub(unsaved_before.max(half));
+        // Only new bytes cause a pause, and only the part of them that lies above half of the
+        // limit.
+        let pause_threshold = unsaved_before.max(half);
+        let added_above_half = unsaved_bytes.saturating_sub(pause_threshold);
         if added_above_half == 0 {
             return Hold::None;
         }
@@ -125,8 +129,9 @@ mod tests {
 
     #[test]
     fn writes_slow_down_gradually_on_a_slow_disk_and_not_on_a_fast_one() {
-        // Pauses are expressed as the megabytes that the disk writes meanwhile. Waiting for a whole
-        // checkpoint would give 32 MB or more, so less than 8 MB shows a gradual slowdown.
+        // Measure each pause by how many megabytes the disk writes during the pause. A wait for a
+        // whole checkpoint would measure 32 MB or more. So a result below 8 MB shows that writes
+        // slow down gradually.
         for megabytes in [10, 20, 100] {
             let waited_megabytes = longest_wait(megabytes * MB).as_secs_f64() * megabytes as f64;
             assert!(waited_megabytes < 8.0, "{waited_megabytes} at {megabytes} MB a second");

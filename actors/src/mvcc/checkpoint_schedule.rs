@@ -1,5 +1,5 @@
-//! Decides when Mvcc *orders* a checkpoint, which means asking Checkpointer to write the store to
-//! disk. Tells RaftNode when the checkpoint is durable.
+//! Decides when Mvcc asks Checkpointer to write a checkpoint, which saves the store to disk. Tells
+//! RaftNode when the checkpoint is durable.
 //!
 //! One checkpoint is written at a time. A snapshot from the leader also becomes durable through a
 //! checkpoint. Readers see the snapshot as soon as it is installed, but RaftNode is told only after
@@ -25,9 +25,9 @@ const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 /// limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointPolicy {
-    /// Bytes of raft log.
+    /// Maximum total size of the entries, in bytes.
     pub log_bytes: u64,
-    /// Raft entries.
+    /// Maximum number of entries.
     pub entries: u64,
 }
 
@@ -38,7 +38,8 @@ enum State {
     Idle,
     /// An ordinary checkpoint is being written.
     Writing,
-    /// An ordinary checkpoint is being written, and the checkpoint of an installed snapshot waits.
+    /// An ordinary checkpoint is being written. The field is the checkpoint of a newly installed
+    /// snapshot, which is written next.
     WritingBeforeSnapshot(Box<CheckpointJob>),
     /// The checkpoint of an installed snapshot is being written.
     WritingSnapshot,
@@ -54,21 +55,21 @@ pub(super) struct CheckpointSchedule {
     /// durable.
     installing: IntGauge,
     state: State,
-    /// Bytes of raft log applied since the last checkpoint was ordered.
+    /// Bytes of raft log applied since the last checkpoint was requested.
     log_bytes: u64,
-    /// Time spent applying entries since the last checkpoint was ordered.
+    /// Time spent applying entries since the last checkpoint was requested.
     apply_time: Duration,
-    /// Raft index of the last checkpoint that was ordered.
+    /// Raft index of the last checkpoint that was requested.
     last_index: LogIndex,
     /// Raft index of the last snapshot that was installed.
     installed_index: Option<LogIndex>,
-    /// How much the next checkpoint rewrites in order to free disk space. [`Reclaim::Stepwise`]
-    /// also makes that checkpoint due at once.
+    /// How aggressively the next checkpoint rewrites old files to free disk space. If this is
+    /// [`Reclaim::Stepwise`], the next checkpoint is due at once.
     reclaim: Reclaim,
-    /// The value of `reclaim` in the last checkpoint that was ordered.
+    /// The value of `reclaim` in the last checkpoint that was requested.
     last_reclaim: Reclaim,
-    /// Whether the last checkpoint was abandoned because the disk was full. If so, the size of the
-    /// unsaved values is no reason for another checkpoint.
+    /// Whether the last checkpoint was abandoned because the disk was full. While this is set, a
+    /// large amount of unsaved values does not trigger another checkpoint.
     is_disk_full: bool,
 }
 
@@ -99,11 +100,11 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Adds the size of an applied batch to the bytes since the last checkpoint, and orders a
-    /// checkpoint if one is due. `view` is the state after the batch.
+    /// Records that a batch of `log_bytes` bytes was applied, and requests a checkpoint if one is
+    /// due. `view` is the state after the batch.
     pub(super) fn applied(&mut self, log_bytes: u64, store: &mut Store, view: &View) {
         self.log_bytes += log_bytes;
-        self.order_if_due(store, view);
+        self.request_if_due(store, view);
     }
 
     /// Counts the time that a batch took to apply.
@@ -111,19 +112,19 @@ impl CheckpointSchedule {
         self.apply_time += took;
     }
 
-    /// Orders a checkpoint if one is due and none is being written.
-    pub(super) fn order_if_due(&mut self, store: &mut Store, view: &View) {
+    /// Requests a checkpoint if one is due and none is being written.
+    pub(super) fn request_if_due(&mut self, store: &mut Store, view: &View) {
         // A checkpoint is also needed when unsaved data takes too much memory. That can happen
         // without new log entries, because blocks that are rewritten after a compaction also stay
         // in memory until they are saved.
         let must_free_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_disk_full;
         let is_due = self.is_due(view) || must_free_memory;
         if is_due && matches!(self.state, State::Idle) {
-            self.order(store, view);
+            self.request(store, view);
         }
     }
 
-    /// Whether a checkpoint was ordered, and Checkpointer has not reported its end yet.
+    /// Whether a checkpoint was requested, and Checkpointer has not reported its end yet.
     pub(super) fn is_writing(&self) -> bool {
         !matches!(self.state, State::Idle)
     }
@@ -134,49 +135,55 @@ impl CheckpointSchedule {
         self.reclaim = Reclaim::Stepwise;
     }
 
-    /// Orders a final checkpoint at shutdown if one is due, even while an ordinary checkpoint is
+    /// Requests a final checkpoint at shutdown if one is due, even while an ordinary checkpoint is
     /// being written. The next start then has less log to replay.
     pub(super) fn stop(&mut self, store: &mut Store, view: &View) {
         if self.is_due(view) && matches!(self.state, State::Idle | State::Writing) {
-            self.order(store, view);
+            self.request(store, view);
         }
     }
 
+    /// Whether a checkpoint is needed, to shorten the replay after a restart or to free disk space.
     fn is_due(&self, view: &View) -> bool {
         let is_replay_slow = self.apply_time >= REPLAY_TIME_MAX;
-        self.is_log_long(view) || is_replay_slow || self.reclaim == Reclaim::Stepwise
+        let must_free_disk_space = self.reclaim == Reclaim::Stepwise;
+        self.is_log_long(view) || is_replay_slow || must_free_disk_space
     }
 
+    /// Whether the log applied since the last checkpoint has reached a limit of the policy.
     fn is_log_long(&self, view: &View) -> bool {
         let entries = view.applied_index().entries_since(self.last_index);
         self.log_bytes >= self.policy.log_bytes || entries >= self.policy.entries
     }
 
-    /// Asks Checkpointer to write a checkpoint of `view`. If its mailbox is full, the checkpoint
-    /// stays due.
-    fn order(&mut self, store: &mut Store, view: &View) {
+    /// Asks Checkpointer to write a checkpoint of `view`. If Checkpointer's mailbox is full, the
+    /// checkpoint remains due, and is requested again later.
+    fn request(&mut self, store: &mut Store, view: &View) {
         // If nothing was applied since a snapshot was installed, the WAL on disk may still end
         // before the snapshot's index. Recovery accepts such a short WAL only if the checkpoint is
         // marked `Origin::Installed`.
         let is_snapshot = self.installed_index == Some(view.applied_index());
         let origin = if is_snapshot { Origin::Installed } else { Origin::Log };
-        let job = self.job(store, view, origin);
+        let job = self.prepare_job(store, view, origin);
         if self.checkpointer.try_write(job).is_ok() {
             self.state = State::Writing;
             self.reset_counters(view.applied_index());
         }
     }
 
-    /// Resets the counters that make a checkpoint due, because a checkpoint at `index` is ordered.
+    /// Resets the counters that trigger checkpoints. Called when a checkpoint at `index` is
+    /// requested.
     fn reset_counters(&mut self, index: LogIndex) {
         self.log_bytes = 0;
         self.apply_time = Duration::ZERO;
         self.last_index = index;
-        self.last_reclaim = std::mem::replace(&mut self.reclaim, Reclaim::Paced);
+        self.last_reclaim = self.reclaim;
+        self.reclaim = Reclaim::Paced;
     }
 
     /// Prepares the store for a checkpoint of `view`, and builds the request for Checkpointer.
-    fn job(&self, store: &mut Store, view: &View, origin: Origin) -> CheckpointJob {
+    fn prepare_job(&self, store: &mut Store, view: &View, origin: Origin) -> CheckpointJob {
+        // A checkpoint saves only sealed blocks of records, so seal the newest blocks first.
         store.seal_blocks();
         // A deliberate bug that tests can switch on: the checkpoint claims one entry too many.
         let is_index_ahead = origin == Origin::Log && is_injected(InjectedFault::CheckpointAhead);
@@ -187,6 +194,7 @@ impl CheckpointSchedule {
             reclaim: self.reclaim,
             is_urgent: origin == Origin::Installed,
             is_optional: origin == Origin::Log && !self.is_log_long(view),
+            // The job needs a view that was taken after the blocks were sealed.
             view: Arc::new(store.view_after_scrub(view)),
         }
     }
@@ -208,8 +216,8 @@ impl CheckpointSchedule {
     /// Handles Checkpointer's report that a checkpoint is durable, or was abandoned because the
     /// disk is full.
     pub(super) fn written(&mut self, checkpoint: &CheckpointWritten) {
-        // This checkpoint has moved blocks out of old files to free disk space. More such files may
-        // be left, so continue with another checkpoint.
+        // If this checkpoint has rewritten old files to free disk space, more such files may be
+        // left. So continue with another checkpoint.
         if self.last_reclaim == Reclaim::Stepwise && checkpoint.saved.has_moved_blocks() {
             self.free_disk_space();
         }
@@ -221,7 +229,7 @@ impl CheckpointSchedule {
             }
             State::WritingBeforeSnapshot(job) => {
                 self.raft.send_blocking(RaftCompletion::CheckpointWritten { index });
-                self.order_snapshot(*job);
+                self.request_for_snapshot(*job);
             }
             State::WritingSnapshot => {
                 self.installing.set(0);
@@ -230,21 +238,22 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Orders a checkpoint of the snapshot that was just installed at `index`. If another
+    /// Requests a checkpoint of the snapshot that was just installed at `index`. If another
     /// checkpoint is being written, the new checkpoint waits for it.
     pub(super) fn installed(&mut self, index: LogIndex, store: &mut Store, view: &View) {
         self.reset_counters(index);
         self.installed_index = Some(index);
-        let job = self.job(store, view, Origin::Installed);
+        let job = self.prepare_job(store, view, Origin::Installed);
         match self.state {
-            State::Idle => self.order_snapshot(job),
+            State::Idle => self.request_for_snapshot(job),
             _ => self.state = State::WritingBeforeSnapshot(Box::new(job)),
         }
     }
 
-    /// Sends the checkpoint of an installed snapshot to Checkpointer. If its mailbox is full, the
-    /// job is sent again after the next checkpoint is written.
-    fn order_snapshot(&mut self, job: CheckpointJob) {
+    /// Asks Checkpointer to write the checkpoint of an installed snapshot. If Checkpointer's
+    /// mailbox is full, the job is kept, and is sent again when the running checkpoint has been
+    /// written.
+    fn request_for_snapshot(&mut self, job: CheckpointJob) {
         match self.checkpointer.try_write(job) {
             Ok(()) => self.state = State::WritingSnapshot,
             Err(SendError::Full(job)) => self.state = State::WritingBeforeSnapshot(Box::new(job)),

@@ -37,14 +37,15 @@ impl MvccHandle {
         self.ask(|reply| MvccMessage::LeaseKeys { id, reply }).await
     }
 
-    /// Waits for a query permit, sends the query that `message` builds, and waits for the answer.
+    /// Sends a query to Mvcc, and waits for the answer. `make_message` builds the query around its
+    /// reply channel. If too many queries are pending, first waits until one is answered.
     pub(crate) async fn ask<T>(
         &self,
-        message: impl FnOnce(QueryReply<T>) -> MvccMessage,
+        make_message: impl FnOnce(QueryReply<T>) -> MvccMessage,
     ) -> Result<T, Error> {
         let permit = Arc::clone(&self.queries).acquire_owned().await.map_err(|_| Error::Stopped)?;
         let (reply, answer) = QueryReply::new(Some(permit));
-        self.mailbox.try_send(message(reply))?;
+        self.mailbox.try_send(make_message(reply))?;
         answer.await.map_err(|_| Error::Stopped)
     }
 

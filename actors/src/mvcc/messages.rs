@@ -40,10 +40,10 @@ pub enum MvccMessage {
         /// Receives the outcome.
         reply: QueryReply<Result<(), Error>>,
     },
-    /// Start a defragmentation: the next scrub steps rewrite every block that contains compacted
-    /// records.
+    /// Start a defragmentation. The following [`Self::Scrub`] steps then rewrite every block of the
+    /// store that contains compacted records.
     Defragment {
-        /// Answered when the blocks are scheduled for rewriting.
+        /// Receives a reply as soon as the defragmentation has begun.
         begun: QueryReply<()>,
     },
     /// Replace the whole state with the state from a snapshot.
@@ -55,8 +55,8 @@ pub enum MvccMessage {
     },
     /// A checkpoint is durable.
     CheckpointWritten(CheckpointWritten),
-    /// Stop Mvcc's thread. Earlier messages are handled first, unless they are waiting for a
-    /// checkpoint to catch up.
+    /// Stop Mvcc's thread. Earlier messages are handled first, except for messages that Mvcc holds
+    /// back while it waits for a checkpoint.
     Stop,
 }
 
@@ -69,7 +69,7 @@ pub struct QueryReply<T> {
 }
 
 impl<T> QueryReply<T> {
-    /// Creates the channel for one answer.
+    /// Creates the channel for one answer. `permit` is released when the answer is sent.
     pub fn new(permit: Option<OwnedSemaphorePermit>) -> (Self, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
         (Self { sender, _permit: permit }, receiver)
@@ -86,9 +86,9 @@ impl<T> QueryReply<T> {
 pub struct ApplyBatch {
     /// Raft index of the last entry in the batch, even if that entry holds no operation.
     pub index: LogIndex,
-    /// Raft term of that entry.
+    /// Raft term of the last entry in the batch.
     pub term: Term,
-    /// Bytes of the batch in the raft log.
+    /// Total size of the batch's entries in the raft log.
     pub log_bytes: u64,
     /// Members and alarms after the batch.
     pub cluster: Arc<ClusterState>,
@@ -99,12 +99,12 @@ pub struct ApplyBatch {
 /// One committed operation. It has a reply channel if it was proposed on this member.
 #[derive(Debug)]
 pub struct Operation {
-    /// The type of the proposed request, for metrics and logs. `kind` does not always show the
-    /// type, because it holds only the outcome if ApplyLoop has already decided the request.
+    /// The type of the proposed request, for metrics and logs. It cannot be derived from `kind`:
+    /// for a request that ApplyLoop has applied itself, `kind` holds only the result.
     pub name: OperationName,
     /// The operation.
     pub kind: OperationKind,
-    /// The permissions of the caller who proposed it.
+    /// The permissions of the caller that proposed the operation.
     pub access: Access,
     /// Receives the outcome.
     pub reply: Option<Reply>,
@@ -121,7 +121,7 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
-    /// The changes that led to `view`.
+    /// Creates a batch from `records`, the changes that led to `view`.
     pub fn new(view: Arc<View>, records: Vec<Record>) -> Self {
         Self { view, block: Arc::new(EventBlock::new(records)) }
     }

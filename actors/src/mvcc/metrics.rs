@@ -16,7 +16,7 @@ use crate::framework::Error;
 pub struct MvccMetrics {
     puts: IntCounter,
     deletes: IntCounter,
-    /// The counters that Mvcc shares with readers.
+    /// Counters that Mvcc shares with the code that serves read requests.
     pub counters: StoreCounters,
     /// Duration of committing a batch to the store.
     pub(super) commit_seconds: Histogram,
@@ -31,7 +31,7 @@ pub struct MvccMetrics {
 /// The counters that both writes and reads increase.
 #[derive(Clone, Debug)]
 pub struct StoreCounters {
-    /// Ranges that were read.
+    /// Number of key ranges that were read.
     pub ranges: IntCounter,
     /// Number of transactions, counted as etcd does; see [`Writes::txns`].
     pub txns: IntCounter,
@@ -82,8 +82,7 @@ impl MvccMetrics {
                 registry,
                 "etcd_disk_backend_commit_duration_seconds",
                 "Seconds to commit a batch of writes to the store, with any wait for a checkpoint.",
-                0.001,
-                14,
+                Buckets { first_bound: 0.001, count: 14 },
             )?,
             put_bytes: register(registry, put_bytes)?,
             applies: ApplyTimes::new(registry)?,
@@ -101,9 +100,9 @@ impl MvccMetrics {
     }
 }
 
-/// The latency of applying operations, by operation type and success. Observations go to local
-/// histograms, which cost only a few nanoseconds each. These are added to the shared histograms at
-/// the end of a batch.
+/// The latency of applying operations, by operation type and success. Each latency is first
+/// recorded in a local histogram, which takes only a few nanoseconds. At the end of a batch, the
+/// local histograms are added to the registered histograms.
 #[derive(Debug)]
 pub(super) struct ApplyTimes {
     seconds: HistogramVec,
@@ -120,6 +119,7 @@ impl ApplyTimes {
         );
         let options = options.buckets(exponential_buckets(0.0001, 2.0, 20)?);
         let seconds = HistogramVec::new(options, &["version", "op", "success"])?;
+        // Two empty slots (failure and success) for each operation type.
         let batch = [const { [const { None }; 2] }; OperationName::ALL.len()];
         Ok(Self { seconds: register(registry, seconds)?, batch })
     }
@@ -133,12 +133,13 @@ impl ApplyTimes {
     ) {
         let success = matches!(outcome, Ok(_) | Err(Error::Compacted));
         let seconds = &self.seconds;
-        let series = self.batch[name as usize][usize::from(success)].get_or_insert_with(|| {
-            let (_, op) = OperationName::ALL[name as usize];
-            let success = if success { "true" } else { "false" };
-            seconds.with_label_values(&["v3", op, success]).local()
+        let slot = &mut self.batch[name as usize][usize::from(success)];
+        let histogram = slot.get_or_insert_with(|| {
+            let (_, op_label) = OperationName::ALL[name as usize];
+            let success_label = if success { "true" } else { "false" };
+            seconds.with_label_values(&["v3", op_label, success_label]).local()
         });
-        series.observe(took.as_secs_f64());
+        histogram.observe(took.as_secs_f64());
     }
 
     /// Adds the observations since the last call to the registered metrics.
@@ -185,22 +186,19 @@ impl CompactionMetrics {
                 registry,
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
                 "Milliseconds for which one batch of compaction work blocked writes.",
-                1.0,
-                13,
+                Buckets { first_bound: 1.0, count: 13 },
             )?,
             index_pause_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
                 "Milliseconds for which one batch of index compaction blocked writes.",
-                0.5,
-                14,
+                Buckets { first_bound: 0.5, count: 14 },
             )?,
             total_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
                 "Milliseconds from a compaction request to the end of its work.",
-                100.0,
-                14,
+                Buckets { first_bound: 100.0, count: 14 },
             )?,
         })
     }
@@ -218,11 +216,11 @@ impl CompactionMetrics {
         self.keys.inc_by(records);
     }
 
-    /// Observes a finished compaction, from its request to the end of its work.
+    /// Records a finished compaction. `took` is the time from its request to the end of its work.
     pub(super) fn observe_total(&self, took: Duration) {
         self.total_ms.observe(millis(took));
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.last.set(i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.last.set(i64::try_from(unix_time.as_secs()).unwrap_or(i64::MAX));
     }
 }
 
@@ -243,8 +241,7 @@ impl DefragMetrics {
                 registry,
                 "etcd_disk_backend_defrag_duration_seconds",
                 "Seconds to defragment the store.",
-                0.1,
-                13,
+                Buckets { first_bound: 0.1, count: 13 },
             )?,
         })
     }
@@ -254,17 +251,23 @@ fn millis(took: Duration) -> f64 {
     took.as_secs_f64() * 1000.0
 }
 
-/// Registers a histogram whose bucket bounds start at `first_bound` and double from bucket to
+/// The buckets of a histogram. The upper bounds start at `first_bound`, and double from bucket to
 /// bucket.
+#[derive(Clone, Copy)]
+struct Buckets {
+    first_bound: f64,
+    count: usize,
+}
+
+/// Creates and registers a histogram.
 fn histogram(
     registry: &Registry,
     name: &str,
     help: &str,
-    first_bound: f64,
-    buckets: usize,
+    buckets: Buckets,
 ) -> Result<Histogram, prometheus::Error> {
-    let options =
-        HistogramOpts::new(name, help).buckets(exponential_buckets(first_bound, 2.0, buckets)?);
+    let bounds = exponential_buckets(buckets.first_bound, 2.0, buckets.count)?;
+    let options = HistogramOpts::new(name, help).buckets(bounds);
     register(registry, Histogram::with_opts(options)?)
 }
 
@@ -272,6 +275,7 @@ fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, pr
     register(registry, IntCounter::new(name, help)?)
 }
 
+/// Registers `collector`, and returns it for the caller to update.
 fn register<C: Collector + Clone + 'static>(
     registry: &Registry,
     collector: C,

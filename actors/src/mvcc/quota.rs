@@ -6,10 +6,10 @@ use castd_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 
 use super::DbSizes;
 
-/// Cost of a put in addition to the lengths of its key and value, as in etcd.
+/// Bytes that a put counts against the quota in addition to its key and value, as in etcd.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 
-/// Cost of a lease, as in etcd.
+/// Bytes that a new lease counts against the quota, as in etcd.
 pub const LEASE_COST_BYTES: u64 = 64;
 
 /// A member's space quota. Members may have different quotas, so the effect of a log entry must
@@ -18,9 +18,8 @@ pub const LEASE_COST_BYTES: u64 = 64;
 pub struct Quota {
     /// The store must stay below this size. `None`: no limit.
     pub max_bytes: Option<u64>,
-    /// The member defragments automatically when this many bytes of the store are unused. If this
-    /// is set, unused bytes do not count against the quota. `None`: only clients start a
-    /// defragmentation.
+    /// The member defragments automatically when this many bytes of the store are unused. Unused
+    /// bytes then do not count against the quota. `None` turns automatic defragmentation off.
     pub unused_bytes_max: Option<u64>,
 }
 
@@ -28,8 +27,9 @@ impl Quota {
     /// Whether a store of these sizes has room for a request that costs `cost_bytes`. Requests
     /// without cost are always admitted: deletions must work when the store is full.
     pub fn admits(self, sizes: DbSizes, cost_bytes: u64) -> bool {
-        let size_bytes =
-            if self.unused_bytes_max.is_some() { sizes.in_use_bytes } else { sizes.total_bytes };
+        // With automatic defragmentation, unused bytes do not count against the quota.
+        let has_auto_defrag = self.unused_bytes_max.is_some();
+        let size_bytes = if has_auto_defrag { sizes.in_use_bytes } else { sizes.total_bytes };
         match self.max_bytes {
             Some(max) if cost_bytes > 0 => size_bytes.saturating_add(cost_bytes) < max,
             _ => true,
@@ -43,7 +43,8 @@ impl Quota {
         let Some(unused_bytes_max) = self.unused_bytes_max else { return false };
         let is_almost_full = self.max_bytes.is_some_and(|max| sizes.total_bytes >= max / 10 * 9);
         let threshold_bytes = if is_almost_full { 1 } else { unused_bytes_max };
-        sizes.total_bytes - sizes.in_use_bytes >= threshold_bytes
+        let unused_bytes = sizes.total_bytes - sizes.in_use_bytes;
+        unused_bytes >= threshold_bytes
     }
 
     /// The limit in bytes as etcd reports it: a signed number, with -1 for no limit.
@@ -52,16 +53,17 @@ impl Quota {
     }
 }
 
-/// Cost of a put.
+/// Bytes that a put counts against the quota.
 pub fn put_cost_bytes(request: &PutRequest) -> u64 {
     KEY_OVERHEAD_BYTES + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// Cost of a transaction: the cost of its more expensive branch.
+/// Bytes that a transaction counts against the quota. Of its two branches, only the larger counts.
 pub fn txn_cost_bytes(request: &TxnRequest) -> u64 {
     branch_cost_bytes(&request.success).max(branch_cost_bytes(&request.failure))
 }
 
+/// Bytes that one branch of a transaction counts against the quota. Reads and deletions count as 0.
 fn branch_cost_bytes(ops: &[RequestOp]) -> u64 {
     ops.iter()
         .map(|op| match &op.request {

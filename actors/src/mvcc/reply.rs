@@ -20,12 +20,12 @@ pub struct Reply {
     _permit: Option<Permit>,
 }
 
-/// Tells a caller when its proposal was committed, so that the caller can separate the time spent
-/// in raft from the time spent in Mvcc.
+/// A channel that sends a caller the time at which its proposal was committed. The caller can then
+/// separate the time spent in raft from the time spent in Mvcc.
 pub type CommitNotice = oneshot::Sender<Instant>;
 
-/// A flag with which a caller withdraws those of its proposals that no leader has received yet.
-/// Clones share the same flag.
+/// A flag that a caller sets to cancel its proposals. It affects only proposals that no leader has
+/// received yet. Clones share the same flag.
 #[derive(Clone, Debug, Default)]
 pub struct Withdrawal {
     is_withdrawn: Arc<AtomicBool>,
@@ -40,8 +40,8 @@ impl Withdrawal {
 }
 
 impl Reply {
-    /// Creates the channel for one outcome. If `batcher` is given, Mvcc sends the outcome through
-    /// it, together with the other outcomes of the batch that go to the same thread.
+    /// Creates the reply channel for one operation. If `batcher` is given, Mvcc does not send this
+    /// reply on its own, but together with the batch's other replies for the same network thread.
     pub fn new(
         permit: Option<Permit>,
         batcher: Option<ReplySender>,
@@ -100,7 +100,8 @@ pub struct ReplySender {
 }
 
 impl ReplySender {
-    /// Creates a sender. A task on the network thread must receive from `mailbox`.
+    /// Creates a sender. A task on the network thread must read `mailbox`, and call
+    /// [`Delivery::deliver`] on each item.
     pub fn new(mailbox: Mailbox<Vec<Delivery>>) -> Self {
         Self { mailbox }
     }
@@ -130,15 +131,17 @@ pub(super) struct ReplyBatch {
 }
 
 impl ReplyBatch {
+    /// Adds a reply to the group of its network thread, or to `direct` if it has no
+    /// [`ReplySender`].
     pub(super) fn add(&mut self, mut reply: Reply, outcome: Result<Applied, Error>) {
         let Some(batcher) = reply.batcher.take() else {
             self.direct.push(Delivery { reply, outcome });
             return;
         };
         let delivery = Delivery { reply, outcome };
-        let same_thread =
-            self.batched.iter_mut().find(|(known, _)| known.mailbox.is_same(&batcher.mailbox));
-        match same_thread {
+        let group =
+            self.batched.iter_mut().find(|(sender, _)| sender.mailbox.is_same(&batcher.mailbox));
+        match group {
             Some((_, deliveries)) => deliveries.push(delivery),
             None => self.batched.push((batcher, vec![delivery])),
         }

@@ -7,22 +7,22 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 
-/// Keys are shown up to this length.
+/// A summary shows at most this many bytes of a key.
 const KEY_BYTES_MAX: usize = 256;
 
-/// The keys and the sizes of a request. Its `Display` output uses the same field names as etcd's
-/// log.
+/// A short description of a request, such as its keys and the size of its value. The `Display`
+/// output uses the same field names as etcd's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The key, or the first key of a transaction. Empty if the request has none.
     pub key: Bytes,
     /// The end of the range that begins at `key`.
     pub range_end: Bytes,
-    /// The other fields.
+    /// The fields that depend on the type of the request.
     pub detail: Detail,
 }
 
-/// The fields of a request besides its keys. Numbers that are 0 are not shown.
+/// The fields of a request other than its keys. Logs omit the fields that are 0 or false.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are those of the requests")]
 pub enum Detail {
@@ -39,7 +39,7 @@ pub enum Detail {
         lease: i64,
     },
     Delete,
-    /// The numbers of comparisons and operations.
+    /// A transaction: the number of its comparisons, and the number of operations in each branch.
     Txn {
         compare: usize,
         success: usize,
@@ -59,12 +59,16 @@ impl Summary {
         Self { key: key.clone(), ..Self::default() }
     }
 
-    /// Copies the keys, so that the summary does not keep the buffer of its request in memory.
+    /// Returns a summary with its own copy of the keys, so that it does not keep the request's
+    /// buffer in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
         // Keep one byte more than is shown, so that `Display` can tell that the key was longer, and
         // append "...".
-        let copy = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)]);
+        let copy = |key: &Bytes| {
+            let kept_bytes = key.len().min(KEY_BYTES_MAX + 1);
+            Bytes::copy_from_slice(&key[..kept_bytes])
+        };
         Self { key: copy(&self.key), range_end: copy(&self.range_end), detail: self.detail }
     }
 
@@ -107,10 +111,11 @@ impl From<&TxnRequest> for Summary {
             Detail::Txn { compare: compare.len(), success: success.len(), failure: failure.len() };
         // Use the keys of the first operation that is not a nested transaction. Without such an
         // operation, use the keys of the first comparison.
-        let first = success.iter().chain(failure).find_map(|op| match op.request.as_ref()? {
-            Request::RequestRange(range) => Some(range.into()),
-            Request::RequestPut(put) => Some(put.into()),
-            Request::RequestDeleteRange(delete) => Some(delete.into()),
+        let mut ops = success.iter().chain(failure);
+        let first = ops.find_map(|op| match op.request.as_ref()? {
+            Request::RequestRange(range) => Some(Self::from(range)),
+            Request::RequestPut(put) => Some(Self::from(put)),
+            Request::RequestDeleteRange(delete) => Some(Self::from(delete)),
             Request::RequestTxn(_) => None,
         });
         if let Some(first) = first {
@@ -118,7 +123,7 @@ impl From<&TxnRequest> for Summary {
         }
         match compare.first() {
             Some(comparison) => Self::new(&comparison.key, &comparison.range_end, detail),
-            None => detail.into(),
+            None => Self::from(detail),
         }
     }
 }
@@ -131,7 +136,8 @@ impl fmt::Display for Summary {
                 continue;
             }
             let ellipsis = if key.len() > KEY_BYTES_MAX { "..." } else { "" };
-            let text = key[..key.len().min(KEY_BYTES_MAX)].escape_ascii();
+            let shown_bytes = key.len().min(KEY_BYTES_MAX);
+            let text = key[..shown_bytes].escape_ascii();
             fields.push(format!("{name}:\"{text}\"{ellipsis}"));
         }
         let mut add_if_set = |name: &str, value: &dyn fmt::Display| {

@@ -39,17 +39,18 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the link to a removed member stays open. The link may still have to deliver the message
 /// that tells the member that its removal is committed.
 const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
-/// Minimum interval between log entries about the same refusal.
+/// When calls from or to a peer are refused repeatedly for the same reason, this is the minimum
+/// interval between the log entries.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of entries in `refusal_logs`. A limit is needed because the map is keyed by
 /// member id, and a refused caller can claim any id.
 const REFUSAL_LOGS_MAX: usize = 64;
-/// The learners' send queues together may always hold this many bytes, even if the configured
-/// budget is smaller. Raft sends this much at once to a learner that is catching up. If one of
-/// these messages were dropped, raft would send all the queued entries again.
+/// Lower bound on the memory budget that the send queues of all learners share. Raft sends this
+/// much at once to a learner that is catching up. If the queue dropped one of these messages, raft
+/// would send all the queued entries again.
 const LEARNER_BURST_BYTES: usize = 16 << 20;
-/// Capacity of the mailbox for [`PaceRequest`]s. Each snapshot lane sends one request at a time,
-/// and waits if the mailbox is full.
+/// Capacity of the mailbox of the snapshot rate limiter. Each snapshot transfer sends one
+/// [`PaceRequest`] at a time, and waits if the mailbox is full.
 const PACE_REQUESTS_MAX: usize = 64;
 
 /// The mailboxes that PeerTransport sends to, and the states that it reads and publishes.
@@ -60,16 +61,16 @@ pub struct PeerEdges {
     pub transport: Mailbox<PeerMessage>,
     /// The reachability of the members is published here.
     pub status: Publisher<PeerStatus>,
-    /// Publishes the ids of the peers whose incoming requests are counted under their own metric
-    /// label. All other callers share one label.
+    /// Publishes the ids of the peers that get their own label in the metrics of incoming requests.
+    /// All other callers share one label.
     pub known_callers: Publisher<BTreeSet<MemberId>>,
     /// The latest view of the store, from which the links read the membership.
     pub view: Published<View>,
-    /// Provides the state for snapshots.
+    /// Provides the data for the snapshots that are sent to peers.
     pub snapshots: Arc<dyn SnapshotSource>,
 }
 
-/// The actor; see the [module](super).
+/// The actor that manages the connections to all peers; see the [module](super).
 pub struct PeerTransport {
     pub(super) settings: Arc<PeerSettings>,
     pub(super) edges: PeerEdges,
@@ -81,8 +82,8 @@ pub struct PeerTransport {
     removed_links: Vec<RemovedLink>,
     reachability: Reachability,
     snapshot_pace: SnapshotPace,
-    /// Before a snapshot lane sends a piece of a snapshot, it asks through this mailbox how long it
-    /// must wait. This limits the rate of all snapshot transfers together.
+    /// The mailbox of the rate limiter that all snapshot transfers share. Before sending each piece
+    /// of a snapshot, a transfer asks here how long it must wait.
     pace_mailbox: Mailbox<PaceRequest>,
     pace_inbox: Inbox<PaceRequest>,
     pub(super) unknown_peers: UnknownPeers,
@@ -140,8 +141,9 @@ impl PeerTransport {
         }
     }
 
-    /// Enables callbacks. If a peer cannot dial this member, the link opens a connection to that
-    /// peer, and serves the peer's requests on it with `service`.
+    /// Lets this member serve peers that cannot dial it. This member then opens a connection to
+    /// such a peer (a *callback*), and answers the peer's requests on that connection with
+    /// `service`.
     #[must_use]
     pub fn with_service(self, service: Option<PeerService>) -> Self {
         Self { grpc_routes: service.map(|service| service.grpc_routes()), ..self }
@@ -163,12 +165,15 @@ impl PeerTransport {
         }
     }
 
+    /// Queues each of raft's outgoing messages on the link to its receiver.
     fn send_all(&mut self, messages: Vec<Message>) {
         let now = timer_now();
+        // The snapshot rate limiter and `reachability` both learn from the outgoing messages.
         self.snapshot_pace.observe(&messages, now);
         self.reachability.observe_term(&messages, now);
         self.carry_out_effects();
         for message in messages {
+            // If the receiver is not in the known membership, keep its temporary link open.
             self.keep_unknown_peer(MemberId::new(message.to), now);
             match Lane::of(message.msg_type()) {
                 Some(Lane::Snapshot) => self.send_snapshot(message),
@@ -178,8 +183,9 @@ impl PeerTransport {
         }
     }
 
-    /// Queues a message for the urgent or the bulk lane of its receiver's link. If the link is down
-    /// or the queue is full, drops the message and reports the loss to raft.
+    /// Queues a message on the link to its receiver, in the urgent or the bulk queue as `lane`
+    /// says. If the link is down or the queue is full, drops the message and reports the loss to
+    /// raft.
     fn send(&self, lane: Lane, message: Message) {
         let peer = MemberId::new(message.to);
         let Some(link) = self.links.get(&peer) else {
@@ -215,11 +221,11 @@ impl PeerTransport {
         peer: MemberId,
         link: &'a LinkHandle,
         lane: Lane,
-        message: MessageType,
+        message_type: MessageType,
     ) -> Option<&'a LaneSender> {
-        let queue = link.etcd_streams.queue_for(message)?;
-        let opened_by = link.etcd_streams.program();
-        self.reachability.prefers_etcd_stream(peer, lane, opened_by).then_some(queue)
+        let queue = link.etcd_streams.queue_for(message_type)?;
+        let peer_program = link.etcd_streams.program();
+        self.reachability.prefers_etcd_stream(peer, lane, peer_program).then_some(queue)
     }
 
     /// If `message` carries entries to a learner, returns how many bytes that learner's send queue
@@ -244,11 +250,13 @@ impl PeerTransport {
             if let Some(link) = self.links.get(&member.id) {
                 let stream =
                     self.etcd_stream_for(member.id, link, Lane::Bulk, MessageType::MsgAppend);
-                others_queued_bytes += stream.unwrap_or(&link.bulk).queued_bytes();
+                let queue = stream.unwrap_or(&link.bulk);
+                others_queued_bytes += queue.queued_bytes();
             }
         }
         let budget_bytes = self.settings.learner_queues_bytes;
-        let free_bytes = budget_bytes.max(LEARNER_BURST_BYTES).saturating_sub(others_queued_bytes);
+        let total_bytes_max = budget_bytes.max(LEARNER_BURST_BYTES);
+        let free_bytes = total_bytes_max.saturating_sub(others_queued_bytes);
         // A learner always gets an equal share of the budget, even if the queues of stalled
         // learners have used up the whole budget.
         let equal_share_bytes = budget_bytes / (other_learners + 1);
@@ -268,7 +276,7 @@ impl PeerTransport {
         }
     }
 
-    /// Tells a snapshot lane how long to wait before it sends its next piece.
+    /// Tells a snapshot transfer how long to wait before it sends the next piece of the snapshot.
     fn answer_pace_request(&mut self, request: PaceRequest) {
         let delay = self.snapshot_pace.take(request.bytes, timer_now());
         // The send fails if the snapshot transfer has ended meanwhile, which is harmless.
@@ -301,16 +309,18 @@ impl PeerTransport {
         let unneeded: Vec<MemberId> = self.links.keys().copied().filter(is_unneeded).collect();
         for peer in unneeded {
             let Some(link) = self.remove_link(peer, "removed from the cluster") else { continue };
-            // The peer is missing from the membership, but was never removed. This happens while a
-            // joining member replays etcd's log from the start: the current leader is missing until
-            // the entry that added it is applied. Keep the URLs, so that the link can be restarted.
+            // A peer can be missing from the membership although it was never removed. This happens
+            // while a joining member replays etcd's log from the start: the current leader is
+            // missing until the entry that added it is applied. Keep the URLs of such a peer, so
+            // that its link can be restarted.
             if !removed.contains(&peer) {
                 self.unknown_peers.keep_urls(peer, link.urls.clone());
             }
             self.removed_links.push(RemovedLink { peer, removed_at: timer_now(), _handle: link });
         }
         // The metric of known peers also has a series for this member itself.
-        self.metrics.known(own_id, own_id).set(i64::from(members.contains_key(&own_id)));
+        let is_member = members.contains_key(&own_id);
+        self.metrics.known(own_id, own_id).set(i64::from(is_member));
         for member in members.values().filter(|member| member.id != own_id) {
             match self.links.get_mut(&member.id) {
                 Some(link) if link.urls == member.peer_urls => {}
@@ -363,7 +373,10 @@ impl PeerTransport {
     fn own_urls(&self) -> Vec<String> {
         let own_id = self.settings.identity.member_id;
         let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&own_id));
-        let member_urls = member.map_or(&[][..], |member| &member.peer_urls);
+        let member_urls: &[String] = match member {
+            Some(member) => &member.peer_urls,
+            None => &[],
+        };
         let other_urls =
             self.settings.advertised_urls.iter().filter(|url| !member_urls.contains(url));
         member_urls.iter().chain(other_urls).cloned().collect()
@@ -458,8 +471,9 @@ impl PeerTransport {
         self.update_reachability(from, now);
     }
 
-    /// Handles an event about the gRPC streams that a peer opens to this member, or about a
-    /// callback that is requested through such a stream.
+    /// Handles an event about the gRPC streams that a peer opens to this member. Such a stream also
+    /// carries this member's requests for a callback (a connection that the peer opens for this
+    /// member to use).
     fn handle_caller(&mut self, CallerMessage { peer, event }: CallerMessage) {
         let is_opened = matches!(event, CallerEvent::Opened(_));
         if let CallerEvent::Opened(stream) = &event {
@@ -474,9 +488,9 @@ impl PeerTransport {
         self.update_reachability(peer, timer_now());
     }
 
-    /// Notes that a request has arrived from a peer, which announces `urls` as its peer URLs. The
-    /// request shows that the peer is running, so the link to the peer retries its connection at
-    /// once.
+    /// Records that a request has arrived from the peer `from`. `urls` are the peer URLs that the
+    /// request announces. The request shows that the peer is running, so the link to the peer
+    /// retries its connection at once.
     fn handle_call(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         let Some(link) = self.links.get_mut(&from) else {
             self.link_unknown_peer(from, urls, now);
@@ -485,15 +499,16 @@ impl PeerTransport {
         self.reachability.called(from);
         // Skip this member's own URLs: members that all advertise the default URL would otherwise
         // dial themselves.
-        let claimed = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
-        link.set_claimed_urls(claimed.cloned().collect());
+        let other_urls = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
+        link.set_claimed_urls(other_urls.cloned().collect());
         link.reconnect();
         self.refresh_unknown_peer(from, urls, now);
     }
 
-    /// Records the memory limit for keys that a peer has announced.
+    /// Records a peer's announced limit on the memory that its keys may use.
     fn set_key_budget(&mut self, peer: MemberId, budget: Option<KeyBudget>) {
-        self.reachability.set_key_budget(peer, budget, |id| self.callers.has_stream(id));
+        let has_grpc_stream = |id: MemberId| self.callers.has_stream(id);
+        self.reachability.set_key_budget(peer, budget, has_grpc_stream);
         self.carry_out_effects();
     }
 
@@ -509,6 +524,8 @@ impl PeerTransport {
     /// The streams that `peer` currently has open to this member.
     fn open_streams(&self, peer: MemberId, link: &LinkHandle) -> OpenStreams {
         let streams = &link.etcd_streams;
+        // The program (etcd or castd) that the peer runs, if it has a stream of etcd's protocol
+        // open.
         let etcd_protocol = if streams.is_open() { streams.program() } else { None };
         OpenStreams { has_grpc: self.callers.has_stream(peer), etcd_protocol }
     }
@@ -544,13 +561,17 @@ impl PeerTransport {
         }
     }
 
+    /// Updates the metrics and the log for a peer that has become active. `program` says whether
+    /// the peer runs etcd or castd.
     fn report_active(&mut self, peer: MemberId, program: Program) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.metrics.active.set(1);
+        // Close the old streams if the peer has switched between etcd and castd.
         link.etcd_streams.keep_only(program);
         log_connection(self.settings.identity.member_id, peer, program);
     }
 
+    /// Updates the metrics and the log for a peer that has become inactive.
     fn report_inactive(&self, peer: MemberId, reason: &str) {
         if let Some(link) = self.links.get(&peer) {
             link.metrics.active.set(0);
@@ -566,14 +587,16 @@ impl PeerTransport {
     /// Tells RaftNode that the peer's process has probably exited.
     fn report_gone(&self, peer: MemberId, runs_etcd: bool) {
         let Some(link) = self.links.get(&peer) else { return };
-        // Once the peer is reported as gone, RaftNode may fail the proposals that are queued for
-        // it. So discard them. Otherwise the peer could receive them after a restart, and forward
-        // them to the new leader, depending on the program that it then runs.
+        // Discard the proposals that are queued for the peer, because RaftNode may fail them after
+        // this report. If they stayed queued, the peer could receive them after a restart.
+        // Depending on whether it then runs etcd or castd, it could forward them to the new leader.
         link.bulk.discard_proposals();
         // If raft's mailbox is full, the next failed attempt to connect repeats this report.
         let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
     }
 
+    /// Updates the metrics and the log when connections to or from a peer can be opened in only one
+    /// direction.
     fn report_one_way(&self, peer: MemberId, blocked: Blocked) {
         let Some(link) = self.links.get(&peer) else { return };
         link.metrics.set_blocked(Some(blocked));
@@ -590,6 +613,8 @@ impl PeerTransport {
         }
     }
 
+    /// Resets the metric that shows a blocked direction. Logs the recovery if the link now works in
+    /// both directions.
     fn report_one_way_ended(&self, peer: MemberId, works_both_ways: bool) {
         let Some(link) = self.links.get(&peer) else { return };
         link.metrics.set_blocked(None);
@@ -602,6 +627,7 @@ impl PeerTransport {
     /// Handles a peer's refusal of this member's call.
     fn handle_refusal(&mut self, peer: MemberId, refusal: Refusal) {
         if refusal == Refusal::Removed {
+            // The peer says that this member was removed from the cluster.
             self.reachability.set_removed();
             self.carry_out_effects();
         }
@@ -630,6 +656,7 @@ impl PeerTransport {
     /// Whether to log this refusal now. The same refusal is logged for a peer at most once per
     /// [`REFUSAL_LOG_INTERVAL`].
     fn should_log(&mut self, peer: MemberId, refusal: Refusal) -> bool {
+        // Keep the map small. Clearing it only lets some refusals be logged again early.
         if self.refusal_logs.len() >= REFUSAL_LOGS_MAX {
             self.refusal_logs.clear();
         }
@@ -661,7 +688,8 @@ impl PeerTransport {
     /// Runs `step`, and catches its panic. A panic may leave the links inconsistent, so all links
     /// are then restarted from the list of members.
     fn supervise(&mut self, step: impl FnOnce(&mut Self)) {
-        if catch_unwind(AssertUnwindSafe(|| step(self))).is_err() {
+        let has_panicked = catch_unwind(AssertUnwindSafe(|| step(self))).is_err();
+        if has_panicked {
             tracing::error!("PeerTransport panicked; restarting all links");
             self.metrics.count_restart();
             self.links.clear();

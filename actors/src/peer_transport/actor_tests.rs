@@ -1,4 +1,4 @@
-//! Tests of when a peer gets and loses its link and its metrics.
+//! Tests of when PeerTransport creates and removes a peer's link and metrics.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -69,8 +69,8 @@ fn linked_peers(transport: &PeerTransport) -> Vec<u64> {
     transport.links.keys().map(|peer| peer.get()).collect()
 }
 
-/// The distinct member ids that appear as peers in metric labels. The result always includes the
-/// local member 1, which has a series for itself.
+/// Returns the ids of all peers that appear in metric labels, without duplicates. The result always
+/// includes the local member (id 1), which also has a series for itself.
 fn peer_labels(registry: &Registry) -> Vec<String> {
     let families = registry.gather();
     let metrics = families.iter().flat_map(|family| family.get_metric());
@@ -152,7 +152,8 @@ async fn callers_without_a_link_share_one_label() {
     }
     early.received_bytes.inc_by(1);
     assert_eq!(peer_labels(&registry), ["1", "2", "unknown"]);
-    // When the caller becomes known, its open stream switches to its own label.
+    // Once the caller is in `known_callers`, its open stream is counted under the caller's own
+    // metric label.
     transport.edges.known_callers.set(Arc::new([id(2), id(3)].into()));
     early.received_bytes.inc_by(5);
     early.receive_failures.inc();

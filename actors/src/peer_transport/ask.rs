@@ -9,14 +9,15 @@ use crate::MemberId;
 use crate::auth::Secret;
 use crate::framework::{Error, Mailbox};
 
-/// Asks the member `to` through PeerTransport's mailbox, and waits for the answer. `token` is the
-/// client's token, if the question is asked on behalf of a client.
+/// Sends a request (`question`) to the member `to` through PeerTransport, and waits for the answer.
+/// `token` is the client's auth token, if the request is made on behalf of a client.
 pub(crate) async fn ask_peer(
     transport: &Mailbox<PeerMessage>,
     to: MemberId,
     question: question::Question,
     token: Option<Secret>,
 ) -> Result<Answer, Error> {
+    // Wrap the `oneof` value in its protobuf message.
     let question = Question { question: Some(question) };
     transport.try_ask(|reply| PeerMessage::Ask { to, question, token, reply }).await?
 }
@@ -28,7 +29,7 @@ pub(crate) enum AskError {
     /// There is no link or no connection to the peer, or the link's queue is full.
     #[error("the question was not sent")]
     NotSent,
-    /// etcd's protocol has no request for this question.
+    /// The connection uses etcd's protocol, which does not support this kind of request.
     #[error("the question is not supported")]
     Unsupported,
     /// The peer did not answer in time.
@@ -37,10 +38,10 @@ pub(crate) enum AskError {
     /// The connection could not be opened, or the request failed on it.
     #[error("the connection failed: {0}")]
     Connection(LinkError),
-    /// The connection or the link to the peer ended while the question was waiting for its answer.
+    /// The connection or the link to the peer ended before the answer arrived.
     #[error("the connection ended before the answer")]
     Interrupted,
-    /// The answer could not be decoded, or does not fit the question.
+    /// The answer could not be decoded, or does not match the request.
     #[error("malformed answer: {0}")]
     Malformed(String),
     /// The peer answered with this error.
@@ -66,7 +67,7 @@ impl AskError {
     /// through this function.
     ///
     /// [`Error`] has only the errors that etcd returns, so most causes have no variant there. If
-    /// the peer may have handled the question but the outcome is unknown, the result is
+    /// the peer may have handled the request but the outcome is unknown, the result is
     /// [`Error::Timeout`], and the real cause is logged.
     pub(super) fn into_error(self) -> Error {
         match self {

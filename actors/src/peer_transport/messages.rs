@@ -23,8 +23,9 @@ use crate::{ClusterId, MemberId, Term};
 /// Messages to PeerTransport.
 #[derive(Debug)]
 pub enum PeerMessage {
-    /// Raft messages to send, in order. Any of them may be lost. For a `MsgSnapshot`, the link gets
-    /// the snapshot's data from Mvcc, so the data may be newer than the index in the message.
+    /// Raft messages to send, in order. Any of them may be lost. The data of a `MsgSnapshot` is
+    /// exported from the store (Mvcc) only when the snapshot is sent, so the data may be newer than
+    /// the index in the message.
     Send(Vec<Message>),
     /// The current and the removed members of the cluster.
     Members(Arc<ClusterState>),
@@ -32,23 +33,26 @@ pub enum PeerMessage {
     ///
     /// `reply` always gets a result, at the latest after
     /// [`PeerSettings::ask_timeout`](super::PeerSettings). Only a hash request to a peer that runs
-    /// etcd may take longer. If the member does not answer, the result is [`Error::NoLeader`] if
-    /// the question was never sent, and [`Error::Timeout`] if the member may have handled the
-    /// question.
+    /// etcd may take longer. If the member does not answer, the result is:
+    ///
+    /// - [`Error::NoLeader`] if the request was never sent;
+    /// - [`Error::Timeout`] if the member may have handled the request.
     Ask {
-        /// Id of the member.
+        /// The member that should answer.
         to: MemberId,
-        /// The question.
+        /// The request, such as a lease renewal.
         question: Question,
-        /// The token of the client on whose behalf the question is asked. etcd checks the token
+        /// The auth token of the client on whose behalf the request is sent. etcd checks the token
         /// before it promotes a learner.
         token: Option<Secret>,
         /// Receives the answer.
         reply: oneshot::Sender<Result<Answer, Error>>,
     },
-    /// An event of a link or of [`PeerService`](super::PeerService).
+    /// Reports an event, such as a lost connection or a refused call. Sent by the links to the
+    /// peers, and by [`PeerService`](super::PeerService).
     Notice(Notice),
-    /// A peer has opened a stream of etcd's protocol, on which it receives raft messages.
+    /// A peer has opened a stream in etcd's peer protocol, in order to receive this member's raft
+    /// messages.
     EtcdStream(EtcdStream),
     /// Reports an event on the connections that a castd peer opens to this member.
     Caller(CallerMessage),
@@ -68,16 +72,16 @@ pub(super) enum CallerEvent {
     Opened(CallerStream),
     /// One of the peer's gRPC streams has ended.
     Closed,
-    /// A lane wants a callback: a connection that the peer opens to this member. The lane gets the
-    /// connection through this channel. The channel is closed instead if the peer has no open
-    /// stream on which the callback could be requested.
+    /// Asks for a callback: a connection that the peer opens to this member. The requester receives
+    /// the new connection through this channel. If the peer has no open stream on which the
+    /// callback could be requested, the channel is closed instead.
     CallbackWanted(oneshot::Sender<Box<dyn Socket>>),
-    /// The peer has opened this connection as a callback.
+    /// The peer has opened this connection at this member's request (a callback).
     CalledBack(Box<dyn Socket>),
 }
 
 impl CallerEvent {
-    /// Wraps this event in a message to PeerTransport that names the peer.
+    /// Wraps this event and the id of its peer in a message for PeerTransport.
     pub(super) fn about(self, peer: MemberId) -> PeerMessage {
         PeerMessage::Caller(CallerMessage { peer, event: self })
     }
@@ -89,12 +93,13 @@ pub(super) struct CallerStream {
     /// Sending `()` asks the peer for a callback: a new connection to this member. The channel
     /// closes when the stream ends.
     pub(super) requests: mpsc::Sender<()>,
-    /// Whether the peer accepts requests for callbacks on this stream.
+    /// Whether this member may use the stream to ask the peer for a new connection (a callback).
     pub(super) calls_back: bool,
     pub(super) key_budget: Option<KeyBudget>,
 }
 
-/// A stream of etcd's protocol that another member has opened.
+/// A peer's request for a stream in etcd's peer protocol. This member writes its raft messages for
+/// the peer into the response body.
 #[derive(Debug)]
 pub struct EtcdStream {
     pub(super) from: MemberId,
@@ -119,67 +124,70 @@ pub enum Protocol {
 /// An event that a link or [`PeerService`](super::PeerService) reports to PeerTransport.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The urgent lane of a link is connected.
+    /// The urgent lane, which carries the heartbeats, has connected to the peer.
     Connected {
-        /// The member that the link leads to.
+        /// The peer at the other end of the link.
         peer: MemberId,
-        /// Tells the link apart from earlier links to the same member.
+        /// Distinguishes this link from earlier links to the same peer.
         link_id: u64,
-        /// The program that the member runs.
+        /// The program that the peer runs: castd, or a release of etcd.
         program: Program,
         /// True if this member opened the connection. False if the peer opened the connection at
         /// this member's request (a callback).
         is_dialled: bool,
     },
-    /// The urgent lane of a link could not connect.
+    /// The urgent lane, which carries the heartbeats, could not connect to the peer.
     DialFailed {
-        /// The member that the link leads to.
+        /// The peer at the other end of the link.
         peer: MemberId,
-        /// Tells the link apart from earlier links to the same member.
+        /// Distinguishes this link from earlier links to the same peer.
         link_id: u64,
         /// True if the TCP connection was refused or reset, which suggests that the peer's process
         /// has exited. False if the attempt timed out, or if the peer is running and rejected this
         /// member's call.
         is_turned_away: bool,
     },
-    /// The urgent lane of a link lost its connection.
+    /// The urgent lane, which carries the heartbeats, has lost its connection to the peer.
     Disconnected {
-        /// The member that the link leads to.
+        /// The peer at the other end of the link.
         peer: MemberId,
-        /// Tells the link apart from earlier links to the same member.
+        /// Distinguishes this link from earlier links to the same peer.
         link_id: u64,
         /// The reason.
         error: String,
     },
-    /// The urgent or the bulk lane has connected or disconnected.
+    /// The urgent lane (heartbeats) or the bulk lane (entries) has connected or disconnected.
     LaneChanged {
-        /// The member that the link leads to.
+        /// The peer at the other end of the link.
         peer: MemberId,
-        /// Tells the link apart from earlier links to the same member.
+        /// Distinguishes this link from earlier links to the same peer.
         link_id: u64,
-        /// The lane.
+        /// The lane that has connected or disconnected.
         lane: Lane,
         /// The protocol of the new connection; `None` if the lane has disconnected.
         protocol: Option<Protocol>,
     },
-    /// The bulk lane has become *stuck* (it is connected, but entries do not arrive), or has
-    /// recovered. A stuck lane takes its link down until the lane recovers or a new term begins.
+    /// The bulk lane has become *stuck* (it is connected, but its entries do not arrive), or has
+    /// recovered. The whole link then counts as down until the lane recovers or a new term begins.
     Stuck {
-        /// The member that the link leads to.
+        /// The peer at the other end of the link.
         peer: MemberId,
-        /// Tells the link apart from earlier links to the same member.
+        /// Distinguishes this link from earlier links to the same peer.
         link_id: u64,
         /// The term in which the lane got stuck; `None` if the lane has recovered.
         term: Option<Term>,
     },
-    /// The bulk lane has *stalled*: it is connected, but this member's proposals do not reach the
-    /// peer, or the entries of a peer that runs etcd do not reach this member. A stall takes the
-    /// link down only long enough for an election, whereas [`Self::Stuck`] can take the link down
-    /// for the rest of the term.
+    /// The bulk lane has *stalled*. It is connected, but one of these faults has occurred:
+    ///
+    /// - This member's proposals do not reach the peer.
+    /// - The peer runs etcd, and its entries do not reach this member.
+    ///
+    /// After a stall, the link is down only long enough for an election. After [`Self::Stuck`], the
+    /// link can be down for the rest of the term.
     Stalled {
-        /// The member that the link leads to.
+        /// The peer at the other end of the link.
         peer: MemberId,
-        /// Tells the link apart from earlier links to the same member.
+        /// Distinguishes this link from earlier links to the same peer.
         link_id: u64,
     },
     /// Another member refused this member's call.
@@ -214,14 +222,14 @@ pub enum Notice {
 pub struct PeerStatus {
     /// The members that are reachable ("active"), each with the time at which it became active.
     pub active_since: BTreeMap<MemberId, Instant>,
-    /// The program (castd or etcd) that each peer ran when it was last connected. Code may use this
-    /// map to decide what to propose. It must never use the map while applying an entry, because
-    /// all members must apply an entry in the same way.
+    /// The program (castd or etcd) that each peer ran when it was last connected. This map may
+    /// influence which entries are proposed. It must never influence how an entry is applied,
+    /// because all members must apply an entry in the same way.
     pub programs: BTreeMap<MemberId, Program>,
     /// The memory limit for keys that each peer announced when it last connected.
     pub key_budgets: BTreeMap<MemberId, KeyBudget>,
-    /// The members whose links are down because entries do not get through, each with a term. Raft
-    /// messages to or from the member are dropped if they have that term or an older term.
+    /// The peers whose links are down because entries do not get through. The value is a term: raft
+    /// messages to or from that peer are dropped if their term is the same or older.
     pub down_until_term: BTreeMap<MemberId, Term>,
     /// Whether a peer has reported that this member was removed from the cluster.
     pub removed: bool,
@@ -231,10 +239,11 @@ impl PeerStatus {
     /// Whether a message to or from `peer` must be dropped because the link to `peer` is down. The
     /// messages of a new election are not dropped, because they have a higher term.
     ///
-    /// Incoming messages are checked too if they use etcd's protocol. In that protocol only the
-    /// receiver notices that entries do not arrive, so the sender keeps sending heartbeats.
+    /// Of the incoming messages, only those in etcd's protocol are checked. In that protocol, only
+    /// the receiver notices that entries do not arrive, so the sender keeps sending heartbeats.
     pub(super) fn drops(&self, peer: MemberId, message: &Message) -> bool {
-        self.down_until_term.get(&peer).is_some_and(|term| Term::new(message.term) <= *term)
+        let Some(down_until_term) = self.down_until_term.get(&peer) else { return false };
+        Term::new(message.term) <= *down_until_term
     }
 
     /// Whether this peer ran etcd when it was last connected.

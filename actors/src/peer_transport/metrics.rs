@@ -1,6 +1,8 @@
-//! PeerTransport's metrics, under etcd's names. A member, or any other peer with a link, is
-//! labelled with its hexadecimal id. All other callers share one label. Otherwise callers could
-//! create any number of time series by claiming new ids.
+//! PeerTransport's metrics, which use etcd's metric names.
+//!
+//! The metrics of a known peer (a cluster member, or any other peer to which this member has a
+//! link) are labelled with the peer's hexadecimal id. All unknown callers share one label, so that
+//! they cannot create unlimited time series by claiming new ids.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -16,9 +18,10 @@ use super::link::directions::Blocked;
 use crate::MemberId;
 use crate::framework::Published;
 
-/// The label that is shared by all callers to which this member has no link.
+/// The metric label for all unknown callers, which are the callers to which this member has no
+/// link.
 const UNKNOWN_CALLER: &str = "unknown";
-/// The labels of a link's lanes.
+/// The values of the metric label `Lane`, one for each class of raft messages.
 const LANES: [&str; 3] = ["urgent", "bulk", "snapshot"];
 
 /// The metrics of all links.
@@ -149,7 +152,8 @@ impl PeerMetrics {
         let remote = remote_id.to_string();
         let local_and_remote = [local.as_str(), remote.as_str()];
         let remote_only = [remote.as_str()];
-        // Creates the counter at 0, so that a rate query shows the first failure.
+        // Create the counter with the value 0 now. Otherwise Prometheus's `rate()` would miss the
+        // first failure.
         self.receive_failures.with_label_values(&remote_only);
         let [urgent, bulk, snapshot] = LANES;
         let dropped = |lane| self.dropped.with_label_values(&[remote.as_str(), lane]);
@@ -203,21 +207,21 @@ impl PeerMetrics {
         }
     }
 
-    /// The metrics of calls from `from`.
+    /// Returns the metrics for incoming calls from the peer `from`.
     pub(super) fn caller(&self, from: MemberId) -> CallerMetrics {
-        let counter = |counters: &IntCounterVec| CallerCounter {
+        let caller_counter = |counters: &IntCounterVec| CallerCounter {
             from,
             counters: counters.clone(),
             known_callers: self.known_callers.clone(),
             by_id: OnceLock::new(),
         };
         let is_known = self.known_callers.get().contains(&from);
-        let name = if is_known { from.to_string() } else { UNKNOWN_CALLER.to_owned() };
+        let label = if is_known { from.to_string() } else { UNKNOWN_CALLER.to_owned() };
         CallerMetrics {
-            received_bytes: counter(&self.received_bytes),
+            received_bytes: caller_counter(&self.received_bytes),
             appends_received: self.appends_received.clone(),
-            receive_failures: counter(&self.receive_failures),
-            snapshots: self.snapshots_received.with_label(&name),
+            receive_failures: caller_counter(&self.receive_failures),
+            snapshots: self.snapshots_received.with_label(&label),
         }
     }
 
@@ -259,13 +263,15 @@ impl LinkMetrics {
         *previous = took;
     }
 
+    /// Sets the two gauges that show in which direction connections are blocked. `None` means that
+    /// neither direction is blocked.
     pub(super) fn set_blocked(&self, blocked: Option<Blocked>) {
         self.blocked_to_peer.set(i64::from(blocked == Some(Blocked::ToPeer)));
         self.blocked_from_peer.set(i64::from(blocked == Some(Blocked::FromPeer)));
     }
 }
 
-/// The metrics of one caller.
+/// The metrics for incoming calls from one peer.
 #[derive(Clone, Debug)]
 pub(super) struct CallerMetrics {
     pub(super) received_bytes: CallerCounter,
@@ -282,7 +288,7 @@ pub(super) struct CallerCounter {
     from: MemberId,
     counters: IntCounterVec,
     known_callers: Published<BTreeSet<MemberId>>,
-    /// The counter with the caller's id, once the caller is known.
+    /// The counter that is labelled with the caller's id. Unset until the caller is known.
     by_id: OnceLock<IntCounter>,
 }
 
@@ -291,12 +297,15 @@ impl CallerCounter {
         self.inc_by(1);
     }
 
+    /// Adds `value` to the counter with the caller's id, or to the shared `unknown` counter while
+    /// the caller is not known.
     pub(super) fn inc_by(&self, value: u64) {
         if let Some(counter) = self.by_id.get() {
             counter.inc_by(value);
         } else if self.known_callers.get().contains(&self.from) {
-            let counter = || self.counters.with_label_values(&[&self.from.to_string()]);
-            self.by_id.get_or_init(counter).inc_by(value);
+            let create_counter = || self.counters.with_label_values(&[&self.from.to_string()]);
+            let counter = self.by_id.get_or_init(create_counter);
+            counter.inc_by(value);
         } else {
             self.counters.with_label_values(&[UNKNOWN_CALLER]).inc_by(value);
         }
@@ -312,6 +321,8 @@ struct SnapshotMetricVecs {
 }
 
 impl SnapshotMetricVecs {
+    /// Registers the snapshot metrics of one `direction` (`send` or `receive`). `label` is the name
+    /// of the label that holds the peer's id.
     fn new(registry: &Registry, direction: &str, label: &str) -> Result<Self, prometheus::Error> {
         let name = |what: &str| format!("etcd_network_snapshot_{direction}_{what}");
         let counters = |what: &str, help: &str| {

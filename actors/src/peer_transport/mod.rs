@@ -1,9 +1,8 @@
-//! PeerTransport: sends messages to the other members and receives theirs.
+//! PeerTransport: sends messages to the other members, and receives their messages.
 //!
-//! Owns one *link* to each other member. The [actor](PeerTransport) passes each raft message to the
-//! link that leads to the message's receiver. A link is an actor with three *lanes*. Each lane has
-//! its own bounded queue and its own connection, so that large messages never delay urgent
-//! messages:
+//! Owns one *link* per peer. The [actor](PeerTransport) passes each raft message to the link to the
+//! message's recipient. A link is an actor with three *lanes*. Each lane has its own bounded queue
+//! and its own connection, so that large messages never delay urgent messages:
 //!
 //! - the urgent lane: heartbeats, elections and read indexes;
 //! - the bulk lane: entries, their acknowledgements, and proposals;
@@ -21,11 +20,14 @@
 //! are blocked. Publishes in [`PeerStatus`] which members are reachable, as decided by the module
 //! `reachability`.
 //!
-//! All lanes connect by the same rules (see `connect`). A lane uses gRPC on a connection that this
-//! member dials, gRPC on a connection that the peer opens (a *callback*), or etcd's protocol (see
-//! `rafthttp`). So two members can communicate even if only one of them can dial the other. A peer
-//! that runs etcd supports only etcd's protocol. A link that cannot carry entries counts as *down*,
-//! and drops heartbeats too (see `link`).
+//! All lanes connect by the same rules (see `connect`). A lane uses one of these connections:
+//!
+//! - gRPC on a connection that this member dials;
+//! - gRPC on a connection that the peer opens (a *callback*);
+//! - etcd's protocol (see `rafthttp`), which is the only choice if the peer runs etcd.
+//!
+//! So two members can communicate even if only one of them can dial the other. A link that cannot
+//! carry entries counts as *down*, and drops heartbeats too (see `link`).
 //!
 //! A caller that is not in this member's list of members also gets a link for a while (see
 //! `unknown_peers`). Such a caller may have joined the cluster recently, and may even be the

@@ -22,18 +22,21 @@ use crate::mixed::Program;
 use crate::mvcc::KeyBudget;
 use crate::{MemberId, Term};
 
-/// The reason that is logged when a link is down although heartbeats would pass.
+/// The reason that is logged when a peer becomes inactive because entries do not reach it, although
+/// heartbeats would.
 const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";
 
-/// An action that the actor carries out for the core.
+/// An action or event that [`Reachability`], which does no I/O itself, leaves to the PeerTransport
+/// actor.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Publish [`Reachability::status`].
     PublishStatus,
-    /// A new leader was elected in this term. Publish the term to the lanes.
+    /// A new leader was elected in the given term. Publish that term to the tasks that send
+    /// messages (the lanes).
     PublishTerm(Term),
-    /// The peer has become active, or now runs a different program (castd, or another etcd
-    /// release).
+    /// The peer has become active (reachable), or now runs a different program: castd, or another
+    /// etcd release.
     Active { peer: MemberId, program: Program },
     /// The peer is no longer active.
     Inactive { peer: MemberId, reason: String },
@@ -41,8 +44,9 @@ pub(super) enum Effect {
     Gone { peer: MemberId, runs_etcd: bool },
     /// Connections can be opened in one direction only.
     OneWay { peer: MemberId, blocked: Blocked },
-    /// The link is no longer one-way. If `works_both_ways` is false, the link has not recovered; it
-    /// is only no longer known which direction is blocked.
+    /// Ends an earlier [`Self::OneWay`]. If `works_both_ways` is true, connections can be opened in
+    /// both directions again. If it is false, the link has not recovered, and it is unknown which
+    /// direction is blocked.
     OneWayEnded { peer: MemberId, works_both_ways: bool },
 }
 
@@ -51,8 +55,8 @@ pub(super) enum Effect {
 pub(super) struct OpenStreams {
     /// Whether the peer has an open gRPC stream.
     pub(super) has_grpc: bool,
-    /// The program (castd or etcd) that the peer runs, if the peer has an open stream of etcd's
-    /// protocol; otherwise `None`.
+    /// `Some` if the peer has an open stream in etcd's protocol. The value is the program (castd or
+    /// etcd) that the peer runs.
     pub(super) etcd_protocol: Option<Program>,
 }
 
@@ -62,7 +66,7 @@ impl OpenStreams {
     }
 }
 
-/// The connections of one link.
+/// The state of the connections between this member and one peer.
 #[derive(Debug)]
 struct LinkState {
     /// The program (castd or etcd) that the peer runs. `None` while no connection can carry
@@ -76,7 +80,8 @@ struct LinkState {
 /// without a link are ignored.
 #[derive(Debug)]
 pub(super) struct Reachability {
-    /// See [`PeerSettings::lane_timeout`](super::PeerSettings::lane_timeout).
+    /// How long the bulk lane may stay disconnected before its link is down, and how long a stall
+    /// keeps the link down; see [`PeerSettings::lane_timeout`](super::PeerSettings::lane_timeout).
     lane_timeout: Duration,
     /// The latest term in which this member was the leader or followed a leader.
     term: Term,
@@ -109,8 +114,8 @@ impl Reachability {
     /// true if the message would be sent on a stream of etcd's protocol that the peer has opened.
     pub(super) fn drops(&self, message: &Message, uses_etcd_stream: bool) -> bool {
         let peer = MemberId::new(message.to);
-        // Entries for an unreachable peer are dropped instead of queued until it reconnects. Raft
-        // is then told of the loss, and sends the entries again later.
+        // Do not queue entries for an unreachable peer; drop them. Raft is told of the loss, and
+        // sends the entries again later.
         let is_append = message.msg_type() == MessageType::MsgAppend;
         if is_append && !uses_etcd_stream && self.is_unreachable(peer) {
             return true;
@@ -124,9 +129,10 @@ impl Reachability {
         link.directions.dialling.has_failed() && !self.status.active_since.contains_key(&peer)
     }
 
-    /// Whether a lane's messages should be sent on the stream of etcd's protocol that the peer has
-    /// opened, instead of on the lane's own connection. `opened_by` is the program (castd or etcd)
-    /// that opened the stream. A stream that etcd has opened is always used.
+    /// Chooses between two paths for a lane's messages. Returns true for the stream that the peer
+    /// has opened in etcd's protocol, and false for the lane's own connection. `opened_by` is the
+    /// program (castd or etcd) that opened the stream. A stream that etcd has opened is always
+    /// chosen.
     pub(super) fn prefers_etcd_stream(
         &self,
         peer: MemberId,
@@ -155,6 +161,7 @@ impl Reachability {
         self.links.insert(peer, link);
     }
 
+    /// Forgets the link to a peer, and marks the peer as inactive for the given `reason`.
     pub(super) fn remove_link(&mut self, peer: MemberId, reason: &str) {
         self.status.programs.remove(&peer);
         self.status.down_until_term.remove(&peer);
@@ -186,8 +193,9 @@ impl Reachability {
         }
     }
 
-    /// Records that the urgent lane has connected. `is_dialled` is true if this member opened the
-    /// connection, and false if the peer opened it as a callback.
+    /// Records that the urgent lane, which carries the heartbeats, has connected. `is_dialled` is
+    /// true if this member opened the connection, and false if the peer opened it at this member's
+    /// request.
     pub(super) fn connected(
         &mut self,
         peer: MemberId,
@@ -214,8 +222,8 @@ impl Reachability {
         self.clear_connection(peer, reason);
     }
 
-    /// Records that the urgent lane could not connect. Must be followed by a call of
-    /// [`Self::update_peer`].
+    /// Records that the urgent lane could not connect. `is_turned_away` means that the connection
+    /// was refused or reset. Must be followed by a call of [`Self::update_peer`].
     pub(super) fn dial_failed(&mut self, peer: MemberId, is_turned_away: bool) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.directions.dialling =
@@ -237,8 +245,8 @@ impl Reachability {
     /// Records that the peer has opened a stream of etcd's protocol.
     pub(super) fn etcd_stream_opened(&mut self, peer: MemberId, program: Program, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
-        // If the peer has switched to etcd, clear the stuck state. Only a castd peer can answer the
-        // test that would otherwise clear it.
+        // If the peer now runs etcd, forget that the bulk lane was stuck. Normally a large test
+        // message ends that state, but etcd cannot answer the test.
         if program != Program::Castd && link.lanes.stuck_in_term.is_some() {
             link.lanes.stuck_in_term = None;
             self.update_down_links(now);
@@ -267,8 +275,9 @@ impl Reachability {
         self.update_down_links(now);
     }
 
-    /// Records that the bulk lane has stalled: proposals, or the entries of an etcd peer, stopped
-    /// arriving. A stall takes the link down only for `lane_timeout`.
+    /// Records that the bulk lane has stalled: this member's proposals do not reach the peer, or an
+    /// etcd peer's entries do not reach this member. After a stall, the link is down only for
+    /// `lane_timeout`.
     pub(super) fn stalled(&mut self, peer: MemberId, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.lanes.last_stall = Some(LastStall { term: self.term, at: now });
@@ -304,14 +313,19 @@ impl Reachability {
         self.effects.push(Effect::PublishStatus);
     }
 
-    /// Updates the state of a peer that this member may be unable to dial. Such a peer is still
-    /// active if it has opened a stream of etcd's protocol. It is reported as gone if it refuses
-    /// connections and has no connection to this member. [`super::link::directions`] lists all
-    /// cases.
+    /// Updates the state of a peer that this member may be unable to dial:
+    ///
+    /// - The peer is still active if it has opened a stream in etcd's protocol to this member.
+    /// - The peer is reported as gone (its process has probably exited) if it refuses connections
+    ///   and has no connection to this member.
+    ///
+    /// [`super::link::directions`] lists all cases.
     pub(super) fn update_peer(&mut self, peer: MemberId, streams: OpenStreams, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let directions = &mut link.directions;
         let relied_on_streams_before = directions.relies_on_streams;
+        // If dialling fails, the peer's own stream can still carry this member's messages. That
+        // stream may be dead, so it counts only if the peer has also sent a request.
         let relies_on_streams = directions.dialling.has_failed()
             && streams.etcd_protocol.is_some()
             && directions.has_called;
@@ -319,7 +333,7 @@ impl Reachability {
         directions.is_one_way |= relies_on_streams;
         // On a one-way link, refused connections are normal, and do not mean that the peer has
         // exited.
-        let is_refusing = directions.dialling == Dialling::TurnedAway && !directions.is_one_way;
+        let may_have_exited = directions.dialling == Dialling::TurnedAway && !directions.is_one_way;
 
         if relies_on_streams && let Some(program) = streams.etcd_protocol {
             self.set_connection(peer, program, now);
@@ -328,7 +342,7 @@ impl Reachability {
         }
 
         let is_connected = streams.has_any() || self.links[&peer].connected_to.is_some();
-        if is_refusing && !is_connected {
+        if may_have_exited && !is_connected {
             self.effects.push(Effect::Gone { peer, runs_etcd: self.status.runs_etcd(peer) });
         }
     }
@@ -356,12 +370,14 @@ impl Reachability {
         self.effects.push(Effect::PublishStatus);
     }
 
-    /// Reports a link that has become one-way, or is no longer one-way.
+    /// Reports when connections to and from the peer begin to work in only one direction, and when
+    /// that state ends.
     pub(super) fn check_directions(&mut self, peer: MemberId, streams: OpenStreams, now: Instant) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let has_stream = streams.has_any();
-        let Some(blocked) = link.directions.check(has_stream, now) else { return };
-        if let Some(blocked) = blocked {
+        // `check` returns `None` if nothing has changed.
+        let Some(now_blocked) = link.directions.check(has_stream, now) else { return };
+        if let Some(blocked) = now_blocked {
             self.effects.push(Effect::OneWay { peer, blocked });
         } else {
             let works_both_ways = has_stream && link.directions.dialling == Dialling::Connected;
@@ -381,7 +397,7 @@ impl Reachability {
         }
     }
 
-    /// Records that the peer has no connection for heartbeats, so it is inactive.
+    /// Records that no connection can carry heartbeats to the peer, and marks the peer as inactive.
     pub(super) fn clear_connection(&mut self, peer: MemberId, reason: &str) {
         if let Some(link) = self.links.get_mut(&peer) {
             link.connected_to = None;
@@ -389,6 +405,8 @@ impl Reachability {
         self.deactivate(peer, reason);
     }
 
+    /// Marks the peer as active (reachable). Does nothing if the peer is already active and still
+    /// runs the same program.
     fn activate(&mut self, peer: MemberId, program: Program, now: Instant) {
         let is_active = self.status.active_since.contains_key(&peer);
         if is_active && self.status.programs.get(&peer) == Some(&program) {

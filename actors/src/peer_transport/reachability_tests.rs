@@ -1,4 +1,5 @@
-//! Tests of which peers count as active, down or gone.
+//! Tests of when a peer counts as active (reachable), as cut off from entries, or as gone (its
+//! process has exited).
 
 use super::*;
 
@@ -29,7 +30,7 @@ fn inactive(reason: &str) -> Effect {
     Effect::Inactive { peer: PEER, reason: reason.to_owned() }
 }
 
-/// Breaks the connection, and lets the peer refuse the next attempt.
+/// Reports that the connection was reset, and that the peer refused the next connection attempt.
 fn disconnect_and_refuse(core: &mut Reachability) {
     core.disconnected(PEER, "reset");
     core.dial_failed(PEER, true);

@@ -1,4 +1,4 @@
-//! Settings of the links.
+//! Settings of the connections to peers.
 
 use std::io;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub struct PeerSettings {
     /// unreachable.
     pub tick: Duration,
     /// Timeout of a DNS lookup, and of opening a TCP connection. The TLS handshake and the first
-    /// response may take `keepalive_timeout`. After a timeout, further attempts get longer
-    /// timeouts.
+    /// response may take up to `keepalive_timeout` instead. After an attempt has timed out, the
+    /// next attempts get longer timeouts.
     pub connect_timeout: Duration,
     /// A connection is closed when nothing was received on it for this long. (Connections for
     /// snapshots use `snapshot_stall`.)
@@ -45,13 +45,13 @@ pub struct PeerSettings {
     pub election_timeout: Duration,
     /// Minimum and maximum delay between connection attempts.
     pub backoff: BackoffLimits,
-    /// The request timeout. It limits how long a question to a peer may take, and how long a
-    /// proposal may wait in a queue.
+    /// The request timeout. It limits how long a request to a peer (such as a lease renewal) may
+    /// take, and how long a proposal may wait in a queue.
     pub ask_timeout: Duration,
     /// Interval at which the round-trip time is measured.
     pub probe_interval: Duration,
-    /// The lowest rate limit for all outgoing snapshots together. It applies while sending
-    /// snapshots slows down commits.
+    /// The lower bound of the rate limit that all outgoing snapshots share. The limit drops to this
+    /// value when snapshots slow down commits.
     pub snapshot_bytes_per_second: u64,
     /// While snapshots do not delay commits, their rate limit may rise to
     /// `snapshot_bytes_per_second` times this number.
@@ -62,8 +62,8 @@ pub struct PeerSettings {
     pub block_files: Option<Arc<BlockFiles>>,
     /// Connects to the members.
     pub dialer: Dialer,
-    /// The peer URLs in this member's configuration. If the member has moved to another address,
-    /// they differ from the URLs that the cluster's membership records for the member.
+    /// The peer URLs in this member's configuration. After the member has moved to another address,
+    /// these URLs differ from its URLs in the cluster's member list.
     pub advertised_urls: Vec<String>,
     /// This member's `--max-learners`.
     pub max_learners: u32,
@@ -73,10 +73,10 @@ pub struct PeerSettings {
     /// The memory budget for entries that are queued for sending to learners. All learners share
     /// the budget equally.
     pub learner_queues_bytes: usize,
-    /// Whether this member's log begins with castd's bootstrap of a new cluster. If so, an initial
-    /// member that runs etcd is refused, because etcd bootstraps a different log.
+    /// Whether castd, not etcd, bootstrapped this member's log for a new cluster. If so, any
+    /// initial member that runs etcd is refused, because etcd bootstraps a different log.
     pub has_founding_log: bool,
-    /// Limits of links to etcd.
+    /// Limits for the connections to peers that run etcd.
     pub etcd: EtcdLimits,
 }
 
@@ -92,8 +92,8 @@ pub struct BackoffLimits {
 /// Limits of links to members that run etcd.
 #[derive(Clone, Debug)]
 pub struct EtcdLimits {
-    /// A stream from etcd is closed when nothing arrives for this long. A stream of entries that is
-    /// silent for this long also means that the bulk lane no longer gets entries through.
+    /// A stream from etcd is closed when nothing arrives for this long. If the silent stream
+    /// carries entries, this member also concludes that entries no longer get through.
     pub read_timeout: Duration,
     /// An outgoing stream or a POST request to etcd is aborted when it makes no progress for this
     /// long.
@@ -101,8 +101,8 @@ pub struct EtcdLimits {
     /// Number of file descriptors that are reserved for requests to one member. Each concurrent
     /// request needs its own connection, and so its own descriptor.
     pub requests_max: usize,
-    /// The file descriptors that clients may use. Requests beyond `requests_max` borrow descriptors
-    /// from this pool.
+    /// The pool of file descriptors for client connections. When more than `requests_max` requests
+    /// to one peer are in flight, the extra requests borrow descriptors from this pool.
     pub client_descriptors: Option<Arc<Semaphore>>,
 }
 
@@ -119,10 +119,13 @@ impl Default for EtcdLimits {
 
 impl PeerSettings {
     /// Builds the answer for a peer that asks for this member's versions and applied index. If
-    /// `held` is set, it is reported as this member's version. It is lower than the real version,
-    /// so that the leader does not raise the cluster version; see `MonitorStatus::held_version`.
+    /// `held` is `Some`, that version is reported instead of this member's real, higher version.
+    /// This keeps the leader from raising the cluster version; see `MonitorStatus::held_version`.
     pub fn info(&self, held: Option<EtcdVersion>, applied_index: LogIndex) -> Answer {
-        let version = held.map_or_else(|| self.version.clone(), |held| held.to_string());
+        let version = match held {
+            Some(held) => held.to_string(),
+            None => self.version.clone(),
+        };
         let cluster_version = self.cluster_version.clone();
         let info = answer::Info { version, cluster_version, applied_index: applied_index.get() };
         Answer { answer: Some(answer::Answer::Info(info)) }
@@ -161,11 +164,11 @@ impl PeerSettings {
 
     /// The timeouts of a normal connection attempt. A retry after a timeout gets longer timeouts.
     pub(super) fn timeouts(&self) -> Timeouts {
-        let answer = self.connect_timeout.max(self.keepalive_timeout);
-        Timeouts { answer, ..Timeouts::all(self.connect_timeout) }
+        let answer_timeout = self.connect_timeout.max(self.keepalive_timeout);
+        Timeouts { answer: answer_timeout, ..Timeouts::all(self.connect_timeout) }
     }
 
-    /// Connects to a peer URL for HTTP/1.1.
+    /// Opens an HTTP/1.1 connection to a peer URL.
     pub(super) async fn connect_http(&self, url: &str) -> io::Result<HttpConnection> {
         self.dialer.open_http(url, self.timeouts()).await
     }

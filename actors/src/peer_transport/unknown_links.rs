@@ -24,9 +24,11 @@ impl PeerTransport {
         self.update_known_callers();
     }
 
-    /// Must be called when raft sends a message to `to`. If `to` is an unknown peer, keeps its link
-    /// from expiring, or restarts its expired link with the saved URLs. The restart cannot wait for
-    /// the peer's next call, because a peer that still has an open stream makes no new call.
+    /// Keeps the link to `to` alive if `to` is an unknown peer. Must be called whenever raft sends
+    /// a message to `to`.
+    ///
+    /// If the link has expired, it is restarted with the saved URLs. Waiting for the peer's next
+    /// call would not work, because a peer that still has an open stream makes no new call.
     pub(super) fn keep_unknown_peer(&mut self, to: MemberId, now: Instant) {
         if self.unknown_peers.contains(to) {
             self.unknown_peers.touch(to, now);
@@ -37,8 +39,8 @@ impl PeerTransport {
         }
     }
 
-    /// If the caller is an unknown peer with a link, keeps the link from expiring, and updates the
-    /// link's URLs.
+    /// Handles a call from the peer `from`. If it is an unknown peer that has a link, resets the
+    /// link's idle time and updates the link's URLs.
     pub(super) fn refresh_unknown_peer(&mut self, from: MemberId, urls: Vec<String>, now: Instant) {
         if !self.unknown_peers.contains(from) {
             return;
@@ -74,8 +76,8 @@ impl PeerTransport {
         self.metrics.remove_peer(self.settings.identity.member_id, id);
     }
 
-    /// Publishes the callers that get their own metric label: the members, and the unknown peers
-    /// with a link.
+    /// Publishes the ids of the members, and of the unknown peers that have a link. Only these
+    /// callers get their own label in the metrics.
     pub(super) fn update_known_callers(&self) {
         let members = self.cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
         let callers = members.chain(self.unknown_peers.ids()).collect();

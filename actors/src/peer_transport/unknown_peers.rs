@@ -1,8 +1,9 @@
 //! Tracks unknown peers: callers that are not in this member's list of members.
 //!
-//! If this member's list is outdated, such a caller may be a leader that has joined recently, so
-//! the caller needs a link. But any process that knows the cluster id can call. So an unknown peer
-//! keeps its link only while it keeps calling, or while raft sends messages to it.
+//! An unknown peer needs a link (an outgoing connection), because this member's list may be
+//! outdated, and the peer may be a leader that has joined recently. However, any process that knows
+//! the cluster id can call. So the link lasts only while the peer keeps calling, or while raft
+//! sends messages to it.
 //!
 //! The peer's URLs are saved when its link stops. They are needed to restart the link, because a
 //! peer that still has an open stream makes no new call that would announce them again.
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::MemberId;
 
-/// Maximum number of unknown peers with a link.
+/// Maximum number of unknown peers to which this member keeps a link at the same time.
 const LINKED_MAX: usize = 16;
 /// Maximum number of peers whose URLs are kept after their links have stopped.
 const REMOVED_MAX: usize = 64;
@@ -20,7 +21,7 @@ const REMOVED_MAX: usize = 64;
 #[derive(Debug)]
 pub(super) struct UnknownPeers {
     idle_timeout: Duration,
-    /// Peers with a link, and the time of the last message from or to each.
+    /// For each unknown peer that has a link, the time when a message was last sent or received.
     last_active: BTreeMap<MemberId, Instant>,
     /// The URLs of peers whose links have stopped, oldest first.
     removed: VecDeque<(MemberId, Vec<String>)>,
@@ -43,9 +44,12 @@ impl UnknownPeers {
     pub(super) fn insert(&mut self, id: MemberId, now: Instant) -> Option<MemberId> {
         let is_full = self.last_active.len() >= LINKED_MAX && !self.contains(id);
         let mut evicted = None;
-        if is_full && let Some((&oldest, _)) = self.last_active.iter().min_by_key(|(_, at)| **at) {
-            self.last_active.remove(&oldest);
-            evicted = Some(oldest);
+        if is_full {
+            let least_recent = self.last_active.iter().min_by_key(|(_, active_at)| **active_at);
+            if let Some((&oldest_id, _)) = least_recent {
+                self.last_active.remove(&oldest_id);
+                evicted = Some(oldest_id);
+            }
         }
         self.last_active.insert(id, now);
         evicted
@@ -75,8 +79,9 @@ impl UnknownPeers {
 
     /// Removes and returns the kept URLs of a peer.
     pub(super) fn take_urls(&mut self, id: MemberId) -> Option<Vec<String>> {
-        let at = self.removed.iter().position(|(removed, _)| *removed == id)?;
-        self.removed.remove(at).map(|(_, urls)| urls)
+        let position = self.removed.iter().position(|(peer_id, _)| *peer_id == id)?;
+        let (_, urls) = self.removed.remove(position)?;
+        Some(urls)
     }
 
     /// Keeps only the peers for which `is_unknown` returns true.

@@ -1,5 +1,5 @@
-//! The metadata of calls between members, the reasons to refuse a call, and the encoding of errors
-//! in answers.
+//! Parts of the protocol between members: the metadata of a call, the reasons to refuse a call, and
+//! the encoding of errors in responses.
 
 use castd_proto::castdpb::answer;
 use castd_proto::castdpb::{Answer, Question};
@@ -29,29 +29,31 @@ const KEY_BUDGET: &str = "castd-key-budget";
 const STREAM: &str = "castd-stream";
 
 pub(super) const CALLBACK_PATH: &str = "/castd/callback";
-/// The headers that upgrade an HTTP/1.1 connection to a callback; see `connect::callback`.
+/// The HTTP/1.1 upgrade headers that open a callback. A callback is a connection that a member
+/// opens on behalf of a peer that cannot dial that member; see `connect::callback`.
 pub(super) const CALLBACK_HEADERS: [(HeaderName, HeaderValue); 2] = [
     (CONNECTION, HeaderValue::from_static("upgrade")),
     (UPGRADE, HeaderValue::from_static("castd-callback")),
 ];
 
-// The HTTP/1.1 paths that replace the gRPC calls when HTTP/2 does not get through. They start with
-// `/raft`, because a proxy may forward only the paths that etcd uses.
+// When the network blocks HTTP/2, members use the following HTTP/1.1 paths instead of gRPC. The
+// paths start with `/raft`, because a proxy may forward only the paths that etcd uses.
+/// The HTTP/1.1 path for a parcel, which is a batch of raft messages.
 pub(super) const PARCEL_PATH: &str = "/raft/castd/parcel";
 pub(super) const SNAPSHOT_PATH: &str = "/raft/castd/snapshot";
-/// The HTTP/1.1 path for questions between castd members. A caller keeps many connections open for
-/// this path, as it does for etcd's `/leases`.
+/// The HTTP/1.1 path on which a castd member sends a `Question` to a peer, such as a lease
+/// keep-alive. A caller keeps many connections open for this path, as it does for etcd's `/leases`.
 pub const ASK_PATH: &str = "/raft/castd/ask";
 
 /// Selects the extra responses that a caller wants on its stream of raft messages. Without an
-/// option, the called member only echoes the caller's probes.
+/// option, the called member responds only when the caller asks it to confirm a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamOption {
     /// The caller wants periodic keep-alive responses. The caller cannot rely on its own HTTP/2
     /// pings, because the pings queue behind the entries that it sends.
     Bulk,
-    /// The caller accepts requests for callbacks. On such a request, the caller opens another
-    /// connection, on which the called member can send.
+    /// The called member may ask the caller for a callback. The caller then opens another
+    /// connection, which the called member uses to send its own messages.
     CallsBack,
 }
 
@@ -92,8 +94,8 @@ pub enum Refusal {
     /// The call has no member ID.
     #[error("missing member ID")]
     MissingMemberId,
-    /// The initial members mix the two programs: castd has bootstrapped this cluster's log, while
-    /// the caller runs etcd and has bootstrapped a different log.
+    /// The cluster's initial members are a mix of etcd and castd. This cluster's log was
+    /// bootstrapped by castd, but the caller runs etcd and has bootstrapped a different log.
     #[error(
         "etcd and castd cannot found a cluster together: start all first members with one program"
     )]
@@ -128,7 +130,7 @@ impl Refusal {
     }
 }
 
-/// The metadata of this member's calls to one other member.
+/// The gRPC metadata that this member attaches to every call to a particular peer.
 #[derive(Clone, Debug)]
 pub(super) struct CallMetadata {
     cluster_id: AsciiMetadataValue,
@@ -148,15 +150,15 @@ impl CallMetadata {
             // the version, the peer refuses the call.
             text.parse().unwrap_or_else(|_| AsciiMetadataValue::from_static(""))
         };
+        let format_budget =
+            |budget: KeyBudget| format!("{},{}", budget.used_bytes, budget.deleting_bytes);
         Self {
             cluster_id: ascii(format!("{:016}", settings.identity.cluster_id)),
             from: ascii(format!("{:016}", settings.identity.member_id)),
             to: ascii(format!("{to:016}")),
             version: ascii(settings.version.clone()),
             peer_urls: ascii(peer_urls.join(",")),
-            key_budget: settings
-                .key_budget
-                .map(|budget| ascii(format!("{},{}", budget.used_bytes, budget.deleting_bytes))),
+            key_budget: settings.key_budget.map(format_budget).map(ascii),
         }
     }
 
@@ -177,41 +179,45 @@ impl CallMetadata {
 
     /// This metadata as the headers of an HTTP/1.1 request.
     pub(super) fn headers(&self) -> HeaderMap {
-        self.request(()).into_parts().0.into_headers()
+        let (metadata, _extensions, ()) = self.request(()).into_parts();
+        metadata.into_headers()
     }
 }
 
-/// Whether an HTTP request has castd's call metadata. By sending the metadata, a castd member
-/// announces that it supports etcd's protocol between two castd members. Earlier releases of castd
-/// do not send the metadata in such requests.
+/// Whether an HTTP request has castd's call metadata.
+///
+/// A castd member that sends the metadata is able to use etcd's peer protocol with another castd
+/// member. Earlier releases of castd send no metadata in requests of that protocol.
 pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
     headers.contains_key(FROM)
 }
 
-/// Whether a message of a peer may be passed to raft: it has the right sender and receiver, and is
-/// neither a snapshot nor a local message.
+/// Whether a peer's message may be passed to raft. Its sender must be `from`, and its receiver must
+/// be `to`. Snapshots and raft's local message types are not allowed.
 pub(super) fn is_valid(message: &Message, from: MemberId, to: MemberId) -> bool {
     matches!(Lane::of(message.msg_type()), Some(Lane::Urgent | Lane::Bulk))
         && message.from == from.get()
         && message.to == to.get()
 }
 
-/// The member id and cluster id that a caller claims to have; 0 if missing.
+/// The member id and the cluster id that a caller claims to have. A missing id is returned as 0.
 pub(super) fn claimed_ids(metadata: &MetadataMap) -> Identity {
     Identity {
-        member_id: MemberId::new(id(metadata, FROM).unwrap_or(0)),
-        cluster_id: ClusterId::new(id(metadata, CLUSTER_ID).unwrap_or(0)),
+        member_id: MemberId::new(parse_id(metadata, FROM).unwrap_or(0)),
+        cluster_id: ClusterId::new(parse_id(metadata, CLUSTER_ID).unwrap_or(0)),
     }
 }
 
 /// The peer URLs that a caller claims to have.
 pub(super) fn claimed_urls(metadata: &MetadataMap) -> Vec<String> {
-    split_urls(metadata.get(PEER_URLS).and_then(|value| value.to_str().ok()).unwrap_or_default())
+    let text = metadata.get(PEER_URLS).and_then(|value| value.to_str().ok());
+    split_urls(text.unwrap_or_default())
 }
 
-/// The memory limit for keys that a caller announces.
+/// Parses the header in which a caller announces how much memory its keys may use.
 pub(super) fn claimed_key_budget(headers: &HeaderMap) -> Option<KeyBudget> {
-    let (used, deleting) = headers.get(KEY_BUDGET)?.to_str().ok()?.split_once(',')?;
+    let text = headers.get(KEY_BUDGET)?.to_str().ok()?;
+    let (used, deleting) = text.split_once(',')?;
     Some(KeyBudget { used_bytes: used.parse().ok()?, deleting_bytes: deleting.parse().ok()? })
 }
 
@@ -227,14 +233,14 @@ pub(super) fn check_call(
     version: &str,
     cluster: &ClusterState,
 ) -> Result<MemberId, Refusal> {
-    let from = MemberId::new(id(metadata, FROM).unwrap_or(0));
+    let from = MemberId::new(parse_id(metadata, FROM).unwrap_or(0));
     if from == MemberId::NONE {
         return Err(Refusal::MissingMemberId);
     }
-    if id(metadata, CLUSTER_ID) != Some(identity.cluster_id.get()) {
+    if parse_id(metadata, CLUSTER_ID) != Some(identity.cluster_id.get()) {
         return Err(Refusal::ClusterMismatch);
     }
-    if id(metadata, TO) != Some(identity.member_id.get()) || from == identity.member_id {
+    if parse_id(metadata, TO) != Some(identity.member_id.get()) || from == identity.member_id {
         return Err(Refusal::MemberMismatch);
     }
     if cluster.removed.contains(&from) {
@@ -248,7 +254,7 @@ pub(super) fn check_call(
 }
 
 /// Parses the hexadecimal id in the metadata entry `name`.
-fn id(metadata: &MetadataMap, name: &str) -> Option<u64> {
+fn parse_id(metadata: &MetadataMap, name: &str) -> Option<u64> {
     let text = metadata.get(name)?.to_str().ok()?;
     u64::from_str_radix(text, 16).ok()
 }

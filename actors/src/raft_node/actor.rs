@@ -1,4 +1,5 @@
-//! The actor around [`RaftCore`]: passes messages to it and carries out its effects.
+//! The actor that wraps [`RaftCore`]. It passes incoming messages to the core, and sends the core's
+//! output to the other actors.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,14 +18,15 @@ use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{WalHandle, WalMessage};
 
-/// The actors that RaftNode sends to, and the state it reads and publishes.
+/// RaftNode's connections to the rest of the member: the mailboxes of other actors, and shared
+/// state.
 #[derive(Debug)]
 pub struct RaftEdges {
-    /// Receives appends.
+    /// The handle of WalWriter, to which RaftNode sends log appends.
     pub wal: WalHandle,
-    /// Receives committed entries.
+    /// The mailbox of ApplyLoop, to which RaftNode sends committed entries.
     pub apply: Mailbox<ApplyMessage>,
-    /// Receives messages to peers.
+    /// The mailbox of PeerTransport, which delivers raft messages to the peers.
     pub peers: Mailbox<PeerMessage>,
     /// Says which members are connected. RaftNode reads this status before each tick and each batch
     /// of messages.
@@ -96,6 +98,8 @@ impl RaftNode {
         self.carry_out(effects);
     }
 
+    /// Publishes the status in `effects`, reports a fatal error, and sends the remaining effects to
+    /// WalWriter, ApplyLoop and PeerTransport.
     fn carry_out(&mut self, effects: Effects) {
         if let Some(status) = effects.status {
             self.edges.status.set(status.into());
@@ -113,11 +117,11 @@ impl RaftNode {
             self.send_to_wal(WalMessage::Release { index });
         }
         let committed = effects.committed.into_iter().map(ApplyMessage::Committed);
-        for message in committed.chain(effects.install.map(install_message)) {
+        let install = effects.install.map(install_message);
+        for message in committed.chain(install) {
             let sent = self.edges.apply.try_send(message);
-            // The mailbox cannot be full, because the core limits the unapplied batches to a window
-            // that fits into the mailbox. A closed mailbox is ignored, because it means that the
-            // process is ending.
+            // The mailbox cannot be full, because it has room for the maximum number of unapplied
+            // batches. A closed mailbox is ignored, because it means that the process is ending.
             let is_full = matches!(sent, Err(SendError::Full(_)));
             assert!(!is_full, "ApplyLoop's mailbox holds the whole window");
         }
@@ -153,18 +157,21 @@ impl RaftNode {
         self.process(|core, _| core.tick());
     }
 
-    /// Sends another read index request while earlier requests are still unanswered, if reads are
-    /// waiting and the last request is older than [`read_spacing`]. The actor runs this timer
-    /// because the core measures time only in ticks, which are too coarse.
+    /// Sends a read index request for the reads that are held back behind unanswered requests.
+    /// Waits until [`read_spacing`] has passed since the last request.
+    ///
+    /// This timer runs in the actor, because the core measures time only in ticks, which are too
+    /// coarse.
     fn pace_reads(&mut self, context: &mut Context<Self>) {
         let rounds = self.core.read_rounds();
+        // A new context means that the core has sent a request since the last call.
         if rounds.last_context != self.last_read.context {
             self.last_read = LastRead { context: rounds.last_context, sent_at: context.now() };
         }
         if !rounds.holds_reads {
             return;
         }
-        let due = self.last_read.sent_at + read_spacing(rounds.under_way);
+        let due = self.last_read.sent_at + read_spacing(rounds.unanswered);
         if context.now() < due {
             context.wake_at(due);
             return;
@@ -183,11 +190,12 @@ impl RaftNode {
         // A peer may have disconnected and reconnected since the last call, and the core must see
         // that as a new connection. So first pass only the peers that stayed connected, which makes
         // the core forget the other peers. Then pass all connected peers.
-        let before = &self.reachable.active_since;
+        let previous = &self.reachable.active_since;
+        let current = &reachable.active_since;
         let stayed_connected =
-            reachable.active_since.iter().filter(|(id, at)| before.get(*id) == Some(*at));
+            current.iter().filter(|(id, since)| previous.get(*id) == Some(*since));
         self.core.set_connected(stayed_connected.map(|(id, _)| *id));
-        self.core.set_connected(reachable.active_since.keys().copied());
+        self.core.set_connected(current.keys().copied());
         self.reachable = reachable;
     }
 
@@ -207,6 +215,8 @@ impl RaftNode {
         }
     }
 
+    /// Sends a message to WalWriter without waiting. The mailbox cannot be full, because the core
+    /// limits the number of unfinished appends.
     fn send_to_wal(&self, message: WalMessage) {
         match self.edges.wal.try_send(message) {
             Ok(()) => {}
@@ -228,6 +238,7 @@ impl Actor for RaftNode {
         self.last_tick = context.now();
         self.last_read.sent_at = context.now();
         context.run_interval(self.tick, Self::tick);
+        // There is no input yet, but raft may already have work to do.
         self.process(|_, _| {});
     }
 

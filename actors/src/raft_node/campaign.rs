@@ -10,11 +10,11 @@ use super::tick::Ticks;
 use super::typed::TypedRaft;
 use super::voters::is_only_voter;
 
-/// A quarantined member campaigns only after this many election timeouts without a leader, so that
-/// the other members can win the election first.
-const PATIENCE_TIMEOUTS: u64 = 3;
+/// A quarantined member (one whose data may be wrong) campaigns only after this many election
+/// timeouts without a leader. The delay lets another member win the election first.
+const QUARANTINE_DELAY_TIMEOUTS: u64 = 3;
 
-/// Why a member would campaign now.
+/// The event that prompts a member to start an election.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reason {
     /// The member's process has started.
@@ -23,13 +23,14 @@ pub(super) enum Reason {
     Timeout,
     /// A membership change has left the member as the only voter.
     OnlyVoter,
-    /// The leader's process has ended, and it is this member's turn to campaign; see `failover`.
+    /// The leader's process has ended, and this member is the next follower to campaign; see
+    /// `failover`.
     LeaderGone,
     /// The leader has sent `MsgTimeoutNow` to transfer its leadership.
     Transfer,
 }
 
-/// Facts about this member that can forbid a campaign, and that raft-rs does not track.
+/// Conditions that can prevent this member from campaigning. raft-rs does not track them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health {
     pub(super) is_installing_snapshot: bool,
@@ -39,6 +40,7 @@ pub(super) struct Health {
     pub(super) quarantined_leaderless: Option<Ticks>,
 }
 
+/// Whether this member may start an election now, for the given `reason`.
 pub(super) fn may_campaign(raft: &Raft<LogStore>, health: Health, reason: Reason) -> bool {
     let log = &raft.raft_log;
     let timeout = raft.timeout_ticks();
@@ -48,8 +50,9 @@ pub(super) fn may_campaign(raft: &Raft<LogStore>, health: Health, reason: Reason
     let would_panic =
         health.is_installing_snapshot || (is_alone && log.persisted < log.last_index());
     let is_disk_stalled = health.disk_lag >= timeout;
-    let is_early = |leaderless: Ticks| leaderless < PATIENCE_TIMEOUTS * timeout;
-    let waits_for_others = !is_alone && health.quarantined_leaderless.is_some_and(is_early);
+    // A quarantined member gives the other members time to win the election.
+    let is_within_delay = |leaderless: Ticks| leaderless < QUARANTINE_DELAY_TIMEOUTS * timeout;
+    let waits_for_others = !is_alone && health.quarantined_leaderless.is_some_and(is_within_delay);
     if would_panic || is_disk_stalled || waits_for_others {
         return false;
     }

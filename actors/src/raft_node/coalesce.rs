@@ -1,4 +1,4 @@
-//! Drops messages that a later message makes redundant.
+//! Drops an outgoing raft message if a later message makes it redundant.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::{LogIndex, MemberId, Term};
 
-/// The progress that a message reports to its receiver.
+/// The term and the log index that a message reports to its receiver.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     /// The sender's term.
@@ -43,8 +43,8 @@ pub(super) fn coalesce(messages: &mut Vec<Message>) {
         };
         let key = (MemberId::new(message.to), kind);
         let report = Report { term: Term::new(message.term), index: LogIndex::new(index) };
-        let covers = |next: &Report| next.term == report.term && next.index >= report.index;
-        let is_redundant = message.entries.is_empty() && later.get(&key).is_some_and(covers);
+        let supersedes = |newer: &Report| newer.term == report.term && newer.index >= report.index;
+        let is_redundant = message.entries.is_empty() && later.get(&key).is_some_and(supersedes);
         if !is_redundant {
             later.insert(key, report);
             kept.push(message);

@@ -48,7 +48,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     pub(super) node: RawNode<LogStore>,
     settings: RaftSettings,
     status: RaftStatus,
-    /// The current time.
+    /// The current time, counted in ticks (heartbeat intervals).
     now: Tick,
     /// The last tick at which this member had a live leader. [`Tick::START`] if it has had none
     /// yet.
@@ -66,22 +66,23 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     membership: Membership,
     removal: Removal,
     pub(super) flow_control: FlowControl,
-    /// Appends that are not durable yet, in order. Each was either sent to WalWriter, or is held
-    /// back in `snapshots` until a snapshot is installed.
+    /// WAL appends that are not durable yet, in order. This includes the appends that `snapshots`
+    /// holds back while a snapshot is being installed.
     appending: VecDeque<Appending>,
     /// A commit index that is not in the WAL yet. It is written with the next append, or on its own
     /// when `is_commit_due` is set.
     unwritten_commit: Option<UnwrittenCommit>,
-    /// Whether a tick or a request has asked to write `unwritten_commit` now.
+    /// Whether `unwritten_commit` should be written to the WAL now. Set at each tick, and by a
+    /// `WriteCommit` request.
     is_commit_due: bool,
     /// Messages that may be sent only once the WAL has stored their raft `Ready`. Oldest first.
     held_messages: VecDeque<HeldMessages>,
-    /// Committed entries that are not sent to ApplyLoop yet, because it has too much unfinished
-    /// work.
+    /// Committed entries that wait to be sent to ApplyLoop, because ApplyLoop has too much
+    /// unfinished work.
     committed: VecDeque<Entry>,
-    /// The batches that are being applied, in order.
+    /// The batches of committed entries that ApplyLoop is applying, in order.
     applying: VecDeque<Applying>,
-    /// Messages to peers, which [`Self::process`] moves into its effects.
+    /// Raft messages that are ready to be sent. [`Self::process`] moves them into [`Effects`].
     outgoing: Vec<Message>,
     durability: Durability,
 }
@@ -94,15 +95,16 @@ struct Appending {
     since: Tick,
 }
 
-/// A hard state in which only the commit index changed, and whose write is postponed.
+/// A raft hard state whose write to the WAL is postponed, because only its commit index changed.
 #[derive(Clone, Copy, Debug)]
 struct UnwrittenCommit {
     hard_state: HardState,
-    /// The number of the latest raft `Ready`. The postponed append is sent under this number.
+    /// The number of the latest raft `Ready`. It identifies the WAL append that will later write
+    /// `hard_state`.
     ready_number: u64,
 }
 
-/// Messages that may be sent only once the raft `Ready` with this number is durable.
+/// Messages that are held back until the WAL has stored the raft `Ready` numbered `ready_number`.
 #[derive(Debug)]
 struct HeldMessages {
     ready_number: u64,
@@ -236,10 +238,10 @@ impl<S> RaftCore<S> {
                     let failover = &mut self.elections.failover;
                     let was_leader =
                         failover.forget(&mut self.node, peer, &self.connected_since, self.now);
-                    // Proposals that were sent to a gone leader normally fail before their timeout.
-                    // That is unsafe if the leader runs etcd: it may still be alive behind a
-                    // firewall, and could pass the proposals on to the next leader after their
-                    // clients were told that they failed.
+                    // If the leader ran castd, do not let the proposals that were forwarded to it
+                    // wait for their timeout. Failing them early would be unsafe with etcd: that
+                    // leader may still be alive behind a firewall, and could pass the proposals on
+                    // to the next leader after their clients were told that they failed.
                     if was_leader && !runs_etcd {
                         self.proposals.record_leader_gone(self.node.raft.current_term());
                     }
@@ -251,7 +253,7 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Handles one message of a peer.
+    /// Validates a raft message from a peer, and dispatches it by its type.
     fn step(&mut self, message: Message, effects: &mut Effects<S>) {
         let kind = message.msg_type();
         match validation::validate(&self.node.raft, &message, self.now - self.leader_seen_at) {
@@ -309,8 +311,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Passes a snapshot message to raft. `state` is the snapshot's data, which has been received
-    /// completely. If raft does not accept the snapshot, `state` and `hold` are dropped.
+    /// Passes a snapshot message to raft. `state` is the snapshot's complete data, and `hold` keeps
+    /// the sender's RPC open. Both are dropped if raft does not accept the snapshot.
     fn step_snapshot(
         &mut self,
         message: Message,
@@ -324,7 +326,8 @@ impl<S> RaftCore<S> {
             return;
         }
         self.step(message, effects);
-        if self.node.snap().is_some_and(|snap| snap.get_metadata().index == index) {
+        let is_accepted = self.node.snap().is_some_and(|snap| snap.get_metadata().index == index);
+        if is_accepted {
             self.snapshots.accept(state, hold);
         } else {
             tracing::info!(index, "a snapshot was not needed");
@@ -346,6 +349,7 @@ impl<S> RaftCore<S> {
             RaftCompletion::Installed { index } => self.finish_install(index, effects),
             RaftCompletion::ConfChanges(changes) => self.apply_conf_changes(&changes, effects),
         }
+        // The finished work may allow a campaign that raft has refused earlier.
         let health = self.health();
         self.elections.retry_timeout_now(&mut self.node, health, self.now);
     }
@@ -378,8 +382,8 @@ impl<S> RaftCore<S> {
         self.reads.rounds()
     }
 
-    /// Allows a new read index request for the waiting reads, although earlier requests are
-    /// unanswered.
+    /// Allows a read index request to be sent for the waiting reads, even if earlier requests are
+    /// still unanswered.
     pub(super) fn overlap_reads(&mut self) {
         self.reads.allow_overlap();
     }
@@ -396,7 +400,9 @@ impl<S> RaftCore<S> {
     /// Tells raft that `messages` were lost because PeerTransport's mailbox was full.
     pub fn report_unsent(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgSnapshot) {
-            self.snapshots.finish_send(&mut self.node, MemberId::new(message.to), false, self.now);
+            let to = MemberId::new(message.to);
+            let arrived = false;
+            self.snapshots.finish_send(&mut self.node, to, arrived, self.now);
         }
         let receivers: BTreeSet<u64> = messages.iter().map(|message| message.to).collect();
         for id in receivers {
@@ -428,15 +434,16 @@ impl<S> RaftCore<S> {
             self.write_commit(effects);
         }
         self.take_urgent_messages();
-        // Take the confirmed read indexes directly from raft. No `Ready` is taken while the append
-        // window is full, and reads must not wait for the disk.
+        // Reads must not wait for the disk, but no `Ready` is taken while too many appends are
+        // unfinished. So take the confirmed read indexes directly from raft.
         for state in internals::take_read_states(&mut self.node) {
             self.reads.confirm(&state.request_ctx, LogIndex::new(state.index));
         }
         self.send_committed(effects);
         self.proposals.fail_sent_to_gone_leader(&self.node.raft);
         let waits_for_apply = !is_injected(InjectedFault::ReadNotAwaited);
-        self.reads.answer(if waits_for_apply { self.applied } else { LogIndex::MAX });
+        let readable_index = if waits_for_apply { self.applied } else { LogIndex::MAX };
+        self.reads.answer(readable_index);
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
@@ -494,7 +501,8 @@ impl<S> RaftCore<S> {
                 "data differs from other members: not sending a snapshot. Let a member with the right data \
                  lead, or see QUARANTINE.md"
             );
-            self.snapshots.finish_send(&mut self.node, to, false, self.now);
+            let arrived = false;
+            self.snapshots.finish_send(&mut self.node, to, arrived, self.now);
         }
     }
 
@@ -509,8 +517,8 @@ impl<S> RaftCore<S> {
         taken
     }
 
-    /// Handles raft's next `Ready`, and passes its entries and hard state to the WAL. Messages that
-    /// promise durability are held back until that append is durable.
+    /// Handles raft's next `Ready`, and passes its entries and hard state to the WAL. Messages such
+    /// as votes and acknowledgements are held back until that append is durable.
     fn take_ready(&mut self, effects: &mut Effects<S>) {
         let mut ready = self.node.ready();
         let ready_number = ready.number();
@@ -526,13 +534,14 @@ impl<S> RaftCore<S> {
         let overwritten = self.node.mut_store().append(entries.clone());
         self.proposals.record_overwritten(&overwritten);
         self.proposals.record_logged(&entries);
-        // If this `Ready` has a hard state, discard the postponed one. Writing the postponed hard
-        // state later could overwrite a newer term.
-        let unwritten = self.unwritten_commit.take().map(|commit| commit.hard_state);
-        let hard_state = ready.hs().copied().or(unwritten);
+        // The hard state of this `Ready` replaces a hard state whose write was postponed. Writing
+        // the postponed hard state later could overwrite a newer term.
+        let postponed = self.unwritten_commit.take().map(|commit| commit.hard_state);
+        let hard_state = ready.hs().copied().or(postponed);
         let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();
         let skips_write = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
         let must_sync = ready.must_sync() && !skips_write;
+        // Send the urgent messages now. The rest must wait until this `Ready` is durable.
         let messages = self.send_urgent(ready.take_persisted_messages());
         self.node.advance_append_async(ready);
 
@@ -554,7 +563,9 @@ impl<S> RaftCore<S> {
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
-        effects.appends.extend(self.snapshots.pass_or_hold_append(append));
+        if let Some(append) = self.snapshots.pass_or_hold_append(append) {
+            effects.appends.push(append);
+        }
     }
 
     /// Sends the messages that need not wait for the disk; see [`is_urgent`]. Returns the remaining
@@ -577,7 +588,9 @@ impl<S> RaftCore<S> {
         if self.node.raft.state == StateRole::Leader {
             self.outgoing.extend(messages);
         } else {
-            *internals::unsent_messages(&mut self.node) = self.send_urgent(messages);
+            // Put the remaining messages back, so that raft's next `Ready` includes them.
+            let remaining = self.send_urgent(messages);
+            *internals::unsent_messages(&mut self.node) = remaining;
         }
     }
 
@@ -588,9 +601,9 @@ impl<S> RaftCore<S> {
         while self.appending.front().is_some_and(|append| append.ready_number <= ready_number) {
             self.appending.pop_front();
         }
-        // A `Ready` with nothing to write has no append of its own. It counts as durable once all
-        // earlier appends are durable. So every `Ready` before the next unfinished append is
-        // durable.
+        // Find the last durable `Ready`. A `Ready` with nothing to write has no append of its own,
+        // and counts as durable once all earlier appends are durable. So every `Ready` before the
+        // next unfinished append is durable.
         let before_next_append =
             self.appending.front().map_or(u64::MAX, |next| next.ready_number - 1);
         let mut durable = ready_number;
@@ -614,6 +627,7 @@ impl<S> RaftCore<S> {
         while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
             let committed: Vec<Entry> = self.committed.drain(..size.entries).collect();
             let last = committed.last().map_or(LogIndex::ZERO, |entry| LogIndex::new(entry.index));
+            // The batch must directly follow the previous batch, except during a snapshot.
             let previous = self.applying.back().map_or(self.applied, |batch| batch.last_index);
             debug_assert!(
                 self.snapshots.is_busy() || last == previous + size.entries as u64,
@@ -643,8 +657,8 @@ impl<S> RaftCore<S> {
 
     /// Tells raft the applied index, and compacts the log in memory.
     ///
-    /// The reported index is capped at the last durable index. So an installed snapshot is reported
-    /// as applied only after the WAL has stored the snapshot's marker.
+    /// The index that raft is told never exceeds the last durable index. So an installed snapshot
+    /// counts as applied only after the WAL has stored the record that marks the snapshot.
     fn advance_apply(&mut self) {
         let raft = &self.node.raft;
         self.snapshots.log_persisted(raft.persisted_index());
@@ -678,8 +692,9 @@ impl<S> RaftCore<S> {
         effects.install = Some(AcceptedSnapshot { index, term, state });
     }
 
-    /// Handles the report that the snapshot at `index` is installed. Sends the snapshot's marker to
-    /// the WAL, followed by the appends that were held back during the installation.
+    /// Handles the report that the snapshot at `index` is installed. Sends the WAL a marker, which
+    /// says that the log continues after the snapshot. Then sends the appends that were held back
+    /// during the installation.
     fn finish_install(&mut self, index: LogIndex, effects: &mut Effects<S>) {
         let Some((marker, appends)) = self.snapshots.finish_install(index) else {
             tracing::warn!(index = index.get(), "ignored an unexpected snapshot installation");
@@ -712,6 +727,8 @@ impl<S> RaftCore<S> {
         }
         let raft = &self.node.raft;
         let is_leader_without_vote = raft.state == StateRole::Leader && !raft.promotable();
+        // A leader that was removed or demoted tells the followers that this change is committed,
+        // and steps down.
         if is_leader_without_vote {
             let index = self.membership.newest_index().unwrap_or(raft.committed_index());
             let deadline = self.now + self.settings.request_timeout_ticks;
@@ -719,10 +736,12 @@ impl<S> RaftCore<S> {
             self.outgoing.extend(self.removal.heartbeats(self.now, raft.current_term()));
             self.outgoing.extend(step_down_after_removal(&mut self.node, &self.connected_since));
         }
-        self.elections.must_campaign |= is_only_voter(&self.node.raft);
+        if is_only_voter(&self.node.raft) {
+            self.elections.must_campaign = true;
+        }
     }
 
-    /// Collects the facts that can forbid a campaign; see [`may_campaign`].
+    /// Collects the conditions that can prevent this member from campaigning; see [`may_campaign`].
     fn health(&self) -> Health {
         let quarantine = self.quarantine.as_ref();
         Health {
@@ -749,8 +768,8 @@ impl<S> RaftCore<S> {
         let persisted = raft.persisted_index();
         let is_commit_ahead_of_disk =
             raft.state == StateRole::Leader && raft.committed_index() > persisted;
-        let outrun_at = is_commit_ahead_of_disk.then_some(persisted);
-        match self.disk_watchdog.check(lag, raft.timeout_ticks(), outrun_at) {
+        let lagging_index = is_commit_ahead_of_disk.then_some(persisted);
+        match self.disk_watchdog.check(lag, raft.timeout_ticks(), lagging_index) {
             Some(StallAction::TransferLeadership) => {
                 let successor = best_successor(raft, &self.connected_since);
                 let to = successor.map(|id| id.to_string());
@@ -796,8 +815,8 @@ impl<S> RaftCore<S> {
         if next.leader_changes > self.status.leader_changes {
             self.elections.elected_at = self.now;
         }
-        next.is_elected_early =
-            next.is_leader && self.elections.failover.is_early(self.elections.elected_at);
+        let elected_at = self.elections.elected_at;
+        next.is_elected_early = next.is_leader && self.elections.failover.is_early(elected_at);
         if next != self.status {
             self.status = next.clone();
             effects.status = Some(next);

@@ -3,11 +3,10 @@
 //! In etcd, a leader with a stalled disk stays leader, since its followers can commit without it.
 //! Requests that need the leader's own state then hang.
 //!
-//! In castd, the leader reacts when its disk stores nothing for an election timeout although the
-//! followers commit new entries. It transfers its leadership to the most up-to-date voter. If the
-//! transfer fails, the leader steps down after another election timeout, and does not campaign
-//! until its disk works again. If the followers' disks are no faster than its own, the leader keeps
-//! its leadership.
+//! In castd, a leader gives up its leadership if its disk stores nothing for an election timeout
+//! while the followers commit new entries. It first tries a transfer to the most up-to-date voter.
+//! If the transfer fails, it steps down after another election timeout, and does not campaign until
+//! its disk works again. A leader stays in place if the followers' disks are as slow as its own.
 
 use super::tick::Ticks;
 use crate::LogIndex;
@@ -23,31 +22,31 @@ pub(super) enum StallAction {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskWatchdog {
     is_stalled: bool,
-    /// Set while this member leads and the commit index is ahead of its own disk.
-    outrun: Option<Outrun>,
+    /// Set while this member is the leader, and its disk has not stored all committed entries.
+    behind: Option<BehindCommit>,
 }
 
-/// A period in which the followers have committed entries that the leader's own disk has not
-/// stored.
+/// The state of a leader's disk that has not stored all the entries that the followers have
+/// committed.
 #[derive(Clone, Copy, Debug)]
-struct Outrun {
+struct BehindCommit {
     /// The leader's last durable index.
     persisted: LogIndex,
-    /// How long `persisted` has stayed the same during this period.
+    /// How long the disk has been behind without `persisted` advancing.
     duration: Ticks,
 }
 
 impl DiskWatchdog {
     /// Checks the disk, and returns what a leader must do about a stall. Call it once per tick.
     ///
-    /// `lag` is how long the oldest unfinished WAL append has been waiting. `outrun_at` is this
-    /// member's last durable index. It is `Some` only while this member leads and the commit index
-    /// is higher than that durable index.
+    /// - `lag` is how long the oldest unfinished WAL append has been waiting.
+    /// - `lagging_index` is the leader's last durable index, if that index is below the commit
+    ///   index. It is `None` otherwise, and on a member that is not the leader.
     pub(super) fn check(
         &mut self,
         lag: Ticks,
         election_timeout: Ticks,
-        outrun_at: Option<LogIndex>,
+        lagging_index: Option<LogIndex>,
     ) -> Option<StallAction> {
         let was_stalled = self.is_stalled;
         self.is_stalled = lag >= election_timeout;
@@ -60,15 +59,15 @@ impl DiskWatchdog {
             );
         }
 
-        let Some(persisted) = outrun_at else {
-            self.outrun = None;
+        let Some(persisted) = lagging_index else {
+            self.behind = None;
             return None;
         };
-        let duration = match self.outrun {
-            Some(outrun) if outrun.persisted == persisted => outrun.duration + Ticks::ONE,
+        let duration = match self.behind {
+            Some(behind) if behind.persisted == persisted => behind.duration + Ticks::ONE,
             _ => Ticks::ONE,
         };
-        self.outrun = Some(Outrun { persisted, duration });
+        self.behind = Some(BehindCommit { persisted, duration });
         if duration == election_timeout {
             Some(StallAction::TransferLeadership)
         } else if duration == 2 * election_timeout {
@@ -85,11 +84,11 @@ mod tests {
 
     /// Runs a watchdog for 30 ticks of a disk stall. Returns each action with the tick at which it
     /// was requested.
-    fn actions(outrun_at: impl Fn(u64) -> Option<u64>) -> Vec<(u64, StallAction)> {
+    fn actions(lagging_index: impl Fn(u64) -> Option<u64>) -> Vec<(u64, StallAction)> {
         let mut watchdog = DiskWatchdog::default();
         let mut actions = Vec::new();
         for tick in 1..=30 {
-            let persisted = outrun_at(tick).map(LogIndex::new);
+            let persisted = lagging_index(tick).map(LogIndex::new);
             if let Some(action) = watchdog.check(Ticks::new(tick), Ticks::new(10), persisted) {
                 actions.push((tick, action));
             }

@@ -12,7 +12,8 @@ use crate::{LogIndex, Term};
 /// a received snapshot.
 #[derive(Debug)]
 pub struct Effects<S = ReceivedSnapshot> {
-    /// Tells the WAL that the log now continues after a snapshot. Must be sent before `appends`.
+    /// A record that tells the WAL that the log now continues after an installed snapshot. It must
+    /// be sent to the WAL before `appends`.
     pub marker: Option<SnapshotMarker>,
     /// Appends to send to the WAL, in order.
     pub appends: Vec<Append>,

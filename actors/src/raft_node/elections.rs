@@ -20,9 +20,9 @@ use super::voters::{is_only_voter, rank, voters};
 use crate::MemberId;
 use crate::framework::Error;
 
-/// A read replica (a learner that serves clients) reports that it has no leader after this many
-/// election timeouts without a message from the leader. If the leader has failed, every voter has
-/// started a campaign by then.
+/// Number of election timeouts without a message from the leader, after which a read replica
+/// reports that it has no leader. A read replica is a learner that serves clients. If the leader
+/// has failed, every voter has started a campaign by then.
 const REPLICA_SILENCE_TIMEOUTS: u64 = 2;
 
 /// A requested leadership transfer that is still pending.
@@ -43,7 +43,7 @@ struct TimeoutNow {
     since: Tick,
 }
 
-/// The state of this member's elections, and the leadership transfers that were requested from it.
+/// This member's election state, and its pending leadership transfers.
 #[derive(Debug)]
 pub(super) struct Elections {
     seed: u64,
@@ -52,7 +52,8 @@ pub(super) struct Elections {
     pub(super) elected_at: Tick,
     /// Number of times that this member's election timeout has passed.
     timeouts: u64,
-    /// Whether [`Self::hasten_first_election`] has nothing left to do.
+    /// Whether the first election has already been sped up, or does not need to be. See
+    /// [`Self::hasten_first_election`].
     is_hastening_done: bool,
     /// Set when this member has become the only voter, and therefore has to campaign.
     pub(super) must_campaign: bool,
@@ -96,14 +97,17 @@ impl Elections {
         }
     }
 
-    /// The leader that is reported to clients. After `failover` has forgotten a leader, that leader
-    /// is still reported until another one is elected or the election timeout passes. So a false
-    /// report that the leader is gone does not fail health checks or cancel watches.
+    /// The leader that is reported to clients.
+    ///
+    /// When the leader's process seems to have ended, `failover` clears raft's leader. This
+    /// function still returns the old leader until a new leader is elected or the election timeout
+    /// passes. So a false alarm does not fail health checks or cancel watches.
     pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> MemberId {
         // raft clears its leader only when it campaigns, which a learner never does. So a read
         // replica has to detect a silent leader here.
         let is_silent = raft.elapsed_ticks() >= REPLICA_SILENCE_TIMEOUTS * raft.timeout_ticks();
-        if self.serves_as_learner && !raft.promotable() && is_silent {
+        let is_read_replica = self.serves_as_learner && !raft.promotable();
+        if is_read_replica && is_silent {
             return MemberId::NONE;
         }
         self.failover.forgotten_leader(raft).unwrap_or(raft.leader())
@@ -118,10 +122,11 @@ impl Elections {
     fn election_timeout(&self, raft: &Raft<LogStore>) -> Ticks {
         let configured = raft.timeout_ticks();
         let leader = self.presumed_leader(raft);
-        if leader != MemberId::NONE || self.timeouts == 0 {
+        let is_first_attempt = leader != MemberId::NONE || self.timeouts == 0;
+        if is_first_attempt {
             return configured + campaign_delay(raft, leader);
         }
-        // Mix a seed that is reproducible, but differs for each member, term and attempt.
+        // Derive a seed that is reproducible, but differs for each member, term and attempt.
         let mut seed = self.timeouts;
         for part in [self.seed, raft.id, raft.term] {
             seed = seed.rotate_left(17) ^ part;
@@ -140,7 +145,8 @@ impl Elections {
         connected_since: &BTreeMap<MemberId, Tick>,
     ) {
         let raft = &node.raft;
-        self.is_hastening_done |= raft.leader() != MemberId::NONE || self.timeouts > 0;
+        let is_too_late = raft.leader() != MemberId::NONE || self.timeouts > 0;
+        self.is_hastening_done |= is_too_late;
         if self.is_hastening_done {
             return;
         }
@@ -168,8 +174,8 @@ impl Elections {
         }
     }
 
-    /// Passes a `MsgTimeoutNow`, which arrived at tick `since`, to raft. If raft does not start a
-    /// campaign, the message is kept for [`Self::retry_timeout_now`].
+    /// Passes a `MsgTimeoutNow` to raft. `since` is the tick at which the message arrived. If raft
+    /// does not start a campaign, the message is kept for [`Self::retry_timeout_now`].
     ///
     /// raft refuses to campaign while a committed membership change is not applied. This is common
     /// here, because a removed leader sends `MsgTimeoutNow` together with the commit of its own
@@ -188,8 +194,9 @@ impl Elections {
         self.timeout_now = needs_retry.then_some(TimeoutNow { order, since });
     }
 
-    /// Passes the kept `MsgTimeoutNow` to raft again. Discards the message instead if it is an
-    /// election timeout old, if the term has changed, or if this member may not campaign.
+    /// Retries a `MsgTimeoutNow` that did not start a campaign earlier. The message is discarded if
+    /// an election timeout has passed since it arrived, if the term has changed, or if this member
+    /// may not campaign.
     pub(super) fn retry_timeout_now(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -231,8 +238,9 @@ impl Elections {
         let _ = reply.send(outcome);
     }
 
-    /// Redirects a leadership transfer whose target has disconnected, provided that the caller did
-    /// not ask for a specific member. Aborts the transfer if no other voter is connected.
+    /// If the target of a leadership transfer has disconnected, chooses a new target. Aborts the
+    /// transfer if no other voter is connected. Does nothing if the transfer was requested for a
+    /// specific member.
     pub(super) fn redirect_transfer(
         &self,
         node: &mut RawNode<LogStore>,
@@ -284,16 +292,19 @@ impl Elections {
         if (earliest_failure..self.elected_at).contains(&since) {
             return Error::TimeoutLeaderFailed;
         }
+        // Whether the member `id` has been connected ever since the request was made.
         let was_connected = |id: MemberId| connected_since.get(&id).is_some_and(|at| *at <= since);
         let is_connected = match raft.leader() {
             // Without a leader, there is no connection to blame.
             MemberId::NONE => true,
+            // A leader needs connections to a majority of the voters, counting itself.
             leader if leader == raft.own_id() => {
                 let voters = voters(raft);
                 let connected =
                     voters.iter().filter(|id| **id == leader || was_connected(**id)).count();
                 2 * connected > voters.len()
             }
+            // A follower needs a connection to its leader.
             leader => was_connected(leader),
         };
         if is_connected { Error::Timeout } else { Error::TimeoutConnectionLost }
@@ -319,7 +330,8 @@ fn transfer_target(
     Ok(to)
 }
 
-/// The most up-to-date of the other voters that are connected.
+/// The best candidate for the next leader: the most up-to-date connected voter, other than this
+/// member.
 pub(super) fn best_successor(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<MemberId, Tick>,
@@ -327,7 +339,8 @@ pub(super) fn best_successor(
     successors(raft, connected_since).first().copied()
 }
 
-/// The other voters that are connected, the most up-to-date first.
+/// The candidates for the next leader: all connected voters except this member. The most up-to-date
+/// voter comes first.
 pub(super) fn successors(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<MemberId, Tick>,
@@ -339,7 +352,8 @@ pub(super) fn successors(
             && let Some(progress) = raft.progress(id)
         {
             // Recently active voters come first, then longer logs, then lower ids.
-            ranked.insert((Reverse((progress.recent_active, progress.matched)), id));
+            let suitability = (progress.recent_active, progress.matched);
+            ranked.insert((Reverse(suitability), id));
         }
     }
     ranked.into_iter().map(|(_, id)| id).collect()
@@ -364,11 +378,14 @@ pub(super) fn step_down_after_removal(
     messages
 }
 
-/// The time that this member adds to its election timeout, so that voters with a lower [`rank`]
-/// campaign first. The delay is at least one tick: a peer that heard from the leader slightly later
-/// than this member would otherwise still ignore the vote request.
+/// The time that this member adds to its election timeout, so that the voters campaign one after
+/// another, in the order of their [`rank`].
+///
+/// The delay is at least one tick. Without it, a peer that heard from the leader slightly later
+/// than this member would still ignore the vote request.
 fn campaign_delay(raft: &Raft<LogStore>, leader: MemberId) -> Ticks {
     let candidates = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
+    // Spread the candidates evenly over one election timeout.
     let delay_max = raft.election_timeout() - 1;
     let spacing = (delay_max / candidates).max(1);
     let delay = 1 + rank(raft, raft.own_id(), leader) * spacing;

@@ -1,8 +1,10 @@
-//! The early election after a leader's process has ended.
+//! Holds an *early election* when the leader's process has ended, instead of waiting for the
+//! election timeout.
 //!
-//! When PeerTransport reports the leader as gone, a follower *forgets* that leader. A follower
-//! ignores vote requests while it has a leader, so forgetting the leader lets it vote at once. The
-//! followers then campaign one after another. The first in this order campaigns immediately.
+//! When PeerTransport reports that the leader is gone, a follower *forgets* the leader: it clears
+//! raft's leader id. This lets the follower vote at once, because raft ignores vote requests only
+//! while it has a leader. The first follower then campaigns immediately, and the other followers
+//! campaign one after another.
 //!
 //! PeerTransport's report may be wrong, so forgetting a leader must be harmless. A campaign begins
 //! with a pre-vote, which does not raise the term, and which succeeds only if a majority has
@@ -24,11 +26,11 @@ use super::typed::TypedRaft;
 use super::voters::{rank, voters};
 use crate::{MemberId, Term};
 
-/// The delay between one follower's campaign and the next follower's campaign. One tick would not
-/// be enough, because the next tick may be due immediately.
-const TURN_TICKS: Ticks = Ticks::new(2);
-/// An ignored pre-vote request is passed to raft again if this member forgets its leader within
-/// this time.
+/// The interval between the campaigns of successive followers. One tick would be too short, because
+/// a follower's next tick may be due immediately.
+const CAMPAIGN_INTERVAL_TICKS: Ticks = Ticks::new(2);
+/// How long to keep a pre-vote request that raft ignored because this member had a leader. If the
+/// leader is reported as gone within this time, the request is passed to raft again.
 const KEPT_TICKS: Ticks = Ticks::new(3);
 
 /// A leader that PeerTransport has reported as gone.
@@ -49,21 +51,24 @@ struct KeptRequest {
     since: Tick,
 }
 
-/// The state of the early election on this member.
+/// The state of an election that starts before the election timeout, because the leader's process
+/// has ended.
 #[derive(Debug, Default)]
 pub(super) struct Failover {
     forgotten: Option<Forgotten>,
-    /// One election timeout after this member last forgot a leader. An election before this tick
-    /// counts as early.
+    /// The tick at which the last leader was reported as gone, plus one election timeout. An
+    /// election before this tick counts as early.
     timeout_at: Tick,
-    /// Pre-vote requests that raft ignored, by sender. They are kept because the sender may have
-    /// noticed the leader's end a moment before this member does.
+    /// Pre-vote requests that raft ignored because this member had a leader, by sender. They are
+    /// kept for a retry, because the sender may notice a moment earlier than this member that the
+    /// leader is gone.
     kept: BTreeMap<MemberId, KeptRequest>,
 }
 
 impl Failover {
-    /// If `peer` is this follower's leader, forgets it and schedules this member's campaign.
-    /// Returns whether the leader was forgotten. Does nothing if pre-vote is disabled.
+    /// Handles the report that `peer` is gone. If `peer` is this follower's leader, clears raft's
+    /// leader, schedules this member's campaign, and returns true. Does nothing if pre-vote is
+    /// disabled.
     pub(super) fn forget(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -81,11 +86,13 @@ impl Failover {
             *id != peer && connected_since.contains_key(id) && rank(raft, *id, peer) < own_rank
         };
         let earlier_voters = voters(raft).into_iter().filter(campaigns_earlier).count() as u64;
-        let campaign_at = raft.promotable().then_some(now + earlier_voters * TURN_TICKS);
+        let campaign_at =
+            raft.promotable().then_some(now + earlier_voters * CAMPAIGN_INTERVAL_TICKS);
         self.forgotten = Some(Forgotten { leader: peer, term: raft.current_term(), campaign_at });
         self.timeout_at = now + raft.timeout_ticks();
         internals::forget_leader(node);
-        // Without a leader, raft answers the pre-vote requests that it has recently ignored.
+        // Retry the pre-vote requests that raft has recently ignored. Now that raft has no leader,
+        // it answers them.
         for KeptRequest { request, since } in std::mem::take(&mut self.kept).into_values() {
             if now <= since + KEPT_TICKS {
                 self.step_pre_vote(node, request, now);
@@ -94,26 +101,26 @@ impl Failover {
         true
     }
 
-    /// The leader that this member has forgotten. `None` once it has a leader again, or the term
-    /// has changed.
+    /// The former leader that [`Self::forget`] has cleared from raft. `None` once this member has a
+    /// leader again, or the term has changed.
     pub(super) fn forgotten_leader(&self, raft: &Raft<LogStore>) -> Option<MemberId> {
         let forgotten = self.forgotten?;
         let is_current = forgotten.term == raft.current_term() && raft.leader() == MemberId::NONE;
         is_current.then_some(forgotten.leader)
     }
 
-    /// Whether an election at `elected_at` happened before the forgotten leader would have timed
-    /// out.
+    /// Whether `elected_at` is less than one election timeout after the last leader was reported as
+    /// gone.
     pub(super) fn is_early(&self, elected_at: Tick) -> bool {
         elected_at < self.timeout_at
     }
 
-    /// Ends the early election.
+    /// Cancels this member's scheduled campaign, and stops tracking the leader that is gone.
     pub(super) fn give_up(&mut self) {
         self.forgotten = None;
     }
 
-    /// Campaigns if it is this member's turn.
+    /// Starts the campaign that [`Self::forget`] has scheduled, once its time has come.
     pub(super) fn campaign_if_due(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -136,8 +143,9 @@ impl Failover {
         }
     }
 
-    /// Passes a pre-vote request to raft. In an early election, the sender and this member may both
-    /// want to campaign. One of the two then gives up its campaign, which avoids a split vote.
+    /// Passes a pre-vote request to raft. After the leader is gone, the sender and this member may
+    /// be rivals that both want to campaign. One of the two then gives up its campaign, which
+    /// avoids a split vote.
     pub(super) fn step_pre_vote(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -146,7 +154,8 @@ impl Failover {
     ) {
         let raft = &node.raft;
         let sender = MemberId::new(request.from);
-        // raft ignores the request while this member has a leader. Keep a copy for `forget`.
+        // raft ignores the request while this member has a leader. Keep a copy, so that `forget`
+        // can retry the request if the leader turns out to be gone.
         if raft.leader() != MemberId::NONE && raft.progress(sender).is_some() {
             self.kept.insert(sender, KeptRequest { request: request.clone(), since: now });
         }
@@ -161,8 +170,8 @@ impl Failover {
                 // This member is not campaigning. If the rival's log is behind this member's log,
                 // the rival may lose, so this member moves its pending campaign forward to now.
                 // Otherwise it leaves the election to the rival.
-                let takes_turn = forgotten.campaign_at.is_some() && rival_log < own_log;
-                forgotten.campaign_at = takes_turn.then_some(now);
+                let campaigns_now = forgotten.campaign_at.is_some() && rival_log < own_log;
+                forgotten.campaign_at = campaigns_now.then_some(now);
             } else if priority(rival_log, sender) > priority(own_log, raft.own_id()) {
                 // Give up this member's campaign. Stepping down resets the election timer, so
                 // restore the timer afterwards.

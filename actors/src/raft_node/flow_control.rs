@@ -1,5 +1,6 @@
-//! Limits the memory of log entries: how many entries may wait for a disk, a state machine or a
-//! slow follower, and how long applied entries stay in memory for followers that still need them.
+//! Limits the memory that log entries use. One set of limits applies to entries that wait for a
+//! disk, a state machine or a slow follower. Another decides how long applied entries stay in
+//! memory for followers that still need them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,18 +23,20 @@ pub(crate) const COMMIT_WINDOW: usize = 64;
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum bytes of entries in one message. A larger entry is sent in a message of its own.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Upper and lower bound for [`inflight_max`], the number of unacknowledged append messages to one
-/// follower. Acknowledgements can be lost, so even at the limit, the follower's first heartbeat
-/// response in each tick lets the leader send one more message.
+/// Upper bound for [`inflight_max`], the limit on unacknowledged append messages per follower.
+///
+/// Acknowledgements can be lost. So a leader that has reached the limit may still send one more
+/// message per tick, when the follower responds to a heartbeat.
 const INFLIGHT_MAX: u64 = 128;
+/// Lower bound for [`inflight_max`].
 const INFLIGHT_MIN: u64 = 16;
-/// A probe is an append with which the leader finds out where a follower's log ends. When a probe
-/// above this size is repeated, its entries are left out, because the first copy may still be in
-/// transit on a slow link.
+/// Maximum size of a probe that is resent with its entries. (A leader sends an append message as a
+/// probe, to find out where a follower's log ends.) A larger probe is resent without entries,
+/// because the first copy may still be in transit on a slow link.
 const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 /// Maximum bytes of entries that a leader has proposed but not committed. Further proposals wait.
-/// The `Credits` of this member are not a sufficient limit, because they cover only its own
-/// clients, and not the proposals that other members forward.
+/// The memory limit for pending requests (`Credits`) is not sufficient here, because it does not
+/// cover the proposals that other members forward.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 
 /// A batch of committed entries that was sent to ApplyLoop and is not applied yet.
@@ -76,9 +79,9 @@ impl FlowControl {
 
     /// Chooses how many entries from the front of `committed` go into ApplyLoop's next batch.
     ///
-    /// Returns `None` if `committed` is empty, or if the batches in `applying` have reached the
-    /// limit on their number or on their bytes. The byte limit always allows two batches, so that
-    /// one batch can be decoded while the other is applied.
+    /// Returns `None` if `committed` is empty, or if `applying` already has too many batches or too
+    /// many bytes. Two batches of any size are always allowed, so that one batch can be decoded
+    /// while the other is applied.
     pub(super) fn next_batch(
         &self,
         committed: &VecDeque<Entry>,
@@ -87,17 +90,17 @@ impl FlowControl {
         if committed.is_empty() || applying.len() >= COMMIT_WINDOW {
             return None;
         }
-        let window_bytes = self.budgets.applying_bytes;
+        let bytes_max = self.budgets.applying_bytes;
         if applying.len() >= 2 {
             let applying_bytes: u64 = applying.iter().map(|batch| batch.bytes).sum();
-            if applying_bytes >= window_bytes {
+            if applying_bytes >= bytes_max {
                 return None;
             }
         }
         let mut batch = BatchSize::default();
         for entry in committed {
             // A batch ends once it exceeds a quarter of the byte limit.
-            if batch.bytes > window_bytes / 4 {
+            if batch.bytes > bytes_max / 4 {
                 break;
             }
             batch.entries += 1;
@@ -106,9 +109,10 @@ impl FlowControl {
         Some(batch)
     }
 
-    /// How many bytes of entries this member may propose now. Only a leader is limited. Its
-    /// followers can commit without it, so nothing else would slow clients down while the leader's
-    /// own disk or state machine is behind.
+    /// How many bytes of entries this member may propose now.
+    ///
+    /// Only a leader has a limit. The followers can commit entries while the leader's own disk or
+    /// state machine falls behind, so nothing else would slow the clients down.
     pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: LogIndex) -> usize {
         if raft.state != StateRole::Leader {
             return usize::MAX;
@@ -131,10 +135,10 @@ impl FlowControl {
             return true;
         }
         self.refused_appends += 1;
-        let previous = self.last_refused.replace(now);
-        let is_first_in_a_while =
-            previous.is_none_or(|previous| now - previous > raft.timeout_ticks());
-        if is_first_in_a_while {
+        // Warn only if no other message was refused during the last election timeout.
+        let previous_refusal = self.last_refused.replace(now);
+        let should_warn = previous_refusal.is_none_or(|at| now - at > raft.timeout_ticks());
+        if should_warn {
             tracing::warn!("cannot keep up with the leader: dropping new entries");
         }
         false
@@ -166,7 +170,7 @@ impl FlowControl {
         let is_probing =
             |progress: &Progress| progress.state == ProgressState::Probe && progress.paused;
         let has_unanswered_probe = node.raft.progress(from).is_some_and(is_probing);
-        let earlier_messages = node.raft.msgs.len();
+        let earlier_message_count = node.raft.msgs.len();
         // Ignore step errors: raft retransmits.
         let _ = node.step(response);
         if !has_unanswered_probe {
@@ -174,7 +178,7 @@ impl FlowControl {
         }
         // raft has repeated the probe. Remove the entries from a large probe, because the first
         // copy may still be in transit.
-        for message in internals::unsent_messages(node).iter_mut().skip(earlier_messages) {
+        for message in internals::unsent_messages(node).iter_mut().skip(earlier_message_count) {
             let is_append = message.msg_type() == MessageType::MsgAppend;
             if is_append && message.encoded_len() > REPEATED_PROBE_BYTES_MAX {
                 message.entries.clear();
@@ -185,14 +189,14 @@ impl FlowControl {
 
 /// Passes an append response to raft.
 ///
-/// A large probe is repeated without its entries; see [`REPEATED_PROBE_BYTES_MAX`]. If the follower
-/// acknowledges only this empty repetition, the original probe was lost. The leader is then allowed
-/// to send a probe with entries again.
+/// A large probe is resent without its entries; see [`REPEATED_PROBE_BYTES_MAX`]. If the follower
+/// acknowledges only the empty copy, the original probe was lost. This function then lets the
+/// leader send a probe with entries again.
 pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
     let from = MemberId::new(response.from);
-    let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
+    let leads_this_term = node.raft.state == StateRole::Leader && node.raft.term == response.term;
     if let Some(progress) = node.raft.progress(from)
-        && is_current
+        && leads_this_term
         && progress.state == ProgressState::Probe
         && !response.reject
         && response.index == progress.matched
@@ -203,28 +207,36 @@ pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Messa
     let _ = node.step(response);
 }
 
-/// Bytes of entries that wait for this member's disk or state machine. Entries that are durable but
-/// not committed do not count. Only further messages from the leader can commit such entries, so
-/// they must not cause those messages to be dropped.
+/// Bytes of entries that wait for this member's disk or state machine.
+///
+/// Entries that are durable but not committed are not counted. If they were, a follower with a full
+/// backlog would drop the very messages from the leader that commit those entries.
 fn backlog_bytes(raft: &Raft<LogStore>, applied: LogIndex) -> u64 {
     let log = &raft.raft_log;
     let unapplied = log.store.bytes_between(applied, raft.committed_index());
-    let durable = raft.persisted_index().max(raft.committed_index()).max(applied);
-    let unsaved = log.store.bytes_between(durable, log.store.last());
-    unapplied + unsaved + log.unstable.entries_size as u64
+    // Skip the committed entries here, so that no entry is counted twice.
+    let unsaved_after = raft.persisted_index().max(raft.committed_index()).max(applied);
+    let unsaved = log.store.bytes_between(unsaved_after, log.store.last());
+    let not_yet_in_store = log.unstable.entries_size as u64;
+    unapplied + unsaved + not_yet_in_store
 }
 
-/// The maximum number of append messages in flight to each follower. It follows from this member's
-/// `backlog_bytes`. A much higher limit would waste memory, because the messages pile up while a
-/// follower is paused. It would not help either, because a follower with the same budgets drops the
-/// entries that exceed `backlog_bytes`.
+/// The maximum number of append messages in flight to each follower, derived from this member's
+/// `backlog_bytes` budget.
+///
+/// A much higher limit would waste memory, because the messages pile up while a follower is paused.
+/// It would also be useless, because a follower with the same budget drops the entries that exceed
+/// `backlog_bytes`.
 pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
     let backlog_messages = settings.budgets.backlog_bytes / MESSAGE_BYTES_MAX;
     (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
 }
 
-/// A member without followers drops its applied entries once they exceed this number or this size.
+/// A member without followers drops its applied entries from memory once there are more than this
+/// many.
 const ENTRIES_WITHOUT_FOLLOWERS: u64 = 256;
+/// A member without followers also drops its applied entries once its log in memory exceeds this
+/// size.
 const BYTES_WITHOUT_FOLLOWERS: u64 = 4 << 20;
 
 /// Drops applied entries from memory once enough of them have accumulated. `sent_snapshots` holds,
@@ -238,9 +250,9 @@ pub(super) fn compact_log(
     let store = node.store();
     let applied_in_memory = applied.entries_since(store.first());
     let is_alone = node.raft.prs().iter().all(|(id, _)| *id == node.raft.id);
-    let has_many =
+    let is_log_large =
         applied_in_memory > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
-    let index = if is_alone && has_many {
+    let index = if is_alone && is_log_large {
         applied
     } else if applied_in_memory > settings.snapshot_count + settings.catchup_entries {
         applied.saturating_sub(settings.catchup_entries)
@@ -250,17 +262,17 @@ pub(super) fn compact_log(
     } else {
         return;
     };
-    let index = index.min(replicated_index(&node.raft, sent_snapshots, settings));
+    let index = index.min(compaction_limit(&node.raft, sent_snapshots, settings));
     node.mut_store().compact(index);
 }
 
 /// The highest index up to which the log can be compacted without dropping entries that a follower
-/// still needs. Also removes the followers that have caught up from `sent_snapshots`.
+/// still needs. As a side effect, a follower that has caught up is removed from `sent_snapshots`.
 ///
 /// Entries are kept for followers only while the log in memory is within a budget:
 /// `applied_log_bytes` for followers that replicate normally, and `log_bytes` for followers that
 /// were sent a snapshot.
-fn replicated_index(
+fn compaction_limit(
     raft: &Raft<LogStore>,
     sent_snapshots: &mut BTreeMap<MemberId, LogIndex>,
     settings: &RaftSettings,
@@ -276,18 +288,18 @@ fn replicated_index(
         !has_caught_up
     });
     let bytes = raft.store().bytes();
-    let mut replicated = LogIndex::MAX;
+    let mut limit = LogIndex::MAX;
     if bytes <= settings.budgets.applied_log_bytes {
         for (id, progress) in raft.prs().iter() {
             if *id != raft.id && progress.state == ProgressState::Replicate {
-                replicated = replicated.min(LogIndex::new(progress.matched));
+                limit = limit.min(LogIndex::new(progress.matched));
             }
         }
     }
     if bytes <= settings.budgets.log_bytes {
         for snapshot_index in sent_snapshots.values() {
-            replicated = replicated.min(*snapshot_index);
+            limit = limit.min(*snapshot_index);
         }
     }
-    replicated
+    limit
 }

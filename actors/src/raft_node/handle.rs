@@ -18,13 +18,13 @@ use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
 use crate::proposer::Proposer;
 use crate::{LogIndex, MemberId};
 
-/// A member counts as connected when its link has been active for this long, as in etcd.
+/// A peer counts as healthy once it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// How often [`RaftHandle::wait_until_removed`] checks the state.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a leader tries to transfer its leadership before it is removed.
+/// Timeout for the leadership transfer that a leader attempts before it removes itself.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause before a failed request to the same leader is retried.
@@ -66,7 +66,7 @@ pub struct RaftHandle<'a> {
 }
 
 impl RaftHandle<'_> {
-    /// The other members and the last log index that each is known to have.
+    /// Returns the id of every peer, with the last log index that the peer is known to have.
     ///
     /// # Errors
     /// [`Error::NotLeader`] if this member is not the leader. Only the leader tracks the progress
@@ -105,9 +105,10 @@ impl RaftHandle<'_> {
     /// Adds a member.
     ///
     /// # Errors
-    /// Fails like [`Self::change_members`]. With [`MembershipRules::strict`], it also refuses a
-    /// change that could cost the cluster its quorum: with [`Error::MemberNotEnoughStarted`] if too
-    /// few voters have started, and with [`Error::Unhealthy`] if too few voters are connected.
+    /// The errors of [`Self::change_members`]. If [`MembershipRules::strict`] is set, a change that
+    /// could cost the cluster its quorum is refused too:
+    /// - [`Error::MemberNotEnoughStarted`] if too few voters have started.
+    /// - [`Error::Unhealthy`] if too few voters are connected.
     pub async fn add_member(
         &self,
         id: MemberId,
@@ -121,8 +122,8 @@ impl RaftHandle<'_> {
         self.change_members(&MemberChange::Add { member, max_learners: self.max_learners() }).await
     }
 
-    /// The maximum number of learners that this member allows when it adds a member. It is the
-    /// configured limit, or 1 if a peer runs an etcd before 3.6.
+    /// The limit on the number of learners, which this member enforces when it adds a member. This
+    /// is the configured limit, or 1 if any peer runs an etcd version older than 3.6.
     pub fn max_learners(&self) -> u32 {
         let configured = self.rules.max_learners;
         let etcd = self.peer_status.get().oldest_etcd();
@@ -149,9 +150,10 @@ impl RaftHandle<'_> {
     /// Removes a member.
     ///
     /// # Errors
-    /// Fails like [`Self::change_members`]. With [`MembershipRules::strict`], it also refuses a
-    /// change that could cost the cluster its quorum: with [`Error::MemberNotEnoughStarted`] if too
-    /// few voters have started, and with [`Error::Unhealthy`] if too few voters are connected.
+    /// The errors of [`Self::change_members`]. If [`MembershipRules::strict`] is set, a change that
+    /// could cost the cluster its quorum is refused too:
+    /// - [`Error::MemberNotEnoughStarted`] if too few voters have started.
+    /// - [`Error::Unhealthy`] if too few voters are connected.
     pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
         if self.rules.strict {
             self.check_removal(id)?;
@@ -180,14 +182,15 @@ impl RaftHandle<'_> {
 
     /// Waits until this member is removed from the cluster.
     pub async fn wait_until_removed(&self) {
-        // Poll, because a subscription to the view would wake this task for every write.
+        // Poll, because subscribing to `self.view` (the state machine's latest state) would wake
+        // this task for every write.
         while !self.is_removed() {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         }
     }
 
-    /// Whether this member, after its own removal as the leader, still has to tell the followers
-    /// that the removal is committed.
+    /// Whether this member still has to tell the followers that its own removal is committed. This
+    /// is necessary only if it was the leader when it was removed.
     pub fn must_announce_removal(&self) -> bool {
         let raft = self.raft_status.get();
         // Stop once a peer rejects this member as removed. That peer has applied the removal, and
@@ -206,9 +209,9 @@ impl RaftHandle<'_> {
         let _ = timeout(self.request_timeout, waiting).await;
     }
 
-    /// If the member to be removed (`id`) is this member and is the leader, transfers the
-    /// leadership first. The other members then need not wait for an election timeout. A failed
-    /// transfer does not stop the removal.
+    /// Transfers the leadership if this member is the leader and is about to remove itself. The
+    /// other members then need not wait for an election timeout. A failed transfer does not stop
+    /// the removal.
     async fn transfer_before_removal(&self, id: MemberId) {
         let is_leader_removing_itself = id == self.member_id && self.raft_status.get().is_leader;
         if is_leader_removing_itself && self.view.get().cluster().voters().count() > 1 {
@@ -232,9 +235,9 @@ impl RaftHandle<'_> {
             // Removing a disconnected member does not reduce the number of connected voters.
             return Ok(());
         }
-        let voters = cluster.voters().count();
-        // The `+ 1` is for the member to be removed: the others must be a quorum without it.
-        if self.connected_voters() < quorum(voters.saturating_sub(1)) + 1 {
+        let remaining_voters = cluster.voters().count().saturating_sub(1);
+        // A quorum of the remaining voters must be connected, in addition to the member `id`.
+        if self.connected_voters() < quorum(remaining_voters) + 1 {
             return Err(refusal("remove", id, Error::Unhealthy));
         }
         Ok(())
@@ -250,8 +253,8 @@ impl RaftHandle<'_> {
             let since = peers.active_since.get(id);
             since.is_some_and(|since| now.saturating_duration_since(*since) > HEALTHY_AFTER)
         };
-        let own = self.member_id;
-        view.cluster().voters().filter(|member| member.id == own || is_healthy(&member.id)).count()
+        let voters = view.cluster().voters();
+        voters.filter(|voter| voter.id == self.member_id || is_healthy(&voter.id)).count()
     }
 
     /// Changes a member's peer URLs.
@@ -297,7 +300,7 @@ impl RaftHandle<'_> {
                 other => self.ask_to_promote(other, id, token.cloned()).await,
             };
             match outcome {
-                // The leader may have changed, so try again.
+                // The leader may have changed, so try again after a pause.
                 Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => {}
                 outcome => return outcome,
             }
@@ -323,8 +326,8 @@ impl RaftHandle<'_> {
         }
     }
 
-    /// Promotes a learner like [`Self::promote_member`], but only if this member is the leader. The
-    /// request is not forwarded or retried.
+    /// Promotes a learner to a voter, provided that this member is the leader. Unlike
+    /// [`Self::promote_member`], this function does not forward or retry the request.
     ///
     /// # Errors
     /// [`Error::NotLeader`] if this member is not the leader, and the errors of
@@ -340,6 +343,8 @@ impl RaftHandle<'_> {
         self.change_members(&MemberChange::Promote { id }).await
     }
 
+    /// Checks that `id` is a learner that has nearly caught up with the leader's log. In strict
+    /// mode, also checks that enough voters have started.
     async fn check_promotion(&self, id: MemberId) -> Result<(), Error> {
         // The learner's addition may be committed, but not applied here yet.
         self.proposer.read_index().await?;
@@ -350,9 +355,10 @@ impl RaftHandle<'_> {
         if !member.is_learner {
             return Err(Error::MemberNotLearner);
         }
-        let learner = progress.iter().find(|(other, _)| *other == id);
-        let learner_index = learner.map_or(0, |(_, index)| index.get());
-        let leader_index = self.raft_status.get().committed.max(view.applied_index()).get();
+        let learner_progress = progress.iter().find(|(peer_id, _)| *peer_id == id);
+        let learner_index = learner_progress.map_or(0, |(_, index)| index.get());
+        let committed = self.raft_status.get().committed;
+        let leader_index = committed.max(view.applied_index()).get();
         if learner_index.saturating_mul(100) < leader_index.saturating_mul(READY_PERCENT) {
             tracing::error!(
                 { "member-id" = %id, learner_index, leader_index },

@@ -21,6 +21,7 @@ type Node = RawNode<LogStore>;
 pub(super) fn tick_with_timeout(node: &mut Node, timeout: Ticks) -> bool {
     node.raft.set_randomized_election_timeout(timeout.to_raft());
     node.tick();
+    // Only a member that can become leader times out.
     node.raft.promotable() && node.raft.election_elapsed == 0
 }
 
@@ -80,8 +81,9 @@ pub(super) fn take_read_states(node: &mut Node) -> Vec<ReadState> {
     std::mem::take(&mut node.raft.read_states)
 }
 
-/// Passes a heartbeat response to a leader's raft, but keeps raft from sending entries in return.
-/// To do so, it puts the follower's progress into the state `Snapshot` for this one step.
+/// Passes a heartbeat response to raft on the leader, but prevents raft from sending entries to
+/// that follower. To achieve this, the follower's progress is temporarily set to the state
+/// `Snapshot`.
 ///
 /// Assumes that raft sends no entries to a follower in the state `Snapshot`, but still counts that
 /// follower's heartbeat responses.
@@ -96,6 +98,7 @@ pub(super) fn step_without_resending(node: &mut Node, response: Message) {
     }
     // Ignore step errors: raft retransmits.
     let _ = node.step(response);
+    // Restore the follower's progress, unless raft has changed its state during the step.
     if let Some((state, paused)) = saved
         && let Some(progress) = node.raft.mut_prs().get_mut(from)
         && progress.state == ProgressState::Snapshot
@@ -105,7 +108,8 @@ pub(super) fn step_without_resending(node: &mut Node, response: Message) {
     }
 }
 
-/// Lets a leader send its next probe to a follower.
+/// Lets a leader send its next probe to a follower. A probe is an append message that finds out
+/// where the follower's log ends.
 ///
 /// Assumes that only the flag `paused` keeps raft from sending the probe.
 pub(super) fn resume_probing(node: &mut Node, follower: MemberId) {

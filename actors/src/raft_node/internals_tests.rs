@@ -17,7 +17,7 @@ fn sent(node: &mut Node) -> Vec<(MessageType, u64)> {
     unsent_messages(node).drain(..).map(|message| (message.msg_type(), message.to)).collect()
 }
 
-/// A follower of member 2 in term 1.
+/// Returns a node that is a follower in term 1, with member 2 as its leader.
 fn follower() -> Node {
     let voters = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
     let log = LogStore::new(EntryId::default(), HardState::default(), voters, Vec::new());
@@ -28,7 +28,8 @@ fn follower() -> Node {
     node
 }
 
-/// The leader of term 2, with one committed entry. Member 3 has not answered its probe.
+/// Returns a node that is the leader of term 2, with one committed entry. Member 3 has not answered
+/// the leader's first append message.
 fn leader() -> Node {
     let mut node = follower();
     node.campaign().unwrap();

@@ -1,9 +1,9 @@
 //! Checks that a member acknowledges entries and casts votes only after they are on its disk.
 //!
-//! RaftCore holds back such messages until the WAL confirms the number of their raft `Ready`. This
-//! check does not reuse that logic. Instead, it compares the content of each message with the state
-//! that the WAL has confirmed. It runs only with debug assertions, because input from a peer could
-//! make it panic.
+//! RaftCore holds back such messages until the WAL has stored their raft `Ready`. This check is
+//! independent of that logic: it compares the content of each message with the state that the WAL
+//! has confirmed. The check runs only with debug assertions, because input from a peer could make
+//! it panic.
 
 use std::collections::VecDeque;
 
@@ -13,14 +13,14 @@ use crate::{LogIndex, MemberId, Term};
 
 /// The state that must be on disk before a message may acknowledge entries or cast a vote.
 #[derive(Clone, Copy, Debug)]
-struct Promises {
+struct DiskState {
     term: Term,
     vote: MemberId,
     /// The highest index that the log has reached.
     index: LogIndex,
 }
 
-impl Promises {
+impl DiskState {
     fn new(hard_state: &HardState, last_index: LogIndex) -> Self {
         Self {
             term: Term::new(hard_state.term),
@@ -35,23 +35,24 @@ impl Promises {
 struct PendingAppend {
     ready_number: u64,
     /// The state on the disk after the append.
-    promises: Promises,
+    state: DiskState,
 }
 
-/// The state that is synced to the disk, and the appends that will change it.
+/// Tracks the raft state that is synced to the disk, and the WAL appends that are not synced yet.
 #[derive(Debug)]
 pub(super) struct Durability {
-    synced: Promises,
+    synced: DiskState,
     pending: VecDeque<PendingAppend>,
 }
 
 impl Durability {
     /// Starts from the log that was recovered from the WAL, which counts as synced.
     pub(super) fn new(hard_state: &HardState, last_index: LogIndex) -> Self {
-        Self { synced: Promises::new(hard_state, last_index), pending: VecDeque::new() }
+        Self { synced: DiskState::new(hard_state, last_index), pending: VecDeque::new() }
     }
 
-    /// Records an append after which the log has this hard state and ends at `last_index`.
+    /// Records an append that is not synced yet. `hard_state` and `last_index` describe the log
+    /// after this append.
     pub(super) fn record_append(
         &mut self,
         ready: u64,
@@ -59,23 +60,24 @@ impl Durability {
         last_index: LogIndex,
     ) {
         if cfg!(debug_assertions) {
-            let promises = Promises::new(hard_state, last_index);
-            self.pending.push_back(PendingAppend { ready_number: ready, promises });
+            let state = DiskState::new(hard_state, last_index);
+            self.pending.push_back(PendingAppend { ready_number: ready, state });
         }
     }
 
-    /// Records that the WAL has synced the appends of all raft `Ready`s up to this number.
+    /// Records that the WAL has synced the appends of all raft `Ready`s up to the number `ready`.
     pub(super) fn record_synced(&mut self, ready: u64) {
         while let Some(append) = self.pending.pop_front_if(|append| append.ready_number <= ready) {
-            let next = append.promises;
-            self.synced = Promises { index: self.synced.index.max(next.index), ..next };
+            let index = self.synced.index.max(append.state.index);
+            self.synced = DiskState { index, ..append.state };
         }
     }
 
-    /// Panics if a message acknowledges an entry, or casts a vote, that is not synced.
+    /// Panics if a message acknowledges an entry or casts a vote before that entry or vote is
+    /// synced to the disk.
     pub(super) fn check(&self, messages: &[Message]) {
         let synced = self.synced;
-        let has_voted = |message: &Message, vote: MemberId| {
+        let is_vote_synced = |message: &Message, vote: MemberId| {
             let term = Term::new(message.term);
             synced.term > term || (synced.term == term && synced.vote == vote)
         };
@@ -85,8 +87,10 @@ impl Durability {
             MessageType::MsgAppendResponse => {
                 message.index <= synced.index.get() && message.term <= synced.term.get()
             }
-            MessageType::MsgRequestVoteResponse => has_voted(message, MemberId::new(message.to)),
-            MessageType::MsgRequestVote => has_voted(message, MemberId::new(message.from)),
+            MessageType::MsgRequestVoteResponse => {
+                is_vote_synced(message, MemberId::new(message.to))
+            }
+            MessageType::MsgRequestVote => is_vote_synced(message, MemberId::new(message.from)),
             _ => true,
         };
         // A rejection promises nothing, so it is not checked.

@@ -7,8 +7,8 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 use crate::{EntryId, LogIndex, Term};
 
-/// The log entries that are not compacted yet, and the hard state and configuration with which raft
-/// starts. This store is in memory only; durability is the WAL's job.
+/// The raft log in memory: the entries that are not compacted yet. Also holds the initial hard
+/// state and configuration for raft. Nothing here is written to disk; the WAL provides durability.
 #[derive(Debug, Default)]
 pub struct LogStore {
     hard_state: HardState,
@@ -16,9 +16,11 @@ pub struct LogStore {
     /// Index and term of the last compacted entry.
     base: EntryId,
     entries: VecDeque<Entry>,
-    /// For each element of `entries`, the total bytes of the log up to and including that entry.
+    /// Running totals of the entry sizes: `end_bytes[i]` is the size in bytes of the whole log up
+    /// to and including `entries[i]`.
     end_bytes: VecDeque<u64>,
-    /// Total bytes of the log up to and including `base`.
+    /// Total bytes of the entries that were compacted. The running totals in `end_bytes` continue
+    /// from this value.
     base_bytes: u64,
     /// The last applied index. [`Storage::snapshot`] describes a snapshot at this index.
     applied: LogIndex,
@@ -53,17 +55,19 @@ impl LogStore {
         let mut overwritten = Vec::new();
         let Some(first) = entries.first() else { return overwritten };
         let first_index = LogIndex::new(first.index);
-        while self.last() >= first_index.max(self.base.index + 1) {
+        // Compacted entries cannot be overwritten.
+        let overwrite_from = first_index.max(self.first());
+        while self.last() >= overwrite_from {
             let Some(entry) = self.entries.pop_back() else { break };
             self.end_bytes.pop_back();
             overwritten.push(entry);
         }
         assert_eq!(first_index, self.last() + 1, "entries continue the log without a gap");
-        let mut end = self.bytes_up_to(self.last());
+        let mut total_bytes = self.bytes_up_to(self.last());
         self.end_bytes.reserve(entries.len());
         for entry in &entries {
-            end += entry_bytes(entry);
-            self.end_bytes.push_back(end);
+            total_bytes += entry_bytes(entry);
+            self.end_bytes.push_back(total_bytes);
         }
         self.entries.extend(entries);
         overwritten
@@ -116,6 +120,7 @@ impl LogStore {
 
     /// Total bytes of the log up to `index`, compacted entries included.
     fn bytes_up_to(&self, index: LogIndex) -> u64 {
+        // The number of entries in memory whose index is at most `index`.
         let count = index.entries_since(self.base.index).min(self.entries.len() as u64);
         if count == 0 {
             return self.base_bytes;
@@ -133,7 +138,7 @@ impl LogStore {
         self.base.index + self.entries.len() as u64
     }
 
-    /// The position in `entries` of the entry with this log index. It may be beyond the last entry.
+    /// Converts a log index to a position in `entries`. The position may be beyond the last entry.
     fn position(&self, index: LogIndex) -> Result<usize> {
         if index <= self.base.index {
             return Err(Error::Store(StorageError::Compacted));
@@ -194,8 +199,8 @@ impl Storage for LogStore {
         Ok(self.last().get())
     }
 
-    /// Returns a snapshot at the last applied entry that has only metadata. PeerTransport adds the
-    /// state machine's data when it sends the snapshot.
+    /// Returns a snapshot at the last applied index. The snapshot has only metadata; PeerTransport
+    /// adds the state machine's data when it sends the snapshot.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
         let index = self.applied.get();
         if index == 0 || index < request_index {

@@ -66,8 +66,8 @@ const TYPE_NAMES: [(&str, &str); 5] = [
     ("Response", "Resp"),
 ];
 
-/// A number in a log message is assumed to be a member id if it is at least this large. Terms and
-/// indexes stay below this value. etcd logs member ids in hexadecimal.
+/// The smallest number in a log message that is treated as a member id, and is therefore printed in
+/// hexadecimal, as etcd does. Terms and indexes stay below this value.
 const MEMBER_ID_MIN: u64 = 1 << 48;
 
 struct TracingDrain;
@@ -92,7 +92,7 @@ impl Drain for TracingDrain {
     }
 }
 
-/// The values of a log record, by key.
+/// The key-value pairs of a `slog` record, with each value formatted as text.
 #[derive(Default)]
 struct Values {
     by_key: BTreeMap<String, String>,
@@ -112,9 +112,9 @@ impl Serializer for Values {
 }
 
 impl Values {
-    /// Rewrites a log message of raft-rs to etcd's wording, using these values.
+    /// Rewrites a log message of raft-rs to etcd's wording, and inserts the record's values.
     fn text(&self, message: &str) -> String {
-        let etcd_text = ETCD_TEXTS.iter().find(|(start, _)| message.starts_with(start));
+        let etcd_text = ETCD_TEXTS.iter().find(|(prefix, _)| message.starts_with(prefix));
         let mut text = match etcd_text {
             Some((_, template)) => self.fill_in(template),
             None => self.with_values(&with_hexadecimal_ids(message)),
@@ -129,7 +129,8 @@ impl Values {
     fn fill_in(&self, template: &str) -> String {
         let mut text = template.to_owned();
         for (key, value) in &self.by_key {
-            text = text.replace(&format!("{{{key}}}"), value);
+            let placeholder = format!("{{{key}}}");
+            text = text.replace(&placeholder, value);
         }
         text
     }
@@ -162,9 +163,9 @@ fn with_hexadecimal_ids(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
-        let (before, number) = rest.split_at(start);
-        let end = number.find(|c: char| !c.is_ascii_digit()).unwrap_or(number.len());
-        let (digits, after) = number.split_at(end);
+        let (before, tail) = rest.split_at(start);
+        let digit_count = tail.find(|c: char| !c.is_ascii_digit()).unwrap_or(tail.len());
+        let (digits, after) = tail.split_at(digit_count);
         out.push_str(before);
         match digits.parse::<u64>() {
             Ok(id) if id >= MEMBER_ID_MIN => {
@@ -179,21 +180,22 @@ fn with_hexadecimal_ids(text: &str) -> String {
     out
 }
 
-/// Parses the `Debug` output of a raft-rs configuration. Returns four lists of member ids: incoming
-/// voters, outgoing voters, learners, and voters that become learners.
+/// Parses the `Debug` output of a raft-rs configuration into four lists of member ids: the voters,
+/// the old voters of a joint configuration, the learners, and the voters that will become learners.
 fn members(debug: &str) -> Vec<Vec<String>> {
     // Each set of ids is an innermost pair of braces, such as `{1, 2}`.
     let sets = debug.split('{').filter_map(|part| part.split_once('}'));
-    let ids = |set: &str| {
+    let sorted_ids = |set: &str| {
         let mut ids: Vec<String> =
             set.split(", ").filter(|id| !id.is_empty()).map(with_hexadecimal_ids).collect();
         ids.sort();
         ids
     };
-    sets.map(|(set, _)| ids(set)).collect()
+    sets.map(|(set, _after_brace)| sorted_ids(set)).collect()
 }
 
-/// The ids of the incoming voters in the `Debug` output of a raft-rs configuration.
+/// Extracts the voters' ids from the `Debug` output of a raft-rs configuration. For a joint
+/// configuration, these are the new voters.
 fn voters(debug: &str) -> Vec<String> {
     members(debug).into_iter().next().unwrap_or_default()
 }
@@ -201,11 +203,14 @@ fn voters(debug: &str) -> Vec<String> {
 /// Converts the `Debug` output of a raft-rs configuration to etcd's format, such as
 /// `voters=(1 2)&&(1 2 3) learners=(4)`.
 fn configuration(debug: &str) -> String {
-    const NAMES: [&str; 4] = [" voters=", "&&", " learners=", " learners_next="];
-    let sets = members(debug);
-    let named = NAMES.iter().zip(&sets).filter(|(_, ids)| !ids.is_empty());
-    let parts: Vec<String> =
-        named.map(|(name, ids)| format!("{name}({})", ids.join(" "))).collect();
+    // One prefix for each of the lists that `members` returns.
+    const PREFIXES: [&str; 4] = [" voters=", "&&", " learners=", " learners_next="];
+    let mut parts: Vec<String> = Vec::new();
+    for (prefix, ids) in PREFIXES.iter().zip(members(debug)) {
+        if !ids.is_empty() {
+            parts.push(format!("{prefix}({})", ids.join(" ")));
+        }
+    }
     parts.concat().trim_start().to_owned()
 }
 

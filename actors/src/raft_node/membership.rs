@@ -14,7 +14,7 @@ use crate::framework::{InjectedFault, is_injected};
 /// The configuration that results from a membership change.
 #[derive(Debug)]
 struct Configuration {
-    /// The index of the change.
+    /// The log index of the membership change.
     index: LogIndex,
     conf_state: ConfState,
 }
@@ -49,8 +49,8 @@ impl Membership {
         self.unapplied.back().map(|newest| newest.index)
     }
 
-    /// Returns the configuration at index `applied`, or `None` if it has not changed since the last
-    /// call. Stops tracking the changes up to `applied`.
+    /// Stops tracking the membership changes up to the log index `applied`, and returns the
+    /// configuration after the last of them. Returns `None` if there was no such change.
     pub(super) fn conf_state_at(&mut self, applied: LogIndex) -> Option<ConfState> {
         let mut newest = None;
         while let Some(next) = self.unapplied.pop_front_if(|next| next.index <= applied) {

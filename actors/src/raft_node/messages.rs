@@ -14,7 +14,8 @@ use crate::{LogIndex, MemberId, Term};
 pub enum RaftMessage {
     /// Replicate and apply an entry.
     Propose(Propose),
-    /// Reply once this member has applied all entries that were committed when the request arrived.
+    /// Prepare a linearizable read. RaftNode replies once this member has applied all entries that
+    /// were committed when the request arrived.
     ReadIndex(ReadReply),
     /// Reply once a majority has confirmed the current leader. Unlike `ReadIndex`, this does not
     /// wait until entries are applied.
@@ -35,7 +36,7 @@ pub enum RaftMessage {
     SetQuarantined(bool),
     /// Report how far the other members have replicated the log.
     Progress {
-        /// Receives the id of each other member with the last index that it is known to have.
+        /// Receives the id of every peer, with the last log index that the peer is known to have.
         /// Receives [`Error::NotLeader`] if this member is not the leader.
         reply: oneshot::Sender<Result<Vec<(MemberId, LogIndex)>, Error>>,
     },
@@ -50,7 +51,8 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
     Step(Vec<Message>),
     /// A snapshot that was received completely.
     Snapshot {
-        /// The `MsgSnapshot`. It has only the snapshot's metadata; the data is in `state`.
+        /// The raft message of type `MsgSnapshot`. It has only the snapshot's metadata; the data is
+        /// in `state`.
         message: Message,
         /// The state machine's data.
         state: S,
@@ -76,9 +78,9 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
     },
 }
 
-/// Keeps open the RPC in which the leader sent a snapshot. While the RPC is open, the leader sends
-/// this member no entries. RaftNode drops the hold once the snapshot is installed and durable, or
-/// turns out not to be needed.
+/// A guard that keeps the leader's snapshot RPC open. While that RPC is open, the leader sends no
+/// entries to this member. RaftNode drops the guard once the snapshot is installed and durable, or
+/// once the snapshot turns out to be unnecessary.
 #[derive(Debug)]
 pub struct SnapshotHold {
     _released: oneshot::Sender<()>,
@@ -87,8 +89,8 @@ pub struct SnapshotHold {
 impl SnapshotHold {
     /// Creates a hold, and a receiver that completes with an error when the hold is dropped.
     pub fn new() -> (Self, oneshot::Receiver<()>) {
-        let (released, release) = oneshot::channel();
-        (Self { _released: released }, release)
+        let (sender, receiver) = oneshot::channel();
+        (Self { _released: sender }, receiver)
     }
 }
 
@@ -106,7 +108,7 @@ pub struct ProposeMembers {
 pub struct Propose {
     /// Unique among all proposals of this member, also after a restart.
     pub id: u64,
-    /// The encoded request, with this id.
+    /// The encoded request. Its header contains `id` too.
     pub data: Bytes,
     /// If set, the proposal fails unless this member appends it to the log as the leader of this
     /// term.
@@ -127,21 +129,22 @@ impl ReadReply {
     }
 }
 
-/// Another actor's report that it has finished some work. RaftNode limits the unfinished work of
-/// WalWriter and ApplyLoop, so a report can allow RaftNode to send more.
+/// A report from another actor that it has finished some work. RaftNode limits how much unfinished
+/// work WalWriter and ApplyLoop may have, so after a report it may be able to send them more work.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RaftCompletion {
-    /// The WAL has durably stored the appends of all raft `Ready`s up to this number.
+    /// The WAL has durably stored all appends up to the raft `Ready` numbered `ready`.
     Persisted {
         /// The number of the last durable `Ready`.
         ready: u64,
     },
-    /// The state machine has applied the log up to here.
+    /// The state machine has applied the log up to `index`.
     Applied {
         /// The last applied index.
         index: LogIndex,
     },
-    /// A complete checkpoint covers the log up to here.
+    /// A checkpoint (the state machine's data on disk) is completely written. It covers the log up
+    /// to `index`.
     CheckpointWritten {
         /// The last index that the checkpoint covers.
         index: LogIndex,
@@ -151,8 +154,10 @@ pub enum RaftCompletion {
         /// The snapshot's index.
         index: LogIndex,
     },
-    /// Committed membership changes that ApplyLoop has validated. A rejected change has node id 0.
-    /// ApplyLoop sends this message before it passes the entries to Mvcc, so it arrives before the
-    /// `Applied` message for the same entries.
+    /// Committed membership changes that ApplyLoop has validated. ApplyLoop marks a rejected change
+    /// by setting its `node_id` to 0.
+    ///
+    /// This message arrives before the `Applied` message for the same entries, because ApplyLoop
+    /// sends it before passing the entries to Mvcc.
     ConfChanges(Vec<ConfChange>),
 }

@@ -1,4 +1,4 @@
-//! Metrics of RaftNode, under etcd's names.
+//! Metrics of RaftNode. They have the same names as in etcd.
 
 use prometheus::{IntCounter, Registry};
 

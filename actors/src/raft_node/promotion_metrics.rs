@@ -1,10 +1,10 @@
-//! Metrics of promoted learners.
+//! Metrics for the promotion of learners to voters.
 
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 
 use crate::framework::Error;
 
-/// Counts promotions of learners, under etcd's names.
+/// Counts successful and failed promotions of learners. The metrics have the same names as in etcd.
 #[derive(Clone, Debug)]
 pub(crate) struct PromotionMetrics {
     done: IntCounter,
@@ -38,8 +38,8 @@ impl PromotionMetrics {
     }
 }
 
-/// The `Reason` label of a failed promotion. For two errors, etcd's label differs from the error
-/// message that clients get.
+/// The value of the `Reason` label for a failed promotion. It is the error message, except for two
+/// errors for which etcd uses a different text.
 fn reason(error: Error) -> String {
     match error {
         Error::MemberNotLearner => "membership: can only promote a learner member".to_owned(),

@@ -31,8 +31,8 @@ use crate::log_entry::proposal_id;
 use crate::mvcc::Reply;
 use crate::{LogIndex, MemberId, Term};
 
-/// Approximate overhead of an entry, in addition to its data.
-const ENTRY_BYTES: usize = 48;
+/// Approximate size of a log entry in bytes, not counting its data.
+const ENTRY_OVERHEAD_BYTES: usize = 48;
 
 /// A proposal that this member has made, and that is neither committed nor failed yet.
 #[derive(Debug)]
@@ -47,12 +47,12 @@ struct Pending {
     stage: Stage,
 }
 
-/// How far a proposal of this member has come.
+/// The progress of one of this member's own proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The proposal waits for a leader.
     Queued,
-    /// The proposal was sent to the leader of this term.
+    /// The proposal was forwarded to the leader. The value is that leader's term.
     Forwarded(Term),
     /// The proposal is or was in this member's log.
     Logged,
@@ -65,10 +65,11 @@ pub(super) struct Expired {
     pub(super) reply: Reply,
     /// The tick at which the proposal was made.
     pub(super) since: Tick,
-    /// Whether the proposal was passed to raft, or a leader was known when it was made. If so, the
-    /// client gets a timeout error instead of [`Error::NeverProposed`]. This matches etcd, whose
-    /// raft accepts a proposal whenever it knows a leader, even if the link to that leader has just
-    /// broken.
+    /// True if the proposal was passed to raft, or if a leader was known when the proposal was
+    /// made. The client then gets a timeout error instead of [`Error::NeverProposed`].
+    ///
+    /// This matches etcd: its raft accepts a proposal whenever it knows a leader, even if the
+    /// connection to that leader has just broken.
     pub(super) was_proposed: bool,
 }
 
@@ -81,16 +82,17 @@ struct Queued {
     origin: Origin,
 }
 
-/// The member that tracks the outcome of a queued proposal.
+/// Where a queued proposal comes from: this member or a peer.
 #[derive(Clone, Copy, Debug)]
 enum Origin {
-    /// This member, with the proposal's id.
+    /// This member made the proposal. The value is the proposal's id.
     Own(u64),
-    /// Another member, which has forwarded the proposal.
+    /// A peer has forwarded the proposal.
     Peer(Forwarder),
 }
 
-/// A member that has forwarded proposals to the leader of a term.
+/// The peer that has forwarded proposals, and the term of the leader that the proposals are meant
+/// for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Forwarder {
     member: MemberId,
@@ -98,7 +100,8 @@ struct Forwarder {
     term: Term,
 }
 
-/// The queues of proposals, and the replies to this member's proposals.
+/// The proposals that wait for a leader, and this member's own proposals that wait for their
+/// outcome.
 #[derive(Debug)]
 pub(super) struct Proposals {
     member_id: MemberId,
@@ -110,17 +113,18 @@ pub(super) struct Proposals {
     /// Bytes of queued entries that other members forwarded.
     forwarded_bytes: usize,
     forwarded_bytes_max: usize,
-    /// Ids of this member's proposals whose log entries a new leader has overwritten, by log index.
-    /// They fail only once that index is committed, because until then yet another leader may
-    /// restore the original entries.
+    /// This member's proposals that a new leader has overwritten in the log, as proposal ids by log
+    /// index. Such a proposal fails only once its index is committed. Until then, a later leader
+    /// could still restore the original entry.
     overwritten: BTreeMap<LogIndex, Vec<u64>>,
     /// Forwarded proposals that must be sent back, because they were meant for another leader.
     returning: BTreeMap<Forwarder, Vec<Entry>>,
-    /// The latest term whose former leader has sent a proposal back. While raft is still in this
-    /// term, nothing is proposed, because each proposal would be sent back too.
+    /// The latest term that is known to have lost its leader, because the former leader has sent a
+    /// proposal back. Nothing is proposed while raft is still in this term, since further proposals
+    /// would be sent back too.
     ended_term: Term,
-    /// The term of a leader that was reported as gone. Cleared once the proposals that were sent to
-    /// that leader are dealt with; see [`Self::fail_sent_to_gone_leader`].
+    /// The term of a leader whose process seems to have ended. [`Self::fail_sent_to_gone_leader`]
+    /// fails the proposals that were lost with that leader, and clears this field.
     gone_term: Option<Term>,
 }
 
@@ -155,8 +159,9 @@ impl Proposals {
         self.enqueue(Queued { entry, since: now, origin: Origin::Own(id) });
     }
 
-    /// Queues the entries of a `MsgPropose` from a peer. They are either the peer's proposals, or,
-    /// if `reject` is set, this member's own proposals that the peer has sent back.
+    /// Queues the entries of a `MsgPropose` from a peer. Normally they are proposals that the peer
+    /// forwards. If `reject` is set, they are this member's own proposals, which the peer has sent
+    /// back.
     pub(super) fn receive(&mut self, message: Message, now: Tick) {
         let term = Term::new(message.log_term);
         if message.reject {
@@ -211,6 +216,7 @@ impl Proposals {
         mut room_bytes: usize,
         outgoing: &mut Vec<Message>,
     ) {
+        // The leader of this term has stepped down, and would send every proposal back.
         if node.raft.current_term() == self.ended_term {
             return;
         }
@@ -219,7 +225,8 @@ impl Proposals {
             && let Some(bytes_max) = proposable_bytes(&node.raft, connected_since)
         {
             let entries = self.dequeue(bytes_max, &node.raft);
-            room_bytes = room_bytes.saturating_sub(entries.iter().map(entry_bytes).sum());
+            let bytes: usize = entries.iter().map(entry_bytes).sum();
+            room_bytes = room_bytes.saturating_sub(bytes);
             self.send(node, entries, outgoing);
         }
         while !self.queued_changes.is_empty()
@@ -231,8 +238,8 @@ impl Proposals {
         }
     }
 
-    /// Proposes `entries` to raft. Before that, adds a message to `outgoing` for each peer whose
-    /// proposals wait in `returning` to be sent back.
+    /// Sends the proposals in `self.returning` back to the peers that forwarded them, by adding
+    /// messages to `outgoing`. Then proposes `entries` to raft.
     fn send(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -258,7 +265,8 @@ impl Proposals {
         if entries.is_empty() {
             return;
         }
-        if let Err(error) = node.raft.step(proposal(node.raft.current_term(), entries)) {
+        let message = proposal(node.raft.current_term(), entries);
+        if let Err(error) = node.raft.step(message) {
             // The proposals stay pending, so their clients get a timeout error later.
             tracing::warn!(%error, "raft dropped proposals");
         }
@@ -275,7 +283,9 @@ impl Proposals {
             .pop_front_if(|next| bytes == 0 || bytes + entry_bytes(&next.entry) <= bytes_max)
         {
             bytes += entry_bytes(&queued.entry);
-            entries.extend(self.admit(queued, raft));
+            if let Some(entry) = self.admit(queued, raft) {
+                entries.push(entry);
+            }
         }
         entries
     }
@@ -307,9 +317,9 @@ impl Proposals {
         None
     }
 
-    /// Returns the entry of this member's proposal `id`, and records that it is being logged or
-    /// forwarded. If the entry must no longer be proposed, stops tracking the proposal and returns
-    /// `None`.
+    /// Checks this member's proposal `id` just before it is passed to raft. If the proposal may go
+    /// ahead, updates its stage and returns its entry. Otherwise stops tracking the proposal and
+    /// returns `None`.
     fn admit_own(&mut self, id: u64, entry: Entry, raft: &Raft<LogStore>) -> Option<Entry> {
         let pending = self.pending.get_mut(&id)?;
         // The client has given up. It may have sent a newer write since, which this proposal must
@@ -319,13 +329,15 @@ impl Proposals {
             return None;
         }
         if pending.reply.is_withdrawn() {
-            self.pending.remove(&id)?.reply.send(Err(Error::NoLeader));
+            let failed = self.pending.remove(&id)?;
+            failed.reply.send(Err(Error::NoLeader));
             return None;
         }
         if pending.only_in_term.is_some_and(|term| !leads_in(raft, term))
             && !is_injected(InjectedFault::LeaseEndedByFollower)
         {
-            self.pending.remove(&id)?.reply.send(Err(Error::LeaderChanged));
+            let failed = self.pending.remove(&id)?;
+            failed.reply.send(Err(Error::LeaderChanged));
             return None;
         }
         let leads = raft.state == StateRole::Leader;
@@ -351,9 +363,11 @@ impl Proposals {
         self.gone_term = Some(term);
     }
 
-    /// Fails the proposals that were forwarded to a leader that is now gone, and that did not reach
-    /// the next leader's log. They are not retried, because that could apply them twice: a proposal
-    /// may have reached this member unnoticed, inside a snapshot.
+    /// Fails the proposals that were lost with a leader whose process has ended. A proposal is lost
+    /// if it was forwarded to that leader, and did not appear in the next leader's log.
+    ///
+    /// A retry could apply a proposal twice, because the proposal may have reached this member
+    /// unnoticed, inside a snapshot.
     pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
         if is_injected(InjectedFault::FailedWritePassedOn) {
             self.gone_term = raft.term.checked_sub(1).map(Term::new);
@@ -388,11 +402,11 @@ impl Proposals {
     /// Removes the pending proposals for which `matches` is true, and returns them oldest first.
     fn remove_pending(&mut self, matches: impl Fn(&Pending) -> bool) -> Vec<Expired> {
         let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
-        let mut ids: Vec<(Tick, u64)> =
+        let mut oldest_first: Vec<(Tick, u64)> =
             matching.map(|(id, pending)| (pending.since, *id)).collect();
-        ids.sort_unstable();
-        let mut removed = Vec::with_capacity(ids.len());
-        for (since, id) in ids {
+        oldest_first.sort_unstable();
+        let mut removed = Vec::with_capacity(oldest_first.len());
+        for (since, id) in oldest_first {
             if let Some(Pending { reply, stage, had_leader, .. }) = self.pending.remove(&id) {
                 let was_proposed = had_leader || stage != Stage::Queued;
                 removed.push(Expired { reply, since, was_proposed });
@@ -411,8 +425,8 @@ impl Proposals {
         self.pending.remove(&id).map(|pending| pending.reply)
     }
 
-    /// Records which of this member's pending proposals are among `entries`, which a new leader has
-    /// overwritten in the log.
+    /// Takes the `entries` that a new leader has overwritten in the log, and records which of them
+    /// are pending proposals of this member.
     pub(super) fn record_overwritten(&mut self, entries: &[Entry]) {
         if self.pending.is_empty() {
             return;
@@ -421,7 +435,8 @@ impl Proposals {
             if let Some(id) = self.own_id(entry)
                 && self.pending.contains_key(&id)
             {
-                self.overwritten.entry(LogIndex::new(entry.index)).or_default().push(id);
+                let index = LogIndex::new(entry.index);
+                self.overwritten.entry(index).or_default().push(id);
             }
         }
     }
@@ -440,14 +455,15 @@ impl Proposals {
         }
     }
 
-    /// Forgets that proposals up to `index` were overwritten, because a snapshot replaces that part
-    /// of the log. The snapshot may or may not include them, so they are left to time out.
+    /// Stops tracking the overwritten proposals up to `index`, because a snapshot replaces that
+    /// part of the log. It is unknown whether the snapshot includes these proposals, so they are
+    /// left to time out.
     pub(super) fn forget_overwritten(&mut self, index: LogIndex) {
         self.overwritten = self.overwritten.split_off(&(index + 1));
     }
 
-    /// Removes the proposals that were made at or before the tick `cutoff`. Returns this member's
-    /// own proposals among them, oldest first.
+    /// Removes the proposals that were made at or before the tick `cutoff`. Forwarded proposals are
+    /// simply dropped. This member's own proposals are returned, oldest first.
     pub(super) fn expire(&mut self, cutoff: Tick) -> Vec<Expired> {
         for queue in [&mut self.queue, &mut self.queued_changes] {
             while let Some(first) = queue.pop_front_if(|first| first.since <= cutoff) {
@@ -486,6 +502,7 @@ fn proposable_bytes(
     let room = (UNCOMMITTED_BYTES_MAX as usize).saturating_sub(uncommitted);
     // raft drops proposals during a leadership transfer, and after the leader's own removal.
     let is_accepting = raft.lead_transferee.is_none() && raft.prs().get(raft.id).is_some();
+    // There must be room for a full message, unless nothing is uncommitted.
     let has_room = uncommitted == 0 || room >= MESSAGE_BYTES_MAX as usize;
     (is_accepting && has_room).then_some(room)
 }
@@ -501,5 +518,5 @@ fn accepts_membership_change(
 }
 
 fn entry_bytes(entry: &Entry) -> usize {
-    entry.data.len() + ENTRY_BYTES
+    entry.data.len() + ENTRY_OVERHEAD_BYTES
 }

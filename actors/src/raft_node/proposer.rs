@@ -26,8 +26,8 @@ pub struct Proposer {
     raft: Mailbox<RaftMessage>,
     /// Limits the memory of all pending proposals.
     credits: Credits,
-    /// The pending writes of one client connection, which may use only a part of `credits`. `None`
-    /// if this proposer is not tied to a connection.
+    /// Limits the pending writes of one client connection, so that it uses only a part of
+    /// `credits`. `None` if this proposer is not tied to a connection.
     share: Option<Arc<Share>>,
     member_id: MemberId,
     next_id: Arc<AtomicU64>,
@@ -43,8 +43,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates a proposer for the member `member_id`. Pending proposals hold permits from
-    /// `credits`. `first_id` is the first proposal id. It must be higher than all ids that this
+    /// Creates a proposer for the member `member_id`. `credits` limits the memory of the pending
+    /// proposals. `first_id` is the first proposal id. It must be higher than all ids that this
     /// member used before its last restart.
     pub fn new(
         raft: Mailbox<RaftMessage>,
@@ -80,7 +80,8 @@ impl Proposer {
         Self { withdrawal: Some(withdrawal), ..self }
     }
 
-    /// Returns a proposer for one connection, with its own [`Share`] of the credits.
+    /// Returns a proposer for one client connection. Its pending writes may use only a [`Share`] of
+    /// the memory that all proposals are allowed.
     pub fn for_connection(&self) -> Self {
         Self { share: Some(self.credits.new_share()), ..self.clone() }
     }
@@ -96,7 +97,8 @@ impl Proposer {
         self.propose_with_notice(caller, op, None).await
     }
 
-    /// Like [`Self::propose`], but also notifies `committed` as soon as the entry is committed.
+    /// Proposes `op` and waits until this member has applied it. Unlike [`Self::propose`], it also
+    /// notifies `committed` as soon as the entry is committed.
     pub(crate) async fn propose_with_notice(
         &self,
         caller: &Caller,
@@ -106,6 +108,7 @@ impl Proposer {
         let (id, data) = self.encode(caller, op);
         let mut permit = self.acquire_permit(data.len())?;
         if let Some(share) = &self.share {
+            // Also count the write against the limits of its client connection.
             permit = permit.within(share, data.len()).await.ok_or(Error::TooManyRequests)?;
         }
         self.send(Some(permit), |reply| {
@@ -120,8 +123,8 @@ impl Proposer {
     /// as the leader of `term`. So a deposed leader cannot forward an outdated decision to its
     /// successor.
     ///
-    /// The proposal needs no permit from the credits, so that pending client requests cannot delay
-    /// it. The caller must therefore limit the number of its pending proposals itself.
+    /// The proposal is exempt from the memory limit for pending requests, so that client requests
+    /// cannot delay it. The caller must therefore limit the number of its own pending proposals.
     ///
     /// # Errors
     /// [`Error::LeaderChanged`] if this member is no longer the leader of `term`, and the errors of
@@ -154,6 +157,7 @@ impl Proposer {
     /// - [`Error::Stopped`] if the member stops.
     pub async fn read_index(&self) -> Result<(), Error> {
         let answer = match &self.batched_reads {
+            // The message for this mailbox is just the reply channel.
             Some(reads) => reads.try_ask(|reply| reply),
             None => self.raft.try_ask(|reply| RaftMessage::ReadIndex(ReadReply(reply))),
         };
@@ -177,14 +181,14 @@ impl Proposer {
         self.credits.try_acquire(bytes).ok_or(Error::TooManyRequests)
     }
 
-    /// Sends the request that `message` builds to RaftNode, and waits for its outcome.
+    /// Builds a request with `build_message`, sends it to RaftNode, and waits for the outcome.
     async fn send(
         &self,
         permit: Option<Permit>,
-        message: impl FnOnce(Reply) -> RaftMessage,
+        build_message: impl FnOnce(Reply) -> RaftMessage,
     ) -> Result<Applied, Error> {
         let (reply, outcome) = Reply::new(permit, self.reply_sender.clone());
-        self.raft.try_send(message(reply.with_withdrawal(self.withdrawal.clone())))?;
+        self.raft.try_send(build_message(reply.with_withdrawal(self.withdrawal.clone())))?;
         outcome.await.unwrap_or(Err(Error::Stopped))
     }
 }

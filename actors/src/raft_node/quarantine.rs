@@ -18,9 +18,9 @@ use super::typed::TypedRaft;
 use super::validation::has_live_leader;
 use crate::MemberId;
 
-/// Number of election timeouts between attempts to transfer the leadership. raft accepts no
-/// proposals while an attempt runs, which takes up to one election timeout.
-const HANDOVER_TIMEOUTS: u64 = 2;
+/// Number of election timeouts between attempts to transfer the leadership. An attempt takes up to
+/// one election timeout, and raft accepts no proposals during that time.
+const TRANSFER_INTERVAL_TIMEOUTS: u64 = 2;
 
 #[derive(Debug)]
 pub(super) struct Quarantine {
@@ -28,7 +28,7 @@ pub(super) struct Quarantine {
     leader_seen_at: Tick,
     /// Number of leadership transfers that this member has started since it became leader.
     handovers: usize,
-    /// The earliest tick of the next transfer.
+    /// The earliest tick at which the next leadership transfer may start.
     next_handover_at: Tick,
 }
 
@@ -70,7 +70,7 @@ impl Quarantine {
             );
             node.transfer_leader(to.get());
             self.handovers += 1;
-            self.next_handover_at = now + HANDOVER_TIMEOUTS * node.raft.timeout_ticks();
+            self.next_handover_at = now + TRANSFER_INTERVAL_TIMEOUTS * node.raft.timeout_ticks();
         }
     }
 }

@@ -19,13 +19,14 @@ use super::typed::TypedRaft;
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::{LogIndex, MemberId, Term};
 
-/// How long to wait after sending a read index request before sending the next one, while
-/// `under_way` requests are unanswered. The wait grows with `under_way`. This limits the unanswered
-/// requests to about 10 at a round-trip time of 50 ms, and to about 35 at 600 ms.
-pub(crate) fn read_spacing(under_way: usize) -> Duration {
+/// The interval between two read index requests while earlier requests are unanswered.
+///
+/// The interval grows with the number of `unanswered` requests. This limits that number to about 10
+/// at a round-trip time of 50 ms, and to about 35 at 600 ms.
+pub(crate) fn read_spacing(unanswered: usize) -> Duration {
     const MICROS_PER_REQUEST: u64 = 500;
     const MICROS_MIN: u64 = 4000;
-    Duration::from_micros((MICROS_PER_REQUEST * under_way as u64).max(MICROS_MIN))
+    Duration::from_micros((MICROS_PER_REQUEST * unanswered as u64).max(MICROS_MIN))
 }
 
 /// The state of the read index requests.
@@ -34,7 +35,7 @@ pub(super) struct ReadRounds {
     /// The sequence number of the latest request. It changes whenever a request is sent.
     pub(super) last_context: u64,
     /// Number of requests that the leader has not answered yet.
-    pub(super) under_way: usize,
+    pub(super) unanswered: usize,
     /// Whether new reads are being held back because earlier requests are unanswered.
     pub(super) holds_reads: bool,
 }
@@ -60,8 +61,8 @@ pub(super) struct ExpiredRead {
 /// A read index request that the leader has not answered.
 #[derive(Debug)]
 struct Round {
-    /// The sequence numbers in the contexts of the request and of its retries. An answer to any of
-    /// these is valid, because each was sent after all `reads` had arrived.
+    /// The sequence numbers that identify the request and each of its retries. An answer to any of
+    /// them is valid, because they were all sent after the last of `reads` had arrived.
     contexts: Vec<u64>,
     leader: MemberId,
     term: Term,
@@ -73,21 +74,24 @@ struct Round {
 #[derive(Debug)]
 pub(super) struct ReadRequests {
     member_id: MemberId,
-    /// Distinguishes this process's contexts from those of earlier processes of this member.
+    /// A number that differs for each start of this member. It is sent with every read index
+    /// request, so that answers to the requests of an earlier process are ignored.
     run: u64,
     retry_ticks: Ticks,
-    /// The sequence number in the latest context. A context is never reused, because raft
-    /// identifies requests by their context, and could answer a new request with an old index.
+    /// The sequence number of the latest read index request. It is part of the context, by which
+    /// raft identifies the request. A number is never reused, because raft could otherwise answer a
+    /// new request with an old index.
     last_context: u64,
-    /// Reads that arrived after the last round was sent.
+    /// Reads for which no read index request has been sent yet.
     new: Vec<Read>,
-    /// Whether a request for the `new` reads may be sent while `rounds` are unanswered.
+    /// Whether a read index request for the reads in `new` may be sent while earlier requests are
+    /// unanswered.
     may_overlap: bool,
     rounds: Vec<Round>,
     /// Reads that the leader has confirmed, by their read index. Each read is answered once its
     /// index is applied.
     confirmed: BTreeMap<LogIndex, Vec<Read>>,
-    /// Number of requests that timed out, plus the number of answers that came too late.
+    /// Number of read index requests that timed out, plus the number of answers that came too late.
     pub(super) slow: u64,
     /// Number of requests that failed because the leader changed.
     pub(super) failed: u64,
@@ -113,12 +117,14 @@ impl ReadRequests {
         self.new.push(Read { reply, since: now, waits_for_apply });
     }
 
+    /// Summarizes the unanswered read index requests, and the reads that wait behind them.
     pub(super) fn rounds(&self) -> ReadRounds {
         let holds_reads = !self.new.is_empty() && !self.rounds.is_empty() && !self.may_overlap;
-        ReadRounds { last_context: self.last_context, under_way: self.rounds.len(), holds_reads }
+        ReadRounds { last_context: self.last_context, unanswered: self.rounds.len(), holds_reads }
     }
 
-    /// Lets the waiting reads start a new round even if earlier rounds are unanswered.
+    /// Allows a read index request to be sent for the waiting reads, even if earlier requests are
+    /// still unanswered.
     pub(super) fn allow_overlap(&mut self) {
         self.may_overlap = !self.new.is_empty();
     }
@@ -151,15 +157,18 @@ impl ReadRequests {
             }
         }
         let may_start_round = std::mem::take(&mut self.may_overlap) || self.rounds.is_empty();
-        // A `ConfirmLeader` request, which has `waits_for_apply` unset, always starts a round.
-        if self.new.iter().any(|read| may_start_round || !read.waits_for_apply) {
+        // A `ConfirmLeader` request never waits for earlier rounds. It is the only kind of read
+        // whose `waits_for_apply` is false.
+        let starts_round = |read: &Read| may_start_round || !read.waits_for_apply;
+        if self.new.iter().any(starts_round) {
             let reads = std::mem::take(&mut self.new);
             self.rounds.push(Round { contexts: Vec::new(), leader, term, sent_at: now, reads });
             self.send_round(self.rounds.len() - 1, node, now);
         }
     }
 
-    /// Sends or resends the request of `self.rounds[position]`, with a new context.
+    /// Sends or resends the read index request `self.rounds[position]`. Each attempt gets a new
+    /// context, by which raft identifies it.
     fn send_round(&mut self, position: usize, node: &mut RawNode<LogStore>, now: Tick) {
         let raft = &node.raft;
         let round = &mut self.rounds[position];
@@ -178,8 +187,8 @@ impl ReadRequests {
         node.read_index(context);
     }
 
-    /// Fails the reads whose request was sent to another leader than `leader`. Does nothing while
-    /// no leader is known.
+    /// Fails the reads whose request was sent to a previous leader. `leader` is the current leader;
+    /// if it is [`MemberId::NONE`], no read fails.
     fn fail_rounds_of_old_leader(&mut self, leader: MemberId) {
         let is_old = |round: &mut Round| leader != MemberId::NONE && leader != round.leader;
         for round in self.rounds.extract_if(.., is_old) {
@@ -190,12 +199,14 @@ impl ReadRequests {
         }
     }
 
-    /// Handles the leader's answer to the request with this `context`. The reads of that request
-    /// are answered once `index` is applied. `ConfirmLeader` requests are answered at once.
+    /// Handles the leader's answer to the read index request that `context` identifies.
+    /// `ConfirmLeader` requests get their reply at once. All other reads get their reply once the
+    /// log is applied up to `index`.
     pub(super) fn confirm(&mut self, context: &[u8], index: LogIndex) {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
         let Some(mut round) = self.rounds.extract_if(.., is_answered).next() else {
+            // The answer came too late: its request is no longer pending.
             self.slow += 1;
             return;
         };
@@ -225,6 +236,7 @@ impl ReadRequests {
             expired.extend(round.reads.extract_if(.., is_old));
         }
         self.rounds.retain(|round| !round.reads.is_empty());
+        // Only the reads that the leader has not confirmed count as slow.
         if !expired.is_empty() {
             self.slow += 1;
         }
@@ -238,8 +250,8 @@ impl ReadRequests {
             .collect()
     }
 
-    /// Encodes a context: the member id, `run` and the sequence `number`, each as a little-endian
-    /// `u64`.
+    /// Encodes the context that identifies a read index request. It consists of the member id,
+    /// `self.run` and the sequence number, each as a little-endian `u64`.
     fn encode_context(&self, number: u64) -> Vec<u8> {
         [self.member_id.get(), self.run, number].into_iter().flat_map(u64::to_le_bytes).collect()
     }

@@ -15,9 +15,9 @@ use super::log_store::LogStore;
 use super::tick::Tick;
 use crate::{LogIndex, MemberId, Term};
 
-/// The context of the heartbeats that announce the removal. A follower echoes the context in its
-/// response, which is how the response is recognized. The commit index cannot serve this purpose,
-/// because etcd's heartbeat responses do not carry one.
+/// The `context` field of the heartbeats that announce the leader's removal. A follower copies this
+/// field into its response, so the former leader can recognize the response. It cannot use the
+/// commit index for that, because etcd's heartbeat responses have no commit index.
 const CONTEXT: Bytes = Bytes::from_static(b"removal");
 
 /// The heartbeats that announce this leader's removal. Each is repeated until its receiver answers.
@@ -29,11 +29,11 @@ pub(super) struct Removal {
 }
 
 impl Removal {
-    /// Prepares a heartbeat for each follower that has the removal's log entry, which is at
-    /// `index`. Must be called before the leader steps down.
+    /// Prepares heartbeats that tell the followers that the removal at log index `index` is
+    /// committed. Must be called before the leader steps down.
     ///
-    /// A follower without that entry needs no heartbeat. The followers that have the entry can
-    /// elect a new leader, which then replicates it.
+    /// Only followers that have the removal's log entry get a heartbeat. They can elect a new
+    /// leader, which then replicates the entry to the other followers.
     pub(super) fn new(raft: &Raft<LogStore>, index: LogIndex, deadline: Tick) -> Self {
         let mut heartbeats = BTreeMap::new();
         for (&to, progress) in raft.prs().iter() {

@@ -8,7 +8,7 @@ use crate::{LogIndex, MemberId};
 pub struct RaftSettings {
     /// This member's id.
     pub member_id: MemberId,
-    /// Ticks without a leader before an election.
+    /// The election timeout: the number of ticks without a leader after which an election starts.
     pub election_ticks: Ticks,
     /// Whether candidates hold a pre-vote.
     pub pre_vote: bool,
@@ -33,26 +33,27 @@ pub struct RaftSettings {
     pub budgets: RaftBudgets,
     /// Ticks after which a read index request without an answer is repeated.
     pub read_retry_ticks: Ticks,
-    /// Seed of the election timeouts; should differ between members.
+    /// Seed for randomizing the election timeout. It should differ between members.
     pub seed: u64,
 }
 
 /// Limits on the memory that log entries use, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftBudgets {
-    /// On a leader, limits the entries that wait for its own disk or state machine. It also limits
-    /// the log that the leader keeps in memory for a follower that is receiving a snapshot.
+    /// A leader's limit on the bytes of entries that wait for its own disk or state machine. The
+    /// same limit applies to the log that the leader keeps in memory for a follower that is
+    /// receiving a snapshot.
     pub log_bytes: u64,
     /// When the log in memory exceeds this size, applied entries are dropped even if there are
     /// fewer than [`RaftSettings::snapshot_count`].
     pub applied_log_bytes: u64,
-    /// Limit of a follower's entries that wait for its disk and state machine. The follower drops
-    /// further entries.
+    /// A follower's limit on the bytes of entries that wait for its disk or state machine. Above
+    /// this limit, the follower drops further entries.
     pub backlog_bytes: u64,
-    /// Limit of the entries that were sent to ApplyLoop and are not applied yet.
+    /// Maximum bytes of entries that were sent to ApplyLoop and are not applied yet.
     pub applying_bytes: u64,
-    /// Limit of the forwarded proposals that wait at the leader. Further proposals are dropped, and
-    /// their clients time out.
+    /// Maximum bytes of forwarded proposals that wait at the leader. Further proposals are dropped,
+    /// and their clients time out.
     pub forwarded_bytes: u64,
 }
 

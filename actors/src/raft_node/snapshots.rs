@@ -13,8 +13,9 @@ use super::typed::TypedRaft;
 use crate::wal_writer::{Append, SnapshotMarker};
 use crate::{LogIndex, MemberId, Term};
 
-/// The snapshots in progress. A received snapshot is first `accepted`, then `installing`, and then
-/// `unsaved`. `S` is the type of the state machine's data in a snapshot.
+/// The snapshots that this member is receiving or sending. A received snapshot moves through three
+/// fields, in this order: `accepted`, `installing` and `unsaved`. `S` is the type of the state
+/// machine's data in a snapshot.
 #[derive(Debug)]
 pub(super) struct Snapshots<S> {
     /// A received snapshot that raft has accepted. It stays here until raft's next `Ready` asks for
@@ -22,11 +23,11 @@ pub(super) struct Snapshots<S> {
     accepted: Option<(S, SnapshotHold)>,
     /// The snapshot that Mvcc is installing.
     installing: Option<SnapshotMarker>,
-    /// Appends that are held back during the installation, because the WAL must receive the
-    /// snapshot's marker first.
+    /// WAL appends that are held back while a snapshot is being installed. The WAL must first
+    /// receive the record that marks the snapshot.
     held_appends: Vec<Append>,
-    /// The index of an installed snapshot whose marker is not durable in the WAL yet. Until the
-    /// marker is durable, the log on disk does not reach up to the snapshot.
+    /// The index of a snapshot that is installed, but whose marker record is not durable in the WAL
+    /// yet. Until then, the log on disk ends before this index.
     unsaved: Option<LogIndex>,
     /// Keeps the leader's snapshot RPC open. Dropped once the installed snapshot is durable.
     hold: Option<SnapshotHold>,
@@ -60,8 +61,8 @@ impl<S> Default for Snapshots<S> {
 }
 
 impl<S> Snapshots<S> {
-    /// Whether a received snapshot is in progress: raft has accepted it, but it is not both
-    /// installed and durable yet.
+    /// Whether a received snapshot is in progress. This lasts from the moment raft accepts the
+    /// snapshot until the snapshot is installed and durable.
     pub(super) fn is_busy(&self) -> bool {
         self.accepted.is_some() || self.installing.is_some() || self.unsaved.is_some()
     }
@@ -81,7 +82,7 @@ impl<S> Snapshots<S> {
         None
     }
 
-    /// Keeps the state of a snapshot message that raft has accepted.
+    /// Stores the data of a snapshot that raft has accepted, until its installation begins.
     pub(super) fn accept(&mut self, state: S, hold: SnapshotHold) {
         self.accepted = Some((state, hold));
     }
@@ -99,8 +100,9 @@ impl<S> Snapshots<S> {
         Some(state)
     }
 
-    /// Records that the snapshot at `index` is installed. Returns its marker and the held appends,
-    /// which the caller must send to the WAL. `None` if no snapshot at `index` was being installed.
+    /// Records that the snapshot at `index` is installed. Returns what the caller must now send to
+    /// the WAL: the record that marks the snapshot, and the appends that were held back. Returns
+    /// `None` if no snapshot at `index` was being installed.
     pub(super) fn finish_install(
         &mut self,
         index: LogIndex,
@@ -110,8 +112,8 @@ impl<S> Snapshots<S> {
         Some((marker, std::mem::take(&mut self.held_appends)))
     }
 
-    /// Records that the log is durable up to `persisted`. If that includes an installed snapshot,
-    /// releases the leader's snapshot RPC.
+    /// Records that the log is durable up to `persisted`. If an installed snapshot has thereby
+    /// become durable, lets the leader's snapshot RPC finish.
     pub(super) fn log_persisted(&mut self, persisted: LogIndex) {
         if self.unsaved.is_some_and(|index| index <= persisted) {
             self.unsaved = None;

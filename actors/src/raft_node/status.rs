@@ -7,8 +7,8 @@ use super::typed::TypedRaft;
 use crate::framework::{Error, Published};
 use crate::{LogIndex, MemberId, Term};
 
-/// Client requests are refused while more than this number of committed entries wait to be applied,
-/// as in etcd.
+/// Maximum number of committed entries that may wait to be applied. Above this number, client
+/// requests are refused, as in etcd.
 const APPLY_BACKLOG_MAX: u64 = 5000;
 
 /// The state of raft on this member. RaftNode publishes it after each change.
@@ -18,11 +18,10 @@ pub struct RaftStatus {
     pub leader: MemberId,
     /// Whether this member leads.
     pub is_leader: bool,
-    /// Whether this member is the leader and won an early election. An early election starts when
-    /// the previous leader is reported as gone, and ends before the election timeout would have
-    /// expired.
+    /// Whether this member is the leader and was elected before its election timeout would have
+    /// expired. Such an early election starts when the previous leader is reported as gone.
     pub is_elected_early: bool,
-    /// Whether this member has no vote.
+    /// Whether this member is a learner, or otherwise not a voter.
     pub is_learner: bool,
     /// The current term.
     pub term: Term,
@@ -43,8 +42,8 @@ pub struct RaftStatus {
     /// Number of append messages dropped because this member's disk or state machine was too
     /// far behind.
     pub refused_appends: u64,
-    /// Whether this member has committed its own removal as the leader, and is still announcing
-    /// that commit to a follower.
+    /// Whether this member, while it was the leader, committed its own removal, and is still
+    /// telling a follower about that commit.
     pub is_repeating_removal: bool,
 }
 
@@ -58,19 +57,19 @@ impl Published<RaftStatus> {
 }
 
 impl RaftStatus {
-    /// Whether so many committed entries wait to be applied that clients' requests
-    /// are refused.
+    /// Whether client requests must be refused because too many committed entries wait to be
+    /// applied.
     pub fn is_apply_overloaded(&self) -> bool {
         self.committed > self.applied + APPLY_BACKLOG_MAX
     }
 
     /// Computes the next status from raft's state. Logs a change of the leader as etcd does.
     pub(super) fn next(&self, raft: &Raft<LogStore>, leader: MemberId, applied: LogIndex) -> Self {
-        let is_changed = leader != self.leader;
-        if is_changed {
+        let has_leader_changed = leader != self.leader;
+        if has_leader_changed {
             log_leader(raft.own_id(), self.leader, leader, raft.current_term());
         }
-        let is_elected = is_changed && leader != MemberId::NONE;
+        let has_new_leader = has_leader_changed && leader != MemberId::NONE;
         let members = raft.prs().conf();
         Self {
             leader,
@@ -79,7 +78,7 @@ impl RaftStatus {
             term: raft.current_term(),
             committed: raft.committed_index(),
             applied,
-            leader_changes: self.leader_changes + u64::from(is_elected),
+            leader_changes: self.leader_changes + u64::from(has_new_leader),
             voters: members.voters().ids().len() as u64,
             learners: members.learners().len() as u64,
             ..*self
@@ -87,6 +86,7 @@ impl RaftStatus {
     }
 }
 
+/// Logs that the leader has changed from `before` to `leader`. `own` is the id of this member.
 fn log_leader(own: MemberId, before: MemberId, leader: MemberId, term: Term) {
     let change = match (before, leader) {
         (_, MemberId::NONE) => format!("lost leader {before}"),
@@ -96,15 +96,21 @@ fn log_leader(own: MemberId, before: MemberId, leader: MemberId, term: Term) {
     tracing::info!(logger = "raft", "raft.node: {own} {change} at term {term}");
 }
 
-/// The last index that each other member is known to have, by id.
+/// Returns each peer's id and the last log index that it is known to have. Fails if this member is
+/// not the leader.
 pub(super) fn replication_progress(
     raft: &Raft<LogStore>,
 ) -> Result<Vec<(MemberId, LogIndex)>, Error> {
     if raft.state != StateRole::Leader {
         return Err(Error::NotLeader);
     }
-    let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
-    Ok(others.map(|(id, progress)| (MemberId::new(*id), LogIndex::new(progress.matched))).collect())
+    let mut peers = Vec::new();
+    for (id, progress) in raft.prs().iter() {
+        if *id != raft.id {
+            peers.push((MemberId::new(*id), LogIndex::new(progress.matched)));
+        }
+    }
+    Ok(peers)
 }
 
 #[cfg(test)]

@@ -12,12 +12,12 @@ impl Tick {
     /// The time at which RaftNode started.
     pub(super) const START: Self = Self(0);
 
-    /// The time that is `span` earlier, or `None` if that is before the start.
+    /// Subtracts `span`. Returns `None` if the result would be before [`Self::START`].
     pub(super) fn checked_sub(self, span: Ticks) -> Option<Self> {
         self.0.checked_sub(span.0).map(Self)
     }
 
-    /// The time that is `span` earlier, but not before the start.
+    /// Subtracts `span`. The result is never before [`Self::START`].
     pub(super) fn saturating_sub(self, span: Ticks) -> Self {
         Self(self.0.saturating_sub(span.0))
     }

@@ -1,5 +1,5 @@
-//! Validates messages from peers before they are passed to raft. raft trusts all messages, and
-//! panics on some that a stale, damaged or newly created member could send.
+//! Validates messages from peers before they are passed to raft. raft trusts all messages, so a
+//! message from a stale, damaged or newly created member could make it panic.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{Raft, StateRole, Storage};
@@ -73,13 +73,13 @@ pub(super) fn validate(
     }
 }
 
-/// Whether this message is accepted only from a member of this member's configuration. The check
+/// Whether the message must be dropped if its sender is not in the local configuration. This check
 /// protects a restored cluster from a leftover member of the old cluster, which can have the same
 /// cluster id but a different log.
 ///
-/// The check does not lock out a newly added member, which learns of a leader only from a leader
-/// that has already added it. But this member may not have applied the addition yet when the new
-/// member campaigns or leads. So there are two exceptions:
+/// The check does not lock out a newly added member, because a leader contacts that member only
+/// after adding it. But this member may not have applied the addition yet when the new member
+/// campaigns or leads. So there are two exceptions:
 ///
 /// - This member follows an unknown leader once its previous leader is silent.
 /// - This member votes for an unknown candidate once the known voters have failed to elect a leader
@@ -100,8 +100,9 @@ fn requires_known_sender(
             raft.leader_id != message.from && has_live_leader(raft) && has_configuration()
         }
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-            let patience = UNKNOWN_CANDIDATE_TIMEOUTS * raft.timeout_ticks();
-            has_configuration() && (leaderless_ticks < patience || knows_all_members(raft))
+            let wait_ticks = UNKNOWN_CANDIDATE_TIMEOUTS * raft.timeout_ticks();
+            let is_still_waiting = leaderless_ticks < wait_ticks;
+            has_configuration() && (is_still_waiting || knows_all_members(raft))
         }
         _ => false,
     }
@@ -112,9 +113,9 @@ pub(super) fn has_live_leader(raft: &Raft<LogStore>) -> bool {
     raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout()
 }
 
-/// Whether this member is sure to know all members of the cluster. That holds if no addition can be
-/// committed without it, because it is one of at most two voters, and if it has applied its whole
-/// log.
+/// Whether this member is certain to know all members of the cluster. This requires two things. It
+/// must be one of at most two voters, so that no addition can be committed without it. And it must
+/// have applied its whole log.
 fn knows_all_members(raft: &Raft<LogStore>) -> bool {
     let voters = raft.prs().conf().voters().ids();
     let is_in_each_quorum = voters.contains(raft.id) && voters.iter().count() <= 2;
@@ -128,6 +129,8 @@ fn accept_if(is_valid: bool, otherwise: &'static str) -> Verdict {
 /// Checks that the entries of an append message are contiguous, and do not contradict entries that
 /// this member has committed.
 fn validate_append(raft: &Raft<LogStore>, message: &Message) -> Verdict {
+    // `index` and `log_term` identify the entry that precedes the new entries. At the start of the
+    // log both are 0, and otherwise neither is.
     if (message.index == 0) != (message.log_term == 0) {
         return Drop("the entry before its entries has no term");
     }
@@ -193,9 +196,9 @@ fn validate_snapshot(snapshot: &Snapshot) -> Verdict {
     ids.sort_unstable();
     ids.dedup();
     let is_joint = !voters_outgoing.is_empty() || !learners_next.is_empty() || *auto_leave;
-    let is_distinct = ids.len() == voters.len() + learners.len();
+    let are_ids_distinct = ids.len() == voters.len() + learners.len();
     let is_valid =
-        !is_joint && is_distinct && !voters.is_empty() && !ids.contains(&raft::INVALID_ID);
+        !is_joint && are_ids_distinct && !voters.is_empty() && !ids.contains(&raft::INVALID_ID);
     accept_if(is_valid, "the membership in its snapshot is invalid")
 }
 
@@ -210,7 +213,8 @@ fn validate_append_response(raft: &Raft<LogStore>, message: &Message) -> Verdict
     }
     let is_from_own_follower =
         raft.state == StateRole::Leader && raft.prs().get(message.from).is_some();
-    if !is_from_own_follower || message.commit < message.index {
+    let are_entries_committed = message.commit >= message.index;
+    if !is_from_own_follower || !are_entries_committed {
         return Drop("it acknowledges entries that were never sent");
     }
     Fatal(format!(
@@ -234,8 +238,8 @@ fn validate_proposal(entries: &[Entry]) -> Verdict {
     accept_if(are_valid, "it proposes an entry that this member could not apply")
 }
 
-/// Checks that the commit index and the applied index fit the recovered log. raft would panic
-/// otherwise.
+/// Checks that the commit index and the applied index lie within the recovered log. raft would
+/// panic otherwise.
 pub(super) fn check_recovered(store: &LogStore, applied: LogIndex) -> Result<(), raft::Error> {
     let applied = applied.get();
     let state = store.initial_state()?;
@@ -477,7 +481,7 @@ mod tests {
         }
     }
 
-    /// Random entries, from random bytes to almost valid entries.
+    /// Generates random entries. Some are arbitrary bytes, and others are almost valid.
     fn any_entry() -> impl Strategy<Value = Entry> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..40);
         let id = || prop_oneof![0u64..4, Just(ME), any::<u64>()];

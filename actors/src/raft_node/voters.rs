@@ -10,9 +10,9 @@ pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
     raft.promotable() && raft.prs().is_singleton()
 }
 
-/// The position of the voter `id` in the order in which the followers campaign after they lose
-/// `leader`. Rank 0 campaigns first. The voters are ordered by id, and the order rotates with each
-/// term.
+/// After the followers lose `leader`, they campaign one after another. Returns the position of the
+/// voter `id` in that order, where 0 campaigns first. The voters are ordered by id, and the order
+/// rotates with each term.
 pub(super) fn rank(raft: &Raft<LogStore>, id: MemberId, leader: MemberId) -> usize {
     let mut others = voters(raft);
     others.retain(|other| *other != leader);

@@ -9,7 +9,8 @@ use crate::framework::{
     Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
 };
 
-/// Once a group has this many bytes, it is written even if more messages are waiting.
+/// Size limit of a group commit. Once this many bytes are buffered, they are written even if more
+/// messages are waiting.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 /// A sync that takes longer than this is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ pub fn writer<E: WalEvents>(
     (handle, WalWriter { wal, inbox, events, metrics })
 }
 
-/// The work that a group of messages requires in addition to writing its records.
+/// What to do for a group of messages after their records have been written.
 #[derive(Default)]
 struct Group {
     must_sync: bool,
@@ -56,6 +57,7 @@ impl<E: WalEvents> WalWriter<E> {
     fn serve(&mut self, first: WalMessage, context: &mut Context<Self>) -> Result<(), WalError> {
         let started = Instant::now();
         if is_injected(InjectedFault::AcknowledgedBeforeSync) {
+            // The injected fault has skipped the previous group's sync, so do that sync now.
             self.sync_if_dirty()?;
         }
         let group = self.collect(first)?;
@@ -85,8 +87,8 @@ impl<E: WalEvents> WalWriter<E> {
         Ok(())
     }
 
-    /// Stages `first` and then the messages that wait in the mailbox. Stops at [`GROUP_BYTES_MAX`],
-    /// or after a [`WalMessage::Stop`].
+    /// Buffers `first` and the messages that wait in the mailbox, for one group commit. Stops at
+    /// [`GROUP_BYTES_MAX`], or after a [`WalMessage::Stop`].
     fn collect(&mut self, first: WalMessage) -> Result<Group, WalError> {
         let mut group = Group::default();
         let mut next = Some(first);
@@ -123,7 +125,7 @@ impl<E: WalEvents> WalWriter<E> {
         Ok(())
     }
 
-    /// Writes the staged records, and syncs them if the group requires a sync.
+    /// Writes the buffered records, and syncs them if the group requires a sync.
     fn commit(&mut self, group: &Group) -> Result<(), WalError> {
         let started = Instant::now();
         let bytes = self.wal.write()?;
@@ -131,6 +133,7 @@ impl<E: WalEvents> WalWriter<E> {
             self.metrics.write_seconds.observe(started.elapsed().as_secs_f64());
             self.metrics.write_bytes.add(bytes as f64);
         }
+        // Only fault injection skips a required sync.
         let skips_sync = is_injected(InjectedFault::AcknowledgedBeforeSync);
         if group.must_sync && self.wal.is_dirty() && !skips_sync {
             self.sync()?;

@@ -67,21 +67,25 @@ struct BackgroundPool {
 }
 
 impl BackgroundPool {
+    /// Moves `pool` to a new thread, and returns an allocator that forwards its calls to that
+    /// thread.
     fn start(mut pool: SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError> {
         let (requests, inbox) = bounded(REQUESTS_MAX);
-        let (report, failures) = bounded(1);
+        let (failure_sender, failures) = bounded(1);
         let dir = pool.dir().to_path_buf();
         let thread = thread::Builder::new()
             .name("wal-segments".into())
             .spawn(move || {
                 for request in inbox {
-                    serve(&mut pool, request, &report);
+                    serve(&mut pool, request, &failure_sender);
                 }
             })
             .map_err(|e| WalError::io("starting the thread that prepares", &dir, e))?;
         Ok(Box::new(Self { requests: Some(requests), failures, thread: Some(thread) }))
     }
 
+    /// Sends a request to the background thread. If an earlier request has failed in the
+    /// background, returns that error instead.
     fn send(&self, request: Request) -> Result<(), WalError> {
         if let Ok(error) = self.failures.try_recv() {
             return Err(error);
@@ -92,11 +96,11 @@ impl BackgroundPool {
 }
 
 /// Handles one request on the background thread.
-fn serve(pool: &mut SegmentPool, request: Request, report: &Sender<WalError>) {
+fn serve(pool: &mut SegmentPool, request: Request, failure_sender: &Sender<WalError>) {
     match request {
         Request::Prepare => {
-            // This is not fatal, because an old segment may become free for reuse before the WAL
-            // needs a new one. If none does, `allocate` tries again, and returns its error to the
+            // A failure is not fatal, because an old segment may become free for reuse before the
+            // WAL needs a new one. Otherwise `allocate` tries again, and returns its error to the
             // WAL.
             if let Err(error) = pool.prepare() {
                 tracing::warn!(%error, "could not prepare a WAL segment");
@@ -110,7 +114,7 @@ fn serve(pool: &mut SegmentPool, request: Request, report: &Sender<WalError>) {
             if let Err(error) = pool.recycle(path) {
                 // The channel is full when an earlier error was not read yet. Keep the earlier
                 // error.
-                let _ = report.try_send(error);
+                let _ = failure_sender.try_send(error);
             }
         }
     }

@@ -14,18 +14,18 @@ pub enum WalMessage {
     Snapshot(SnapshotMarker),
     /// Entries up to this index are in a durable checkpoint and no longer needed.
     Release {
-        /// The last index that is not needed.
+        /// The index of the last entry that the WAL may discard.
         index: LogIndex,
     },
-    /// Sync what is written and end the thread.
+    /// Sync all written records, and end the thread.
     Stop,
 }
 
 /// Receives WalWriter's reports. The methods run on WalWriter's thread, so they must not block for
 /// long.
 pub trait WalEvents: Send + Unpin + 'static {
-    /// Reports that the appends of all raft `Ready`s up to `ready_number` are written. They are
-    /// also synced if any of them required a sync.
+    /// Reports that all appends up to the raft `Ready` with this number are written. If any of
+    /// these appends required a sync, the sync is done too.
     fn persisted(&mut self, ready_number: u64);
     /// Reports that the WAL has failed. WalWriter's thread ends, so the process must end too.
     /// Appends that were not reported as persisted may be lost.

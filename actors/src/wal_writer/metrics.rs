@@ -7,7 +7,7 @@ use prometheus::{Gauge, Histogram, HistogramOpts, Registry, exponential_buckets}
 pub struct WalMetrics {
     /// Duration of each fdatasync, in seconds.
     pub fsync_seconds: Histogram,
-    /// Duration of each write without its sync, in seconds.
+    /// Duration of each write, in seconds. The sync that follows is not included.
     pub write_seconds: Histogram,
     /// Bytes of records written since the start. A gauge, as in etcd.
     pub write_bytes: Gauge,

@@ -25,14 +25,14 @@ use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::mvcc::View;
 
-/// Limits how much a shard sends before it yields; see [`Pace`]. In a *turn*, one stream is sent
-/// one chunk. A turn costs 1, or more if it reads the store. A *round* of turns ends when their
-/// total cost reaches this budget.
+/// Limits how many chunks of responses a shard sends before it yields; see [`Pace`]. Serving one
+/// stream once is called a *turn*. A turn costs 1, or more if it reads the store. The shard yields
+/// when the total cost of its turns reaches this budget.
 const TURN_BUDGET: usize = 64;
 /// How often the lag metrics are updated.
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state of other actors that a shard reads.
+/// Read-only access to the state that other actors publish.
 #[derive(Clone, Debug)]
 pub struct HubEdges {
     /// The latest view of the store. May be ahead of the events that the hub has received.
@@ -66,7 +66,7 @@ impl Default for BlockedStreams {
 }
 
 impl BlockedStreams {
-    /// Blocks `stream` until its channel has room for `capacity` chunks.
+    /// Adds `stream` to the blocked streams, until its channel has room for `capacity` chunks.
     fn await_room(&mut self, stream: StreamId, capacity: usize, chunks: Sender<Box<Chunk>>) {
         self.add(async move {
             // The reservation only serves to wait for room, so it is dropped at once. The chunk is
@@ -76,7 +76,7 @@ impl BlockedStreams {
         });
     }
 
-    /// Runs `read` on a blocking thread, and blocks `stream` until the read is done.
+    /// Runs `read` on the blocking thread pool. `stream` counts as blocked until the read is done.
     fn read_from_disk(&mut self, stream: StreamId, read: Box<StoreRead>) {
         let disk_reads = Arc::clone(&self.disk_reads);
         self.add(async move {
@@ -86,13 +86,14 @@ impl BlockedStreams {
                 drop(permit);
                 Box::new(events)
             });
-            // If the read fails, the stream repeats it in its next turn.
+            // If the read fails, it is repeated when the stream is served again.
             (stream, events.await.ok())
         });
     }
 
-    fn add(&mut self, stream: impl Future<Output = Unblocked> + 'static) {
-        self.streams.push(Box::pin(stream));
+    /// Adds the future of a blocked stream, and wakes the actor so that it polls the future.
+    fn add(&mut self, until_unblocked: impl Future<Output = Unblocked> + 'static) {
+        self.streams.push(Box::pin(until_unblocked));
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
@@ -133,13 +134,13 @@ struct StreamChannels {
 impl Outbox for StreamChannels {
     fn has_room(&self, stream: StreamId, room: RequiredRoom) -> bool {
         let Some(channel) = self.channels.get(&stream) else { return true };
-        channel.chunks.capacity() >= capacity(room) || channel.chunks.is_closed()
+        channel.chunks.capacity() >= required_capacity(room) || channel.chunks.is_closed()
     }
 
     fn send(&mut self, stream: StreamId, chunk: Chunk) {
         if let Some(channel) = self.channels.get(&stream) {
-            if let Some(thread) = channel.reader {
-                self.pace.record_chunk(thread);
+            if let Some(thread_index) = channel.reader {
+                self.pace.record_chunk(thread_index);
             }
             let sent = channel.chunks.try_send(Box::new(chunk));
             // The only acceptable error is that the stream has ended.
@@ -149,7 +150,8 @@ impl Outbox for StreamChannels {
 
     fn await_room(&mut self, stream: StreamId, room: RequiredRoom) {
         if let Some(channel) = self.channels.get(&stream) {
-            self.blocked.borrow_mut().await_room(stream, capacity(room), channel.chunks.clone());
+            let capacity = required_capacity(room);
+            self.blocked.borrow_mut().await_room(stream, capacity, channel.chunks.clone());
         }
     }
 
@@ -159,20 +161,22 @@ impl Outbox for StreamChannels {
 
     fn answered(&mut self, stream: StreamId) {
         if let Some(channel) = self.channels.get_mut(&stream) {
+            // Releasing the permits lets the client send further requests.
             channel.permits.clear();
         }
     }
 }
 
-/// The free capacity of a stream's channel that `room` requires.
-fn capacity(room: RequiredRoom) -> usize {
+/// Converts `room` to the number of chunks that must fit into a stream's channel.
+fn required_capacity(room: RequiredRoom) -> usize {
     match room {
         RequiredRoom::Any => 1,
         RequiredRoom::All => STREAM_CAPACITY_CHUNKS,
     }
 }
 
-/// A shard of the hub; see the [module](super).
+/// The actor for one shard of the watch streams. The [module documentation](super) describes the
+/// design.
 pub struct WatchHub {
     core: HubCore,
     settings: HubSettings,
@@ -185,9 +189,9 @@ pub struct WatchHub {
     shard: String,
     metrics: HubMetrics,
     revision_times: RevisionTimes,
-    /// Whether the next round of turns is already scheduled. No stream is served until that round
-    /// begins.
-    has_scheduled_turns: bool,
+    /// Whether the shard has paused sending, and has scheduled its next round of serving streams.
+    /// No stream is served until that round begins.
+    is_round_scheduled: bool,
 }
 
 impl WatchHub {
@@ -213,7 +217,7 @@ impl WatchHub {
             shard: shard.to_string(),
             metrics,
             revision_times: RevisionTimes::default(),
-            has_scheduled_turns: false,
+            is_round_scheduled: false,
         }
     }
 
@@ -222,10 +226,11 @@ impl WatchHub {
         self.update(context, |hub| hub.core.notify_progress());
     }
 
+    /// Handles a batch of messages from one inbox, and then serves the streams.
     fn handle_batch(&mut self, batch: Vec<HubMessage>, context: &mut Context<Self>) {
         let now = context.now();
         self.update(context, |hub| {
-            hub.refresh();
+            hub.refresh_from_view();
             let mut request_count = 0;
             for message in &batch {
                 if let HubMessage::Requests { requests, .. } = message {
@@ -240,17 +245,17 @@ impl WatchHub {
         });
     }
 
-    /// Registers a callback that serves blocked streams as soon as they can continue. The callback
-    /// calls this function again, so it only has to be called once, when the actor starts.
-    fn watch_blocked_streams(&mut self, context: &mut Context<Self>) {
+    /// Registers a callback that serves blocked streams as soon as they can continue. Call this
+    /// function only once, when the actor starts: the callback registers itself again.
+    fn serve_when_unblocked(&mut self, context: &mut Context<Self>) {
         let blocked = Rc::clone(&self.streams.blocked);
         let unblocked = poll_fn(move |context| blocked.borrow_mut().poll_unblocked(context));
         context.run_when_ready(
             unblocked,
             |hub: &mut Self, context: &mut Context<Self>, streams| {
-                hub.watch_blocked_streams(context);
+                hub.serve_when_unblocked(context);
                 hub.update(context, |hub| {
-                    hub.refresh();
+                    hub.refresh_from_view();
                     for (stream, events) in streams {
                         hub.core.unblock(stream, events);
                     }
@@ -259,18 +264,18 @@ impl WatchHub {
         );
     }
 
-    /// Runs `change`, and then serves the streams that have something to send. A panic in either
-    /// step is caught, and only closes the streams of this shard. Their clients reconnect, and
-    /// resume from the last revision that they received.
+    /// Runs `change`, and then serves the streams that have something to send. If either step
+    /// panics, the shard closes its streams, but the process keeps running. The clients then
+    /// reconnect, and resume from the last revision that they received.
     fn update(&mut self, context: &mut Context<Self>, change: impl FnOnce(&mut Self)) {
         let run = || {
             change(self);
-            self.take_turns()
+            self.serve_streams()
         };
         match catch_unwind(AssertUnwindSafe(run)) {
             Ok(has_more) => {
                 if has_more {
-                    self.schedule_turns(context);
+                    self.schedule_next_round(context);
                 }
             }
             Err(panic) => self.restart(&panic_text(panic.as_ref())),
@@ -286,10 +291,10 @@ impl WatchHub {
         self.core = HubCore::new(self.settings, self.edges.view.get(), self.metrics.clone());
     }
 
-    /// Serves streams for one round, unless the next round is already scheduled. Returns whether
-    /// there may be more streams to serve.
-    fn take_turns(&mut self) -> bool {
-        let has_more = self.has_scheduled_turns || self.serve_round();
+    /// Runs [`Self::serve_round`], unless the shard is waiting for a scheduled round. Then
+    /// publishes the metrics. Returns whether there may be more streams to serve.
+    fn serve_streams(&mut self) -> bool {
+        let has_more = self.is_round_scheduled || self.serve_round();
         self.core.publish_metrics();
         has_more
     }
@@ -308,18 +313,17 @@ impl WatchHub {
         true
     }
 
-    /// Schedules the next round of serving streams. That round begins after the threads that read
-    /// the streams' channels have taken the chunks of this round, and after the shard has read its
-    /// mailboxes.
-    fn schedule_turns(&mut self, context: &mut Context<Self>) {
-        if self.has_scheduled_turns {
+    /// Schedules the next round of serving streams. Before that round, the shard waits for the
+    /// reader threads to take the chunks that were just sent, and it reads its own mailboxes.
+    fn schedule_next_round(&mut self, context: &mut Context<Self>) {
+        if self.is_round_scheduled {
             return;
         }
-        self.has_scheduled_turns = true;
+        self.is_round_scheduled = true;
         context.run_when_ready(
             self.streams.pace.end_round(),
             |hub: &mut Self, context: &mut Context<Self>, ()| {
-                hub.has_scheduled_turns = false;
+                hub.is_round_scheduled = false;
                 // There is nothing to change; `update` is called only to serve the streams.
                 hub.update(context, |_| {});
             },
@@ -327,7 +331,7 @@ impl WatchHub {
     }
 
     /// Updates the term and the compact revision from the newest view.
-    fn refresh(&mut self) {
+    fn refresh_from_view(&mut self) {
         let view = self.edges.view.get();
         self.core.advance_term(&view);
         self.core.set_compact_revision(view.compact_revision());
@@ -353,7 +357,7 @@ impl WatchHub {
                 self.core.handle_requests(stream, &requests, &newest, &mut self.streams);
             }
             HubMessage::Lagging(reply) => {
-                // The client may be gone.
+                // Ignore the error: the requester may have stopped waiting.
                 let _ = reply.send(self.lagging_watchers(now));
             }
             HubMessage::Count(reply) => {
@@ -392,11 +396,11 @@ impl WatchHub {
 
     /// Publishes how far the slowest watcher is behind.
     fn publish_lag(&mut self, context: &mut Context<Self>) {
-        let next = self.core.revision() + 1;
-        let oldest_unsent = self.core.oldest_unsent_revision().unwrap_or(next);
+        let next_revision = self.core.revision() + 1;
+        let oldest_unsent = self.core.oldest_unsent_revision().unwrap_or(next_revision);
         self.revision_times.remove_before(oldest_unsent);
         let age = self.revision_times.age(oldest_unsent, context.now());
-        self.metrics.set_lag(&self.shard, next - oldest_unsent, age);
+        self.metrics.set_lag(&self.shard, next_revision - oldest_unsent, age);
     }
 }
 
@@ -404,9 +408,10 @@ impl Actor for WatchHub {
     const NAME: &'static str = "watch_hub";
 
     fn start(&mut self, context: &mut Context<Self>) {
-        self.watch_blocked_streams(context);
+        self.serve_when_unblocked(context);
         context.run_interval(self.progress_interval, Self::notify_progress);
         context.run_interval(LAG_INTERVAL, |hub, context| {
+            // This timer also empties the cache of recent reads.
             hub.core.forget_reads();
             hub.publish_lag(context);
         });

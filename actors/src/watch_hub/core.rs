@@ -1,9 +1,8 @@
 //! The logic of a WatchHub shard. It tracks the watchers and the revision that each has reached,
 //! and decides which stream is served next.
 //!
-//! Streams, watcher groups and watched ranges live in slabs, and refer to each other by their index
-//! there, the *slot*. In the methods of [`HubCore`], `slot` is the slot of a stream, and
-//! `group_slot` is the slot of a watcher group.
+//! Streams, watcher groups and watched ranges are stored in slabs. They refer to each other by slab
+//! index, which is called a *slot*.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,8 +21,9 @@ use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
 use crate::{ClusterId, MemberId, Term};
 
-/// The requests of one batch share [`HubSettings::look_ahead_records`] equally, but the budget is
-/// split into at most this many shares. So each request gets a useful share even in a large batch.
+/// The requests of one batch share the budget [`HubSettings::look_ahead_records`] equally. The
+/// divisor is capped at this number, so that each request gets a useful share even in a large
+/// batch.
 const LOOK_AHEAD_SHARES_MAX: usize = 128;
 
 /// Settings of the hub.
@@ -55,7 +55,7 @@ pub struct HubSettings {
 }
 
 impl HubSettings {
-    /// The defaults for a member of a cluster.
+    /// Creates settings with default limits.
     pub fn new(cluster_id: ClusterId, member_id: MemberId, fragment_bytes: usize) -> Self {
         let read_limits = PieceLimits {
             records: 4096,
@@ -70,8 +70,8 @@ impl HubSettings {
             log_bytes: 16 << 20,
             read_limits,
             look_ahead_records: 32_768,
-            // etcd merges revisions once a stream's channel of 128 responses and gRPC's buffers are
-            // full.
+            // etcd merges revisions once the stream's channel (128 responses) is full and gRPC's
+            // buffers are full too.
             unmerged_responses_max: 1024,
         }
     }
@@ -91,7 +91,7 @@ pub(super) trait Outbox {
     /// Whether the stream's channel has the required room. True if the stream has ended.
     fn has_room(&self, stream: StreamId, room: RequiredRoom) -> bool;
 
-    /// Sends a chunk to a stream that has room.
+    /// Sends a chunk of responses to a stream. Its channel must have room.
     fn send(&mut self, stream: StreamId, chunk: Chunk);
 
     /// Arranges for [`HubCore::unblock`] to be called as soon as the stream's channel has the
@@ -116,15 +116,16 @@ pub(super) struct HubCore {
     pub(super) groups: PagedSlab<WatcherGroup>,
     pub(super) run_queues: RunQueues,
     pub(super) recent_reads: RecentReads,
-    /// Slots of the streams whose progress request cannot be answered yet, because this shard has
-    /// not received the events up to the store's revision at the time of the request.
+    /// Slots of the streams with a progress request that must wait. Such a request arrived while
+    /// the store was ahead of this shard, and is answered once the shard has caught up.
     pub(super) deferred_progress: Vec<u32>,
-    /// The view that came with the last batch of events.
+    /// The view of the store that came with the last batch of events.
     pub(super) view: Arc<View>,
     /// The latest compact revision. It may be newer than the compact revision of `view`.
     pub(super) compact_revision: i64,
-    /// The raft term for response headers. It is the applied term of `view`, or of a newer view at
-    /// the same revision. The term can rise without a new revision.
+    /// The raft term for response headers: the term of the last applied entry. The term can rise
+    /// without a new revision, so it may come from a view that is newer than `view` but has the
+    /// same revision.
     pub(super) term: Term,
     /// One request's share of [`HubSettings::look_ahead_records`].
     pub(super) look_ahead_records: usize,
@@ -165,8 +166,8 @@ impl HubCore {
         self.compact_revision = revision;
     }
 
-    /// Raises the term for response headers to the applied term of `view`. Does nothing unless
-    /// `view` is at the same revision as this shard.
+    /// Updates the raft term for response headers from `view`, provided that `view` is at the same
+    /// revision as this shard. The term never decreases.
     pub fn advance_term(&mut self, view: &View) {
         if view.revision() == self.view.revision() {
             self.term = self.term.max(view.applied_term());
@@ -176,8 +177,8 @@ impl HubCore {
     /// Splits the budget [`HubSettings::look_ahead_records`] among the `count` requests that the
     /// shard is about to handle.
     pub fn expect_requests(&mut self, count: usize) {
-        self.look_ahead_records =
-            self.settings.look_ahead_records / count.clamp(1, LOOK_AHEAD_SHARES_MAX);
+        let shares = count.clamp(1, LOOK_AHEAD_SHARES_MAX);
+        self.look_ahead_records = self.settings.look_ahead_records / shares;
     }
 
     /// The revision of the latest batch of events.
@@ -205,17 +206,18 @@ impl HubCore {
 
     /// Adds a stream.
     pub fn open(&mut self, connection: u64, stream: StreamId) {
-        let slot = self.streams.insert_with(|_| Stream::new(stream, connection));
-        self.stream_slots.insert(stream, slot);
+        let stream_slot = self.streams.insert_with(|_| Stream::new(stream, connection));
+        self.stream_slots.insert(stream, stream_slot);
         self.metrics.add_streams(1);
     }
 
     /// Removes a stream and its watchers.
     pub fn close(&mut self, stream: StreamId) {
-        let Some(slot) = self.stream_slots.remove(&stream) else { return };
-        let closed = self.streams.remove(slot);
+        let Some(stream_slot) = self.stream_slots.remove(&stream) else { return };
+        let closed = self.streams.remove(stream_slot);
         self.metrics.add_streams(-1);
         self.metrics.add_watchers(-(closed.watchers.len() as i64));
+        // A queued group may have no watchers left, so collect the groups from both places.
         let groups_with_watchers = closed.watchers.values().map(|position| position.group);
         let mut group_slots: Vec<u32> =
             groups_with_watchers.chain(closed.queued_groups()).collect();
@@ -224,7 +226,7 @@ impl HubCore {
         group_slots.sort_unstable();
         group_slots.dedup();
         for group_slot in group_slots {
-            if self.groups.get(group_slot).is_some_and(|group| group.stream == slot) {
+            if self.groups.get(group_slot).is_some_and(|group| group.stream == stream_slot) {
                 self.remove_group(group_slot);
             }
         }
@@ -244,8 +246,8 @@ impl HubCore {
         }
     }
 
-    /// Handles a batch of changes from Mvcc. Each watcher group whose range has changed is queued
-    /// at its stream.
+    /// Handles a batch of changes from Mvcc. Each watcher group with a changed key in its range is
+    /// added to the queue of its stream.
     pub fn handle_events(&mut self, batch: &EventBatch) {
         if batch.view.revision() < self.view.revision() {
             // The shard was created from a later view, which already includes these changes.
@@ -260,28 +262,29 @@ impl HubCore {
             // include. Watchers of the changed ranges become unsynced, and read the events from the
             // view.
             let is_unsynced = true;
-            for range in self.ranges.skip_logging(&self.view, first_revision) {
-                self.enqueue_range(range, first_revision, is_unsynced);
+            for range_slot in self.ranges.skip_logging(&self.view, first_revision) {
+                self.enqueue_range(range_slot, first_revision, is_unsynced);
             }
         }
         let changed_ranges = self.ranges.append(&batch.block, &self.view);
-        let Some(first) = batch.block.records.first() else {
+        let Some(first_record) = batch.block.records.first() else {
             self.schedule_progress();
             return;
         };
-        debug_assert!(first.revision.main <= first_revision, "the shard has missed events");
+        debug_assert!(first_record.revision.main <= first_revision, "the shard has missed events");
         let is_unsynced = false;
-        for range in changed_ranges {
-            self.enqueue_range(range, first.revision.main, is_unsynced);
-            self.ranges.drop_log_if_unused(range);
+        for range_slot in changed_ranges {
+            self.enqueue_range(range_slot, first_record.revision.main, is_unsynced);
+            self.ranges.drop_log_if_unused(range_slot);
         }
         self.schedule_progress();
     }
 
-    /// Calls [`Self::enqueue`] for each watcher group of a range.
-    fn enqueue_range(&mut self, range: u32, first_revision: i64, is_unsynced: bool) {
-        for index in 0..self.ranges.get(range).groups.len() {
-            self.enqueue(self.ranges.get(range).groups[index], first_revision, is_unsynced);
+    /// Queues all watcher groups of a range for sending. See [`Self::enqueue`] for the parameters.
+    fn enqueue_range(&mut self, range_slot: u32, first_revision: i64, is_unsynced: bool) {
+        for index in 0..self.ranges.get(range_slot).groups.len() {
+            let group_slot = self.ranges.get(range_slot).groups[index];
+            self.enqueue(group_slot, first_revision, is_unsynced);
         }
     }
 
@@ -308,9 +311,9 @@ impl HubCore {
         self.schedule_progress();
     }
 
-    /// Queues a watcher group at its stream, so that it is sent its events from `first_revision`
-    /// on. The group must already have been sent all earlier events. With `is_unsynced`, the group
-    /// reads the events from the store instead of from its range's event log.
+    /// Adds a watcher group to its stream's queue, so that the group receives the events from
+    /// `first_revision` on. It must already have received all earlier events. If `is_unsynced` is
+    /// set, the events are read from the store instead of from the in-memory event log.
     ///
     /// Does nothing if the group is queued already, or if its start revision is still in the
     /// future.
@@ -324,28 +327,25 @@ impl HubCore {
         group.next_revision = group.next_revision.max(first_revision);
         self.metrics.add_slow(group.watchers.len(), group.next_revision);
         self.ranges.get_mut(group.range).group_queued();
-        let slot = group.stream;
+        let stream_slot = group.stream;
         let kind = group.queue_kind();
-        self.streams[slot].queue_mut(kind).push_back(group_slot);
-        self.schedule(slot);
+        self.streams[stream_slot].queue_mut(kind).push_back(group_slot);
+        self.schedule(stream_slot);
     }
 
     /// Adds a stream to each run queue (synced, unsynced) for which it has something to send. Does
     /// nothing if the stream is blocked.
-    pub(super) fn schedule(&mut self, slot: u32) {
+    pub(super) fn schedule(&mut self, stream_slot: u32) {
         let revision = self.view.revision();
-        let stream = &mut self.streams[slot];
+        let stream = &mut self.streams[stream_slot];
         if stream.is_blocked {
             return;
         }
         for kind in QueueKind::ALL {
             if !stream.is_scheduled[kind as usize] && stream.has_work(kind, revision) {
                 stream.is_scheduled[kind as usize] = true;
-                self.run_queues.push(
-                    kind,
-                    stream.connection,
-                    ScheduledStream { slot, id: stream.id },
-                );
+                let scheduled = ScheduledStream { slot: stream_slot, id: stream.id };
+                self.run_queues.push(kind, stream.connection, scheduled);
             }
         }
     }
@@ -354,41 +354,42 @@ impl HubCore {
     /// because the shard has reached the request's revision.
     fn schedule_progress(&mut self) {
         let revision = self.view.revision();
-        for slot in std::mem::take(&mut self.deferred_progress) {
-            let Some(stream) = self.streams.get(slot) else { continue };
+        for stream_slot in std::mem::take(&mut self.deferred_progress) {
+            let Some(stream) = self.streams.get(stream_slot) else { continue };
             let Some(requests) = stream.progress_requests else { continue };
             if requests.first_revision > revision {
-                self.deferred_progress.push(slot);
+                self.deferred_progress.push(stream_slot);
             } else {
-                self.schedule(slot);
+                self.schedule(stream_slot);
             }
         }
     }
 
-    /// Unblocks a stream whose channel has room again, or for which events were read from the disk.
+    /// Resumes a blocked stream. Either its channel has room again, or its disk read has finished
+    /// and `events` is the result.
     pub fn unblock(&mut self, stream: StreamId, events: Option<Box<StoreEvents>>) {
-        let Some(slot) = self.stream_slot(stream) else { return };
-        self.streams[slot].is_blocked = false;
+        let Some(stream_slot) = self.stream_slot(stream) else { return };
+        self.streams[stream_slot].is_blocked = false;
         if events.is_some() {
-            self.streams[slot].from_disk = events;
+            self.streams[stream_slot].from_disk = events;
         }
-        self.schedule(slot);
+        self.schedule(stream_slot);
     }
 
     /// Starts a round of progress notifications. They go to each watcher that has set
     /// `progress_notify` and was sent no events since the last round.
     pub fn notify_progress(&mut self) {
         let mut due = Vec::new();
-        for (slot, stream) in self.streams.iter() {
+        for (stream_slot, stream) in self.streams.iter() {
             let is_round_running = stream.next_notified.is_some();
             if !stream.notified_watchers.is_empty() && !is_round_running {
-                due.push(slot);
+                due.push(stream_slot);
             }
         }
-        for slot in due {
+        for stream_slot in due {
             // The round visits the stream's watchers in the order of their ids, from the lowest.
-            self.streams[slot].next_notified = Some(i64::MIN);
-            self.schedule(slot);
+            self.streams[stream_slot].next_notified = Some(i64::MIN);
+            self.schedule(stream_slot);
         }
     }
 
@@ -405,14 +406,14 @@ impl HubCore {
 impl HubCore {
     /// Asserts the invariants between streams, watcher groups, ranges and queues.
     pub(super) fn check(&self) {
-        for (slot, stream) in self.streams.iter() {
+        for (stream_slot, stream) in self.streams.iter() {
             for (id, position) in &stream.watchers {
                 let group = &self.groups[position.group];
-                assert_eq!(group.stream, slot);
+                assert_eq!(group.stream, stream_slot);
                 assert_eq!(group.watchers[position.index as usize].id, *id);
             }
-            self.check_group_queues(slot, stream);
-            self.check_run_queues(slot, stream);
+            self.check_group_queues(stream_slot, stream);
+            self.check_run_queues(stream_slot, stream);
             for (key, group_slot) in &stream.main_groups {
                 let group = &self.groups[*group_slot];
                 assert_eq!(group.key(), *key);
@@ -423,30 +424,34 @@ impl HubCore {
             assert_eq!(range.groups[group.index_in_range as usize], group_slot);
             assert!(group.is_queued || !group.watchers.is_empty());
         }
-        let in_groups: usize = self.groups.iter().map(|(_, group)| group.watchers.len()).sum();
-        let in_streams: usize = self.streams.iter().map(|(_, stream)| stream.watchers.len()).sum();
-        assert_eq!(in_groups, in_streams);
-        let queued = self.groups.iter().filter(|(_, group)| group.is_queued).count();
-        let in_queues = self.streams.iter().map(|(_, stream)| stream.queued_groups().count());
-        assert_eq!(queued, in_queues.sum::<usize>());
+        let watchers_in_groups: usize =
+            self.groups.iter().map(|(_, group)| group.watchers.len()).sum();
+        let watchers_in_streams: usize =
+            self.streams.iter().map(|(_, stream)| stream.watchers.len()).sum();
+        assert_eq!(watchers_in_groups, watchers_in_streams);
+        let marked_as_queued = self.groups.iter().filter(|(_, group)| group.is_queued).count();
+        let queue_lengths = self.streams.iter().map(|(_, stream)| stream.queued_groups().count());
+        assert_eq!(marked_as_queued, queue_lengths.sum::<usize>());
     }
 
     /// Asserts that each queued group of the stream appears exactly once, in the queue for its kind
     /// (synced or unsynced).
-    fn check_group_queues(&self, slot: u32, stream: &Stream) {
+    fn check_group_queues(&self, stream_slot: u32, stream: &Stream) {
         let mut seen = std::collections::BTreeSet::new();
         for kind in QueueKind::ALL {
             for group_slot in stream.queue(kind) {
                 let group = &self.groups[*group_slot];
-                assert!(group.is_queued && group.stream == slot);
+                assert!(group.is_queued && group.stream == stream_slot);
                 assert_eq!(group.queue_kind(), kind);
                 assert!(seen.insert(*group_slot));
             }
         }
+        // The group whose events are being sent stays at the front of its queue.
         if let Some(delivery) = &stream.delivery {
             let kind = self.groups[delivery.group].queue_kind();
             assert_eq!(stream.queue(kind).front(), Some(&delivery.group));
         }
+        // A group that has not started to read waits in the unsynced queue.
         for (key, group_slot) in &stream.unstarted_groups {
             let group = &self.groups[*group_slot];
             assert_eq!(group.start_key(), *key);
@@ -457,9 +462,9 @@ impl HubCore {
 
     /// Asserts that a stream which is not blocked is in each run queue for which it has work, and
     /// that it is in no run queue twice.
-    fn check_run_queues(&self, slot: u32, stream: &Stream) {
+    fn check_run_queues(&self, stream_slot: u32, stream: &Stream) {
         for kind in QueueKind::ALL {
-            let entry = ScheduledStream { slot, id: stream.id };
+            let entry = ScheduledStream { slot: stream_slot, id: stream.id };
             let entries = self.run_queues.iter(kind).filter(|queued| **queued == entry).count();
             assert_eq!(entries, usize::from(stream.is_scheduled[kind as usize]));
             if !stream.is_blocked && stream.has_work(kind, self.view.revision()) {

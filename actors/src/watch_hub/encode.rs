@@ -22,13 +22,13 @@ use crate::prefix::KeyPrefix;
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Target size of the events that a watcher gets in one chunk. A read stops at the first revision
-/// boundary after this size, because the events of one revision are sent together.
+/// Target for the total size of the events that one watcher gets in one chunk. A read may exceed
+/// this size to complete a revision, because the events of one revision are sent together.
 pub(super) const RESPONSE_EVENTS_BYTES: usize = CHUNK_BYTES - 256;
 
-/// If the events of a response total at least this size, the chunk shares their buffer instead of
-/// copying it. Smaller events are copied behind the header of each response, which is cheaper than
-/// adding a buffer to the chunk.
+/// If the events of a response total at least this size, the chunk refers to their buffer instead
+/// of copying it. Smaller events are copied into the chunk's own buffer, because that is cheaper
+/// than an additional buffer.
 const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 
 /// Maximum total size of the `prev_kv` pairs that the hub copies on its own thread, for one batch
@@ -64,7 +64,7 @@ pub struct EventBlock {
 }
 
 impl EventBlock {
-    /// A block of records. Their events are encoded on first use.
+    /// Creates a block from these records. Their events are encoded on first use.
     pub fn new(records: Vec<Record>) -> Self {
         let plain = records.iter().map(|_| OnceLock::new()).collect();
         let with_prev_kv = records.iter().map(|_| OnceLock::new()).collect();
@@ -86,14 +86,16 @@ impl EventBlock {
             }
             let record = &self.records[index];
             let event = encode_event_with_prev_kv(record, view, NoWait).ok()?;
-            self.copied_bytes.fetch_add(event.len() - record.value.len(), Ordering::Relaxed);
+            // The event's size without the new value approximates the size of `prev_kv`.
+            let prev_kv_bytes = event.len() - record.value.len();
+            self.copied_bytes.fetch_add(prev_kv_bytes, Ordering::Relaxed);
             Some(event)
         };
         self.with_prev_kv[index].get_or_init(encode).clone()
     }
 }
 
-/// As [`encode_event`], with the previous key-value pair from `view`.
+/// Encodes the event of `record` with `prev_kv`. The previous key-value pair is read from `view`.
 pub(super) fn encode_event_with_prev_kv<W: WaitPolicy>(
     record: &Record,
     view: &View,
@@ -101,8 +103,10 @@ pub(super) fn encode_event_with_prev_kv<W: WaitPolicy>(
 ) -> Result<Bytes, W::Miss> {
     let previous = match record.previous {
         Revision::ZERO => None,
-        previous => view.record(previous, wait)?.filter(|previous| !previous.is_tombstone()),
+        revision => view.record(revision, wait)?,
     };
+    // A key that was deleted has no previous key-value pair.
+    let previous = previous.filter(|previous| !previous.is_tombstone());
     Ok(encode_event(record, previous.as_ref()))
 }
 
@@ -130,7 +134,7 @@ pub(super) struct FoundEvents {
     pub(super) end_revision: i64,
 }
 
-/// The end of an event in [`EncodedEvents`].
+/// Marks where one event ends in the buffer of [`EncodedEvents`].
 #[derive(Clone, Copy, Debug)]
 struct EventEnd {
     /// The offset after the event's last byte.
@@ -139,7 +143,7 @@ struct EventEnd {
     revision: i64,
 }
 
-/// Describes the events of a revision that are together too large for the hub to encode.
+/// Describes a revision whose events are too large in total for the hub to encode.
 #[derive(Debug)]
 struct LargeRevision {
     filter: EventFilter,
@@ -147,7 +151,7 @@ struct LargeRevision {
     count: usize,
 }
 
-/// The encoded events that a watcher gets in one turn.
+/// A sequence of encoded events in one buffer. A watcher gets all of them in the same chunk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EncodedEvents {
     bytes: Bytes,
@@ -155,8 +159,8 @@ pub(super) struct EncodedEvents {
     ends: Vec<EventEnd>,
     /// Number of distinct revisions in `ends`.
     revisions: usize,
-    /// Set if the events are too large to encode here. `bytes` is then empty, and the task that
-    /// receives the stream's chunks reads the events from the store.
+    /// Set if the events are too large for the hub to encode. `bytes` is then empty. The receiver
+    /// of the chunk reads the events from the store instead.
     deferred: Option<Arc<LargeRevision>>,
 }
 
@@ -184,8 +188,8 @@ impl EncodedEvents {
         Self { bytes, ends, revisions, deferred: None }
     }
 
-    /// A placeholder for `count` events that are too large to encode here. The task that receives
-    /// the stream's chunks reads them from the store with `filter`.
+    /// Creates a placeholder for `count` events that are too large for the hub to encode. The
+    /// receiver of the chunk uses `filter` to read them from the store.
     pub(super) fn deferred(filter: EventFilter, count: usize) -> Self {
         if count == 0 {
             return Self::default();
@@ -195,12 +199,13 @@ impl EncodedEvents {
 
     /// Returns the events at or after `revision`. The result shares its bytes with `self`.
     pub(super) fn since(&self, revision: i64) -> Self {
-        let first = self.ends.partition_point(|end| end.revision < revision);
-        let (skipped, rest) = self.ends.split_at(first);
-        let start = skipped.last().map_or(0, |end| end.offset);
+        let skipped_count = self.ends.partition_point(|end| end.revision < revision);
+        let (skipped, rest) = self.ends.split_at(skipped_count);
+        let skipped_bytes = skipped.last().map_or(0, |end| end.offset);
+        let shift_offset = |end: &EventEnd| EventEnd { offset: end.offset - skipped_bytes, ..*end };
         Self {
-            bytes: self.bytes.slice(start..),
-            ends: rest.iter().map(|end| EventEnd { offset: end.offset - start, ..*end }).collect(),
+            bytes: self.bytes.slice(skipped_bytes..),
+            ends: rest.iter().map(shift_offset).collect(),
             revisions: count_revisions(rest),
             deferred: self.deferred.clone().filter(|large| large.filter.revision >= revision),
         }
@@ -283,6 +288,7 @@ impl EncodedHeader {
         &self.bytes
     }
 
+    /// Encodes `self.header` into `self.bytes`, as the protobuf field `WatchResponse::header`.
     fn encode(&mut self) {
         self.bytes.clear();
         self.bytes.push(HEADER_TAG);
@@ -308,9 +314,9 @@ impl ChunkBuilder {
         self.size_bytes < CHUNK_BYTES
     }
 
-    /// Whether events may be added. A chunk without events accepts them even when it is full.
-    /// Otherwise responses to create and cancel requests could fill every chunk, and no events
-    /// would be sent.
+    /// Whether events may be added. A chunk that has no events yet accepts them even when it is
+    /// full. Without this exception, responses to create and cancel requests could fill every
+    /// chunk, and no events would be sent.
     pub(super) fn accepts_events(&self) -> bool {
         self.has_space() || !self.has_events
     }
@@ -327,10 +333,13 @@ impl ChunkBuilder {
     /// Reserves buffer space for sending `events` to `watchers` watchers, or to as many as fit into
     /// the chunk. Reserves nothing for large events, because they are not copied into the buffer.
     pub(super) fn reserve(&mut self, events: &EncodedEvents, layout: &Layout, watchers: usize) {
-        let watcher_bytes = events.size_bytes(layout);
+        let bytes_per_watcher = events.size_bytes(layout);
         if events.bytes.len() < ZERO_COPY_BYTES_MIN {
-            let space = CHUNK_BYTES.saturating_sub(self.size_bytes).max(watcher_bytes);
-            self.buffer.reserve(space.min(watcher_bytes.saturating_mul(watchers)));
+            let needed_bytes = bytes_per_watcher.saturating_mul(watchers);
+            let free_bytes = CHUNK_BYTES.saturating_sub(self.size_bytes);
+            // Allow for at least one watcher, even if the chunk is full.
+            let allowed_bytes = free_bytes.max(bytes_per_watcher);
+            self.buffer.reserve(needed_bytes.min(allowed_bytes));
         }
     }
 
@@ -361,12 +370,12 @@ impl ChunkBuilder {
             self.size_bytes += CHUNK_BYTES;
             return true;
         }
-        let mut push = |revision: i64, range: Range<usize>, has_more_fragments: bool| {
+        let mut push_response = |revision: i64, range: Range<usize>, has_more_fragments: bool| {
             let header = encoded_header.get(&header, revision);
             self.push_event_response(header, watch_id, &events.bytes, range, has_more_fragments);
         };
         if is_merged && fragment_bytes.is_none() {
-            push(header.revision, 0..events.bytes.len(), false);
+            push_response(header.revision, 0..events.bytes.len(), false);
             return true;
         }
         // Split the events into responses. `begin..end` are the bytes collected for the next
@@ -375,34 +384,36 @@ impl ChunkBuilder {
         let mut end = 0;
         let mut last_revision = 0;
         for event in &events.ends {
-            let has_events = end > begin;
-            if has_events && event.revision != last_revision && !is_merged {
-                push(last_revision, begin..end, false);
+            let has_collected = end > begin;
+            let needs_own_response = event.revision != last_revision && !is_merged;
+            if has_collected && needs_own_response {
+                push_response(last_revision, begin..end, false);
                 begin = end;
-            } else if has_events && fragment_bytes.is_some_and(|max| event.offset - begin > max) {
+            } else if has_collected && fragment_bytes.is_some_and(|max| event.offset - begin > max)
+            {
                 // The event does not fit, so end the fragment before it. The fragment's header gets
-                // the newest revision whose events have all been sent with this fragment.
-                push(last_revision.min(event.revision - 1), begin..end, true);
+                // the newest revision that has no events left to send.
+                let complete_revision = last_revision.min(event.revision - 1);
+                push_response(complete_revision, begin..end, true);
                 begin = end;
             }
             end = event.offset;
             last_revision = event.revision;
         }
         let revision = if is_merged { header.revision } else { last_revision };
-        push(revision, begin..end, false);
+        push_response(revision, begin..end, false);
         true
     }
 
-    /// Records, for metrics, that `events` events were added for a watched range with this key
-    /// prefix.
-    pub(super) fn count_events(&mut self, prefix: KeyPrefix, events: usize) {
-        let events = u32::try_from(events).unwrap_or(u32::MAX);
+    /// Counts added events for the metrics. `prefix` is the key prefix of the watched range.
+    pub(super) fn count_events(&mut self, prefix: KeyPrefix, added: usize) {
+        let added = u32::try_from(added).unwrap_or(u32::MAX);
         if let Some((last_prefix, count)) = self.events.last_mut()
             && *last_prefix == prefix
         {
-            *count = count.saturating_add(events);
-        } else if events > 0 {
-            self.events.push((prefix, events));
+            *count = count.saturating_add(added);
+        } else if added > 0 {
+            self.events.push((prefix, added));
         }
     }
 
@@ -433,6 +444,7 @@ impl ChunkBuilder {
         if range.len() < ZERO_COPY_BYTES_MIN {
             self.buffer.put_slice(&events[range]);
         } else {
+            // Finish the current buffer, and add the events as a separate part without a copy.
             self.parts.push(self.buffer.split().freeze());
             self.parts.push(events.slice(range));
         }
@@ -450,8 +462,8 @@ impl ChunkBuilder {
         self.responses += 1;
     }
 
-    /// Adds a response that cancels a watcher. It takes the place of the watcher's events, so it
-    /// counts as events for [`Self::accepts_events`].
+    /// Adds a response that cancels a watcher. This response is sent instead of the watcher's
+    /// events, so [`Self::accepts_events`] treats it like events.
     pub(super) fn push_cancellation(&mut self, response: &WatchResponse) {
         self.push_response(response);
         self.has_events = true;

@@ -1,4 +1,4 @@
-//! The handles with which the gRPC services use the hub.
+//! Handles that the gRPC services use to open watch streams and to send requests to the hub.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ impl WatchHubHandle {
         Self { shards: shards.into(), next_stream_id: Arc::new(AtomicU64::new(1)), connection: 0 }
     }
 
-    /// Returns a handle for the streams of one client connection. The hub serves these streams one
-    /// after another, so that their responses can share one write to the socket.
+    /// Returns a handle for the streams of one client connection. The hub serves these streams
+    /// consecutively, so that their responses can share one write to the socket.
     pub fn for_connection(&self) -> Self {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
         Self { connection: CONNECTIONS.fetch_add(1, Relaxed), ..self.clone() }
@@ -46,7 +46,8 @@ impl WatchHubHandle {
         client: Arc<str>,
     ) -> Result<(WatchStreamHandle, Receiver<Box<Chunk>>), Error> {
         let stream = self.next_stream_id.fetch_add(1, Relaxed);
-        let hub = self.shards[(stream % self.shards.len() as u64) as usize].clone();
+        let shard_index = (stream % self.shards.len() as u64) as usize;
+        let hub = self.shards[shard_index].clone();
         let (chunks, receiver) = channel(STREAM_CAPACITY_CHUNKS);
         let connection = self.connection;
         let reader = ReaderThread::current();
@@ -56,7 +57,7 @@ impl WatchHubHandle {
         Ok((WatchStreamHandle { stream, hub, permits }, receiver))
     }
 
-    /// The watchers of all shards that are furthest behind, the slowest first.
+    /// Returns the watchers that are furthest behind, across all shards. The slowest come first.
     ///
     /// # Errors
     /// [`Error::Stopped`] when the hub has stopped.
@@ -76,8 +77,8 @@ impl WatchHubHandle {
         self.ask_shards(HubMessage::Count).await
     }
 
-    /// Sends the message that `question` builds to each shard, and concatenates the shards'
-    /// replies.
+    /// Sends a request to each shard, and concatenates the replies. `question` builds the request
+    /// from a reply channel.
     async fn ask_shards<T>(
         &self,
         question: fn(oneshot::Sender<Vec<T>>) -> HubMessage,

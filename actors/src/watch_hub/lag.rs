@@ -11,19 +11,18 @@ use crate::mvcc::KeyRange;
 /// Maximum number of streams in a report.
 pub(super) const LAGGING_MAX: usize = 20;
 
-/// A report on those watchers of one stream that have unsent events.
+/// Reports how far the watchers of one stream are behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaggingWatchers {
     /// The name of the stream's client.
     pub client: Arc<str>,
-    /// The keys of the slowest watcher.
+    /// The key range that the slowest watcher watches.
     pub range: KeyRange,
     /// Number of the stream's watchers that have unsent events.
     pub watchers: usize,
     /// Number of revisions that the slowest watcher is behind.
     pub revisions: i64,
-    /// Time since the hub received the oldest revision that it has not yet sent to the slowest
-    /// watcher.
+    /// Age of the slowest watcher's oldest unsent revision, measured from its arrival at the hub.
     pub age: Duration,
     /// True if the stream waits for its client to read, or for a disk read. False if the stream
     /// only waits while the hub serves other streams.
@@ -38,10 +37,13 @@ impl HubCore {
         &self,
         describe: impl Fn(StreamId, i64) -> (Arc<str>, Duration),
     ) -> Vec<LaggingWatchers> {
+        // Collect the slowest watcher group of each stream.
         let mut slowest: Vec<&WatcherGroup> = Vec::new();
         for (_, stream) in self.streams.iter() {
             let groups = stream.queued_groups().map(|slot| &self.groups[slot]);
-            slowest.extend(groups.min_by_key(|group| group.next_revision));
+            if let Some(group) = groups.min_by_key(|group| group.next_revision) {
+                slowest.push(group);
+            }
         }
         slowest.sort_unstable_by_key(|group| group.next_revision);
         slowest.truncate(LAGGING_MAX);
@@ -49,10 +51,11 @@ impl HubCore {
         for group in slowest {
             let stream = &self.streams[group.stream];
             let (client, age) = describe(stream.id, group.next_revision);
+            let queued_groups = stream.queued_groups().map(|slot| &self.groups[slot]);
             reports.push(LaggingWatchers {
                 client,
                 range: self.ranges.get(group.range).key_range(),
-                watchers: stream.queued_groups().map(|slot| self.groups[slot].watchers.len()).sum(),
+                watchers: queued_groups.map(|queued| queued.watchers.len()).sum(),
                 revisions: self.revision() + 1 - group.next_revision,
                 age,
                 is_blocked: stream.is_blocked,

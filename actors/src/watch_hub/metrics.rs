@@ -87,7 +87,7 @@ pub(super) struct ShardMetrics {
     slow_watchers: i64,
     /// Sum of the next revisions of all slow watchers. `publish` derives the total number of
     /// pending revisions from this sum.
-    next_revisions: i64,
+    next_revision_sum: i64,
     /// The latest revision.
     revision: i64,
     /// Number of events sent since the last call of `publish`.
@@ -103,7 +103,7 @@ impl ShardMetrics {
             streams: 0,
             watchers: 0,
             slow_watchers: 0,
-            next_revisions: 0,
+            next_revision_sum: 0,
             revision,
             events: 0,
             published: [0; 4],
@@ -126,35 +126,38 @@ impl ShardMetrics {
         self.revision = revision;
     }
 
-    /// Records that `watchers` watchers, which continue at `next_revision`, have become slow.
-    pub(super) fn add_slow(&mut self, watchers: usize, next_revision: i64) {
-        self.slow_watchers += watchers as i64;
-        self.next_revisions += next_revision * watchers as i64;
+    /// Records that `count` watchers have become slow, meaning that they have unsent events.
+    /// `next_revision` is their first unsent revision.
+    pub(super) fn add_slow(&mut self, count: usize, next_revision: i64) {
+        self.slow_watchers += count as i64;
+        self.next_revision_sum += next_revision * count as i64;
     }
 
-    /// Records that `watchers` watchers, which continue at `next_revision`, are no longer slow.
-    pub(super) fn remove_slow(&mut self, watchers: usize, next_revision: i64) {
-        self.slow_watchers -= watchers as i64;
-        self.next_revisions -= next_revision * watchers as i64;
+    /// Records that `count` watchers are no longer slow. `next_revision` is the next revision that
+    /// was last recorded for them.
+    pub(super) fn remove_slow(&mut self, count: usize, next_revision: i64) {
+        self.slow_watchers -= count as i64;
+        self.next_revision_sum -= next_revision * count as i64;
     }
 
-    /// Records that `watchers` slow watchers have advanced their next revision from `from` to `to`.
-    pub(super) fn advance_slow(&mut self, watchers: usize, from: i64, to: i64) {
-        self.next_revisions += (to - from) * watchers as i64;
+    /// Records that the next revision of `count` slow watchers has advanced from `from` to `to`.
+    pub(super) fn advance_slow(&mut self, count: usize, from: i64, to: i64) {
+        self.next_revision_sum += (to - from) * count as i64;
     }
 
-    /// Applies the changes since the last call to the shared metrics.
+    /// Updates the metrics that all shards share with this shard's current counts.
     pub(super) fn publish(&mut self) {
         // The sum of `revision + 1 - next_revision` over all slow watchers.
-        let pending = self.slow_watchers * (self.revision + 1) - self.next_revisions;
+        let pending = self.slow_watchers * (self.revision + 1) - self.next_revision_sum;
         self.set_gauges([self.streams, self.watchers, self.slow_watchers, pending]);
         if self.events > 0 {
             self.metrics.events.inc_by(std::mem::take(&mut self.events));
         }
     }
 
-    /// Sets this shard's contribution to the gauges. `values` has the same order as `published`.
-    /// Other shards use the same gauges, so only the difference is added.
+    /// Sets this shard's contribution to the gauges. `values` are the numbers of streams, watchers,
+    /// slow watchers and pending revisions. Other shards use the same gauges, so only the change
+    /// since the last call is added.
     fn set_gauges(&mut self, values: [i64; 4]) {
         let HubMetrics { streams, watchers, slow_watchers, pending_revisions, .. } = &self.metrics;
         let gauges = [streams, watchers, slow_watchers, pending_revisions];
@@ -207,8 +210,8 @@ impl RevisionTimes {
         self.arrivals.drain(..unneeded);
     }
 
-    /// The time since `revision` arrived, or zero if it has not arrived yet. If the entry for
-    /// `revision` was removed, the next newer entry is used.
+    /// The time since `revision` arrived, or zero if it has not arrived yet. If no arrival time is
+    /// stored for `revision`, the time of the next newer stored revision is used.
     pub(super) fn age(&self, revision: i64, now: Instant) -> Duration {
         let at = self.arrivals.partition_point(|(recorded, _)| *recorded < revision);
         let Some((_, arrival)) = self.arrivals.get(at) else { return Duration::ZERO };

@@ -4,9 +4,9 @@
 //! shard receives batches of changes from Mvcc, and requests from the gRPC services. It sends
 //! encoded responses to the bounded channel of each stream, in batches called *chunks*.
 //!
-//! A shard never waits for a channel. When a channel is full, etcd keeps the unsent events in its
-//! list of 'victim' watchers. A shard keeps only the next revision of each watcher, and reads the
-//! events when the channel has room again.
+//! A shard never waits for room in a channel. When a channel is full, etcd keeps the unsent events
+//! in its list of 'victim' watchers. A shard instead remembers only the next revision of each
+//! watcher, and reads the events when the channel has room again.
 //!
 //! ```text
 //!  stream ── watcher group ── watcher group   watchers of one stream with the same range,
@@ -30,10 +30,10 @@
 //! response contains the events of only one revision, unless its watcher reads history or has
 //! fallen far behind.
 //!
-//! However slow its client is, a stream buffers at most [`STREAM_CAPACITY_CHUNKS`] chunks, the
-//! result of one read of events, and the responses to a bounded number of requests. A chunk exceeds
-//! its usual size only if it contains an oversized response. After such a chunk, the shard sends
-//! nothing to the stream until the channel is empty.
+//! Memory per stream is bounded, even if the client is slow. A stream buffers at most
+//! [`STREAM_CAPACITY_CHUNKS`] chunks, the result of one read of events, and the responses to a
+//! bounded number of requests. A chunk exceeds its usual size only if it contains an oversized
+//! response. After such a chunk, the shard sends nothing to the stream until the channel is empty.
 
 mod actor;
 mod core;
@@ -80,7 +80,7 @@ use crate::prefix::KeyPrefix;
 /// Identifies a watch stream.
 pub type StreamId = u64;
 
-/// Capacity of a stream's channel, in chunks.
+/// Maximum number of [`Chunk`]s in the response channel of a stream.
 pub const STREAM_CAPACITY_CHUNKS: usize = 4;
 
 /// Maximum number of requests in one [`HubMessage::Requests`].
@@ -112,23 +112,23 @@ pub struct Chunk {
 /// inline.
 pub type EventCounts = SmallVec<[(KeyPrefix, u32); 1]>;
 
-/// Describes a watcher's events of one revision that together are too large for the hub to encode.
-/// The task that receives the stream's chunks reads these events from the store while it sends them
-/// to the client.
+/// Describes events that the hub does not encode, because their total size is too large. They all
+/// belong to one watcher and one revision. The task that receives the stream's chunks reads these
+/// events from the store while it sends them to the client.
 #[derive(Clone, Debug)]
 pub struct DeferredEvents {
     /// The header of the response.
     pub header: ResponseHeader,
     /// The watcher's id.
     pub watch_id: i64,
-    /// Selects the events in the store.
+    /// Specifies which events to read from the store.
     pub filter: EventFilter,
     /// The maximum size of a response fragment. `None` if the watcher did not set `fragment`.
     pub fragment_bytes: Option<usize>,
 }
 
 impl Chunk {
-    /// A chunk without events.
+    /// Creates a chunk from encoded responses that contain no watch events.
     pub fn new(parts: Vec<Bytes>, responses: u32) -> Self {
         Self { parts, responses, ..Self::default() }
     }
@@ -139,8 +139,10 @@ impl Chunk {
         let mut bytes = Bytes::from(self.parts.concat());
         let mut responses = Vec::with_capacity(self.responses as usize);
         while !bytes.is_empty() {
-            let length = bytes.get(1..PREFIX_BYTES)?.try_into().ok()?;
-            let end = PREFIX_BYTES.checked_add(u32::from_be_bytes(length) as usize)?;
+            // The prefix is a compression flag of one byte, followed by the message's length.
+            let length_bytes = bytes.get(1..PREFIX_BYTES)?;
+            let length = u32::from_be_bytes(length_bytes.try_into().ok()?);
+            let end = PREFIX_BYTES.checked_add(length as usize)?;
             let message = bytes.get(PREFIX_BYTES..end)?;
             responses.push(WatchResponse::decode(message).ok()?);
             bytes.advance(end);
@@ -179,8 +181,8 @@ pub enum HubMessage {
     },
     /// Asks for the watchers that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatchers>>),
-    /// Asks for a list with the client name and the number of watchers of each stream. Streams
-    /// without watchers are omitted.
+    /// Asks how many watchers each stream has. The reply lists (client name, number of watchers),
+    /// and omits streams without watchers.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// Requests of a stream.
     Requests {
@@ -188,8 +190,8 @@ pub enum HubMessage {
         stream: StreamId,
         /// At most [`REQUEST_BATCH_MAX`] requests, in order.
         requests: Vec<StreamRequest>,
-        /// The hub releases this permit when it has sent the responses. This limits the responses
-        /// that pile up for a client that does not read them.
+        /// The hub holds this permit until it has sent the responses. The permits keep responses
+        /// from piling up when a client does not read them.
         permit: OwnedSemaphorePermit,
     },
     /// A stream was closed.
@@ -202,9 +204,9 @@ pub enum HubMessage {
 /// Selects which revision the header of a watcher's `created` response contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CreatedRevision {
-    /// The newest revision up to which the watcher is known to have no events. If the stream ends
+    /// A revision before the watcher's first event, as recent as possible. If the stream ends
     /// before the first event, some clients resume after the revision of the `created` response.
-    /// With this choice, these clients miss no events.
+    /// This choice ensures that they miss no events.
     #[default]
     BeforeFirstEvent,
     /// The store's newest revision, as in etcd.
@@ -225,7 +227,7 @@ impl CreatedRevision {
 /// A request of a watch stream.
 #[derive(Clone, Debug)]
 pub enum StreamRequest {
-    /// Create a watcher for a client with these permissions.
+    /// Create a watcher. [`Access`] holds the client's permissions.
     Create(WatchCreateRequest, Access, CreatedRevision),
     /// Cancel the watcher with this id.
     Cancel(i64),

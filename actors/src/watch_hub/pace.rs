@@ -1,8 +1,8 @@
-//! Keeps a shard from running ahead of the threads that send its chunks.
+//! Keeps a shard from producing responses faster than the network threads can send them.
 //!
-//! Each chunk of responses wakes the task that writes it to a socket. If thousands of these tasks
-//! were queued on a thread, every other request on that thread would have to wait for all their
-//! socket writes, after each of its awaits.
+//! Each chunk of responses wakes a task that writes the chunk to a socket. Thousands of these tasks
+//! could pile up on one thread. Any other request on that thread would then wait for all those
+//! socket writes at each `await`.
 //!
 //! So a shard sends a limited number of chunks, called a *round*, and then waits until the threads
 //! have taken these chunks. Events that arrive during the wait are sent together, which takes fewer
@@ -14,8 +14,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::runtime::Handle;
 
-/// The longest time that a shard waits for the reader threads after a round of chunks. The limit
-/// keeps events flowing even when a thread is busy with requests.
+/// Maximum time that a shard waits for the reader threads to take the chunks that it has sent. The
+/// limit keeps events flowing even when a thread is busy with requests.
 const WAIT_MAX: Duration = Duration::from_millis(3);
 
 /// The thread that reads a stream's chunks.
@@ -33,8 +33,8 @@ impl ReaderThread {
     }
 }
 
-/// Tracks which threads were sent chunks in the current round, so that the shard can wait for these
-/// threads.
+/// Tracks which threads were sent chunks since the shard last paused, so that the shard can wait
+/// for these threads. The time between two pauses is called a *round*.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// All threads that read chunks of this shard. The flag is true if the thread was sent a chunk
@@ -45,8 +45,8 @@ pub(super) struct Pace {
 impl Pace {
     /// Adds a thread if it is new. Returns the thread's index, which [`Self::record_chunk`] takes.
     pub(super) fn register(&mut self, thread: ReaderThread) -> usize {
-        if let Some(number) = self.threads.iter().position(|(known, _)| known.id == thread.id) {
-            return number;
+        if let Some(index) = self.threads.iter().position(|(known, _)| known.id == thread.id) {
+            return index;
         }
         self.threads.push((thread, false));
         self.threads.len() - 1

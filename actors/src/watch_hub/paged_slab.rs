@@ -32,13 +32,14 @@ impl<T> PagedSlab<T> {
 
     /// Picks a free slot, stores `make(slot)` in it, and returns the slot.
     pub(super) fn insert_with(&mut self, make: impl FnOnce(u32) -> T) -> u32 {
-        let page = self.open_page();
+        let page = self.page_with_room();
         let entries = &mut self.pages[page];
         let entry = entries.vacant_entry();
         let slot = page * PAGE_ENTRIES + entry.key();
         let slot = u32::try_from(slot).expect("memory ends before 2^32 entries");
         entry.insert(make(slot));
         if entries.len() == PAGE_ENTRIES {
+            // The page is full now. It is the last page in the list of pages with room.
             self.open.pop();
         }
         self.len += 1;
@@ -47,7 +48,7 @@ impl<T> PagedSlab<T> {
 
     /// Returns the index of a page with room: the last page listed in `open`. Adds a page if all
     /// pages are full.
-    fn open_page(&mut self) -> usize {
+    fn page_with_room(&mut self) -> usize {
         if let Some(page) = self.open.last() {
             return *page;
         }
@@ -63,6 +64,7 @@ impl<T> PagedSlab<T> {
         let Location { page, key } = Location::of(slot);
         let entries = &mut self.pages[page];
         if entries.len() == PAGE_ENTRIES {
+            // The page was full, and is about to have room again.
             self.open.push(page);
         }
         let removed = entries.remove(key);
@@ -86,8 +88,8 @@ impl<T> PagedSlab<T> {
 
     /// All slots and their entries, in the order of the slots.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        let pages = (0..).step_by(PAGE_ENTRIES).zip(&self.pages);
-        pages.flat_map(|(first_slot, entries)| {
+        let first_slots = (0..).step_by(PAGE_ENTRIES);
+        first_slots.zip(&self.pages).flat_map(|(first_slot, entries)| {
             entries.iter().map(move |(key, entry)| (first_slot + key as u32, entry))
         })
     }

@@ -1,4 +1,4 @@
-//! Key prefixes, by which the statistics on requests, events and stored bytes are grouped.
+//! Key prefixes. The statistics on requests, events and stored bytes are grouped by prefix.
 
 use std::fmt;
 
@@ -27,8 +27,10 @@ impl KeyPrefix {
     pub fn of(key: &[u8]) -> Self {
         let key = &key[..key.len().min(BYTES_MAX)];
         let is_printable_non_digit = |byte: &&u8| byte.is_ascii_graphic() && !byte.is_ascii_digit();
-        let end = match separator_ends(key).take(SEPARATORS_MAX).last() {
+        let last_separator_end = separator_ends(key).take(SEPARATORS_MAX).last();
+        let end = match last_separator_end {
             Some(end) => end,
+            // Without a separator, the prefix is the text before the first digit.
             None => key.iter().take_while(is_printable_non_digit).count(),
         };
         Self::new(&key[..end])
@@ -40,8 +42,9 @@ impl KeyPrefix {
         Self { bytes, length: prefix.len() as u8 }
     }
 
-    /// The next shorter prefix; `None` for the empty prefix.
+    /// The prefix one level up, such as `/a/` for `/a/b/`. `None` for the empty prefix.
     pub fn parent(&self) -> Option<Self> {
+        // Drop the last byte, so that a trailing separator is not found again.
         let (_, shorter) = self.as_bytes().split_last()?;
         let end = separator_ends(shorter).last().unwrap_or(0);
         Some(Self::new(&shorter[..end]))
@@ -63,7 +66,8 @@ impl KeyPrefix {
 
 /// The position after each separator of a key. A separator at the start of the key is ignored.
 fn separator_ends(key: &[u8]) -> impl Iterator<Item = usize> {
-    (1..key.len()).filter(|at| matches!(key[*at], b'/' | b':')).map(|at| at + 1)
+    let separator_positions = (1..key.len()).filter(|at| matches!(key[*at], b'/' | b':'));
+    separator_positions.map(|at| at + 1)
 }
 
 impl std::hash::Hash for KeyPrefix {

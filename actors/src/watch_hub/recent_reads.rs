@@ -36,13 +36,14 @@ impl CachedRead {
     /// Whether the cached events can stand in for the result of `read`.
     fn can_serve(&self, read: &StoreRead) -> bool {
         let Self { found, store_revision } = self;
-        // A cached read that reached the end of the store is outdated once the store has grown.
-        // Using it would split a short history into two responses, where etcd sends one.
+        // A cached read that reached the latest revision is outdated once the store has newer
+        // revisions. Using it would split a short history into two responses, where etcd sends one.
         let is_outdated =
             found.end_revision == *store_revision && *store_revision < read.view.revision();
+        let starts_early_enough = found.next_revision <= read.next_revision;
         // Compare the ranges, because the range slot in the cache key may have been reused for
         // another range.
-        found.range == read.range && found.next_revision <= read.next_revision && !is_outdated
+        found.range == read.range && starts_early_enough && !is_outdated
     }
 }
 
@@ -93,12 +94,10 @@ impl RecentReads {
         }
         let range_end_bytes =
             if let KeyRange::Between(_, end) = &found.range { end.len() } else { 0 };
-        // A rough estimate for the entry and its share of the map.
+        let range_bytes = found.range.start().len() + range_end_bytes;
+        // A rough estimate for the size of the entry itself, plus the map's overhead.
         let overhead_bytes = 2 * size_of::<StoreEvents>();
-        self.size_bytes += overhead_bytes
-            + found.range.start().len()
-            + range_end_bytes
-            + found.events.memory_bytes();
+        self.size_bytes += overhead_bytes + range_bytes + found.events.memory_bytes();
         let key = ReadKey { range_slot, options: found.options, end_revision: found.end_revision };
         self.reads.insert(key, CachedRead { found, store_revision: read.view.revision() });
     }

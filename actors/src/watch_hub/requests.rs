@@ -1,4 +1,5 @@
-//! Requests of a stream: create a watcher, cancel one, report progress.
+//! Handles the requests of a stream: creating a watcher, canceling a watcher, and reporting
+//! progress.
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -12,7 +13,8 @@ use crate::auth::Access;
 use crate::framework::Error;
 use crate::mvcc::{KeyRange, Record, View};
 
-/// The watch id in responses that concern the whole stream, or a watcher that was not created.
+/// The watch id of a response that belongs to no watcher: a response for the whole stream, or the
+/// refusal of a create request.
 pub(super) const NO_WATCHER: i64 = -1;
 
 /// Finds the first event of a new watcher, with a bounded amount of work.
@@ -51,47 +53,47 @@ impl HubCore {
         stream: StreamId,
         requests: &[StreamRequest],
         newest: &View,
-        out: &mut impl Outbox,
+        outbox: &mut impl Outbox,
     ) {
-        let Some(slot) = self.stream_slot(stream) else {
-            out.answered(stream);
+        let Some(stream_slot) = self.stream_slot(stream) else {
+            outbox.answered(stream);
             return;
         };
         let look_ahead = LookAhead { view: newest, records_max: self.look_ahead_records };
         for request in requests {
             let response = match request {
-                StreamRequest::Create(request, access, revision) => {
-                    Some(self.create(slot, request, access, *revision, look_ahead))
+                StreamRequest::Create(request, access, created_revision) => {
+                    Some(self.create(stream_slot, request, access, *created_revision, look_ahead))
                 }
-                StreamRequest::Cancel(id) => self.cancel(slot, *id),
+                StreamRequest::Cancel(id) => self.cancel(stream_slot, *id),
                 StreamRequest::Progress => {
-                    self.request_progress(slot, newest.revision());
+                    self.request_progress(stream_slot, newest.revision());
                     None
                 }
             };
             if let Some(response) = response {
-                self.streams[slot].control_responses.push_response(&response);
+                self.streams[stream_slot].control_responses.push_response(&response);
             }
         }
-        if self.streams[slot].control_responses.is_empty() {
-            out.answered(stream);
+        if self.streams[stream_slot].control_responses.is_empty() {
+            outbox.answered(stream);
         } else {
-            self.schedule(slot);
+            self.schedule(stream_slot);
         }
     }
 
-    /// Creates a watcher on the stream in `slot`, and returns the `created` response, which may be
-    /// a refusal. Without a start revision, the watcher starts after the store's newest revision.
+    /// Creates a watcher on a stream, and returns the `created` response, which may be a refusal.
+    /// Without a start revision, the watcher starts after the store's newest revision.
     fn create(
         &mut self,
-        slot: u32,
+        stream_slot: u32,
         request: &WatchCreateRequest,
         access: &Access,
         created_revision: CreatedRevision,
         look_ahead: LookAhead<'_>,
     ) -> WatchResponse {
-        let newest = look_ahead.view.revision();
-        let header = Some(self.header(newest));
+        let store_revision = look_ahead.view.revision();
+        let header = Some(self.header(store_revision));
         let created = WatchResponse { header, created: true, ..WatchResponse::default() };
         let refused = |reason: &str| WatchResponse {
             watch_id: NO_WATCHER,
@@ -111,7 +113,7 @@ impl HubCore {
         if matches!(&range, KeyRange::Between(from, to) if from >= to) {
             return refused("mvcc: watcher range is empty");
         }
-        let stream = &mut self.streams[slot];
+        let stream = &mut self.streams[stream_slot];
         let id = match request.watch_id {
             0 => stream.allocate_id(),
             id if stream.watchers.contains_key(&id) => {
@@ -127,86 +129,90 @@ impl HubCore {
         let options = WatchOptions::new(request);
         let start = look_ahead.start_revision(&range, options, request.start_revision);
         stream.latest_start = stream.latest_start.max(start);
-        self.add_watcher(slot, &range, options, start, watcher);
+        self.add_watcher(stream_slot, &range, options, start, watcher);
         self.metrics.add_watchers(1);
         // The response to a pending progress request also applies to the new watcher. If that
         // response had a revision below `start - 1`, the client could later resume the watcher
         // before `start`. So treat such a request as if it had arrived just now.
-        let stream = &mut self.streams[slot];
+        let stream = &mut self.streams[stream_slot];
         if stream.progress_requests.is_some_and(|requests| requests.first_revision < start - 1) {
             stream.progress_requests = None;
-            self.request_progress(slot, newest);
+            self.request_progress(stream_slot, store_revision);
         }
-        let header = Some(self.header(created_revision.header_revision(start, newest)));
+        let header = Some(self.header(created_revision.header_revision(start, store_revision)));
         WatchResponse { header, watch_id: id, ..created }
     }
 
-    /// Adds a watcher that starts at revision `start` to the stream in `slot`. The watcher joins an
-    /// existing group with the same range, options and next revision, or else gets a new group.
+    /// Adds a watcher to a stream, starting at revision `start`. The watcher joins an existing
+    /// group with the same range, options and next revision, or else gets a new group.
     fn add_watcher(
         &mut self,
-        slot: u32,
+        stream_slot: u32,
         range: &KeyRange,
         options: WatchOptions,
         start: i64,
         watcher: Watcher,
     ) {
         let range = self.ranges.get_or_insert(range);
-        let revision = self.view.revision();
+        let hub_revision = self.view.revision();
         let key = GroupKey { range, options };
-        let main = self.streams[slot].main_groups.get(&key).copied();
-        if let Some(main) = main
-            && self.groups[main].is_synced_at(start, revision)
+        // The *main group* collects the synced watchers with this range and these options.
+        let main_slot = self.streams[stream_slot].main_groups.get(&key).copied();
+        if let Some(main_slot) = main_slot
+            && self.groups[main_slot].is_synced_at(start, hub_revision)
         {
-            self.join_group(slot, main, watcher);
+            self.join_group(stream_slot, main_slot, watcher);
             return;
         }
         let start_key = StartKey { group: key, start_revision: start };
-        if let Some(unstarted) = self.streams[slot].unstarted_groups.get(&start_key).copied() {
+        if let Some(unstarted) = self.streams[stream_slot].unstarted_groups.get(&start_key).copied()
+        {
             // Join a group that is about to read the same history, so that the store is read only
             // once.
-            self.join_group(slot, unstarted, watcher);
+            self.join_group(stream_slot, unstarted, watcher);
             self.metrics.add_slow(1, start);
             return;
         }
         let group_slot = self.groups.insert_with(|group_slot| WatcherGroup {
-            stream: slot,
+            stream: stream_slot,
             range,
             options,
             index_in_range: self.ranges.add_group(range, group_slot, options),
             next_revision: start,
             is_queued: false,
             is_unsynced: false,
-            is_reading_history: start <= revision,
+            is_reading_history: start <= hub_revision,
             watchers: smallvec![watcher],
         });
-        let stream = &mut self.streams[slot];
+        let stream = &mut self.streams[stream_slot];
         stream.watchers.insert(watcher.id, WatcherPosition { group: group_slot, index: 0 });
         // The new group becomes the main group if there is no main group yet, or if the main group
         // starts at a future revision, because synced watchers cannot join such a group.
-        if main.is_none_or(|main| self.groups[main].next_revision > revision + 1) {
+        let starts_in_future = |slot: u32| self.groups[slot].next_revision > hub_revision + 1;
+        if main_slot.is_none_or(starts_in_future) {
             stream.main_groups.insert(key, group_slot);
         }
         // Events that predate the watcher are read from the store.
         let is_unsynced = true;
         self.enqueue(group_slot, start, is_unsynced);
+        // Until the group starts to read, new watchers with the same start revision can join it.
         if self.groups[group_slot].is_queued {
-            self.streams[slot].unstarted_groups.insert(start_key, group_slot);
+            self.streams[stream_slot].unstarted_groups.insert(start_key, group_slot);
         }
     }
 
     /// Appends a watcher to an existing group of its stream.
-    fn join_group(&mut self, slot: u32, group_slot: u32, watcher: Watcher) {
+    fn join_group(&mut self, stream_slot: u32, group_slot: u32, watcher: Watcher) {
         let watchers = &mut self.groups[group_slot].watchers;
         let position = WatcherPosition { group: group_slot, index: to_u32(watchers.len()) };
-        self.streams[slot].watchers.insert(watcher.id, position);
+        self.streams[stream_slot].watchers.insert(watcher.id, position);
         watchers.push(watcher);
     }
 
     /// Cancels a watcher, and returns the response for the client. Returns `None` if the id is
     /// unknown.
-    fn cancel(&mut self, slot: u32, id: i64) -> Option<WatchResponse> {
-        let stream = &mut self.streams[slot];
+    fn cancel(&mut self, stream_slot: u32, id: i64) -> Option<WatchResponse> {
+        let stream = &mut self.streams[stream_slot];
         let canceled = WatchResponse { watch_id: id, canceled: true, ..Default::default() };
         if stream.compacted_watchers.remove(&id) {
             // A compaction has already canceled this watcher, so it has missed events. The header
@@ -215,15 +221,17 @@ impl HubCore {
         }
         let position = stream.watchers.remove(&id)?;
         stream.notified_watchers.remove(&id);
-        let header = Some(self.header(self.sent_revision(slot, position)));
-        self.remove_watcher(slot, position);
+        let sent_revision = self.sent_revision(stream_slot, position);
+        let header = Some(self.header(sent_revision));
+        self.remove_watcher(stream_slot, position);
         self.metrics.add_watchers(-1);
         Some(WatchResponse { header, ..canceled })
     }
 
     /// The revision up to which a watcher has been sent all its events.
-    fn sent_revision(&self, slot: u32, position: WatcherPosition) -> i64 {
-        if let Some(delivery) = &self.streams[slot].delivery
+    fn sent_revision(&self, stream_slot: u32, position: WatcherPosition) -> i64 {
+        // While events are being sent to a group, its first `served` watchers already have them.
+        if let Some(delivery) = &self.streams[stream_slot].delivery
             && delivery.group == position.group
             && position.index < delivery.served
         {
@@ -234,16 +242,16 @@ impl HubCore {
     }
 
     /// Removes a watcher from its group.
-    fn remove_watcher(&mut self, slot: u32, position: WatcherPosition) {
+    fn remove_watcher(&mut self, stream_slot: u32, position: WatcherPosition) {
         let WatcherPosition { group: group_slot, mut index } = position;
         let group = &mut self.groups[group_slot];
-        let stream = &mut self.streams[slot];
+        let stream = &mut self.streams[stream_slot];
         if group.is_queued {
             self.metrics.remove_slow(1, group.next_revision);
         }
-        // During a delivery, the first `served` watchers of the group have already been sent the
-        // events. `swap_remove` would move an unserved watcher among them. So first swap the
-        // watcher to remove with the last served watcher, and count one served watcher fewer.
+        // While events are being sent to a group, its first `served` watchers already have them. If
+        // one of those watchers is removed, `swap_remove` would fill its place with an unserved
+        // watcher. So first swap it with the last served watcher, and decrement `served`.
         if let Some(delivery) = &mut stream.delivery
             && delivery.group == group_slot
             && index < delivery.served
@@ -251,10 +259,8 @@ impl HubCore {
             delivery.served -= 1;
             if index != delivery.served {
                 group.watchers.swap(index as usize, delivery.served as usize);
-                stream.watchers.insert(
-                    group.watchers[index as usize].id,
-                    WatcherPosition { group: group_slot, index },
-                );
+                let swapped_id = group.watchers[index as usize].id;
+                stream.watchers.insert(swapped_id, WatcherPosition { group: group_slot, index });
                 index = delivery.served;
             }
         }
@@ -278,15 +284,15 @@ impl HubCore {
         self.remove_group(group_slot);
     }
 
-    /// Records a progress request that arrived when the store was at revision `newest`.
+    /// Records a progress request that arrived when the store was at `store_revision`.
     ///
     /// As in etcd, the request is dropped while a watcher of the stream has a start revision in the
     /// future. etcd's Go client resumes all watchers after the revision of a progress response, so
     /// that watcher would resume too early.
-    fn request_progress(&mut self, slot: u32, newest: i64) {
-        let stream = &mut self.streams[slot];
-        let revision = self.view.revision();
-        let next_revision = newest.max(revision) + 1;
+    fn request_progress(&mut self, stream_slot: u32, store_revision: i64) {
+        let stream = &mut self.streams[stream_slot];
+        let hub_revision = self.view.revision();
+        let next_revision = store_revision.max(hub_revision) + 1;
         if stream.latest_start > next_revision {
             // `latest_start` is only an upper bound, because the watcher that set it may have been
             // canceled. Recompute it from the groups: a group that starts in the future still has
@@ -299,15 +305,15 @@ impl HubCore {
             }
         }
         if let Some(requests) = &mut stream.progress_requests {
-            requests.last_revision = requests.last_revision.max(newest);
+            requests.last_revision = requests.last_revision.max(store_revision);
             return;
         }
-        stream.progress_requests = Some(ProgressRequests::at(newest));
-        if newest <= revision {
-            self.schedule(slot);
+        stream.progress_requests = Some(ProgressRequests::at(store_revision));
+        if store_revision <= hub_revision {
+            self.schedule(stream_slot);
         } else {
-            // Answer when the hub has received the events up to `newest`.
-            self.deferred_progress.push(slot);
+            // Answer when the hub has received the events up to `store_revision`.
+            self.deferred_progress.push(stream_slot);
         }
     }
 }

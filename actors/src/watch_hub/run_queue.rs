@@ -11,18 +11,19 @@ use std::collections::VecDeque;
 
 use super::StreamId;
 
-/// Cost of a turn that reads events from the store, relative to a cost of 1 for any other turn. The
-/// costs determine how the shard's time is divided between the run queues.
+/// Cost of serving a stream once if that requires a read from the store. Without such a read, the
+/// cost is 1. The costs determine how the shard's time is divided between the run queues.
 pub(super) const UNSYNCED_TURN_COST: usize = 16;
 
-/// While both queues have streams, the synced queue gets this many times as much of the shard's
-/// time as the unsynced queue. So the unsynced queue gets an eighth of the time.
+/// Ratio of the shard's time for the synced queue to its time for the unsynced queue, while both
+/// queues have streams. So the unsynced queue gets an eighth of the time.
 const SYNCED_WEIGHT: usize = 7;
 
 /// When `RunQueues::credit` reaches this value, an unsynced stream is served next.
 const CREDIT_MAX: usize = UNSYNCED_TURN_COST * SYNCED_WEIGHT;
 
-/// Selects a run queue of the shard, or a queue of watcher groups in a stream.
+/// Distinguishes synced from unsynced work. The shard has one queue of streams for each kind, and
+/// each stream has one queue of watcher groups for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueKind {
     /// For responses to create, cancel and progress requests, and for events from the in-memory
@@ -40,7 +41,7 @@ impl QueueKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ScheduledStream {
     pub(super) slot: u32,
-    /// Detects that the stream was closed and its slot was reused.
+    /// The stream's id. If the stream in `slot` has another id, the slot has been reused.
     pub(super) id: StreamId,
 }
 
@@ -50,8 +51,9 @@ struct Entry {
     stream: ScheduledStream,
 }
 
-/// A queue that is served in passes. A pass takes the streams that were queued when it began,
-/// sorted by connection, so that the streams of one connection take consecutive turns.
+/// A queue of streams that is served in passes. At the start of each pass, the queued streams are
+/// sorted by connection, so that the streams of one connection are served consecutively. Streams
+/// that are added later wait for the next pass.
 #[derive(Debug, Default)]
 struct RunQueue {
     streams: VecDeque<Entry>,
@@ -80,9 +82,9 @@ impl RunQueue {
 pub(super) struct RunQueues {
     /// The synced and the unsynced queue, indexed by [`QueueKind`].
     queues: [RunQueue; 2],
-    /// Decides when the unsynced queue is served. While unsynced streams wait, each synced turn
-    /// adds its cost. At [`CREDIT_MAX`], an unsynced stream gets a turn, which subtracts its cost
-    /// times [`SYNCED_WEIGHT`].
+    /// Credit that the unsynced queue earns while it waits. Serving a synced stream adds the cost
+    /// of that work. At [`CREDIT_MAX`], an unsynced stream is served, which subtracts the cost of
+    /// that work times [`SYNCED_WEIGHT`].
     credit: usize,
 }
 
@@ -108,12 +110,14 @@ impl RunQueues {
         Some((kind, stream))
     }
 
-    /// Updates the unsynced queue's credit after a turn of this kind and cost.
+    /// Updates the unsynced queue's credit after a stream from the `kind` queue was served at this
+    /// `cost`.
     pub(super) fn charge(&mut self, kind: QueueKind, cost: usize) {
         self.credit = match kind {
             QueueKind::Synced => (self.credit + cost).min(CREDIT_MAX),
             QueueKind::Unsynced => self.credit.saturating_sub(cost * SYNCED_WEIGHT),
         };
+        // The unsynced queue keeps its credit only while it has waiting streams.
         if self.queues[QueueKind::Unsynced as usize].is_empty() {
             self.credit = 0;
         }
@@ -133,8 +137,8 @@ mod tests {
         ScheduledStream { slot, id: slot.into() }
     }
 
-    /// Runs `turns` turns, and queues each stream again after its turn. Returns the total cost of
-    /// the synced turns and of the unsynced turns.
+    /// Serves a stream `turns` times, and queues each served stream again. Returns the total costs
+    /// as `[synced, unsynced]`.
     fn costs(queues: &mut RunQueues, turns: usize, unsynced_cost: usize) -> [usize; 2] {
         let mut costs = [0; 2];
         for _ in 0..turns {

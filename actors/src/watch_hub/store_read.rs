@@ -1,4 +1,5 @@
-//! Reads from the store for watchers that are too far behind for the event logs.
+//! Reads events from the store, for watchers that are too far behind to be served from the
+//! in-memory event logs.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use super::options::WatchOptions;
 use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::{EventFilter, KeyRange, PieceLimits, View, WaitPolicy};
 
-/// Reads the next events of an unsynced watcher group from the store.
+/// A request to read the next events of an unsynced watcher group from the store.
 #[derive(Debug)]
 pub(super) struct StoreRead {
     pub(super) view: Arc<View>,
@@ -42,7 +43,7 @@ impl StoreRead {
             && self.range == events.range
     }
 
-    /// Combines the events with the parameters of this read.
+    /// Builds the result of this read from the `events` that it found.
     fn result(&self, events: EncodedEvents, end_revision: i64) -> StoreEvents {
         let Self { next_revision, options, .. } = *self;
         StoreEvents {
@@ -56,7 +57,8 @@ impl StoreRead {
     }
 
     /// Returns a placeholder for the events of `revision`, which are too large to encode at once.
-    /// The task that receives the stream's chunks reads them from the store while it sends them.
+    /// The task that sends the stream's responses to the client later reads these events from the
+    /// store.
     fn defer<W: WaitPolicy>(&self, revision: i64, wait: W) -> Result<StoreEvents, W::Miss> {
         // Counting the events takes too long for the hub's thread. With `NoWait` this call fails,
         // and the read is repeated on another thread.
@@ -68,17 +70,19 @@ impl StoreRead {
         Ok(self.result(EncodedEvents::deferred(filter, count), revision))
     }
 
-    /// Reads and encodes the events. With `NoWait`, it fails if that needs the disk, or would take
+    /// Reads and encodes the events. With `NoWait`, fails if the read needs the disk, or would take
     /// too long for the hub's thread.
     pub(super) fn run<W: WaitPolicy>(&self, wait: W) -> Result<StoreEvents, W::Miss> {
         let Self { view, range, next_revision, options, limits, response_bytes_max } = self;
         let limits = PieceLimits { revision_bytes: *response_bytes_max, ..*limits };
         let changes = view.changes(range, *next_revision, limits, wait)?;
-        if changes.next == *next_revision && changes.next <= view.revision() {
+        let is_synced = changes.next > view.revision();
+        let has_advanced = changes.next != *next_revision;
+        if !has_advanced && !is_synced {
             // The first revision alone exceeds `response_bytes_max`.
             return self.defer(changes.next, wait);
         }
-        let found = |events: &[(i64, Bytes)], end_revision| {
+        let finish = |events: &[(i64, Bytes)], end_revision| {
             Ok(self.result(EncodedEvents::new(events), end_revision))
         };
         let mut events = Vec::new();
@@ -89,7 +93,7 @@ impl StoreRead {
             // Check the size limit again, because events with `prev_kv` can be much larger than the
             // records that were read. Stop only between two revisions.
             if bytes >= limits.bytes && revision != last_revision {
-                return found(&events, last_revision);
+                return finish(&events, last_revision);
             }
             if bytes > COPIED_BYTES_MAX {
                 // Copying more takes too long for the hub's thread. With `NoWait` this call fails,
@@ -107,17 +111,18 @@ impl StoreRead {
                 events.push((revision, event));
             }
             if bytes > *response_bytes_max {
-                // Leave this revision to the next read, or defer it if no events precede it.
+                // This revision does not fit, so leave it to the next read. If it has the first
+                // events of this read, it is too large by itself and needs a placeholder.
                 events.retain(|(event_revision, _)| *event_revision < revision);
                 if events.is_empty() {
                     return self.defer(revision, wait);
                 }
-                return found(&events, revision - 1);
+                return finish(&events, revision - 1);
             }
         }
-        let is_synced = changes.next > view.revision();
         // `skipped` is 0 unless a test injects the fault that skips one revision.
         let skipped = i64::from(is_synced && is_injected(InjectedFault::WatchSkipsAtSync));
-        found(&events, changes.next - 1 + skipped)
+        let end_revision = changes.next - 1 + skipped;
+        finish(&events, end_revision)
     }
 }

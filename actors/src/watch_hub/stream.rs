@@ -11,13 +11,14 @@ use super::options::WatchOptions;
 use super::run_queue::QueueKind;
 use super::store_read::StoreEvents;
 
-/// Room in a stream's channel that the next chunk requires.
+/// How much free space a stream's channel must have before the next chunk (a batch of responses) is
+/// sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequiredRoom {
-    /// At least one chunk fits.
+    /// The channel must have room for at least one chunk of responses.
     Any,
-    /// The channel must be empty. This is required after an oversized chunk, and always in a shard
-    /// with many streams, to limit the memory of queued chunks.
+    /// The channel must be empty, which limits the memory of queued responses. This is required
+    /// after an oversized chunk of responses, and at all times if the hub's shard has many streams.
     All,
 }
 
@@ -31,16 +32,17 @@ pub(super) struct Watcher {
 /// Watchers of one stream with the same range, options and next revision.
 #[derive(Debug)]
 pub(super) struct WatcherGroup {
-    /// Slot of the stream.
+    /// The index of the group's stream in the slab `HubCore::streams`.
     pub(super) stream: u32,
-    /// Slot of the watched range.
+    /// The index of the group's range in the slab of
+    /// [`WatchedRanges`](super::watched_range::WatchedRanges).
     pub(super) range: u32,
     pub(super) options: WatchOptions,
     /// Index in the watched range's list of groups.
     pub(super) index_in_range: u32,
     /// The first revision that has not been sent to the watchers, or their start revision if that
-    /// is in the future. While the group is not queued, it has no unsent events, and this field is
-    /// not updated. So the field may then be far behind the hub's revision.
+    /// is in the future. This field is updated only while `is_queued` is true. Otherwise the group
+    /// has no unsent events, and the field may be far behind the hub's revision.
     pub(super) next_revision: i64,
     /// The group has events to read and is in a queue of its stream.
     pub(super) is_queued: bool,
@@ -50,20 +52,21 @@ pub(super) struct WatcherGroup {
     /// Whether the group started at a past revision, and has not yet caught up with the event log.
     /// Such a group gets the events of several revisions in one response.
     pub(super) is_reading_history: bool,
-    /// Most groups have one watcher, which is stored inline.
+    /// The watchers in the group. Most groups have only one, which needs no heap allocation.
     pub(super) watchers: SmallVec<[Watcher; 1]>,
 }
 
 /// What the watchers of a group have in common, apart from their next revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct GroupKey {
-    /// Slot of the watched range.
+    /// The index of the watched range in the slab of
+    /// [`WatchedRanges`](super::watched_range::WatchedRanges).
     pub(super) range: u32,
     pub(super) options: WatchOptions,
 }
 
-/// Identifies an unsynced group that has not yet read any events, so that new watchers with the
-/// same start revision can find and join it.
+/// The lookup key of an unsynced group that has not read any events yet. A new watcher with the
+/// same range, options and start revision uses this key to find the group and join it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct StartKey {
     pub(super) group: GroupKey,
@@ -80,15 +83,18 @@ impl WatcherGroup {
         StartKey { group: self.key(), start_revision: self.next_revision }
     }
 
-    /// Whether the group has no unsent events, and the next revision that it will be sent is
-    /// `next_revision`.
+    /// Whether the group has no unsent events, and continues exactly at `next_revision`.
     pub(super) fn is_synced_at(&self, next_revision: i64, hub_revision: i64) -> bool {
-        // `self.next_revision` is not updated while the group is not queued. Such a group continues
-        // after `hub_revision`, unless it starts in the future.
-        !self.is_queued && self.next_revision.max(hub_revision + 1) == next_revision
+        if self.is_queued {
+            return false;
+        }
+        // `self.next_revision` is out of date while the group has no unsent events. The group then
+        // continues after `hub_revision`, unless it starts in the future.
+        let continues_at = self.next_revision.max(hub_revision + 1);
+        continues_at == next_revision
     }
 
-    /// Which queue of its stream holds the group while the group is queued.
+    /// Returns the kind of queue in which this group waits when it has unsent events.
     pub(super) fn queue_kind(&self) -> QueueKind {
         if self.is_unsynced { QueueKind::Unsynced } else { QueueKind::Synced }
     }
@@ -98,11 +104,11 @@ impl WatcherGroup {
 /// group stays at the front of its queue and the stream sends no other events.
 #[derive(Debug)]
 pub(super) struct Delivery {
-    /// Slot of the watcher group.
+    /// The index of the watcher group in the slab `HubCore::groups`.
     pub(super) group: u32,
     pub(super) events: EncodedEvents,
-    /// `events` contains all of the group's events up to and including this revision that earlier
-    /// deliveries did not contain.
+    /// After this delivery, the group has been sent all its events up to and including this
+    /// revision.
     pub(super) end_revision: i64,
     /// True if the events of all revisions go into one response, false if each revision gets its
     /// own response.
@@ -115,7 +121,7 @@ pub(super) struct Delivery {
 /// Where a watcher is stored.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatcherPosition {
-    /// Slot of the watcher's group.
+    /// The index of the watcher's group in the slab `HubCore::groups`.
     pub(super) group: u32,
     /// Index in the group's list of watchers.
     pub(super) index: u32,
@@ -147,18 +153,19 @@ pub(super) struct Stream {
     /// Ids of the watchers that were canceled by a compaction. A cancel request for such an id
     /// still gets a response.
     pub(super) compacted_watchers: BTreeSet<i64>,
-    /// The slot of the *main group* for each combination of range and options. When another group
-    /// with the same combination has caught up, it is merged with the main group.
+    /// For each combination of range and options, the slab index of its *main group*. Any other
+    /// group with the same combination is merged with the main group once it has caught up.
     pub(super) main_groups: HashMap<GroupKey, u32>,
-    /// Slots of the groups that have unsent events, indexed by [`QueueKind`].
+    /// Two queues of the watcher groups that have unsent events: one for synced groups and one for
+    /// unsynced groups. The array is indexed by [`QueueKind`], and the entries are slab indexes.
     queues: [VecDeque<u32>; 2],
-    /// Slots of the unsynced groups that have not read from the store yet. New watchers with the
-    /// same range, options and start revision join these groups.
+    /// The slab indexes of the unsynced groups that have not read from the store yet. A new watcher
+    /// joins such a group if it has the same range, options and start revision.
     pub(super) unstarted_groups: HashMap<StartKey, u32>,
     /// The events that are currently being sent to the watchers of one group.
     pub(super) delivery: Option<Delivery>,
-    /// The result of a disk read that another thread has run for an unsynced group. It is kept
-    /// until the group's next turn.
+    /// Events that another thread has read from the disk for an unsynced group. They are kept until
+    /// the hub next serves that group.
     pub(super) from_disk: Option<Box<StoreEvents>>,
     /// Unsent responses to create and cancel requests. They are sent before events.
     pub(super) control_responses: ChunkBuilder,
@@ -167,18 +174,21 @@ pub(super) struct Stream {
     /// not report an older revision: etcd's Go client would resume from the older revision, and
     /// receive events twice.
     pub(super) newest_sent: i64,
-    /// An upper bound for the start revisions of the stream's watchers.
+    /// No watcher of the stream has a start revision above this one. The value may be too high
+    /// after a watcher was canceled.
     pub(super) latest_start: i64,
     /// Watchers created with `progress_notify`.
     pub(super) notified_watchers: BTreeSet<i64>,
-    /// Progress notifications are sent in periodic rounds, and a round may need several chunks.
-    /// This is the watcher id at which the current round continues, or `None` between rounds.
+    /// Progress notifications are sent in periodic rounds, in the order of watcher ids. One round
+    /// may need several batches of responses. This is the id at which the current round continues,
+    /// or `None` between rounds.
     pub(super) next_notified: Option<i64>,
-    /// Whether the stream is in each of the shard's two run queues, indexed by [`QueueKind`].
+    /// Whether the stream is waiting to be served in the hub's synced run queue, and in its
+    /// unsynced run queue. Indexed by [`QueueKind`].
     pub(super) is_scheduled: [bool; 2],
     /// The stream waits for room in its channel, or for events from the disk.
     pub(super) is_blocked: bool,
-    /// The room required for the next chunk.
+    /// How much free space the stream's channel must have before more responses are sent.
     pub(super) required_room: RequiredRoom,
     next_id: i64,
 }
@@ -208,12 +218,12 @@ impl Stream {
         }
     }
 
-    /// Whether the stream has something to send in a turn of this `kind`, when the hub is at
-    /// `revision`.
+    /// Whether the stream has something to send when it is served from the run queue of this
+    /// `kind`. `revision` is the hub's current revision.
     ///
-    /// Control responses and progress responses count as work for a synced turn. The exception is a
-    /// progress request while unsynced groups are queued: one of the unsynced turns answers that
-    /// request.
+    /// Responses to create, cancel and progress requests are sent from the synced run queue. But
+    /// while the stream has unsynced groups with unsent events, a progress request is answered when
+    /// these groups are served.
     pub(super) fn has_work(&self, kind: QueueKind, revision: i64) -> bool {
         if !self.queue(kind).is_empty() {
             return true;
@@ -225,10 +235,11 @@ impl Stream {
             return true;
         }
         let Some(requests) = self.progress_requests else { return false };
-        requests.first_revision <= revision && self.queue(QueueKind::Unsynced).is_empty()
+        let has_reached_requested_revision = requests.first_revision <= revision;
+        has_reached_requested_revision && self.queue(QueueKind::Unsynced).is_empty()
     }
 
-    /// Slots of the queued groups of this kind.
+    /// The synced or the unsynced groups that have unsent events, as slab indexes.
     pub(super) fn queue(&self, kind: QueueKind) -> &VecDeque<u32> {
         &self.queues[kind as usize]
     }
@@ -237,8 +248,8 @@ impl Stream {
         &mut self.queues[kind as usize]
     }
 
-    /// Removes the group in `slot` from `unstarted_groups`. Once a group has started to read, new
-    /// watchers with its original start revision can no longer join it.
+    /// Removes `group`, whose slab index is `slot`, from `unstarted_groups`. Once a group has
+    /// started to read, new watchers with its original start revision can no longer join it.
     pub(super) fn mark_started(&mut self, group: &WatcherGroup, slot: u32) {
         let start = group.start_key();
         if self.unstarted_groups.get(&start) == Some(&slot) {
@@ -249,7 +260,7 @@ impl Stream {
         }
     }
 
-    /// Slots of all queued groups.
+    /// The slab indexes of all groups that have unsent events.
     pub(super) fn queued_groups(&self) -> impl Iterator<Item = u32> {
         self.queues.iter().flatten().copied()
     }

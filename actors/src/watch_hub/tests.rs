@@ -34,7 +34,8 @@ use crate::{ClusterId, LogIndex, MemberId, Term};
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;
 
-/// Fake channels for the streams. The test sets how many chunks each channel has room for.
+/// Fake response channels for the streams. The test sets how many chunks (batches of responses)
+/// each channel has room for.
 #[derive(Default)]
 struct TestChannels {
     free: HashMap<StreamId, usize>,
@@ -43,7 +44,8 @@ struct TestChannels {
     received: Vec<(StreamId, WatchResponse)>,
     /// Streams whose requests were answered, in order.
     answered: Vec<StreamId>,
-    /// Reads that need the disk.
+    /// Store reads that the hub has handed off because they need the disk, and that have not run
+    /// yet.
     reads: Vec<(StreamId, Box<StoreRead>)>,
 }
 
@@ -75,7 +77,8 @@ impl Outbox for TestChannels {
     }
 }
 
-/// A store, a hub without an actor, and its streams.
+/// The test fixture: a store, a hub that the test drives directly instead of through an actor, and
+/// the hub's streams.
 struct World {
     store: Store,
     hub: HubCore,
@@ -84,7 +87,7 @@ struct World {
     history: Vec<Record>,
     /// Changes that the store has applied, but that the hub has not received yet.
     unpublished: Vec<Record>,
-    /// Maximum number of turns that the hub runs after each step of a test.
+    /// Maximum number of `serve_next` calls after each step of a test.
     turns_max: usize,
     /// The open streams. A `Step` selects a stream by its index in this list.
     streams: Vec<StreamId>,
@@ -124,7 +127,7 @@ fn read_from_disk(read: &StoreRead) -> StoreEvents {
 
 impl World {
     fn new() -> Self {
-        // Small limits, so that all of them are reached.
+        // Use small limits, so that the tests reach every one of them.
         let read_limits = PieceLimits { records: 4, bytes: 1000, revision_bytes: usize::MAX };
         Self::with(HubSettings {
             log_bytes: 2000,
@@ -213,7 +216,7 @@ impl World {
         self.serve();
     }
 
-    /// Runs turns until no stream is scheduled, but at most `turns_max` turns.
+    /// Lets the hub serve streams until none has work left, but at most `turns_max` times.
     fn serve(&mut self) {
         for _ in 0..self.turns_max.min(100_000) {
             if self.hub.serve_next(&mut self.channels) > 0 {
@@ -226,7 +229,8 @@ impl World {
         assert!(self.turns_max < usize::MAX, "the turns never end");
     }
 
-    /// Runs turns until no stream is scheduled, and returns their total cost.
+    /// Lets the hub serve streams until none has work left. Returns the sum of the costs that
+    /// `serve_next` reports.
     fn serve_and_sum_costs(&mut self) -> usize {
         let mut total = 0;
         loop {
@@ -238,14 +242,14 @@ impl World {
         }
     }
 
-    /// As [`World::serve`], but ignores `turns_max`.
+    /// Lets the hub serve streams until none has work left, regardless of `turns_max`.
     fn serve_all(&mut self) {
         let turns_max = std::mem::replace(&mut self.turns_max, usize::MAX);
         self.serve();
         self.turns_max = turns_max;
     }
 
-    /// Sets how many chunks a stream has room for.
+    /// Sets how many chunks (batches of responses) the stream's channel has room for.
     fn room(&mut self, stream: StreamId, chunks: usize) {
         self.channels.free.insert(stream, chunks);
         if chunks > 0 && self.channels.awaited.remove(&stream) {
@@ -258,12 +262,13 @@ impl World {
         self.hub.handle_requests(stream, &[request], &newest, &mut self.channels);
     }
 
-    /// Compacts the store at revision `compact`, and installs it in the hub as a snapshot. The hub
-    /// never receives the unpublished events that the snapshot includes.
+    /// Compacts the store at revision `compact`, and then installs the store in the hub as a
+    /// snapshot. Changes that were not published yet reach the hub only inside that snapshot, never
+    /// as events.
     fn install(&mut self, compact: i64) {
         self.newest();
         self.history.append(&mut self.unpublished);
-        // Fails if the revision is compacted already.
+        // The compaction fails if the revision is compacted already. That error is ignored.
         let request = CompactionRequest { revision: compact, physical: false };
         let _ = self.store.compact(&request);
         self.store = send_and_receive(&self.store);
@@ -284,7 +289,8 @@ impl World {
             stream,
             StreamRequest::Create(request.clone(), Access::unrestricted(), Default::default()),
         );
-        // The `created` response is sent before any events, so room for one chunk suffices.
+        // The `created` response is sent before any events, so the channel needs room for only one
+        // batch of responses.
         let free = self.channels.free.get(&stream).copied().unwrap_or(0);
         let before = self.channels.received.len();
         self.room(stream, 1);
@@ -299,7 +305,7 @@ impl World {
         self.serve();
     }
 
-    /// Gives a stream room until everything has been sent.
+    /// Keeps making room in the stream's channel until the hub has sent everything.
     fn drain(&mut self, stream: StreamId) {
         for _ in 0..10_000 {
             self.room(stream, 3);
@@ -370,12 +376,11 @@ enum Step {
         stream: usize,
         chunks: usize,
     },
-    /// Closes the stream and opens another stream in its slot.
+    /// Closes the stream, and opens a new stream that takes its place in `World::streams`.
     Reopen {
         stream: usize,
     },
-    /// Limits the number of turns that the hub runs after each later step. `None` removes the
-    /// limit.
+    /// Limits the number of `serve_next` calls after each later step. `None` removes the limit.
     LimitTurns(Option<usize>),
 }
 
@@ -645,7 +650,7 @@ fn revisions_are_merged_only_when_watcher_reads_history_or_lags() {
     world.hub.open(0, 1);
     world.put_value("k", 20_000);
     world.save();
-    // The previous value is on disk only, so the second watcher reads from the store.
+    // The previous value is only on disk, so the watcher with `prev_kv` must read from the store.
     for prev_kv in [false, true] {
         world.watch(1, &WatchCreateRequest { prev_kv, ..request("k", "l", 0) });
     }
@@ -750,8 +755,8 @@ fn stream_with_many_watchers_does_not_delay_others() {
     world.put_value("k", 1000);
     let records = world.store.finish_batch();
     world.hub.handle_events(&EventBatch::new(view(&world.store), records));
-    // Give each stream one turn. The second stream gets its event, although most watchers of the
-    // first stream are still waiting.
+    // Serve each stream once. The second stream gets its event, although most watchers of the first
+    // stream are still waiting.
     assert_eq!(
         [world.hub.serve_next(&mut world.channels), world.hub.serve_next(&mut world.channels)],
         [1, 1]
@@ -812,7 +817,8 @@ fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
         StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
     for stream in 1..=3 {
         world.hub.open(0, stream);
-        // The stream is in both run queues when it is closed.
+        // This request puts the stream into both the synced and the unsynced run queue. The stream
+        // is still in them when it is closed.
         world.ask(stream, create.clone());
         world.hub.close(stream);
     }
@@ -862,7 +868,7 @@ fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
     }
     world.publish();
     world.store.compact(&CompactionRequest { revision: 4, physical: false }).unwrap();
-    // The hub has received no events since the compaction.
+    // Tell the hub about the compaction directly, because it has received no events since then.
     world.hub.set_compact_revision(4);
     let id = world.watch(1, &request("k", "", 2)).watch_id;
     world.drain(1);

@@ -18,19 +18,19 @@ use crate::prefix::KeyPrefix;
 
 /// Memory that a logged event uses in addition to its encoded bytes.
 const EVENT_OVERHEAD_BYTES: usize = 96;
-/// `WatchedRanges::log_order` is limited to `log_bytes_max / BYTES_PER_LOGGED_EVENT` entries. The
-/// queue needs its own limit, because it can still list events of logs that were dropped, and
-/// `log_bytes` does not count these events.
+/// The memory budget for one entry of `WatchedRanges::log_order`. That queue may have at most
+/// `log_bytes_max / BYTES_PER_LOGGED_EVENT` entries. It needs this separate limit because it keeps
+/// the entries of dropped logs for a while, and `log_bytes` does not count them.
 const BYTES_PER_LOGGED_EVENT: usize = 64;
 
-/// Maximum total size of the events of one revision that are copied from an event log into a
-/// response. The limit is needed because the response stays in memory until the client reads it.
-/// The events of a larger revision are read from the store instead, in pieces.
+/// Maximum total size of one revision's events that may be copied from an event log into a
+/// response. The limit is needed because the response stays in memory until the client reads it. If
+/// a revision exceeds the limit, its events are instead read from the store, a few at a time.
 const JOINED_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
 struct LoggedEvent {
-    /// A sequence number that identifies this event among all logged events of the shard.
+    /// A sequence number that is unique across the event logs of all watched ranges.
     sequence: u64,
     revision: i64,
     is_tombstone: bool,
@@ -58,12 +58,12 @@ struct CachedRead {
     found: FoundEvents,
 }
 
-/// Identifies a logged event in the shard.
+/// Identifies an event in the event log of a watched range.
 #[derive(Clone, Copy, Debug)]
 struct EventId {
-    /// Slot of the watched range whose log has the event.
+    /// The range whose log has the event, as an index into the slab `WatchedRanges::ranges`.
     range: u32,
-    /// See [`LoggedEvent::sequence`].
+    /// The event's unique sequence number, equal to its [`LoggedEvent::sequence`].
     sequence: u64,
 }
 
@@ -75,7 +75,8 @@ enum BoxedRange {
 }
 
 impl BoxedRange {
-    /// Copies the keys, so that the buffer of the request is not kept alive.
+    /// Converts a [`KeyRange`]. The keys are copied, so that they do not keep the request's buffer
+    /// alive.
     fn new(range: &KeyRange) -> Self {
         let copy = |key: &Bytes| Bytes::copy_from_slice(key);
         match range {
@@ -113,7 +114,8 @@ struct EventLog {
 }
 
 impl EventLog {
-    /// See [`WatchedRange::read_log`].
+    /// Reads about [`RESPONSE_EVENTS_BYTES`] of events, starting at `next_revision`. Returns `None`
+    /// if the caller must read from the store instead; [`WatchedRange::read_log`] lists the cases.
     fn read(
         &mut self,
         options: WatchOptions,
@@ -135,7 +137,9 @@ impl EventLog {
         let mut last_revision = 0;
         let mut end_revision = hub_revision;
         for event in self.events.range(begin..) {
-            if bytes >= RESPONSE_EVENTS_BYTES && event.revision != last_revision {
+            // Stop when the response is full, but only between two revisions.
+            let starts_new_revision = event.revision != last_revision;
+            if bytes >= RESPONSE_EVENTS_BYTES && starts_new_revision {
                 end_revision = last_revision;
                 break;
             }
@@ -149,6 +153,7 @@ impl EventLog {
                     .last()
                     .is_some_and(|(previous_revision, _)| *previous_revision == event.revision);
                 if bytes > JOINED_BYTES_MAX && continues_revision {
+                    // The revision is too large to copy, so the group must read from the store.
                     return None;
                 }
                 events.push((event.revision, encoded.clone()));
@@ -164,7 +169,8 @@ impl EventLog {
         let Some(event) = self.events.pop_front() else { return 0 };
         self.first_revision = event.revision + 1;
         self.cached = None;
-        if self.events.len() < self.events.capacity() / 4 {
+        let is_mostly_empty = self.events.len() < self.events.capacity() / 4;
+        if is_mostly_empty {
             self.events.shrink_to(2 * self.events.len());
         }
         event.size_bytes()
@@ -175,15 +181,16 @@ impl EventLog {
     }
 }
 
-/// A distinct key range with its watcher groups and their event log.
+/// A key range that clients watch, with its watcher groups and its log of recent events. All
+/// watchers of the same range share one `WatchedRange`.
 #[derive(Debug)]
 pub(super) struct WatchedRange {
     range: BoxedRange,
-    /// Slots of the watcher groups.
+    /// The groups that watch this range, as indexes into the slab `HubCore::groups`.
     pub(super) groups: SmallVec<[u32; 4]>,
     /// Number of groups that are queued at their streams because they have unsent events.
     queued_groups: u32,
-    /// Number of groups with `prev_kv`.
+    /// Number of watcher groups that have set the `prev_kv` option.
     prev_kv_groups: u32,
     /// The event log. It is kept while a group still has to read from it.
     log: Option<Box<EventLog>>,
@@ -198,8 +205,8 @@ impl WatchedRange {
         KeyPrefix::of(self.range.start())
     }
 
-    /// Reads about one chunk of events, starting at `next_revision`. If the read reaches the end of
-    /// the log, the result's `end_revision` is `hub_revision`.
+    /// Reads about [`RESPONSE_EVENTS_BYTES`] of events, starting at `next_revision`. If the read
+    /// reaches the end of the log, the result's `end_revision` is `hub_revision`.
     ///
     /// Returns `None` if the caller must read from the store instead. That is the case if the log
     /// does not reach back to `next_revision`, if an event was not logged in the form that
@@ -224,7 +231,8 @@ impl WatchedRange {
             return None;
         }
         let events = &self.log.as_ref()?.events;
-        Some(events.len() - events.partition_point(|event| event.revision < next_revision))
+        let older_count = events.partition_point(|event| event.revision < next_revision);
+        Some(events.len() - older_count)
     }
 
     /// Records that one of the range's groups now has unsent events. The log is kept while there is
@@ -234,7 +242,8 @@ impl WatchedRange {
     }
 }
 
-/// The watched ranges of a shard.
+/// All key ranges that are watched in one shard of the hub. Each range is identified by its *slot*,
+/// which is its index in the slab `ranges`.
 #[derive(Debug)]
 pub(super) struct WatchedRanges {
     ranges: PagedSlab<WatchedRange>,
@@ -245,7 +254,7 @@ pub(super) struct WatchedRanges {
     log_bytes: usize,
     log_bytes_max: usize,
     next_sequence: u64,
-    /// Reused buffer: slots of the ranges that contain a key.
+    /// A reusable buffer for the slab indexes of the ranges that contain a changed key.
     matching: Vec<u32>,
 }
 
@@ -275,7 +284,7 @@ impl WatchedRanges {
         &mut self.ranges[slot]
     }
 
-    /// Returns the slot of a range, which is added if it is new.
+    /// Returns the slot (slab index) of `range`. Adds the range first if it is not watched yet.
     pub(super) fn get_or_insert(&mut self, range: &KeyRange) -> u32 {
         let key_of = |slot: u32| self.ranges[slot].range.start();
         if let Some(slot) = self.index.get(range, key_of) {
@@ -302,7 +311,9 @@ impl WatchedRanges {
     }
 
     /// Removes the watcher group at `index` from the range in `slot`, and removes the range if it
-    /// has no groups left. The range's last group moves to `index`. Returns the slot of the moved
+    /// has no groups left.
+    ///
+    /// The range's last group moves to `index` to fill the gap. Returns the slab index of the moved
     /// group, if any, so that the caller can update its `index_in_range`.
     pub(super) fn remove_group(
         &mut self,
@@ -315,6 +326,7 @@ impl WatchedRanges {
         range.groups.swap_remove(index as usize);
         let moved = range.groups.get(index as usize).copied();
         if range.groups.is_empty() {
+            // Drop the range's log and its index entry, and then the range itself.
             self.suspend(slot);
             self.ranges.remove(slot);
         }
@@ -331,12 +343,11 @@ impl WatchedRanges {
         }
     }
 
-    /// Appends each event of a batch to the logs of the ranges that contain its key. Returns the
-    /// slots of these ranges.
+    /// Appends each event of a batch to the logs of the ranges that contain the event's key.
+    /// Returns the slots (slab indexes) of these ranges.
     ///
-    /// If the size limit trims one of this batch's events from a log, and the batch has another
-    /// event for that range, the whole log is dropped. The range's watchers then read from the
-    /// store.
+    /// The size limit may evict events of this very batch. If a range has lost such an event and
+    /// then matches another one, its whole log is dropped, and its watchers read from the store.
     pub(super) fn append(&mut self, block: &EventBlock, view: &View) -> Vec<u32> {
         let mut changed = Vec::new();
         let mut suspended = Vec::new();
@@ -366,14 +377,15 @@ impl WatchedRanges {
         changed
     }
 
-    /// Handles a batch that was too large to include its records, so its events cannot be logged.
-    /// Finds the keys that changed in `view` from `first_revision` on, and drops the logs of the
-    /// ranges that contain these keys. Returns the slots of these ranges.
+    /// Handles a batch of changes that was too large to include its records, so that its events
+    /// cannot be logged. Drops the log of each range that contains a key that changed at
+    /// `first_revision` or later. Returns the slots (slab indexes) of these ranges.
     pub(super) fn skip_logging(&mut self, view: &View, first_revision: i64) -> Vec<u32> {
         let mut changed = Vec::new();
         for record in view.keys_from(Revision::start_of(first_revision)) {
             let already_found = changed.len();
             self.find_containing(&record.key, &mut changed);
+            // Take the newly found ranges out of the index, so that each is found only once.
             for slot in &changed[already_found..] {
                 self.suspend(*slot);
             }
@@ -382,7 +394,7 @@ impl WatchedRanges {
         changed
     }
 
-    /// Appends the slots of the ranges that contain `key` to `found`.
+    /// Finds the ranges that contain `key`, and appends their slots (slab indexes) to `found`.
     fn find_containing(&self, key: &[u8], found: &mut Vec<u32>) {
         let key_of = |slot: u32| self.ranges[slot].range.start();
         self.index.for_each_containing(key, key_of, |slot| found.push(slot));
@@ -396,14 +408,15 @@ impl WatchedRanges {
         self.index.remove(&self.ranges[slot].key_range(), key_of);
     }
 
-    /// Puts suspended ranges back into the index.
+    /// Undoes [`Self::suspend`]: puts the ranges back into the index, so that keys match them
+    /// again.
     fn resume(&mut self, suspended: &[u32]) {
         for slot in suspended {
             self.index.insert(&self.ranges[*slot].key_range(), *slot);
         }
     }
 
-    /// Number of events that were appended to logs since the start.
+    /// Total number of events that were ever appended to the logs.
     #[cfg(test)]
     pub(super) fn logged_events_total(&self) -> u64 {
         self.next_sequence
@@ -416,9 +429,9 @@ impl WatchedRanges {
         }
     }
 
-    /// Appends the event of `block.records[index]` to the log of the range in `slot`.
-    /// `first_revision` is the block's first revision. Returns whether this is the log's first
-    /// event from this block.
+    /// Appends the event of `block.records[index]` to the log of the range in `slot`. `block` is a
+    /// batch of changes that begins at `first_revision`. Returns whether this is the first event of
+    /// the batch in this log.
     fn append_event(
         &mut self,
         slot: u32,
@@ -429,14 +442,15 @@ impl WatchedRanges {
     ) -> bool {
         let record = &block.records[index];
         let range = &mut self.ranges[slot];
-        let has_plain_groups = range.groups.len() > range.prev_kv_groups as usize;
-        let has_prev_kv_groups = range.prev_kv_groups > 0;
+        // Encode the event only in the forms that the range's groups need.
+        let needs_plain = range.groups.len() > range.prev_kv_groups as usize;
+        let needs_prev_kv = range.prev_kv_groups > 0;
         let event = LoggedEvent {
             sequence: self.next_sequence,
             revision: record.revision.main,
             is_tombstone: record.is_tombstone(),
-            plain: if has_plain_groups { Some(block.plain(index)) } else { None },
-            with_prev_kv: if has_prev_kv_groups { block.with_prev_kv(index, view) } else { None },
+            plain: if needs_plain { Some(block.plain(index)) } else { None },
+            with_prev_kv: if needs_prev_kv { block.with_prev_kv(index, view) } else { None },
         };
         self.next_sequence += 1;
         self.log_bytes += event.size_bytes();
@@ -474,9 +488,10 @@ impl WatchedRanges {
                 && let Some(log) = &mut range.log
                 && log.events.front().is_some_and(|event| event.sequence == oldest.sequence)
             {
-                let is_full = self.log_bytes > self.log_bytes_max
-                    || self.log_order.len() > self.log_bytes_max / BYTES_PER_LOGGED_EVENT;
-                if !is_full {
+                let entries_max = self.log_bytes_max / BYTES_PER_LOGGED_EVENT;
+                let exceeds_limits =
+                    self.log_bytes > self.log_bytes_max || self.log_order.len() > entries_max;
+                if !exceeds_limits {
                     return;
                 }
                 self.log_bytes -= log.drop_oldest();

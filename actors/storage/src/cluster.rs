@@ -32,7 +32,7 @@ pub struct MemberInfo {
 }
 
 impl MemberInfo {
-    /// Whether the member has started once.
+    /// Whether the member has started at least once.
     pub fn is_started(&self) -> bool {
         !self.name.is_empty()
     }
@@ -52,17 +52,17 @@ pub enum MemberChange {
     },
     /// Makes a learner a voter.
     Promote {
-        /// The learner.
+        /// The id of the learner to promote.
         id: MemberId,
     },
     /// Removes a member.
     Remove {
-        /// The member.
+        /// The id of the member to remove.
         id: MemberId,
     },
     /// Changes a member's peer URLs.
     Update {
-        /// The member.
+        /// The id of the member to update.
         id: MemberId,
         /// The member's new peer URLs.
         peer_urls: Vec<String>,
@@ -111,24 +111,25 @@ pub struct ClusterState {
     pub v2: SeparatelyEncoded<Arc<V2Store>>,
     /// The target version of the downgrade in progress, if there is one.
     pub downgrade: SeparatelyEncoded<Option<EtcdVersion>>,
-    /// Members that are learners in raft, but are not listed as learners, because `member update`
-    /// in an older etcd release cleared their `is_learner` flag. As in etcd, they have no vote,
-    /// cannot be promoted, and do not count against the limit of learners.
+    /// Members that are learners in raft, but that the member list does not show as learners. This
+    /// happens when `member update` in an older etcd release clears their `is_learner` flag. As in
+    /// etcd, they have no vote, cannot be promoted, and do not count against the limit of learners.
     pub unlisted_learners: SeparatelyEncoded<BTreeSet<MemberId>>,
     /// Rules for applying log entries. The rules depend on which etcd releases the peers run.
     pub peer_rules: SeparatelyEncoded<PeerRules>,
-    /// Alarm types that are still listed, but no longer block writes; see
-    /// [`PeerRules::is_beside_3_5`].
+    /// Alarm types that `alarm list` still shows, but that no longer block writes. This imitates a
+    /// quirk of etcd 3.5; see [`PeerRules::is_beside_3_5`].
     pub lifted_alarms: SeparatelyEncoded<BTreeSet<i32>>,
 }
 
-/// Wraps a field of [`ClusterState`] so that bincode skips it. `StoreMeta::to_bytes` stores such a
-/// field in another way: either as reserved ids in the set of removed members (see `marks.rs`), or
-/// after all other fields.
+/// Wraps a field of [`ClusterState`] so that bincode skips it. `StoreMeta::to_bytes` saves such a
+/// field separately. It either appends the field after all other fields, or encodes it as reserved
+/// ids in the set of removed members (see `marks.rs`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeparatelyEncoded<T>(pub T);
 
 impl<T> bincode::Encode for SeparatelyEncoded<T> {
+    /// Writes nothing, because the wrapped field is saved separately.
     fn encode<E: bincode::enc::Encoder>(
         &self,
         _: &mut E,
@@ -138,6 +139,7 @@ impl<T> bincode::Encode for SeparatelyEncoded<T> {
 }
 
 impl<C, T: Default> bincode::Decode<C> for SeparatelyEncoded<T> {
+    /// Reads nothing and returns the default, because the wrapped field is saved separately.
     fn decode<D: bincode::de::Decoder<Context = C>>(
         _: &mut D,
     ) -> Result<Self, bincode::error::DecodeError> {
@@ -146,6 +148,7 @@ impl<C, T: Default> bincode::Decode<C> for SeparatelyEncoded<T> {
 }
 
 impl<'de, C, T: Default> bincode::BorrowDecode<'de, C> for SeparatelyEncoded<T> {
+    /// Reads nothing and returns the default, because the wrapped field is saved separately.
     fn borrow_decode<D: bincode::de::BorrowDecoder<'de, Context = C>>(
         _: &mut D,
     ) -> Result<Self, bincode::error::DecodeError> {
@@ -173,8 +176,8 @@ impl ClusterState {
 
     /// Whether the voters and learners in `raft` are exactly the members of this state.
     pub(crate) fn has_members_of(&self, raft: &ConfState) -> bool {
-        let in_raft: BTreeSet<MemberId> =
-            raft.voters.iter().chain(&raft.learners).copied().map(MemberId::new).collect();
+        let raft_ids = raft.voters.iter().chain(&raft.learners).copied();
+        let in_raft: BTreeSet<MemberId> = raft_ids.map(MemberId::new).collect();
         in_raft.iter().eq(self.members.keys())
     }
 
@@ -214,7 +217,7 @@ impl ClusterState {
         self.alarms.iter().any(|active| active.kind == alarm as i32)
     }
 
-    /// Whether the alarm is active, and forbids writes.
+    /// Whether the alarm is active and currently blocks writes.
     pub fn enforces_alarm(&self, alarm: AlarmType) -> bool {
         self.has_alarm(alarm) && !self.lifted_alarms.0.contains(&(alarm as i32))
     }
@@ -226,7 +229,8 @@ impl ClusterState {
         let alarms_of_type = self.alarms.iter().filter(|active| active.kind == alarm.kind).count();
         let is_first_raised = is_changed && is_active && alarms_of_type == 1;
         let is_last_disarmed = is_changed && !is_active && alarms_of_type == 0;
-        // In etcd 3.5, either event stops the alarms of all other types from blocking writes.
+        // Imitate etcd 3.5: when the first alarm of a type is raised, or the last one is disarmed,
+        // the alarms of all other types stop blocking writes.
         if (is_first_raised || is_last_disarmed) && self.peer_rules.0.is_beside_3_5 {
             let kinds = self.alarms.iter().map(|active| active.kind);
             self.lifted_alarms.0 = kinds.filter(|kind| *kind != alarm.kind).collect();
@@ -234,7 +238,8 @@ impl ClusterState {
         is_changed
     }
 
-    /// Sets the rules by which later entries are applied.
+    /// Sets the rules for applying later log entries. The rules depend on which etcd releases the
+    /// peers run.
     pub fn set_peer_rules(&mut self, rules: PeerRules) {
         self.peer_rules.0 = rules;
         if !rules.is_beside_3_5 {
@@ -247,9 +252,9 @@ impl ClusterState {
         self.members.values().filter(|member| self.has_vote(member))
     }
 
-    /// Returns the store of the v2 API. Before the first v2 request no store is kept, and this
-    /// function builds an empty one. As in etcd, the index of that empty store already counts the
-    /// changes of the members and of the cluster version.
+    /// Returns the store of the v2 API. Until the v2 store is first used, none is kept, and this
+    /// function builds an empty one. As in etcd, the v2 index of that empty store does not start at
+    /// 0: it counts the changes of the membership and of the cluster version so far.
     pub fn v2_store(&self) -> Arc<V2Store> {
         if self.v2.0.is_used() {
             return Arc::clone(&self.v2.0);
@@ -258,8 +263,8 @@ impl ClusterState {
         // Each removed member may have advanced the index by up to four: one for its addition, one
         // for its start, and two for its removal. Count all four, so that a removal never lowers
         // the index.
-        let members = self.members.len() + 4 * self.removed.len();
-        Arc::new(V2Store::new(members as u64, starts as u64, self.version.is_some()))
+        let member_changes = self.members.len() + 4 * self.removed.len();
+        Arc::new(V2Store::new(member_changes as u64, starts as u64, self.version.is_some()))
     }
 
     /// Carries out a request of the v2 API.
@@ -327,15 +332,18 @@ impl ClusterState {
     /// Applies the membership change in the log entry at `index`.
     ///
     /// # Errors
-    /// As [`Self::change`].
+    /// When the change is refused. [`Self::change`] lists the errors.
     pub fn apply_change(&mut self, index: LogIndex, change: &MemberChange) -> Result<(), Error> {
         if index == LogIndex::new(1) {
-            // A log that etcd created begins with one entry for each initial member. A joining
-            // member that replays this log has so far taken the membership from its peers. Discard
-            // that membership, so that the entries can rebuild it.
+            // A log that etcd created begins with one entry for each initial member. A member that
+            // joins the cluster has already fetched the member list from its peers. Discard that
+            // list, so that replaying the entries can rebuild it.
             self.members.clear();
-            // The v2 index counts one member: the member that this entry adds.
-            self.v2.0 = Arc::new(V2Store::new(1, 0, false));
+            // Restart the v2 index, counting only the member that this entry adds.
+            let members = 1;
+            let starts = 0;
+            let has_version = false;
+            self.v2.0 = Arc::new(V2Store::new(members, starts, has_version));
             return self.change(change);
         }
         self.change(change)?;
@@ -343,6 +351,7 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Adds a member. A `max_learners` of 0 means that the number of learners is unlimited.
     fn add(&mut self, member: &MemberInfo, max_learners: u32) -> Result<(), Error> {
         if self.members.contains_key(&member.id) {
             return Err(Error::MemberExists);
@@ -350,7 +359,8 @@ impl ClusterState {
         self.check_urls(member.id, &member.peer_urls)?;
         let learners = self.members.values().filter(|member| member.is_learner).count();
         let limit = usize::try_from(max_learners).unwrap_or(usize::MAX);
-        if member.is_learner && limit > 0 && learners >= limit {
+        let is_limit_reached = limit > 0 && learners >= limit;
+        if member.is_learner && is_limit_reached {
             return Err(Error::TooManyLearners);
         }
         self.members.insert(member.id, member.clone());
@@ -362,7 +372,8 @@ impl ClusterState {
             return Err(Error::MemberNotFound);
         }
         // Refuse to remove the last voter, because raft needs at least one.
-        if self.voters().all(|member| member.id == id) {
+        let has_other_voter = self.voters().any(|member| member.id != id);
+        if !has_other_voter {
             return Err(Error::MemberNotEnoughStarted);
         }
         self.members.remove(&id);
@@ -390,7 +401,8 @@ impl ClusterState {
     /// Whether the voter `id` may be removed: a quorum of the remaining voters must have started.
     pub fn may_remove_voter(&self, id: MemberId) -> bool {
         let others = || self.voters().filter(|member| member.id != id);
-        others().filter(|member| member.is_started()).count() >= quorum(others().count())
+        let started = others().filter(|member| member.is_started()).count();
+        started >= quorum(others().count())
     }
 
     /// Whether a learner may be promoted: a quorum of the voters must have started, counting the
@@ -419,9 +431,9 @@ pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// A member's id, computed as in etcd: the first 8 bytes of the SHA-1 of its sorted peer URLs
-/// and a salt. The salt is the cluster token for initial members, and the decimal Unix time in
-/// seconds for members that are added later.
+/// Computes a member's id as etcd does: it hashes the sorted peer URLs and `salt` with SHA-1, and
+/// takes the first 8 bytes. The salt is the cluster token for initial members, and the decimal Unix
+/// time in seconds for members that are added later.
 pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.into_iter().collect();
     urls.sort_unstable();
@@ -433,7 +445,8 @@ pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -
     MemberId::new(first_8_bytes(hash))
 }
 
-/// A cluster's id: the first 8 bytes of the SHA-1 of its initial members' sorted ids.
+/// Computes a cluster's id: hashes the sorted ids of the initial members with SHA-1, and takes the
+/// first 8 bytes.
 pub fn cluster_id(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
@@ -444,6 +457,7 @@ pub fn cluster_id(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
     ClusterId::new(first_8_bytes(hash))
 }
 
+/// Finishes the hash, and returns the first 8 bytes of the digest as a big-endian number.
 fn first_8_bytes(hash: Sha1) -> u64 {
     let digest: [u8; 20] = hash.finalize().into();
     let (head, _) = digest.split_first_chunk::<8>().expect("20 bytes are at least 8");

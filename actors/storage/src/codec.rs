@@ -29,7 +29,7 @@ pub enum CodecError {
     /// This many unexpected bytes follow the record.
     #[error("{0} trailing bytes after the record")]
     TrailingBytes(usize),
-    /// Another error of bincode.
+    /// The record is invalid for any other reason. Holds the error message.
     #[error("not a valid record: {0}")]
     Invalid(String),
 }
@@ -62,7 +62,7 @@ pub fn read<T: bincode::Decode<()>>(bytes: &[u8]) -> Result<T, CodecError> {
     check_length(value, used, bytes)
 }
 
-/// Returns `value` if decoding it has used all of `bytes`.
+/// Returns the decoded `value`, or an error if `bytes` continues after the `used` bytes.
 fn check_length<T>(value: T, used: usize, bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.len() - used {
         0 => Ok(value),

@@ -18,12 +18,14 @@ const ALIGN_BYTES: usize = 4096;
 /// Maximum number of bytes that one system call writes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// If a large direct write takes longer than this, all later writes to the file go through the page
-/// cache. The reason is that on a slow disk, the number of disk requests matters more than CPU
-/// time, and direct writes need more requests: about one for every 128 pages, because the pages of
-/// the buffer are scattered in physical memory.
+/// If a large direct write takes longer than this, the disk counts as slow. All later writes to the
+/// file then go through the page cache.
+///
+/// On a slow disk, the number of disk requests matters more than CPU time. Direct writes need more
+/// requests than cached writes, because the buffer's pages are scattered in physical memory. They
+/// need about one request for every 128 pages.
 const SLOW_WRITE: Duration = Duration::from_millis(20);
-/// Only writes above this size can count as slow.
+/// Only direct writes above this size are checked against [`SLOW_WRITE`].
 const LARGE_WRITE_BYTES: usize = 128 * ALIGN_BYTES;
 
 /// A buffer whose first byte is aligned for direct writes.
@@ -40,11 +42,14 @@ impl AlignedBuffer {
     pub(crate) fn reset(&mut self, capacity: usize) {
         self.bytes.clear();
         self.bytes.reserve_exact(ALIGN_BYTES + capacity);
-        // The distance from the start of the allocation to the next aligned address.
-        self.padding_bytes = self.bytes.as_ptr().addr().wrapping_neg() % ALIGN_BYTES;
+        // Pad from the start of the allocation to the next aligned address.
+        let address = self.bytes.as_ptr().addr();
+        self.padding_bytes = address.next_multiple_of(ALIGN_BYTES) - address;
         self.bytes.resize(self.padding_bytes, 0);
     }
 
+    /// Appends `bytes`. They must fit into the capacity given to [`Self::reset`], because a
+    /// reallocation would move the buffer to an unaligned address.
     pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
         debug_assert!(self.bytes.len() + bytes.len() <= self.bytes.capacity(), "it would move");
         self.bytes.extend_from_slice(bytes);
@@ -62,7 +67,7 @@ impl Deref for AlignedBuffer {
 /// The state of direct writes to one file.
 #[derive(Default)]
 pub(crate) struct DirectWriter {
-    /// Room for an aligned copy of the data.
+    /// Holds an aligned copy of the data to write, if the caller's data is not aligned.
     buffer: AlignedBuffer,
     /// Whether direct writes are disabled for this file, because the kernel refused a direct write
     /// or because a direct write was slow.

@@ -19,7 +19,7 @@ use crate::space::Space;
 pub trait Disk: Send + Sync {
     /// Creates the directory and its parents.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Creates an empty file, which must not exist.
+    /// Creates an empty file. Fails if the file already exists.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
@@ -35,7 +35,7 @@ pub trait Disk: Send + Sync {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Makes all creations, renames and removals of files in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// The bytes that can still be written in `dir`; `None` if that is not known.
+    /// Free disk space for `dir` in bytes; `None` if it is not known.
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
     }
@@ -57,13 +57,16 @@ pub trait DiskFile: Send + Sync {
     fn read_ahead(&self, _offset: u64, _length: u64) {}
     /// Writes all of `bytes` at `offset`; the file grows if necessary.
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Allocates disk space, so that a full disk is noticed now. May do nothing.
+    /// Preallocates disk space for the first `bytes` bytes of the file, so that a full disk is
+    /// noticed before the writes. An implementation may do nothing.
     fn reserve(&mut self, bytes: u64) -> io::Result<()>;
     /// Advises the system to drop the file's synced pages from the page cache.
     fn forget_cache(&self);
-    /// Writes like [`Self::write_at`], and then waits until the bytes were sent to the disk. They
-    /// are still not durable before [`Self::sync_data`]. A write of whole pages bypasses the page
-    /// cache, unless the file system refuses direct I/O or the disk is slow.
+    /// Writes all of `bytes` at `offset`, and waits until they have been sent to the disk. They
+    /// become durable only with [`Self::sync_data`].
+    ///
+    /// A write of whole pages bypasses the page cache, unless the file system refuses direct I/O or
+    /// the disk is slow.
     fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)
     }
@@ -78,8 +81,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Pauses a background writer after a write, to leave the disk to the WAL. The pause lasts as long
 /// as the write took, measured from `started`.
 ///
-/// The WAL thus gets half of the disk's time, so it cannot outpace the background writer. If WAL
-/// commits slow a background write down, the pause grows too.
+/// The WAL and the background writer thus each get half of the disk's time, so the WAL cannot
+/// outpace the writer. If WAL commits make a background write slower, the pause gets longer too.
 pub(crate) fn leave_disk_to_log(started: Instant) {
     std::thread::sleep(pause_after(started.elapsed()));
 }
@@ -88,7 +91,7 @@ fn pause_after(write_time: Duration) -> Duration {
     write_time.min(PAUSE_MAX)
 }
 
-/// The operating system's files.
+/// The [`Disk`] that uses the real file system.
 pub struct RealDisk {
     /// Skips all syncs. Use this only if losing the data is acceptable.
     pub unsafe_no_fsync: bool,
@@ -196,17 +199,19 @@ impl DiskFile for RealFile {
         // Leave the buffer uninitialized, because zeroing it would take almost as long as the read.
         let mut bytes = Vec::<u8>::with_capacity(length);
         let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
-        let file = self.file.as_raw_fd();
+        let fd = self.file.as_raw_fd();
         let offset = offset.cast_signed();
         // SAFETY: the kernel writes at most `length` bytes, which is the capacity of `bytes`.
-        let read = unsafe { libc::preadv2(file, &raw const buffer, 1, offset, libc::RWF_NOWAIT) };
+        let read = unsafe { libc::preadv2(fd, &raw const buffer, 1, offset, libc::RWF_NOWAIT) };
         match usize::try_from(read) {
             Ok(read) if read == length => {
                 // SAFETY: the kernel has initialized these bytes.
                 unsafe { bytes.set_len(length) };
                 Ok(Some(bytes))
             }
+            // A short read: only a part of the range is available.
             Ok(_) => Ok(None),
+            // A negative result: the call has failed, for example because it would have to wait.
             Err(_) => ignore_unavailable(io::Error::last_os_error()).map(|()| None),
         }
     }
@@ -214,8 +219,8 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn read_ahead(&self, offset: u64, length: u64) {
         use rustix::fs::{Advice, fadvise};
-        // The kernel limits each `fadvise` call to the disk's maximum request size, which may be as
-        // small as `STEP_BYTES`. So repeat the call for the rest of the range after each step.
+        // One `fadvise` call prefetches at most the disk's maximum request size, which may be as
+        // small as `STEP_BYTES`. So make one call every `STEP_BYTES`, each up to the range's end.
         const STEP_BYTES: usize = 128 << 10;
         for skipped in (0..length).step_by(STEP_BYTES) {
             let rest = std::num::NonZeroU64::new(length - skipped);
@@ -253,9 +258,11 @@ impl DiskFile for RealFile {
         if self.unsafe_no_fsync {
             return self.write_at(bytes, offset);
         }
-        if self.direct.write(&self.file, bytes, offset)? {
+        let is_written_directly = self.direct.write(&self.file, bytes, offset)?;
+        if is_written_directly {
             return Ok(());
         }
+        // Fall back to writing into the page cache, and then flushing that range to the disk.
         self.write_at(bytes, offset)?;
         let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE

@@ -31,9 +31,10 @@ use crate::log_entry::conf_change;
 use crate::mvcc::{LeaseMeta, Origin, StoreMeta};
 use crate::{ClusterId, MemberId};
 
-/// The format's number in WAL segments and in the manifest.
+/// The version number that marks a WAL segment or a checkpoint's manifest as format 1.
 pub(crate) const VERSION: u32 = 1;
-/// The first byte of an encoded [`Meta`].
+/// The version byte with which a [`Meta`] of format 1 begins. It is numbered independently of
+/// [`VERSION`].
 pub(crate) const META_VERSION: u8 = 2;
 
 /// The proposer id in all converted entries. It must not be 0, which marks entries that etcd has
@@ -70,7 +71,7 @@ struct Meta {
 struct Request {
     #[prost(uint64, tag = "1")]
     id: u64,
-    /// If this term is not 0, the request has an effect only in an entry of this term.
+    /// The request takes effect only if its log entry has this term. 0 allows any term.
     #[prost(uint64, tag = "4")]
     only_in_term: u64,
     #[prost(oneof = "Op", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21")]
@@ -142,16 +143,25 @@ struct Change {
     max_learners: u32,
 }
 
-/// Whether the encoded state of a checkpoint has format 1.
+/// Whether `bytes`, the encoded metadata of a checkpoint, is in format 1 (castd's first format).
 pub fn is_format1_meta(bytes: &[u8]) -> bool {
     bytes.first() == Some(&META_VERSION)
 }
 
 /// Decodes the state of a format 1 checkpoint. `bytes` starts after the version byte.
 pub(crate) fn convert_meta(bytes: &[u8]) -> Result<StoreMeta, CodecError> {
-    let meta: Meta = codec::read(bytes)?;
-    let Meta { cluster_id, member_id, revision, compact_revision, leases, origin, .. } = meta;
-    let Meta { members, removed, alarms, version, .. } = meta;
+    let Meta {
+        cluster_id,
+        member_id,
+        revision,
+        compact_revision,
+        leases,
+        members,
+        removed,
+        alarms,
+        version,
+        origin,
+    } = codec::read::<Meta>(bytes)?;
     let cluster = ClusterState { members, removed, alarms, version, ..ClusterState::default() };
     Ok(StoreMeta { cluster_id, member_id, revision, compact_revision, leases, cluster, origin })
 }
@@ -176,9 +186,11 @@ type Content = (EntryType, Vec<u8>);
 /// An empty entry, which changes nothing when it is applied.
 const NO_EFFECT: Content = (EntryType::EntryNormal, Vec::new());
 
+/// Converts the request in a normal entry from format 1 to etcd's encoding.
 fn convert_request(entry: &Entry) -> Result<Content, ConversionError> {
     let Request { id, only_in_term, op } = Request::decode(entry.data.clone())?;
-    if only_in_term != 0 && only_in_term != entry.term {
+    let is_in_wrong_term = only_in_term != 0 && only_in_term != entry.term;
+    if is_in_wrong_term {
         return Ok(NO_EFFECT);
     }
     // `field` is the protobuf field number of the operation in `InternalRaftRequest`.
@@ -209,9 +221,10 @@ fn convert_request(entry: &Entry) -> Result<Content, ConversionError> {
     Ok((EntryType::EntryNormal, data))
 }
 
+/// Decodes the data of a membership change's entry in format 1.
 fn decode_change(data: &[u8]) -> Result<MemberChange, ConversionError> {
-    let Change { kind, id, peer_urls, is_learner, max_learners } =
-        Change::decode(ConfChange::decode(data)?.context)?;
+    let context = ConfChange::decode(data)?.context;
+    let Change { kind, id, peer_urls, is_learner, max_learners } = Change::decode(context)?;
     let id = MemberId::new(id);
     let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
     match kind {
@@ -222,13 +235,15 @@ fn decode_change(data: &[u8]) -> Result<MemberChange, ConversionError> {
     }
 }
 
+/// Encodes a membership change as an entry of format 2.
 fn encode_change(change: &MemberChange) -> Content {
     if change.member_id() == MemberId::NONE {
-        // No member has the id 0, so this change was refused and had no effect. Format 2 cannot
-        // express it: there, such a change is an invalid entry.
+        // No member has the id 0, so this change was refused and had no effect. In format 2 it
+        // would be an invalid entry, so it becomes an empty entry.
         return NO_EFFECT;
     }
-    (EntryType::EntryConfChange, conf_change(0, change).encode_to_vec())
+    let proposal_id = 0;
+    (EntryType::EntryConfChange, conf_change(proposal_id, change).encode_to_vec())
 }
 
 #[cfg(test)]

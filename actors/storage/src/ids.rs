@@ -6,8 +6,8 @@
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 
-/// Defines a newtype around a `u64`. `$format` names the `std::fmt` trait, such as `LowerHex`, that
-/// the type's `Display` uses.
+/// Defines a newtype around a `u64`. `$format` selects how the type is displayed. It is the name of
+/// a `std::fmt` trait, such as `LowerHex`.
 macro_rules! number_type {
     ($(#[$doc:meta])* $name:ident, $format:ident) => {
         $(#[$doc])*
@@ -69,7 +69,7 @@ impl MemberId {
 impl LogIndex {
     /// The position before the first entry.
     pub const ZERO: Self = Self(0);
-    /// A position after every entry.
+    /// The highest possible index, which is greater than the index of any entry.
     pub const MAX: Self = Self(u64::MAX);
 
     /// The number of entries after `earlier`, up to and including this index. Returns 0 if
@@ -119,7 +119,7 @@ impl Term {
     /// The term before the first election.
     pub const ZERO: Self = Self(0);
 
-    /// The following term.
+    /// Returns this term plus one.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)

@@ -3,7 +3,8 @@
 //! Without the feature `fault-injection`, [`is_injected`] always returns false, and the compiler
 //! removes the faulty code. With the feature, each thread can have one injected fault at a time.
 
-/// A plausible programming mistake. Each kind has occurred in comparable databases.
+/// A deliberate bug that a test can switch on. Each of these bugs has occurred in comparable
+/// databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InjectedFault {
     /// The WAL acknowledges a group of writes before its fsync. The group is synced only later,
@@ -17,11 +18,11 @@ pub enum InjectedFault {
     ReadContextReused,
     /// A leader answers its own reads without confirming its leadership.
     ReadUnconfirmed,
-    /// A linearizable read does not wait until the member has applied its read index.
+    /// A linearizable read does not wait until the applied index has reached the read index.
     ReadNotAwaited,
     /// When several batches are applied together, the first two operations are swapped.
     AppliedOutOfOrder,
-    /// A checkpoint claims to cover one entry more than it does.
+    /// A checkpoint records a raft index that is one higher than the last entry it covers.
     CheckpointAhead,
     /// An installed snapshot leaves the applied index unchanged.
     SnapshotWithoutIndex,
@@ -41,7 +42,7 @@ pub enum InjectedFault {
     /// A watcher that is behind the compact revision continues after that revision instead of being
     /// canceled.
     WatchSkipsCompacted,
-    /// A progress notification overtakes events that are not sent yet.
+    /// A watch progress notification reports a revision whose events have not been sent yet.
     ProgressAheadOfEvents,
     /// Followers expire leases by their own clocks.
     LeaseEndedByFollower,
@@ -56,10 +57,10 @@ pub enum InjectedFault {
     LearnerInQuorum,
     /// A removed member still counts for the quorum.
     RemovedMemberInQuorum,
-    /// The permissions of users stay the same when a role changes.
+    /// Users keep their cached permissions after a role has changed.
     PermissionsKept,
-    /// After each election, a forwarded write is reported as failed, although the former leader
-    /// passes the write on, so that it can still be committed.
+    /// After an election, a member reports a write as failed that it forwarded to the old leader.
+    /// But the old leader passes the write on to the new leader, so it can still be committed.
     FailedWritePassedOn,
 }
 
@@ -105,8 +106,8 @@ mod switch {
         static INJECTED: Cell<Option<InjectedFault>> = const { Cell::new(None) };
     }
 
-    /// Sets the fault of the members that run on this thread, replacing any earlier fault. `None`
-    /// removes the fault.
+    /// Injects `fault` into all members that run on this thread, replacing any earlier fault.
+    /// `None` removes the fault.
     pub fn inject_fault(fault: Option<InjectedFault>) {
         INJECTED.set(fault);
     }

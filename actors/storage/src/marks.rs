@@ -1,9 +1,9 @@
 //! Encodes the parts of [`ClusterState`] that have no field in version 3 of the `StoreMeta`
 //! encoding.
 //!
-//! These parts are stored as *marks*. A mark is a fake id in the set of removed members: [`FIRST`]
-//! plus a number from the table below. The reason is that castd 0.1 must be able to install the
-//! snapshots of newer members, and the encoding has no other place for data that castd 0.1 ignores.
+//! castd 0.1 must be able to install the snapshots of newer members, so new data needs a place that
+//! castd 0.1 ignores. The only such place is the set of removed members. So each part is stored
+//! there as a fake member id, called a *mark*: [`FIRST`] plus a number from the table below.
 //!
 //! | number | meaning |
 //! |---|---|
@@ -19,16 +19,18 @@ use crate::cluster::ClusterState;
 use crate::mixed::PeerRules;
 use crate::{EtcdVersion, MemberId};
 
-/// The member id that stands for the mark with number 0.
+/// The first of the fake member ids (*marks*) that store extra state in the set of removed members.
+/// Each mark is this id plus the mark's number.
 const FIRST: u64 = u64::from_be_bytes(*b"down\0\0\0\0");
 const CHECKS_OUTER_RANGES: u64 = 64;
 const BESIDE_3_5: u64 = 65;
 const LIFTED_ALARMS: u64 = 96;
 const UNLISTED_LEARNERS: u64 = 128;
-/// The numbers of all marks are below this.
+/// The fake member ids (marks) range from `FIRST` up to, but not including, `FIRST + END`.
 const END: u64 = 256;
 
-/// A copy of the state with its marks added; `None` if the state needs no marks.
+/// Returns a copy of `cluster` in which fake ids in `removed` (marks) represent the fields that
+/// bincode skips. Returns `None` if none of these fields is set.
 pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
     let PeerRules { checks_outer_ranges, is_beside_3_5 } = cluster.peer_rules.0;
     let mut numbers: Vec<u64> = Vec::new();
@@ -46,6 +48,7 @@ pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
             numbers.push(number);
         }
     }
+    // The number for an unlisted learner is `UNLISTED_LEARNERS` plus its position in `members`.
     let unlisted = &cluster.unlisted_learners.0;
     for (number, id) in (UNLISTED_LEARNERS..END).zip(cluster.members.keys()) {
         if unlisted.contains(id) {
@@ -57,17 +60,20 @@ pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
     }
     let mut marked = cluster.clone();
     marked.removed.extend(numbers.into_iter().map(mark));
+    // Store unlisted learners as ordinary learners. `decode` clears their flag again.
     for member in marked.members.values_mut() {
         member.is_learner |= unlisted.contains(&member.id);
     }
     Some(marked)
 }
 
-/// Removes the marks from `cluster.removed`, and sets the fields that the marks stand for.
+/// Removes the fake member ids (marks) from `cluster.removed`, and restores the fields of `cluster`
+/// that these ids represent.
 pub(crate) fn decode(cluster: &mut ClusterState) {
     let marks = cluster.removed.extract_if(mark(0)..mark(END), |_| true);
     let numbers: BTreeSet<u64> = marks.map(|id| id.get() - FIRST).collect();
-    // The mark of a downgrade has the lowest number. No other mark is a valid minor version.
+    // During a downgrade, the lowest number is the target's minor version. All other marks have
+    // numbers that are too high for a minor version, so `from_minor` returns `None` for them.
     cluster.downgrade.0 = numbers.first().and_then(|first| EtcdVersion::from_minor(*first as u32));
     cluster.peer_rules.0 = PeerRules {
         checks_outer_ranges: numbers.contains(&CHECKS_OUTER_RANGES),
@@ -75,6 +81,7 @@ pub(crate) fn decode(cluster: &mut ClusterState) {
     };
     let lifted = numbers.range(LIFTED_ALARMS..UNLISTED_LEARNERS);
     cluster.lifted_alarms.0 = lifted.copied().map(alarm_type).collect();
+    // The number for an unlisted learner is `UNLISTED_LEARNERS` plus its position in `members`.
     let ids: Vec<MemberId> = cluster.members.keys().copied().collect();
     for (number, id) in (UNLISTED_LEARNERS..END).zip(ids) {
         if numbers.contains(&number) {
@@ -83,12 +90,12 @@ pub(crate) fn decode(cluster: &mut ClusterState) {
     }
 }
 
-/// The fake member id of the mark with this number.
+/// Converts a number from this module's table into the fake member id that stores it.
 fn mark(number: u64) -> MemberId {
     MemberId::new(FIRST + number)
 }
 
-/// The alarm type that the mark with this number stands for.
+/// Converts a number from the range that starts at [`LIFTED_ALARMS`] into its alarm type.
 fn alarm_type(number: u64) -> i32 {
     (number - LIFTED_ALARMS) as i32
 }

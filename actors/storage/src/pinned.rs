@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 /// The pinned directories. The list is global, because a mount affects the whole process.
 static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
 
-/// The error that the path of a pinned directory now leads to another directory.
+/// Error: the path of a pinned directory now leads to a different directory.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0} is no longer the directory that this member has opened: a volume was mounted over it, or it was replaced"
@@ -49,7 +49,7 @@ pub struct PinnedDir {
 }
 
 impl PinnedDir {
-    /// Pins the directory to which `path` leads now.
+    /// Opens the directory at `path` and pins it, so that [`check`] can detect when it is replaced.
     ///
     /// # Errors
     /// When the directory cannot be opened.
@@ -66,7 +66,8 @@ impl Drop for PinnedDir {
     }
 }
 
-/// Checks that no pinned directory that contains `path` was replaced.
+/// Checks each pinned directory that contains `path`: the directory's path must still lead to the
+/// directory that was opened.
 ///
 /// # Errors
 /// When one of these directories no longer exists, or was replaced.

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The position of one change in history, as in etcd: the number of its transaction and its
-/// index in that transaction.
+/// Identifies one change in the store's history. As in etcd, it consists of the transaction's
+/// number and the change's index within that transaction.
 #[derive(
     Clone,
     Copy,
@@ -25,25 +25,25 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// The lowest possible revision. A checkpoint uses it as the start of the revision range that
-    /// its first volume covers.
+    /// The lowest possible revision. In a checkpoint, the revision range of the first volume
+    /// (database of records) starts here.
     pub const MIN: Self = Self { main: i64::MIN, sub: 0 };
-    /// Before every change.
+    /// A revision that is lower than the revision of any change.
     pub const ZERO: Self = Self { main: 0, sub: 0 };
-    /// After every change.
+    /// A revision that is higher than the revision of any change.
     pub const MAX: Self = Self { main: i64::MAX, sub: u32::MAX };
 
-    /// The position of change `sub` in transaction `main`.
+    /// The revision of change number `sub` in transaction `main`.
     pub const fn new(main: i64, sub: u32) -> Self {
         Self { main, sub }
     }
 
-    /// The first position of transaction `main`.
+    /// The revision of the first change in transaction `main`.
     pub const fn start_of(main: i64) -> Self {
         Self { main, sub: 0 }
     }
 
-    /// The last position of transaction `main`.
+    /// The highest possible revision in transaction `main`.
     pub const fn end_of(main: i64) -> Self {
         Self { main, sub: u32::MAX }
     }
@@ -77,8 +77,8 @@ pub enum KeyRange {
 }
 
 impl KeyRange {
-    /// The range of a request's `key` and `range_end`. An empty end means the single key, an end
-    /// of one zero byte means all keys from `key` on.
+    /// Creates the range from a request's `key` and `range_end`. An empty `range_end` selects only
+    /// `key`. A `range_end` of `\0` selects `key` and all greater keys.
     pub fn new(key: &bytes::Bytes, range_end: &bytes::Bytes) -> Self {
         if range_end.is_empty() {
             return Self::Single(key.clone());
@@ -118,6 +118,7 @@ impl KeyRange {
     pub fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Single(key), range) | (range, Self::Single(key)) => range.contains(key),
+            // The ranges overlap unless one of them starts after the end of the other.
             _ => !self.is_past(other.start()) && !other.is_past(self.start()),
         }
     }

@@ -17,14 +17,14 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest};
 
-/// Replaces, in a proposal, a negative revision that etcd would refuse. castd 0.1 refuses this
-/// value too, as a future revision.
+/// A placeholder in proposals for a negative revision that etcd would refuse. castd 0.1 refuses the
+/// placeholder too, because it is a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
 
 /// Maximum nesting depth of protobuf messages in an entry that castd 0.1 can decode.
 const MESSAGE_LEVELS_MAX: usize = 100;
 
-/// The rules by which an entry is applied.
+/// Whether a raft log entry is applied by castd 0.1's rules or by etcd's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rules {
     /// castd has proposed the entry.
@@ -34,17 +34,19 @@ pub enum Rules {
 }
 
 impl Rules {
-    /// The rules for the entry with this header. Only castd sets the header's `proposer`.
+    /// Returns the rules for an entry, given its request header. Only castd sets `proposer`, so 0
+    /// means that etcd proposed the entry.
     pub fn of(header: &RequestHeader) -> Self {
         if header.proposer == 0 { Self::Etcd } else { Self::Castd }
     }
 
-    /// Adapts a committed transaction to the store, which always applies etcd's rules. In an entry
-    /// that castd has proposed, a negative revision means the newest revision, so it becomes 0.
+    /// Rewrites a committed transaction for the store, which implements only etcd's rules. If castd
+    /// proposed the transaction, negative revisions mean 'the newest revision', so they become 0.
     pub fn translate_txn(self, txn: &mut TxnRequest) {
         if self == Self::Castd {
             replace_revisions(txn, &|revision| match revision {
-                // Restore a negative revision, so that the client gets etcd's error.
+                // `prepare_txn` put this placeholder in place of a negative revision. Make it
+                // negative again, so that the client gets the same error as from etcd.
                 REFUSED_REVISION => i64::MIN,
                 _ => revision.max(0),
             });
@@ -56,17 +58,21 @@ impl Rules {
 /// rules of etcd and of castd 0.1.
 pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
     replace_revisions(txn, &|revision| {
+        // etcd refuses a negative revision if it is below the compact revision.
         let is_refused_negative_revision = revision < compact_revision.min(0);
         if is_refused_negative_revision {
             REFUSED_REVISION
         } else {
+            // Other negative revisions become 0 (the newest revision). The upper bound keeps a
+            // client's revision from being mistaken for `REFUSED_REVISION`.
             revision.clamp(0, REFUSED_REVISION - 1)
         }
     });
     replace_inverted_ranges(txn);
 }
 
-/// Replaces each range whose `range_end` sorts before its `key` by the empty range at that key.
+/// If a range's `range_end` sorts before its `key`, sets `range_end` to `key`. This gives an empty
+/// range.
 fn replace_inverted_ranges(txn: &mut TxnRequest) {
     let replace = |key: &Bytes, end: &mut Bytes| {
         // An empty end selects a single key, and `\0` selects all keys from `key` on.
@@ -98,15 +104,16 @@ pub fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(is_put)
 }
 
-/// Whether `ops` deletes a key with an open-ended deletion (`range_end` is `\0`), and later puts
-/// the same key. Only puts that satisfy `matches` count. etcd's check for duplicate keys misses
-/// this case.
+/// Whether `ops` puts a key that an earlier open-ended deletion (`range_end` is `\0`) covers.
+/// etcd's check for duplicate keys misses this case. Puts for which `matches` returns false are
+/// ignored.
 pub fn puts_deleted_key(ops: &[RequestOp], matches: fn(&PutRequest) -> bool) -> bool {
     find_deleted_put(ops, matches, &mut None)
 }
 
-/// The recursive part of [`puts_deleted_key`]. `deleted_from` is the lowest start key of the
-/// open-ended deletions seen so far.
+/// Whether `ops`, or a transaction nested in them, puts a key that an earlier open-ended deletion
+/// covers. Only puts that satisfy `matches` count. `deleted_from` tracks the lowest start key of
+/// the open-ended deletions seen so far.
 fn find_deleted_put<'a>(
     ops: &'a [RequestOp],
     matches: fn(&PutRequest) -> bool,
@@ -123,15 +130,15 @@ fn find_deleted_put<'a>(
                 return true;
             }
             Some(Request::RequestTxn(nested)) => {
-                // Only one branch runs, so neither branch sees the deletions of the other. Later
-                // operations may follow either branch.
-                let mut in_failure = *deleted_from;
+                // Only one branch runs, so each branch is checked without the other's deletions.
+                // Later operations are checked against the deletions of both branches.
+                let mut failure_deleted_from = *deleted_from;
                 if find_deleted_put(&nested.success, matches, deleted_from)
-                    || find_deleted_put(&nested.failure, matches, &mut in_failure)
+                    || find_deleted_put(&nested.failure, matches, &mut failure_deleted_from)
                 {
                     return true;
                 }
-                *deleted_from = lowest_key(*deleted_from, in_failure);
+                *deleted_from = lowest_key(*deleted_from, failure_deleted_from);
             }
             _ => {}
         }
@@ -139,6 +146,7 @@ fn find_deleted_put<'a>(
     false
 }
 
+/// The lower of two optional keys. Returns `None` only if both are `None`.
 fn lowest_key<'a>(one: Option<&'a Bytes>, other: Option<&'a Bytes>) -> Option<&'a Bytes> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),
@@ -146,7 +154,7 @@ fn lowest_key<'a>(one: Option<&'a Bytes>, other: Option<&'a Bytes>) -> Option<&'
     }
 }
 
-/// Whether every version of castd can decode an entry with this transaction.
+/// Whether the transaction's nesting is shallow enough for every version of castd to decode it.
 pub fn is_shallow(txn: &TxnRequest) -> bool {
     message_levels(txn) <= MESSAGE_LEVELS_MAX
 }
@@ -158,9 +166,13 @@ fn message_levels(txn: &TxnRequest) -> usize {
         Some(Request::RequestTxn(nested)) => 1 + message_levels(nested),
         _ => 2,
     };
-    let deepest = txn.success.iter().chain(&txn.failure).map(levels).max();
-    // Without operations, only a comparison can add a level.
-    1 + deepest.unwrap_or(usize::from(!txn.compare.is_empty()))
+    let levels_below = match txn.success.iter().chain(&txn.failure).map(levels).max() {
+        Some(deepest) => deepest,
+        None if txn.compare.is_empty() => 0,
+        // There are no operations, but a `Compare` message is one level.
+        None => 1,
+    };
+    1 + levels_below
 }
 
 /// Applies `replace` to the revision of each range request, including those in nested transactions.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-/// The space of a file system.
+/// The total and the free space of a file system.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
     /// The bytes that this process can still write.
@@ -15,7 +15,7 @@ pub struct Space {
 }
 
 impl Space {
-    /// The space of the file system that contains `dir`; `None` if the file system reports no size.
+    /// Measures the file system that contains `dir`. Returns `None` if it reports a size of 0.
     ///
     /// # Errors
     /// When the directory cannot be examined.
@@ -38,13 +38,19 @@ impl Space {
 fn may_use_reserve(dir: &Path) -> bool {
     use std::sync::LazyLock;
     const EXT_MAGIC: rustix::fs::FsWord = 0xef53;
-    static IS_ROOT: LazyLock<bool> = LazyLock::new(|| {
+    static IS_REAL_ROOT: LazyLock<bool> = LazyLock::new(|| {
         // Outside of a user namespace, `uid_map` maps all user ids to themselves.
-        let is_user_namespace = |map: String| !map.split_whitespace().eq(["0", "0", "4294967295"]);
-        rustix::process::geteuid().is_root()
-            && !std::fs::read_to_string("/proc/self/uid_map").is_ok_and(is_user_namespace)
+        const IDENTITY_MAP: [&str; 3] = ["0", "0", "4294967295"];
+        if !rustix::process::geteuid().is_root() {
+            return false;
+        }
+        match std::fs::read_to_string("/proc/self/uid_map") {
+            Ok(uid_map) => uid_map.split_whitespace().eq(IDENTITY_MAP),
+            // Without a readable map, assume that there is no user namespace.
+            Err(_) => true,
+        }
     });
-    *IS_ROOT && rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == EXT_MAGIC)
+    *IS_REAL_ROOT && rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == EXT_MAGIC)
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -37,13 +37,13 @@ impl EtcdVersion {
 }
 
 impl fmt::Display for EtcdVersion {
-    /// Prints the patch version as 0, like a cluster version: `3.5.0`.
+    /// Formats the version like a cluster version, whose patch number is always 0: `3.5.0`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "3.{}.0", self.0)
     }
 }
 
-/// The text is not a version of etcd that castd supports.
+/// Error: the string does not name an etcd version that castd supports.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("etcd version {0:?} is not supported; the supported ones are 3.4 to 3.7")]
 pub struct UnsupportedVersion(String);
@@ -51,11 +51,12 @@ pub struct UnsupportedVersion(String);
 impl FromStr for EtcdVersion {
     type Err = UnsupportedVersion;
 
-    /// Parses `3.5`, with or without a patch version.
+    /// Parses a version such as `3.5` or `3.5.21`. The patch number is ignored.
     fn from_str(text: &str) -> Result<Self, UnsupportedVersion> {
         let unsupported = || UnsupportedVersion(text.to_owned());
         let rest = text.strip_prefix("3.").ok_or_else(unsupported)?;
         let minor = rest.split_once('.').map_or(rest, |(minor, _patch)| minor);
-        minor.parse().ok().and_then(Self::from_minor).ok_or_else(unsupported)
+        let minor: u32 = minor.parse().map_err(|_| unsupported())?;
+        Self::from_minor(minor).ok_or_else(unsupported)
     }
 }

@@ -83,7 +83,7 @@ fn open(dir: &Path) -> SledStore {
     SledStore::open(dir, options, values).expect("the store opens after every power failure")
 }
 
-/// The state in the current checkpoint, and its index.
+/// Loads the current checkpoint. Returns the store, and the index of its last applied entry.
 fn load(checkpoints: &mut SledStore) -> (Store, u64) {
     let mut store = Store::default();
     let Some(info) = checkpoints.current() else { return (store, 0) };
@@ -121,7 +121,8 @@ fn write(
     Ok(())
 }
 
-/// Compares the checkpoint with the state at its index, and returns that index.
+/// Checks that the checkpoint in `dir` contains the expected data for its applied index. Returns
+/// that index.
 fn check(dir: &Path) -> u64 {
     let (store, index) = load(&mut open(dir));
     assert_eq!(hash(&store), hash(&state_at(index)), "at index {index}");
@@ -165,8 +166,9 @@ fn start_child(dir: &Path) -> Child {
         .expect("this program can start itself")
 }
 
-/// Starts the child process, waits until it has written `checkpoints` checkpoints, waits for
-/// `delay`, and cuts the power. Returns the highest index that the child reported as durable.
+/// Starts a child process that writes checkpoints. Once the child has written the given number of
+/// `checkpoints`, waits for `delay` and cuts the power. Returns the highest index that the child
+/// reported as durable.
 fn cut_power_while_writing(disk: &Disk, dir: &Path, checkpoints: usize, delay: Duration) -> u64 {
     let mut child = start_child(dir);
     let output = BufReader::new(child.stdout.take().expect("it is piped"));
@@ -208,7 +210,7 @@ fn checkpoints_survive_power_failures() {
     println!("{rounds} power failures; checkpoint index after each: {indexes:?}");
 }
 
-/// Fills the disk except for `bytes` bytes.
+/// Fills the disk, leaving only `bytes` bytes free.
 fn leave_free(disk: &Disk, bytes: u64) {
     let mut filler = File::create(disk.path().join("filler")).expect("an empty disk");
     let chunk = vec![1u8; 64 * 1024];

@@ -15,8 +15,8 @@ use crate::diagnostics::CallRecord;
 /// and most messages are short.
 const BUFFER_BYTES: usize = 1024;
 
-/// tonic combines a stream's waiting messages into one chunk of the body, until the chunk reaches
-/// this size.
+/// Size limit for batching stream responses: tonic combines messages that are ready into one body
+/// chunk, until the chunk reaches this size.
 const YIELD_BYTES: usize = 32 * 1024;
 
 /// The codec of one call. Decodes requests of type `D`, and encodes responses of type `E`.
@@ -53,7 +53,7 @@ where
 /// The encoder or the decoder of a [`CountingCodec`], for messages of type `M`.
 pub(super) struct Counting<M> {
     record: Arc<CallRecord>,
-    /// Initial size of the buffer.
+    /// Initial size of tonic's buffer for encoding or decoding messages.
     buffer_bytes: usize,
     message: PhantomData<fn() -> M>,
 }
@@ -63,8 +63,8 @@ impl<M> Counting<M> {
         Self { record: Arc::clone(record), buffer_bytes: BUFFER_BYTES, message: PhantomData }
     }
 
-    /// Like `new`, but allocates no buffer before the first message. This saves memory for streams
-    /// that are idle most of the time.
+    /// Creates an encoder or decoder that allocates no buffer before the first message. This saves
+    /// memory for streams that are idle most of the time.
     pub(super) fn without_buffer(record: &Arc<CallRecord>) -> Self {
         Self { buffer_bytes: 0, ..Self::new(record) }
     }

@@ -46,7 +46,8 @@ impl http_body::Body for DeadlineBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.deadline.as_mut().poll(context).is_pending() || self.is_end_stream() {
+        let has_time_left = self.deadline.as_mut().poll(context).is_pending();
+        if has_time_left || self.is_end_stream() {
             return Pin::new(&mut self.body).poll_frame(context);
         }
         // The deadline has passed: drop the rest of the body, and send the status as trailers.

@@ -31,19 +31,22 @@ thread_local! {
     static IS_FANNING_OUT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread has sent a watch response since the last [`end_fan_out`]. If so, more
-/// responses are likely to follow, because many clients watch the same keys. Connections then delay
-/// their flush, to send those responses together.
+/// Whether this thread is in a burst of watch responses (a fan-out). A burst begins when the thread
+/// sends a watch response, and lasts until [`end_fan_out`]. During a burst, more responses are
+/// likely to follow, because many clients watch the same keys. So connections delay their flush, to
+/// send several responses together.
 pub(crate) fn is_fanning_out() -> bool {
     IS_FANNING_OUT.get()
 }
 
-/// Notes that this thread is sending watch responses; see [`is_fanning_out`].
+/// Marks the start of a burst of watch responses on this thread. During the burst, connections
+/// delay their flush; see [`is_fanning_out`].
 pub(crate) fn begin_fan_out() {
     IS_FANNING_OUT.set(true);
 }
 
-/// Notes that this thread has sent all responses that were ready; see [`is_fanning_out`].
+/// Marks the end of a burst of watch responses: this thread has sent all responses that were ready.
+/// Connections no longer delay their flush for it; see [`is_fanning_out`].
 pub(crate) fn end_fan_out() {
     IS_FANNING_OUT.set(false);
 }
@@ -82,8 +85,9 @@ where
     }
 }
 
-/// Admits and authorizes the call, and starts its handler. Takes `request` by value, so that its
-/// headers are freed instead of staying in memory for as long as the stream is open.
+/// Checks that this member may serve the call and that the caller is authorized, and then starts
+/// the handler `function`. Takes `request` by value, so that its headers are freed instead of
+/// staying in memory for as long as the stream is open.
 async fn open<B, Req, S, F, Fut>(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -101,16 +105,17 @@ where
     let decoder = Counting::<Req>::without_buffer(&record);
     let limit = services.options.max_message_bytes();
     let call = admit(services, record, request.headers()).map_err(ServiceError::from)?;
+    // `None` means that tonic does not decompress the requests.
     let requests = Streaming::new_request(decoder, request.into_body(), None, Some(limit));
     let call = call.authorize(method.rule()).await.map_err(ServiceError::from)?;
     function(call, requests.map_err(ServiceError::from).boxed()).await.map_err(Status::from)
 }
 
-/// A response body that sends each part of each [`Chunk`] as a data frame, and ends with the status
-/// in the trailers.
+/// A response body for already encoded responses. Sends each buffer of each [`Chunk`] (a batch of
+/// responses) as a data frame, and finally sends the gRPC status in the trailers.
 pub(super) struct FramedBody<S> {
     responses: ResponseStream<S>,
-    /// The unsent parts of the current chunk.
+    /// The buffers of the current [`Chunk`] that are not sent yet.
     parts: vec::IntoIter<Bytes>,
     record: Arc<CallRecord>,
     /// Whether the trailers were sent.
@@ -128,6 +133,7 @@ impl<S> FramedBody<S> {
         Self { responses, parts: Vec::new().into_iter(), record, has_ended: false }
     }
 
+    /// Counts a batch of encoded responses as sent, and queues its buffers for `poll_frame`.
     fn begin_chunk(&mut self, chunk: Chunk) {
         self.record.sent_chunk(&chunk);
         self.parts = chunk.parts.into_iter();
@@ -161,7 +167,8 @@ where
             if let Some(part) = this.parts.next() {
                 return Poll::Ready(Some(Ok(Frame::data(part))));
             }
-            // Frees the list of parts, so that an idle stream does not keep it.
+            // All parts are sent. Free the vector's memory, so that an idle stream does not keep
+            // it.
             this.parts = Vec::new().into_iter();
             if this.has_ended {
                 return Poll::Ready(None);

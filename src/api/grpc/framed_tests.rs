@@ -66,7 +66,8 @@ fn sum(registry: &Registry, name: &str, code: Option<&str>) -> u64 {
     counts.map(|metric| metric.get_counter().get_value() as u64).sum()
 }
 
-/// Number of calls that ended with this code, and number of all ended calls.
+/// Returns two counts from the metrics: the calls that ended with `code`, and the calls that ended
+/// with any code.
 fn ended_calls(registry: &Registry, code: &str) -> (u64, u64) {
     let name = "grpc_server_handled_total";
     (sum(registry, name, Some(code)), sum(registry, name, None))

@@ -24,21 +24,23 @@ use crate::services::{PREFIX_BYTES, ServiceError, grpc_message_header};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// The first byte of a compressed message. A client may leave some messages uncompressed.
+/// The value of the compression flag (a message's first byte) if the message is compressed. Each
+/// message has its own flag, because a client may leave some messages uncompressed.
 const COMPRESSED: u8 = 1;
 
-/// Limits the number of threads that decompress at the same time. A message counts in the upload
-/// budget only after it is decompressed, so this also limits the memory used outside that budget.
+/// Limits the number of threads that decompress at the same time. A decompressed message is charged
+/// to the memory budget for requests only once it is complete, so this also limits the memory that
+/// is not charged yet.
 static THREADS: Semaphore = Semaphore::const_new(2);
 
-/// Whether the messages of a request may be compressed.
+/// Whether the request declares a compression in its `grpc-encoding` header.
 pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
     headers.get(&ENCODING).is_some_and(|encoding| encoding != "identity")
 }
 
 /// Returns `request` with a body that decompresses each message. `max_bytes` limits a message's
-/// size both before and after decompression. The memory for the stream's longest message is charged
-/// to the `uploads` budget, and is held by `received`.
+/// size both before and after decompression. The stream is charged to the memory budget `uploads`,
+/// with the size of its longest message. The reservation is stored in `received`.
 ///
 /// # Errors
 /// `Unimplemented` for an encoding other than gzip.
@@ -78,13 +80,15 @@ struct Messages {
     max_bytes: usize,
     uploads: Uploads,
     received: Arc<Mutex<Received>>,
-    /// Bytes charged to the upload budget so far: the size of the largest buffer or message. The
-    /// charge never shrinks, because tonic keeps a buffer of this size while the stream is open.
+    /// Bytes charged to the memory budget for requests so far. This is the largest size that
+    /// `buffer` or a decompressed message has reached. The charge never shrinks, because tonic
+    /// keeps a buffer of this size while the stream is open.
     counted_bytes: usize,
 }
 
 impl Messages {
-    /// The next message with its prefix, uncompressed.
+    /// Returns the next message, decompressed if necessary, including its gRPC prefix. `None` at
+    /// the end of the body.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(message) = self.receive().await? else { return Ok(None) };
         let compression_flag = message[0];
@@ -96,14 +100,15 @@ impl Messages {
         // canceled.
         let permit = THREADS.acquire().await.expect("the semaphore is never closed");
         let inflating = tokio::task::spawn_blocking(move || (inflate(&message, max_bytes), permit));
-        let (message, _permit) =
+        let (inflated, _permit) =
             inflating.await.map_err(|error| Status::internal(format!("castd: {error}")))?;
-        let message = message?;
+        let message = inflated?;
         self.count(message.len())?;
         Ok(Some(message))
     }
 
-    /// The next message with its prefix, as the client has sent it.
+    /// Reads the next message, including its gRPC prefix, without decompressing it. `None` at the
+    /// end of the body.
     async fn receive(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             // The prefix is a compression flag of one byte, followed by the message's length.
@@ -129,7 +134,8 @@ impl Messages {
         }
     }
 
-    /// Raises this stream's charge to the upload budget to `bytes`, if the charge is lower.
+    /// Makes sure that this stream has charged at least `bytes` bytes in total to the memory budget
+    /// for requests.
     fn count(&mut self, bytes: usize) -> Result<(), ServiceError> {
         let more_bytes = bytes.saturating_sub(self.counted_bytes);
         self.counted_bytes += more_bytes;

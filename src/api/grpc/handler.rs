@@ -1,4 +1,5 @@
-//! Runs the services' handlers on tonic: decodes requests, encodes responses, counts calls.
+//! Connects the handler functions of the gRPC methods to tonic. Decodes requests, encodes
+//! responses, and counts calls for the metrics.
 
 use std::sync::Arc;
 
@@ -48,9 +49,9 @@ where
 {
     let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
     let mut grpc = grpc(&services, &recorder.record);
-    // `received` holds the request's share of the upload memory budget. It is owned here and not
-    // only by the body, because tonic drops the body early, while the request uses memory until it
-    // is answered.
+    // `received` holds the request's reservation in the memory budget. This function keeps its own
+    // reference, because tonic drops the body early, but the request uses memory until it is
+    // answered.
     let received = Arc::default();
     let request = request
         .map(OneRequest::new)
@@ -67,11 +68,14 @@ where
     recorder.record.enter(Stage::Send);
     let encoded = response.extensions_mut().remove::<EncodedResponse>();
     if let Some(chunks) = encoded.and_then(|EncodedResponse(slot)| slot.lock().take()) {
-        // The handler has encoded the response itself, so its chunks replace tonic's body. The
-        // interruption is `pending()`, because a shutdown lets unary calls finish. The client can
-        // still abandon the call, so the call counts as cancelled until the last chunk is sent.
+        // The handler has encoded the response itself, so its chunks replace tonic's body. Until
+        // the last chunk is sent, the call counts as cancelled, because the client can still
+        // abandon it.
         recorder.set_code(Code::Cancelled);
-        return response.map(|_| Body::new(FramedBody::new(chunks, pending().boxed(), recorder)));
+        // Nothing interrupts the body, because a shutdown lets unary calls finish.
+        let interruption = pending().boxed();
+        let body = FramedBody::new(chunks, interruption, recorder);
+        return response.map(|_| Body::new(body));
     }
     response
 }
@@ -125,7 +129,7 @@ where
     with_go_status(grpc.streaming(StreamCall(handler), request).await)
 }
 
-/// Creates tonic's driver for one call, with castd's codec and limits on message sizes.
+/// Creates tonic's [`Grpc`] server for one call, with castd's codec and limits on message sizes.
 fn grpc<E, D>(services: &Services, record: &Arc<CallRecord>) -> Grpc<CountingCodec<E, D>>
 where
     E: Message + 'static,
@@ -157,13 +161,14 @@ pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
     }
 }
 
-/// A handler function and its context.
+/// The handler function of a gRPC method, and the state needed to run it for one call.
 struct Handler<F> {
     method: Method,
     /// The handler function, and the values needed to build its [`Call`]. `None` once `admit` has
     /// taken them, because the function is called only once.
     start: Option<(F, Arc<Services>, Arc<CallRecord>)>,
-    /// `None` for a unary call, because [`unary`] itself records the end of the call.
+    /// Records the end of a streaming call. `None` for a unary call, which [`unary`] records
+    /// itself.
     recorder: Option<CallRecorder>,
 }
 
@@ -191,7 +196,8 @@ fn into_tonic<Resp: Default>(result: ServiceResult<Resp>) -> Result<tonic::Respo
         Reply::Message(message) => Ok(tonic::Response::new(message)),
         Reply::Encoded(chunks) => {
             let mut response = tonic::Response::new(Resp::default());
-            response.extensions_mut().insert(EncodedResponse(Arc::new(Mutex::new(Some(chunks)))));
+            let slot = Arc::new(Mutex::new(Some(chunks)));
+            response.extensions_mut().insert(EncodedResponse(slot));
             Ok(response)
         }
     }
@@ -220,9 +226,11 @@ where
         // These rules need no authorization before the handler runs, so the handler's future is
         // returned directly, without a `Box`.
         if matches!(rule, Rule::Keys | Rule::Anyone) {
+            // With `Rule::Keys`, the handler records the stages of the call itself.
             if rule == Rule::Anyone {
                 call.record.enter(Stage::Handler);
             }
+            // Coerce to a function pointer, whose type can be named in `Self::Future`.
             let into_tonic: IntoTonic<Resp> = into_tonic::<Resp>;
             return Either::Left(function(call, request).map(into_tonic));
         }
@@ -241,7 +249,8 @@ type TonicStream<Resp> = ResponseStream<Responses<Resp>>;
 type StreamFuture<Resp> = BoxFuture<'static, Result<tonic::Response<TonicStream<Resp>>, Status>>;
 
 impl<F> StreamCall<F> {
-    /// Admits and authorizes the call, and runs the handler to obtain the stream of responses.
+    /// Checks that this member may serve the call and that the caller is authorized. Then runs the
+    /// handler to obtain the stream of responses.
     fn open<M, Resp, Fut>(&mut self, request: tonic::Request<M>) -> StreamFuture<Resp>
     where
         F: FnOnce(Call, M) -> Fut + Send + 'static,

@@ -32,12 +32,16 @@ pub(super) async fn check(
     }
 }
 
+/// Handles the health service's `List`. The only entry is the whole server, whose service name is
+/// empty.
 pub(super) async fn list(_call: Call, _request: ()) -> ServiceResult<HealthListResponse> {
     let serving = HealthCheckResponse { status: ServingStatus::Serving as i32 };
     Ok(HealthListResponse { statuses: BTreeMap::from([(String::new(), serving)]) }.into())
 }
 
-/// Sends the status once. The status changes only with a shutdown, which ends the stream.
+/// Handles the health service's `Watch`: sends the serving status once, and keeps the stream open.
+/// No update is ever needed, because only a shutdown changes the status, and a shutdown ends the
+/// stream.
 pub(super) async fn watch(
     _call: Call,
     request: HealthCheckRequest,

@@ -8,29 +8,31 @@ use bytes::{Buf, Bytes};
 
 use crate::services::PREFIX_BYTES;
 
-/// The size of a full frame.
+/// The payload size of a full HTTP/2 DATA frame. A longer message spans several frames.
 const FRAME_BYTES: usize = 16 << 10;
 
-/// Receives a body in pieces of any size, and returns it as frames.
+/// Regroups the bytes of a response body into HTTP/2 DATA frames, so that each gRPC message starts
+/// a new frame. The body is pushed in pieces of any size.
 #[derive(Debug, Default)]
 pub(super) struct MessageFrames {
-    /// The first bytes of the next frame, copied here if the frame spans several pieces.
+    /// Collects the bytes of the next frame if they arrive in more than one `push`.
     joined: Vec<u8>,
-    /// The unconsumed bytes of the most recently pushed piece.
+    /// The bytes from the latest `push` that are not consumed yet.
     piece: Bytes,
     /// Number of bytes of the current message that are not returned yet, including its prefix.
     message_bytes: usize,
 }
 
 impl MessageFrames {
-    /// Adds the next piece. May be called only when [`Self::pop`] has returned `None`.
+    /// Adds the next bytes of the body. May be called only when [`Self::pop`] has returned `None`.
     pub(super) fn push(&mut self, piece: Bytes) {
         debug_assert!(self.piece.is_empty(), "the previous piece would be lost");
         self.piece = piece;
     }
 
-    /// Removes and returns the next frame; `None` if more bytes are needed. The result may cover
-    /// several frames of one message, because the h2 crate splits it at the frame size anyway.
+    /// Removes and returns the payload of the next frame; `None` if more bytes are needed. May
+    /// return several consecutive frames of one message in a single buffer, because the h2 crate
+    /// splits that buffer into frames anyway.
     pub(super) fn pop(&mut self) -> Option<Bytes> {
         if self.message_bytes == 0 {
             // A new message begins. Its length follows the one-byte compression flag.
@@ -52,8 +54,8 @@ impl MessageFrames {
         Some(frames)
     }
 
-    /// The next `length` bytes, if they have arrived. If they span several pieces, they are
-    /// collected in `joined`. Otherwise nothing is copied.
+    /// Returns the next `length` bytes without consuming them; `None` if fewer bytes have arrived.
+    /// The bytes are copied (into `joined`) only if they arrive in more than one `push`.
     fn peek(&mut self, length: usize) -> Option<&[u8]> {
         if self.joined.is_empty() && self.piece.len() >= length {
             return Some(&self.piece[..length]);
@@ -63,7 +65,8 @@ impl MessageFrames {
         }
         let missing_bytes = length.saturating_sub(self.joined.len());
         self.joined.reserve_exact(missing_bytes);
-        self.joined.extend_from_slice(&self.piece.split_to(missing_bytes.min(self.piece.len())));
+        let moved_bytes = missing_bytes.min(self.piece.len());
+        self.joined.extend_from_slice(&self.piece.split_to(moved_bytes));
         self.joined.get(..length)
     }
 }

@@ -16,7 +16,7 @@ use crate::services::{Call, Services};
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// The first value of each header that [`admit`] reads.
+/// The request headers that [`admit`] reads. If a header is repeated, only its first value is kept.
 #[derive(Default)]
 struct KnownHeaders<'a> {
     version: Option<&'a HeaderValue>,
@@ -31,14 +31,15 @@ impl<'a> KnownHeaders<'a> {
     fn of(headers: &'a HeaderMap) -> Self {
         let mut known = Self::default();
         for (name, value) in headers {
-            let first = match name.as_str() {
+            let field = match name.as_str() {
                 "client-api-version" => &mut known.version,
                 "grpc-timeout" => &mut known.timeout,
                 "token" => &mut known.token,
                 "authorization" => &mut known.authorization,
                 _ => continue,
             };
-            first.get_or_insert(value);
+            // If a header is repeated, keep its first value.
+            field.get_or_insert(value);
         }
         known
     }
@@ -69,8 +70,9 @@ pub(super) fn admit(
 ) -> Result<Call, Error> {
     let method = record.method();
     let raft = services.actors.raft_status();
-    // raft's `is_learner` alone is not enough, because raft's configuration can lag behind the
-    // member list. `refuses_as_learner` consults the member list, which is authoritative.
+    // Both raft and the member list must say that this member is a learner, because raft's
+    // configuration can lag behind the member list. `refuses_as_learner` consults the member list,
+    // which is authoritative.
     let is_learner = raft.is_learner && services.actors.refuses_as_learner();
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
@@ -111,9 +113,9 @@ pub(super) fn admit(
     })
 }
 
-/// Chooses the revision to put in the header of this client's `created` watch responses. etcd's C++
-/// client gets the store's newest revision, because it ends a watch if that header's revision is
-/// below the watch's start revision.
+/// Chooses which revision this client sees in the header of a `created` watch response. etcd's C++
+/// client is a special case: it ends a watch if the header's revision is below the watch's start
+/// revision. So that client gets the store's newest revision.
 pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
     // The library's name is not always at the start, because a program may prepend its own name.
     let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
@@ -124,9 +126,9 @@ pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
     }
 }
 
-/// Adds a response header if the client of a watch stream may safely resume after the revision of a
-/// `created` response. Resuming there is not safe with etcd, so `grpc-proxy` does so only if it
-/// sees this header.
+/// Adds a response header to a watch stream if the revision in its `created` responses precedes the
+/// watch's first event. The header tells `grpc-proxy` that it can resume a watch after that
+/// revision without missing events. etcd gives no such guarantee.
 pub(crate) fn announce_created_revision(created: CreatedRevision, headers: &mut HeaderMap) {
     if created == CreatedRevision::BeforeFirstEvent {
         headers.insert(castd_proto::RESUMABLE_CREATED_KEY, HeaderValue::from_static("true"));
@@ -149,7 +151,10 @@ pub(crate) fn parse_timeout(text: &[u8]) -> Option<Duration> {
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
-    let count = digits.iter().fold(0, |count, digit| count * 10 + u64::from(digit - b'0'));
+    let mut count: u64 = 0;
+    for digit in digits {
+        count = count * 10 + u64::from(digit - b'0');
+    }
     match unit {
         b'H' => Some(Duration::from_secs(count * 3600)),
         b'M' => Some(Duration::from_secs(count * 60)),

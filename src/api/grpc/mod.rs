@@ -62,7 +62,7 @@ use handler::{bidi_stream, server_stream, unary};
 /// open.
 pub(crate) type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
-/// Whether this is a gRPC request, of any method.
+/// Whether this is a gRPC request, judging by its HTTP version and content type.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     request.version() == Version::HTTP_2
@@ -82,8 +82,8 @@ where
     if needs_deadline(method) || gzip::is_compressed(request.headers()) {
         return boxed(serve_wrapped(services, method, request.map(Body::new)));
     }
-    // The most frequent methods bypass `serve_other`, whose future is as large as the largest
-    // future of all methods.
+    // The most frequent methods bypass `serve_other`, to allocate less memory: its future must be
+    // large enough for any method.
     match method {
         Method::Put => boxed(unary(services, method, request, kv::put)),
         Method::Range => boxed(unary(services, method, request, kv::range)),
@@ -96,8 +96,8 @@ fn boxed(call: impl Future<Output = Response<Body>> + Send + 'static) -> Respons
     Box::pin(call.map(Ok))
 }
 
-/// Whether calls of this method can take long, so that the client's timeout must be enforced. The
-/// remaining methods wait only for raft, and that wait has its own timeout.
+/// Whether the server must enforce the client's timeout, because calls of this method can take a
+/// long time. All other methods wait only for raft, which has its own timeout.
 fn needs_deadline(method: Method) -> bool {
     use Method::{Authenticate, Campaign, Compact, Defragment, Hash, HashKv, Lock};
     method.kind() != Kind::Unary
@@ -195,9 +195,9 @@ async fn serve_other(
     }
 }
 
-/// The handler of `RangeStream`. Its responses are already encoded, like watch responses, so it is
-/// served by `framed_stream`. That function passes a stream of requests, from which this handler
-/// takes the call's only request.
+/// Handles `RangeStream`, whose responses are already encoded, like watch responses. It is
+/// therefore served by `framed_stream`, which always passes a stream of requests. `RangeStream` has
+/// only one request, so this handler reads just the first.
 async fn range(
     call: Call,
     mut requests: Requests<RangeRequest>,

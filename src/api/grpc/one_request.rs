@@ -23,14 +23,17 @@ impl<B> OneRequest<B> {
         Self { body, prefix: [0; PREFIX_BYTES], received_bytes: 0 }
     }
 
-    /// Counts the received bytes, and saves any of them that belong to the prefix.
+    /// Counts the received bytes. If `data` contains a part of the message's gRPC prefix
+    /// (compression flag and length), copies that part to `self.prefix`.
     fn record(&mut self, data: &[u8]) {
-        for (slot, byte) in self.prefix.iter_mut().skip(self.received_bytes).zip(data) {
+        let unfilled_prefix = self.prefix.iter_mut().skip(self.received_bytes);
+        for (slot, byte) in unfilled_prefix.zip(data) {
             *slot = *byte;
         }
         self.received_bytes += data.len();
     }
 
+    /// Whether the whole first message has arrived.
     fn is_complete(&self) -> bool {
         let [_compression_flag, length @ ..] = self.prefix;
         self.received_bytes >= PREFIX_BYTES + u32::from_be_bytes(length) as usize

@@ -12,8 +12,8 @@ use tonic::{Code, Status};
 use super::recorder::CallRecorder;
 use crate::services::ServiceError;
 
-/// Wraps a handler's stream of responses: converts its errors to gRPC statuses, ends it on an
-/// interruption, and records how the call ended.
+/// Wraps a handler's stream of responses. Converts errors to gRPC statuses, and records how the
+/// call ended. Ends the stream early if an outside event requires it, such as a shutdown.
 pub(super) struct ResponseStream<S> {
     /// The handler's stream. It is dropped as soon as the call ends, to free its resources in the
     /// actors.
@@ -32,6 +32,7 @@ impl<S> ResponseStream<S> {
         Self { responses: Some(responses), interruption, recorder }
     }
 
+    /// Drops the handler's stream, and records that the call ended with `code`.
     fn end(&mut self, code: Code) {
         self.responses = None;
         if let Some(mut recorder) = self.recorder.take() {
@@ -39,6 +40,7 @@ impl<S> ResponseStream<S> {
         }
     }
 
+    /// Ends the call with `error`, and returns the error as the stream's last item.
     fn fail<T>(&mut self, error: ServiceError) -> Poll<Option<Result<T, Status>>> {
         let status = Status::from(error);
         self.end(status.code());

@@ -1,4 +1,5 @@
-//! Charges the bytes of a large request to the upload memory budget while they arrive.
+//! Limits the memory of large requests. As a request's bytes arrive, they are charged to a memory
+//! budget that all gRPC requests share (the upload budget).
 //!
 //! A request that does not fit into the budget is refused instead of waiting. All streams of a
 //! connection share one flow control window. A waiting request could use up that window, and so
@@ -42,6 +43,7 @@ struct Blocks {
 }
 
 impl Blocks {
+    /// Appends `data` to the last block, and adds blocks as needed.
     fn push(&mut self, mut data: &[u8]) {
         self.bytes += data.len();
         while !data.is_empty() {
@@ -51,7 +53,9 @@ impl Blocks {
                     last.extend_from_slice(part);
                     data = rest;
                 }
+                // The last block is full.
                 Some(_) => self.blocks.push_back(Vec::with_capacity(BLOCK_BYTES)),
+                // The first block starts empty and grows on demand.
                 None => self.blocks.push_back(Vec::new()),
             }
         }
@@ -69,8 +73,8 @@ fn is_ready(start: &[u8], arrived_bytes: usize, length_max: usize) -> bool {
     length > length_max || arrived_bytes - PREFIX_BYTES >= length
 }
 
-/// Wraps the request body of a unary call. Charges its bytes to the upload budget, and holds the
-/// message back from tonic until the message is complete.
+/// Wraps the request body of a unary call. Charges its bytes to the memory budget for requests, and
+/// holds the message back from tonic until the message is complete.
 pub(super) struct Upload<B> {
     body: B,
     services: Arc<Services>,
@@ -83,10 +87,12 @@ pub(super) struct Upload<B> {
     stall: Option<Stall>,
 }
 
-/// Times how long a client has sent nothing while its large request holds memory.
+/// A timer for a stalled client: a client that has stopped sending in the middle of a large
+/// request, which still holds memory.
 struct Stall {
     timer: Pin<Box<Sleep>>,
-    /// The value of [`Uploads::refusals`] when the wait began.
+    /// Number of requests that had been refused for lack of memory when the client stopped sending;
+    /// see [`Uploads::refusals`].
     refusals: u64,
 }
 
@@ -97,8 +103,9 @@ impl Stall {
         Self { timer: Box::pin(sleep(STALL_TIMEOUT)), refusals: uploads.refusals() }
     }
 
-    /// Ready once the client has sent nothing for `STALL_TIMEOUT`, and another request has been
-    /// refused for lack of memory since the wait began.
+    /// Returns `Ready` once the stalled client is blocking other requests. That means that it has
+    /// sent nothing for `STALL_TIMEOUT`, and another request has been refused for lack of memory in
+    /// the meantime.
     fn poll_blocking_others(&mut self, uploads: &Uploads, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(context));
@@ -135,6 +142,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
         let Self { body, services, received, held, is_holding, is_cut_short, stall } =
             self.get_mut();
         loop {
+            // Once the message is no longer held back, pass its buffered blocks to tonic.
             if !*is_holding && let Some(block) = held.blocks.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(block.into()))));
             }
@@ -142,8 +150,8 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
                 return Poll::Ready(None);
             }
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
-                // No data is available. If this request holds budget memory, fail it once its
-                // client has stalled and other requests need that memory.
+                // No data is available. If this request has reserved memory from the budget, fail
+                // it once its client has stalled and other requests need that memory.
                 if !received.lock().is_counted() {
                     return Poll::Pending;
                 }
@@ -154,22 +162,25 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
             *stall = None;
             let frame = frame.transpose().map_err(Into::into)?;
             let data = frame.as_ref().and_then(Frame::data_ref);
-            let counted = services.uploads.count(&mut received.lock(), data.map_or(0, Bytes::len));
-            counted.map_err(|error| Status::from(ServiceError::from(error)))?;
+            let data_bytes = data.map_or(0, Bytes::len);
+            let charged = services.uploads.count(&mut received.lock(), data_bytes);
+            charged.map_err(|error| Status::from(ServiceError::from(error)))?;
             if !*is_holding {
                 return Poll::Ready(frame.map(Ok));
             }
-            let max = services.options.max_message_bytes();
+            let max_bytes = services.options.max_message_bytes();
             match data {
-                // The first frame is enough for tonic, and is passed on without a copy.
-                Some(data) if held.bytes == 0 && is_ready(data, data.len(), max) => {
+                // tonic can already decode or refuse the message from its first frame, so pass the
+                // frame on without a copy.
+                Some(data) if held.bytes == 0 && is_ready(data, data.len(), max_bytes) => {
                     *is_holding = false;
                 }
                 Some(data) => {
                     held.push(data);
                     let first = held.blocks.front();
-                    let is_complete = first.is_some_and(|first| is_ready(first, held.bytes, max));
-                    *is_holding = !is_complete;
+                    let can_pass_on =
+                        first.is_some_and(|first| is_ready(first, held.bytes, max_bytes));
+                    *is_holding = !can_pass_on;
                     continue;
                 }
                 // The body ended inside the message. tonic reports that after reading the blocks.

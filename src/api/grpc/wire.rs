@@ -1,4 +1,4 @@
-//! Makes the headers, trailers and frames of a response look on the wire as they do from grpc-go.
+//! Adjusts the headers, trailers and frames of a response, so that they match what grpc-go sends.
 //!
 //! gRPC's libraries hide these details, but clients that speak HTTP/2 themselves rely on etcd's
 //! exact behaviour. Every gRPC response to a client passes through this module, both on members and
@@ -23,44 +23,49 @@ use crate::methods::{Kind, Method};
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// User agent prefixes of the official gRPC libraries and of tonic. `grpc-c/` covers Python, Ruby
-/// and PHP. `grpc-` alone would also match other libraries.
+/// and PHP. They are listed one by one, because the common prefix `grpc-` would also match
+/// unofficial libraries.
 const LIBRARIES: [&str; 7] =
     ["grpc-go/", "tonic/", "grpc-java-", "grpc-c/", "grpc-c++/", "grpc-node-js/", "grpc-dotnet/"];
 
-/// Describes how to send a response on the wire. The form depends on the request's client and
-/// method.
+/// Options for the HTTP/2 headers and frames of a response. They depend on the client's gRPC
+/// library and on the called method.
 pub(crate) struct WireForm {
-    /// Whether the client uses one of the [`LIBRARIES`]. These libraries accept several messages in
-    /// one frame, and sending shared frames costs much less CPU time.
+    /// Whether the client uses one of the well-known gRPC [`LIBRARIES`]. These libraries accept
+    /// several messages in one HTTP/2 frame, which costs much less CPU time to send.
     is_library: bool,
-    /// Whether the response headers are held back until the first message, as grpc-go does. This is
-    /// false for clients that use one of the [`LIBRARIES`], and for calls with a stream of
-    /// requests, because already released castd programs wait for a stream's headers before any
-    /// message arrives.
+    /// Whether to hold back the response headers until the first message, as grpc-go does. Applies
+    /// only to server-streaming calls from clients that use none of the [`LIBRARIES`]. The
+    /// restriction is needed because released versions of castd's programs wait for a stream's
+    /// headers before any message arrives.
     delays_headers: bool,
     /// The content type of the request, if it has a subtype such as `+proto`.
     content_type: Option<HeaderValue>,
 }
 
 impl WireForm {
+    /// Chooses the options for the response to `request`.
     pub(crate) fn of<B>(request: &Request<B>) -> Self {
         let headers = request.headers();
         let is_library = headers.get(USER_AGENT).is_some_and(is_library);
-        let kind = || Method::find(request.uri().path()).map(Method::kind);
+        let is_server_stream = || {
+            let method = Method::find(request.uri().path());
+            method.map(Method::kind) == Some(Kind::ServerStream)
+        };
         let has_subtype = |value: &&HeaderValue| value.as_bytes().starts_with(b"application/grpc+");
         Self {
             is_library,
-            delays_headers: !is_library && kind() == Some(Kind::ServerStream),
+            delays_headers: !is_library && is_server_stream(),
             content_type: headers.get(CONTENT_TYPE).filter(has_subtype).cloned(),
         }
     }
 
-    /// Waits for a response, and gives it this form.
+    /// Waits for `response`, and adjusts its headers and frames according to these options.
     pub(crate) async fn apply(
         self,
         response: impl Future<Output = Response<Body>>,
     ) -> Response<WireBody> {
-        let frames = (!self.is_library).then(Box::default);
+        let frames = if self.is_library { None } else { Some(Box::default()) };
         let mut response = response.await.map(|body| WireBody { body, frames });
         if let Some(content_type) = self.content_type {
             response.headers_mut().insert(CONTENT_TYPE, content_type);
@@ -73,7 +78,8 @@ impl WireForm {
     }
 }
 
-/// Whether the user agent names one of the [`LIBRARIES`]. A program may put its own name first.
+/// Whether the user agent names one of the well-known gRPC [`LIBRARIES`]. Every word is checked,
+/// because a program may put its own name before the library's name.
 fn is_library(user_agent: &HeaderValue) -> bool {
     let mut products = user_agent.as_bytes().split(|byte| *byte == b' ');
     products.any(|product| LIBRARIES.iter().any(|library| product.starts_with(library.as_bytes())))
@@ -86,13 +92,17 @@ async fn wait_for_first_response(response: &mut Response<WireBody>) {
     let trailers = match body.frame().await {
         None => return,
         Some(Ok(frame)) => match frame.into_data() {
+            // The stream has a message. Buffer its bytes, which are sent after the headers.
             Ok(piece) => {
                 frames.get_or_insert_default().push(piece);
                 return;
             }
             Err(frame) => frame.into_trailers().unwrap_or_default(),
         },
-        Some(Err(status)) => status.into_http::<()>().into_parts().0.headers,
+        Some(Err(status)) => {
+            let (head, _body) = status.into_http::<()>().into_parts();
+            head.headers
+        }
     };
     *body = Body::empty();
     response.headers_mut().extend(trailers);
@@ -106,6 +116,7 @@ fn encode_status(headers: &mut HeaderMap) {
         return;
     }
     let message = headers.entry(Status::GRPC_MESSAGE).or_insert(HeaderValue::from_static(""));
+    // Without a `%`, nothing was escaped, so there is nothing to re-encode.
     if message.as_bytes().contains(&b'%') {
         let text: Vec<u8> = percent_decode(message.as_bytes()).collect();
         let encoded = percent_encode(&text, ESCAPED).to_string();
@@ -114,7 +125,7 @@ fn encode_status(headers: &mut HeaderMap) {
     }
 }
 
-/// The body of a response in its [`WireForm`].
+/// A response body whose frames and trailers are adjusted to match grpc-go; see [`WireForm`].
 pub(crate) struct WireBody {
     body: Body,
     /// Splits the body so that each message starts a new frame. `None` if messages may share
@@ -141,6 +152,7 @@ impl http_body::Body for WireBody {
             if let Some(trailers) = frame.trailers_mut() {
                 encode_status(trailers);
             }
+            // If the data must be regrouped into frames, buffer it. The next iteration returns it.
             if let Some(frames) = frames.as_mut()
                 && let Some(piece) = frame.data_mut()
             {
@@ -151,8 +163,9 @@ impl http_body::Body for WireBody {
         }
     }
 
-    /// `frames` need not be checked: the inner body ends only with its trailers, and `poll_frame`
-    /// reads the trailers only after it has returned all buffered frames.
+    /// Asks only the inner body. When that body has ended, `self.frames` has nothing left to send:
+    /// the inner body ends with its trailers, and `poll_frame` reads the trailers only after it has
+    /// returned all buffered frames.
     fn is_end_stream(&self) -> bool {
         self.body.is_end_stream()
     }

@@ -1,5 +1,5 @@
-//! The HTTP endpoints for clients: checks of host and origin, and routing to the JSON gateway, the
-//! v2 API and the other paths.
+//! Serves the HTTP requests of clients. Checks the request's host and origin, and then routes it to
+//! the JSON gateway, the v2 API or another endpoint.
 
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ use crate::services::Services;
 /// Settings of the HTTP endpoints for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpOptions {
-    /// The origins of web pages that may read responses, or `*`.
+    /// The origins of web pages that may read responses (CORS), or `*` for any origin.
     pub cors_origins: Vec<String>,
-    /// The host names that a request without TLS may be addressed to, or `*`. This protects against
-    /// DNS rebinding, in which a malicious web page points its own host name at this member's
-    /// address.
+    /// The host names that are allowed in the `Host` header of requests without TLS, or `*` for any
+    /// name. This protects against DNS rebinding, in which a malicious web page points its own host
+    /// name at this member's address.
     pub host_whitelist: Vec<String>,
     /// Whether to serve the JSON gateway.
     pub enable_gateway: bool,
@@ -33,7 +33,8 @@ pub struct HttpOptions {
     pub enable_v2: bool,
     /// Whether to serve CPU profiles.
     pub enable_pprof: bool,
-    /// The memory that the process may use. Taking a CPU profile needs a part of this memory.
+    /// The memory limit of the process. The CPU profiler needs to know it, because taking a profile
+    /// uses a part of this memory.
     pub memory_limit_bytes: Option<u64>,
 }
 
@@ -61,7 +62,8 @@ pub(crate) struct ClientHttp {
 }
 
 impl ClientHttp {
-    /// Serves a request with the `services` of its connection.
+    /// Serves one HTTP request. `services` and `is_encrypted` belong to the connection on which the
+    /// request arrived.
     pub(crate) async fn serve<B>(
         &self,
         services: Arc<Services>,
@@ -75,6 +77,8 @@ impl ClientHttp {
         if !is_encrypted && let Some(response) = self.reject_host(&request) {
             return response;
         }
+        // The gateway ignores client certificates. Refuse the request if its certificate would
+        // otherwise identify a user.
         if is_gateway && services.certificate_is_user() {
             let text = "CommonName of client sending a request against gateway will be ignored and \
                         not used as expected";
@@ -118,7 +122,7 @@ impl ClientHttp {
     /// The CORS headers for a request from `origin`; empty if that origin is not allowed.
     fn cors_headers(&self, origin: Option<&HeaderValue>) -> HeaderMap {
         let is_allowed = |origin| is_listed(&self.options.cors_origins, origin);
-        let allowed = if is_allowed("*") {
+        let allowed_origin = if is_allowed("*") {
             HeaderValue::from_static("*")
         } else {
             match origin {
@@ -130,7 +134,7 @@ impl ClientHttp {
         let headers = HeaderValue::from_static("accept, content-type, authorization");
         HeaderMap::from_iter([
             (ACCESS_CONTROL_ALLOW_METHODS, methods),
-            (ACCESS_CONTROL_ALLOW_ORIGIN, allowed),
+            (ACCESS_CONTROL_ALLOW_ORIGIN, allowed_origin),
             (ACCESS_CONTROL_ALLOW_HEADERS, headers),
         ])
     }
@@ -144,6 +148,7 @@ fn is_listed(list: &[String], name: &str) -> bool {
 /// The name in a `Host` header, without its port.
 fn hostname(host: &str) -> &str {
     match host.rsplit_once(':') {
+        // A host name or an IPv4 address, with a port.
         Some((name, _)) if !name.contains(':') => name,
         // An IPv6 address with a port, such as `[::1]:2379`.
         Some((name, _)) if name.ends_with(']') => name.trim_matches(['[', ']']),

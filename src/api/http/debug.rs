@@ -10,6 +10,7 @@ use super::{HttpServices, reject_other_than_get};
 use crate::config::redact_arguments;
 use crate::metrics::{Memory, descriptor_limit};
 
+/// Serves `/debug/vars`: the command line, the file descriptor limit, memory usage and raft status.
 pub(super) async fn vars(State(http): State<HttpServices>, method: Method) -> Response {
     if let Some(response) = reject_other_than_get(&method) {
         return response;
@@ -46,6 +47,7 @@ fn memory(memory: Option<Memory>) -> Value {
     }
 }
 
+/// Formats the variables as a JSON object with one variable per line.
 fn format_vars(variables: &[(&str, Value)]) -> String {
     let lines: Vec<String> =
         variables.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();

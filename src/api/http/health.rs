@@ -17,6 +17,7 @@ struct Health<'a> {
     reason: &'a str,
 }
 
+/// Serves `/health`. The query parameter `exclude` names alarms to ignore.
 pub(super) async fn health(
     State(http): State<HttpServices>,
     method: Method,
@@ -63,9 +64,9 @@ async fn check(
             return Err(format!("ALARM {name}"));
         }
     }
-    // A quarantined member (one whose data differs from its peers') passes the serializable check.
-    // kubeadm uses that check as its liveness probe, so a failure would restart the member, and a
-    // restart does not repair the data.
+    // A member is quarantined if its data differs from the data of its peers. The serializable
+    // check ignores this, because kubeadm uses that check as its liveness probe. A failure would
+    // restart the member, and a restart does not repair the data.
     if !serializable && actors.quarantine().withholds_data() {
         return Err("QUARANTINED".to_owned());
     }

@@ -15,8 +15,9 @@ use crate::config::CASTD_VERSION;
 use crate::methods::Rule;
 use crate::services::Call;
 
-/// The response header with the cluster's maximum number of learners. A member that rejoins as a
-/// learner uses it to check that there is room, before it removes its old member entry.
+/// The response header that carries the cluster's maximum number of learners. A member that rejoins
+/// as a learner reads it before removing its old member entry, to check that another learner can be
+/// added.
 pub(crate) const MAX_LEARNERS_HEADER: HeaderName = HeaderName::from_static("x-castd-max-learners");
 
 #[derive(Serialize)]
@@ -32,6 +33,8 @@ struct Member<'a> {
     is_learner: bool,
 }
 
+/// Serves `/members`: lists the cluster's members as JSON. The headers carry the cluster ID,
+/// castd's version and the maximum number of learners.
 pub(super) async fn members(State(http): State<HttpServices>, method: Method) -> Response {
     if let Some(response) = reject_other_than_get(&method) {
         return response;
@@ -58,6 +61,7 @@ pub(super) async fn promote(
     let token = headers.get(AUTHORIZATION).and_then(|token| token.to_str().ok());
     let token = token.map(|token| Secret::from(token.to_owned()));
     let promoting = async {
+        // Only an admin may promote a learner.
         Call { token, ..Call::internal(&http.services) }.authorize(Rule::Admin).await?;
         http.services.actors.raft().promote_as_leader(MemberId::new(id)).await
     };
@@ -67,6 +71,7 @@ pub(super) async fn promote(
     }
 }
 
+/// Formats the members as a JSON array, followed by a newline.
 fn json<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {
     let members: Vec<Member<'_>> = members
         .map(|member| Member {

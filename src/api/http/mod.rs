@@ -2,7 +2,7 @@
 //! module also routes requests to the JSON [`gateway`](crate::api::json).
 //!
 //! Owns: the paths and the response texts. The texts match etcd's exactly, because probes and
-//! scripts compare them. Reads all data from the [`Services`].
+//! scripts compare them. All reported data comes from the [`Services`].
 
 mod client;
 mod debug;
@@ -49,7 +49,7 @@ pub(crate) fn is_open_ended(uri: &Uri) -> bool {
         || path.starts_with("/debug/pprof")
 }
 
-/// The state of the handlers.
+/// The state that all HTTP handlers share: the member's services and its metrics registry.
 #[derive(Clone)]
 pub struct HttpServices {
     services: Arc<Services>,
@@ -62,14 +62,14 @@ impl HttpServices {
         Self { services, registry }
     }
 
-    /// The endpoints for clients.
+    /// Builds the HTTP endpoints that are served on the client listeners.
     pub(crate) fn client(&self, options: HttpOptions) -> ClientHttp {
-        let routes = if options.enable_pprof {
+        let pprof_routes = if options.enable_pprof {
             profile::routes(options.memory_limit_bytes)
         } else {
             Router::new()
         };
-        let routes = routes
+        let routes = pprof_routes
             .merge(self.probes())
             .route("/version", any(version::version))
             .route("/debug/vars", any(debug::vars))
@@ -82,7 +82,7 @@ impl HttpServices {
         self.probes().with_state(self.clone())
     }
 
-    /// The endpoints for other members.
+    /// Builds the HTTP endpoints that are served to peers.
     pub fn peer_routes(&self) -> Router {
         Router::new()
             .route("/version", any(version::peer_version))
@@ -105,9 +105,9 @@ impl HttpServices {
 }
 
 async fn metrics(State(http): State<HttpServices>) -> Response {
-    // On a blocking thread, because gathering reads files in /proc.
-    let gathered = tokio::task::spawn_blocking(move || gather_text(&http.registry));
-    match gathered.await {
+    // Gather the metrics on a blocking thread, because this reads files in /proc.
+    let gathering = tokio::task::spawn_blocking(move || gather_text(&http.registry));
+    match gathering.await {
         Ok(Ok(text)) => ([(CONTENT_TYPE, METRICS)], text).into_response(),
         Ok(Err(error)) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         Err(error) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

@@ -70,7 +70,7 @@ impl Check {
     }
 }
 
-/// A path and its checks.
+/// A health endpoint (`/livez` or `/readyz`), and the checks that it runs.
 #[derive(Clone, Copy)]
 struct Endpoint {
     name: &'static str,
@@ -88,7 +88,8 @@ const READYZ: Endpoint = Endpoint {
     ],
 };
 
-/// Adds the paths of all checks.
+/// Adds `/livez` and `/readyz` to `router`, and a path for each single check, such as
+/// `/readyz/data_corruption`.
 pub(super) fn routes(mut router: Router<HttpServices>) -> Router<HttpServices> {
     for endpoint in [LIVEZ, READYZ] {
         router = router.route(&format!("/{}", endpoint.name), handler(endpoint, None));
@@ -100,8 +101,8 @@ pub(super) fn routes(mut router: Router<HttpServices>) -> Router<HttpServices> {
     router
 }
 
-/// Returns a handler that runs the check `only`. If `only` is `None`, the handler runs all checks
-/// of `endpoint`, except checks named in the query parameter `exclude`.
+/// Returns a handler that runs the checks of `endpoint`. If `only` is given, the handler runs just
+/// that check. Otherwise it runs all checks that are not named in the query parameter `exclude`.
 fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRouter<HttpServices> {
     any(
         move |State(http): State<HttpServices>, method: Method, Query(params): Query<Params>| async move {
@@ -110,9 +111,9 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
             }
             let excluded = if only.is_none() { values(&params, "exclude") } else { Vec::new() };
             let verbose = params.iter().any(|(name, _)| name == "verbose");
-            // Clients are accepted only after the corruption check at startup. Read this flag
-            // before the checks run: if it says that the startup is over, the checks below are sure
-            // to see the result of that corruption check.
+            // Read `accepts_clients` before running the checks. It is set only after the corruption
+            // check at startup. So if it is already set, the checks below are sure to see the
+            // result of that corruption check.
             let is_starting =
                 endpoint.name == READYZ.name && !*http.services.accepts_clients.borrow();
             let mut results = Vec::new();
@@ -146,6 +147,7 @@ fn report(endpoint: &str, results: &[(&str, Result<(), String>)], verbose: bool)
     ([(CONTENT_TYPE, TEXT), (X_CONTENT_TYPE_OPTIONS, nosniff)], text).into_response()
 }
 
+/// Formats the result of one check as a line of the response.
 fn line(name: &str, result: &Result<(), String>) -> String {
     match result {
         Ok(()) => format!("[+]{name} ok\n"),

@@ -21,6 +21,7 @@ const SECONDS_MAX: u64 = 600;
 
 const ONLY_CPU: &str = "castd serves only the CPU profile: /debug/pprof/profile?seconds=30";
 
+/// Builds the routes under `/debug/pprof/`. Only the CPU profile is available.
 pub(crate) fn routes<S: Clone + Send + Sync + 'static>(
     memory_limit_bytes: Option<u64>,
 ) -> Router<S> {
@@ -31,10 +32,12 @@ pub(crate) fn routes<S: Clone + Send + Sync + 'static>(
         .route("/debug/pprof/{other}", any(|| async { error(StatusCode::NOT_FOUND, ONLY_CPU) }))
 }
 
+/// Records a CPU profile for the duration in the query parameter `seconds`, and returns it as a
+/// file download.
 async fn profile(Query(params): Query<Params>, memory_limit_bytes: Option<u64>) -> Response {
     let seconds = match values(&params, "seconds").first().map(|text| text.parse::<u64>()) {
         None | Some(Ok(0)) => SECONDS_DEFAULT,
-        Some(Ok(seconds @ ..=SECONDS_MAX)) => seconds,
+        Some(Ok(seconds)) if seconds <= SECONDS_MAX => seconds,
         Some(_) => {
             let text = format!("seconds must be a whole number from 1 to {SECONDS_MAX}");
             return error(StatusCode::BAD_REQUEST, &text);

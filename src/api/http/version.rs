@@ -21,12 +21,13 @@ pub(super) async fn version(State(http): State<HttpServices>, method: Method) ->
     respond(&http, &method, &http.services.options.version)
 }
 
-/// `/version` for peers. The leader derives the cluster version from the members' answers. So this
-/// member may report a version below its own, to keep the cluster version from rising and locking
-/// out older etcd members; see `MonitorStatus::held_version`.
+/// Serves `/version` for peers, which may report a lower version than this member really has. The
+/// leader derives the cluster version from the reported versions, and a higher cluster version
+/// would lock out older etcd members; see `MonitorStatus::held_version`.
 pub(super) async fn peer_version(State(http): State<HttpServices>, method: Method) -> Response {
-    let held = http.services.actors.held_version().map(|held| held.to_string());
-    respond(&http, &method, held.as_ref().unwrap_or(&http.services.options.version))
+    let lower_version = http.services.actors.held_version().map(|version| version.to_string());
+    let reported_version = lower_version.as_ref().unwrap_or(&http.services.options.version);
+    respond(&http, &method, reported_version)
 }
 
 /// `/downgrade/enabled`: whether the cluster is being downgraded. An etcd member asks this when it
@@ -36,10 +37,12 @@ pub(super) async fn downgrade_enabled(State(http): State<HttpServices>) -> Respo
     if let Err(error) = actors.read_index().await {
         return peer_error(error).into_response();
     }
+    // `downgrade` wraps the target version, which is set only during a downgrade.
     let is_enabled = actors.view().cluster().downgrade.0.is_some();
     is_enabled.to_string().into_response()
 }
 
+/// Builds the response of `/version`, with `server` as this member's version.
 fn respond(http: &HttpServices, method: &Method, server: &str) -> Response {
     if let Some(response) = reject_other_than_get(method) {
         return response;
@@ -49,6 +52,7 @@ fn respond(http: &HttpServices, method: &Method, server: &str) -> Response {
     ([(CONTENT_TYPE, JSON)], json).into_response()
 }
 
+/// Formats the server, cluster and storage versions as JSON.
 fn json(server: &str, cluster: Option<&str>) -> String {
     let versions = Versions {
         etcdserver: server,

@@ -41,7 +41,7 @@ pub(super) enum Framing {
     Frames,
 }
 
-/// The responses of a call, as JSON.
+/// Reads the responses of one gRPC call, and translates them to JSON.
 pub(super) struct Responses {
     body: Body,
     transcoder: Transcoder,
@@ -49,9 +49,10 @@ pub(super) struct Responses {
 }
 
 impl Responses {
-    /// Starts a gRPC call with the requests in `values`. For a method with one request, an empty
-    /// body counts as a request with no fields set. Unless `framing` is [`Framing::None`], the
-    /// first piece of each response carries the total length of that response's JSON.
+    /// Starts a gRPC call with the JSON requests in `values`. For a method with one request, an
+    /// empty body counts as a request with no fields set. A long response is later returned in
+    /// several pieces. Unless `framing` is [`Framing::None`], the first piece carries the total
+    /// length of the response's JSON.
     ///
     /// # Errors
     /// When the request or its timeout is invalid, or the call fails before its first response.
@@ -67,6 +68,8 @@ impl Responses {
     {
         let descriptor = route.method.input();
         let needs_lengths = framing != Framing::None;
+        // Ask the service to send each large response twice. The first copy (the preview) is used
+        // only to compute the length of the JSON.
         if needs_lengths && route.may_send_pieces {
             Arc::make_mut(&mut services).sends_previews = true;
         }
@@ -86,7 +89,8 @@ impl Responses {
         };
         let frames = requests.map(|message| {
             let message = message?;
-            let frame = [&grpc_message_header(message.len() as u64)?[..], &message].concat();
+            let prefix = grpc_message_header(message.len() as u64)?;
+            let frame = [&prefix[..], &message].concat();
             Ok::<_, Status>(Frame::data(Bytes::from(frame)))
         });
         let mut request = http::Request::new(Body::new(StreamBody::new(frames)));
@@ -106,7 +110,8 @@ impl Responses {
         self.transcoder.is_inside_message()
     }
 
-    /// The next piece of a response; `None` at the end.
+    /// Returns the next piece of JSON: a whole response, or a part of a long response. `None` after
+    /// the last response.
     ///
     /// # Errors
     /// When the call fails, its deadline passes, or a request in its stream is invalid.
@@ -117,6 +122,7 @@ impl Responses {
         }
     }
 
+    /// Reads the gRPC body until the next piece of JSON is ready. `None` at the end of the body.
     async fn receive(&mut self) -> Result<Option<JsonPiece>, Status> {
         if self.is_inside_message() {
             // Yields, so that other connections of this thread do not wait for a long response.
@@ -125,6 +131,7 @@ impl Responses {
         loop {
             match self.transcoder.next()? {
                 Output::Piece(piece) => return Ok(Some(piece)),
+                // The transcoder has only measured a length, and has no text yet.
                 Output::Measured => {
                     tokio::task::yield_now().await;
                     continue;
@@ -186,10 +193,11 @@ fn translate<B>(
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    // The state is `None` after an error. Its flag, `ignores_invalid`, starts as false.
+    // The stream's state is `(values, descriptor, ignores_invalid)`, or `None` after an error.
+    // `ignores_invalid` becomes true after the first valid request in an HTTP body.
     stream::unfold(Some((values, descriptor, false)), move |state| async move {
         let (mut values, descriptor, ignores_invalid) = state?;
-        match values.next().await?.and_then(|value| codec::parse(&value, descriptor.clone())) {
+        match values.next().await?.and_then(|json| codec::parse(&json, descriptor.clone())) {
             Ok(request) => {
                 let ignores_invalid = framing != Framing::Frames;
                 Some((Ok(request), Some((values, descriptor, ignores_invalid))))

@@ -19,12 +19,13 @@ use tokio::sync::oneshot;
 
 use super::transcode::JsonPiece;
 
-/// The bytes of a piece that are not sent yet, and a sender. Dropping the sender tells
-/// [`ChunkWriter::write`] that the piece is sent.
+/// Bytes that are waiting to be written to the socket, and a completion signal. Dropping the
+/// `oneshot::Sender` tells [`ChunkWriter::write`] that all bytes are written.
 type Unsent = (Bytes, oneshot::Sender<()>);
 
-/// Passes pieces from a response body directly to the connection's socket. The server adds a
-/// `ChunkWriter` to the extensions of each HTTP/1.1 request.
+/// Lets a response body write directly to the connection's socket, bypassing hyper, so that one
+/// HTTP chunk can be sent in several pieces. The server adds a `ChunkWriter` to the extensions of
+/// each HTTP/1.1 request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkWriter(Arc<Mutex<Option<Unsent>>>);
 
@@ -43,8 +44,8 @@ impl ChunkWriter {
         let _ = sent.await;
     }
 
-    /// Writes the waiting piece, if any, to `socket`. The socket must call this each time it is
-    /// flushed.
+    /// Writes the bytes that `write` has queued, if any, to `socket`. Must be called each time the
+    /// socket is flushed.
     pub(crate) fn poll_send(
         &self,
         socket: &mut (impl AsyncWrite + Unpin),
@@ -54,6 +55,7 @@ impl ChunkWriter {
         while let Some((bytes, _)) = &mut *unsent {
             match ready!(Pin::new(&mut *socket).poll_write(context, bytes))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                // All bytes are written. This drops the sender, which wakes `write`.
                 count if count == bytes.len() => *unsent = None,
                 count => bytes.advance(count),
             }

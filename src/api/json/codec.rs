@@ -19,7 +19,7 @@ pub(super) fn parse(json: &[u8], descriptor: MessageDescriptor) -> Result<Bytes,
     Ok(message.encode_to_vec().into())
 }
 
-/// Decodes a response and writes it as JSON.
+/// Decodes a protobuf response, and returns it as JSON.
 ///
 /// # Errors
 /// `Internal` when the message does not match its descriptor.
@@ -33,16 +33,16 @@ pub(super) fn write(message: Bytes, descriptor: MessageDescriptor) -> Result<Vec
     Ok(json)
 }
 
-/// Computes the length of the JSON that [`write`] returns for `message`, much faster than writing
-/// the JSON. Supports only the field types of key-value pairs and events: `bytes`, `int64`, enums
-/// and nested messages. Returns `None` if the message contains any other field, or a repeated
+/// Computes the length of the JSON that [`write`] returns for `message`. This is much faster than
+/// writing the JSON. Supports only the field types of key-value pairs and events: `bytes`, `int64`,
+/// enums and nested messages. Returns `None` if the message contains any other field, or a repeated
 /// field.
 pub(super) fn text_bytes(mut message: &[u8], descriptor: &MessageDescriptor) -> Option<usize> {
-    let quoted = |length: usize| length + 2;
-    let digits = |number: u64| number.ilog10() as usize + 1;
+    let with_quotes = |length: usize| length + 2;
+    let digit_count = |number: u64| number.ilog10() as usize + 1;
     // Start with the opening brace. The closing brace is counted with the last field, or here if
     // there is no field.
-    let mut length = 1 + usize::from(message.is_empty());
+    let mut length = if message.is_empty() { "{}".len() } else { "{".len() };
     while !message.is_empty() {
         let FieldHead { number, head_bytes, varint, content_bytes } = field_head(message)?;
         let (content, rest) = message[head_bytes..].split_at_checked(content_bytes)?;
@@ -52,13 +52,20 @@ pub(super) fn text_bytes(mut message: &[u8], descriptor: &MessageDescriptor) -> 
             Kind::Message(inner) => text_bytes(content, &inner)?,
             // The JSON omits a field with its default value. Leave this case to `write`.
             _ if varint == 0 => return None,
-            Kind::Bytes => quoted(base64_bytes(content_bytes)),
-            Kind::Int64 => quoted(usize::from(signed < 0) + digits(signed.unsigned_abs())),
-            Kind::Enum(names) => quoted(names.get_value(signed.try_into().ok()?)?.name().len()),
+            Kind::Bytes => with_quotes(base64_bytes(content_bytes)),
+            Kind::Int64 => {
+                let sign_bytes = usize::from(signed < 0);
+                with_quotes(sign_bytes + digit_count(signed.unsigned_abs()))
+            }
+            Kind::Enum(variants) => {
+                let variant_number = i32::try_from(signed).ok()?;
+                let variant = variants.get_value(variant_number)?;
+                with_quotes(variant.name().len())
+            }
             _ => return None,
         };
         // The name, a colon, the value, and a comma or the closing brace.
-        length += quoted(field.name().len()) + 1 + value_bytes + 1;
+        length += with_quotes(field.name().len()) + 1 + value_bytes + 1;
         message = rest;
     }
     Some(length)
@@ -69,19 +76,21 @@ pub(super) fn base64_bytes(bytes: usize) -> usize {
     bytes.div_ceil(3) * 4
 }
 
-/// The beginning of an encoded field: its protobuf key, and the varint after the key.
+/// The head of an encoded protobuf field: its key (field number and wire type), and the varint that
+/// follows the key.
 pub(super) struct FieldHead {
     /// The protobuf field number.
     pub(super) number: u32,
-    /// The size of the key and the varint together.
+    /// Size of the field's head: its protobuf key, plus the varint that follows the key.
     pub(super) head_bytes: usize,
     /// The length of a length-delimited field, or the value of a numeric field.
     varint: u64,
-    /// The size of the content after the head.
+    /// Size of the content of a length-delimited field; 0 for a numeric field.
     pub(super) content_bytes: usize,
 }
 
-/// Reads the head of the field that `bytes` begin with.
+/// Parses the protobuf key and the following varint at the start of `bytes`. Returns `None` if they
+/// are malformed, or if the field is neither a varint nor length-delimited.
 pub(super) fn field_head(bytes: &[u8]) -> Option<FieldHead> {
     let mut rest = bytes;
     let (number, wire_type) = decode_key(&mut rest).ok()?;

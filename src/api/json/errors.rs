@@ -1,4 +1,4 @@
-//! The errors of calls, as JSON and as HTTP status codes.
+//! Converts gRPC errors to JSON bodies and HTTP status codes.
 
 use castd_actors::EtcdVersion;
 use http::StatusCode;
@@ -32,6 +32,7 @@ enum LegacyFields<'a> {
 }
 
 impl ErrorFormat {
+    /// Chooses the error format that matches the current cluster version.
     pub(super) fn of(services: &Services) -> Self {
         let version = services.actors.view().cluster().minor_version();
         Self { has_legacy_fields: version.is_some_and(|version| version < EtcdVersion::V3_6) }
@@ -53,6 +54,8 @@ impl ErrorFormat {
         [br#"{"error":"#, &self.encode(status, legacy)[..], b"}"].concat()
     }
 
+    /// Encodes `status` as a JSON object. Includes `legacy` only if the cluster version is below
+    /// 3.6.
     fn encode(self, status: &Status, legacy: LegacyFields<'_>) -> Vec<u8> {
         let legacy = self.has_legacy_fields.then_some(legacy);
         let body = ErrorBody { legacy, code: status.code().into(), message: status.message() };

@@ -7,7 +7,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use tonic::Status;
 
-/// Limits of size and time for discarding the rest of a body after the last value.
+/// After the last JSON value, the rest of the body is read and discarded. Discarding stops after
+/// this many bytes, or after `REST_TIMEOUT`.
 const REST_BYTES_MAX: usize = 64 << 20;
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -70,8 +71,8 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
         let _ = tokio::time::timeout(REST_TIMEOUT, discarding).await;
     }
 
-    /// Reads and discards the rest of the body. Unlike `discard_rest`, has no limit of size or
-    /// time.
+    /// Reads and discards the rest of the body, regardless of its size and of the time that this
+    /// takes. (`discard_rest` limits both.)
     ///
     /// # Errors
     /// `Aborted` if the client has gone before the end of the body.
@@ -102,17 +103,19 @@ fn aborted() -> Status {
     Status::aborted("castd: the body of the request is incomplete")
 }
 
-/// The state of a search for the end of a value. Each byte is read once.
+/// The state of a search for the end of a JSON value. The state is kept while more bytes arrive, so
+/// that each byte is scanned only once.
 #[derive(Default)]
 struct Scan {
-    /// Number of bytes read.
+    /// Offset of the next byte to scan.
     position: usize,
-    /// Number of open objects and arrays.
+    /// The nesting depth: the number of JSON objects and arrays that are not closed yet.
     depth: usize,
     in_string: bool,
     /// Whether the previous byte was a backslash that escapes the next byte of a string.
     is_escaped: bool,
-    /// The value is neither an object nor an array, and ends at whitespace.
+    /// Whether the value is a scalar (not an object or an array), and so ends at the next
+    /// whitespace.
     is_scalar: bool,
 }
 
@@ -163,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    /// The values of a body that arrives in pieces of this length.
+    /// Splits `text` into JSON values, feeding it to the reader `piece_bytes` bytes at a time.
     async fn values(text: &str, piece_bytes: usize) -> Vec<Result<String, String>> {
         let pieces: Vec<Bytes> =
             text.as_bytes().chunks(piece_bytes).map(Bytes::copy_from_slice).collect();

@@ -7,7 +7,7 @@
 //!
 //! Owns: paths, the translation between JSON and protobuf, and HTTP status codes. Sends: gRPC
 //! requests to the member's own [`grpc`](crate::api::grpc) adapter, so that permissions, limits,
-//! errors and metrics are the same. Never does: interpret a message.
+//! errors and metrics are the same as for gRPC clients. Never does: interpret a message.
 
 mod call;
 mod chunk_writer;
@@ -48,14 +48,14 @@ use transcode::JsonPiece;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Serves a request with a [path of the gateway](is_gateway_path).
+/// Serves a request to the JSON gateway, as recognized by [`is_gateway_path`].
 pub(crate) async fn serve<B>(mut services: Arc<Services>, request: Request<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    // As in etcd, only a token authenticates a client of the gateway, so the client certificate's
-    // common name is removed. Otherwise the gRPC layer would accept a certificate, even with an
-    // empty common name, for the calls that need a login but no permission.
+    // Ignore the client certificate: as in etcd, gateway clients authenticate only with a token. If
+    // the common name stayed set, even to an empty name, the gRPC layer would treat the client as
+    // logged in, and allow the calls that need no further permission.
     if services.common_name.is_some() {
         Arc::make_mut(&mut services).common_name = None;
     }
@@ -92,13 +92,15 @@ where
             return reject(errors, &status);
         }
     };
+    // Reserve memory for the request's body, unless the body is a stream of requests.
     let reservation = if route.method.is_client_streaming() {
         None
     } else {
         services.uploads.reserve(body_bytes, max_json_bytes(&services)).await
     };
-    let chunks = head.extensions.get::<ChunkWriter>().cloned();
-    let framing = if chunks.is_some() { Framing::Chunks } else { Framing::None };
+    // Only HTTP/1.1 requests have a `ChunkWriter`.
+    let chunk_writer = head.extensions.get::<ChunkWriter>().cloned();
+    let framing = if chunk_writer.is_some() { Framing::Chunks } else { Framing::None };
     let starting = Responses::start(route, services, &head.headers, values, framing);
     let mut responses = match uploads::release_after(reservation, missing_bytes, starting).await {
         Ok(responses) => responses,
@@ -115,7 +117,9 @@ where
         };
     }
     match first.transpose() {
-        Ok(first) => respond(StatusCode::OK, lines(route, errors, first, responses, chunks)),
+        Ok(first) => {
+            respond(StatusCode::OK, stream_body(route, errors, first, responses, chunk_writer))
+        }
         Err(status) => reject_stream(errors, &status),
     }
 }
@@ -126,6 +130,7 @@ fn max_json_bytes(services: &Services) -> usize {
     services.options.max_message_bytes().saturating_mul(2)
 }
 
+/// Builds an HTTP response with the content type JSON.
 fn respond<B>(status: StatusCode, body: B) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
@@ -142,7 +147,8 @@ fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
     let total_bytes = first.total_bytes;
     let rest =
         stream::unfold(responses, async |mut responses| Some((responses.next().await?, responses)));
-    let frames = stream::iter([Ok(first)]).chain(rest).map_ok(|it| Frame::data(it.text.into()));
+    let pieces = stream::iter([Ok(first)]).chain(rest);
+    let frames = pieces.map_ok(|piece| Frame::data(piece.text.into()));
     let mut response = respond(StatusCode::OK, StreamBody::new(frames));
     if let Some(total_bytes) = total_bytes {
         response.headers_mut().insert(CONTENT_LENGTH, total_bytes.into());
@@ -150,51 +156,58 @@ fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
     response
 }
 
-/// Builds the body of a stream, with one response on each line. If `chunks` is given (HTTP/1.1),
-/// each line is sent as exactly one chunk.
-fn lines(
+/// Builds the HTTP body of a streaming call, with one response on each line. If `chunk_writer` is
+/// given (HTTP/1.1), each line is sent as exactly one chunk.
+fn stream_body(
     route: &'static Route,
     errors: ErrorFormat,
     first: Option<JsonPiece>,
     responses: Responses,
-    chunks: Option<ChunkWriter>,
+    chunk_writer: Option<ChunkWriter>,
 ) -> impl http_body::Body<Data = Bytes, Error = Status> + Send {
-    let first = first.map(|piece| Ok(item(route, errors, Ok(piece))));
-    let pieces = stream::iter(first).chain(items(route, errors, responses));
-    StreamBody::new(pieces.map_ok(line).try_filter_map(move |piece| {
-        // hyper makes one chunk of each frame. So a line in one piece is sent as a frame, and a
-        // line in several pieces goes through the `ChunkWriter`.
+    let first = first.map(|piece| Ok(format_piece(route, errors, Ok(piece))));
+    let pieces = stream::iter(first).chain(formatted_pieces(route, errors, responses));
+    let line_pieces = pieces.map_ok(end_line);
+    StreamBody::new(line_pieces.try_filter_map(move |piece| {
+        // hyper sends each body frame as a separate chunk. So only a whole line can be sent as a
+        // frame. A line that comes in several pieces goes through the `ChunkWriter` instead.
         let is_whole_line = piece.is_first && piece.is_last;
-        let chunks = if is_whole_line { None } else { chunks.clone() };
+        let writer = if is_whole_line { None } else { chunk_writer.clone() };
         async move {
-            let Some(chunks) = chunks else { return Ok(Some(Frame::data(piece.text.into()))) };
-            chunks.write(piece).await;
+            let Some(writer) = writer else { return Ok(Some(Frame::data(piece.text.into()))) };
+            writer.write(piece).await;
             Ok(None)
         }
     }))
 }
 
-/// Streams the JSON pieces of a call's responses. An error that ends the call becomes a final JSON
-/// piece. But an error in the middle of a response cannot be written as JSON. It is returned as
-/// `Err`, and the caller must abort the connection.
-fn items(
+/// Returns a call's responses as a stream of JSON pieces, formatted for the client. If the call
+/// fails between two responses, the error is formatted as the last piece. If it fails in the middle
+/// of a response, the error cannot be written as JSON. The stream then yields `Err`, and the caller
+/// must abort the connection.
+fn formatted_pieces(
     route: &'static Route,
     errors: ErrorFormat,
     responses: Responses,
 ) -> impl Stream<Item = Result<JsonPiece, Status>> + Send {
     stream::unfold(Some(responses), move |responses| async move {
         let mut responses = responses?;
-        Some(match responses.next().await? {
-            Ok(piece) => (Ok(item(route, errors, Ok(piece))), Some(responses)),
+        let (output, next_state) = match responses.next().await? {
+            Ok(piece) => (Ok(format_piece(route, errors, Ok(piece))), Some(responses)),
             Err(status) if responses.is_inside_message() => (Err(status), None),
-            Err(status) => (Ok(item(route, errors, Err(status))), None),
-        })
+            Err(status) => (Ok(format_piece(route, errors, Err(status))), None),
+        };
+        Some((output, next_state))
     })
 }
 
 /// Formats a piece of a response, or the error that ends the call, for the client. In a stream,
 /// each response is wrapped in `{"result":...}`.
-fn item(route: &Route, errors: ErrorFormat, response: Result<JsonPiece, Status>) -> JsonPiece {
+fn format_piece(
+    route: &Route,
+    errors: ErrorFormat,
+    response: Result<JsonPiece, Status>,
+) -> JsonPiece {
     match response {
         Ok(piece) if route.is_stream() => piece.enclosed(r#"{"result":"#, "}"),
         Ok(piece) => piece,
@@ -204,17 +217,17 @@ fn item(route: &Route, errors: ErrorFormat, response: Result<JsonPiece, Status>)
 }
 
 /// Appends a newline if `piece` is the last piece of its response.
-fn line(piece: JsonPiece) -> JsonPiece {
+fn end_line(piece: JsonPiece) -> JsonPiece {
     piece.enclosed("", "\n")
 }
 
-/// The response of a call that has failed.
+/// Builds the HTTP error response for a failed call.
 fn reject(errors: ErrorFormat, status: &Status) -> Response<Body> {
     respond(http_status(status.code()), Full::new(errors.unary(status).into()))
 }
 
-/// The response of a stream that has failed before its first message.
+/// Builds the HTTP error response for a streaming call that failed before its first message.
 fn reject_stream(errors: ErrorFormat, status: &Status) -> Response<Body> {
-    let error = line(JsonPiece::whole(errors.stream(status)));
+    let error = end_line(JsonPiece::whole(errors.stream(status)));
     respond(http_status(status.code()), Full::new(error.text.into()))
 }

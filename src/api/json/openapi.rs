@@ -10,17 +10,17 @@ use serde_json::{Map, Value, json};
 
 use super::routes::{ROUTES, Route};
 
-/// The document's path.
+/// The URL path at which the OpenAPI document is served.
 pub(super) const PATH: &str = "/v3/openapi.json";
 
-/// The document as JSON.
+/// Returns the OpenAPI document as JSON. It is built on first use.
 pub(super) fn document() -> Bytes {
-    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| write().to_string().into());
+    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| build_document().to_string().into());
     DOCUMENT.clone()
 }
 
-/// Builds the whole document.
-fn write() -> Value {
+/// Builds the OpenAPI document for all routes of the gateway.
+fn build_document() -> Value {
     let mut schemas = BTreeMap::new();
     let mut paths = Map::new();
     for route in ROUTES.iter() {
@@ -147,7 +147,8 @@ fn property(field: &FieldDescriptor) -> Value {
         Cardinality::Repeated => json!({ "type": "array", "items": item }),
         _ => item,
     };
-    describe(&mut property, comment(&field.parent_message().parent_file(), field.path()));
+    let file = field.parent_message().parent_file();
+    describe(&mut property, comment(&file, field.path()));
     property
 }
 
@@ -158,10 +159,12 @@ fn describe(schema: &mut Value, comment: String) {
     }
 }
 
-/// The comment above a declaration in a `.proto` file.
+/// Returns the comment above a declaration in a `.proto` file, joined into one line. `path` is
+/// protobuf's numeric path of the declaration within `file`.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let source = file.file_descriptor_proto().source_code_info.as_ref();
-    let location = source.and_then(|source| source.location.iter().find(|l| l.path == path));
+    let Some(source) = source else { return String::new() };
+    let location = source.location.iter().find(|location| location.path == path);
     let Some(location) = location else { return String::new() };
     let lines: Vec<&str> = location.leading_comments().lines().map(str::trim).collect();
     lines.join(" ").trim().to_owned()

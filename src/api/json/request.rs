@@ -12,12 +12,12 @@ use serde_json::value::RawValue;
 
 use super::scalars;
 
-/// One serde_json parser accepts 128 levels of nesting, which is too few for the deepest allowed
-/// transaction. So a message at this depth is read by a second parser, which accepts another 128
-/// levels.
+/// The message nesting depth at which a second JSON parser takes over. One serde_json parser
+/// accepts only 128 levels of nesting, which is too few for the deepest allowed transaction. The
+/// second parser accepts another 128 levels.
 const SECOND_PARSER_DEPTH: usize = 50;
 
-/// Reads a message. Unknown fields are ignored.
+/// Parses `json` as a protobuf message of the type `descriptor`. Unknown fields are ignored.
 pub(super) fn read(
     json: &[u8],
     descriptor: MessageDescriptor,
@@ -43,6 +43,7 @@ impl<'de> Visitor<'de> for MessageReader {
         let Self { descriptor, depth } = self;
         let mut message = DynamicMessage::new(descriptor.clone());
         while let Some(name) = map.next_key::<String>()? {
+            // Accept both the field's JSON name and its name in the `.proto` file.
             let field = descriptor.get_field_by_json_name(&name);
             let Some(field) = field.or_else(|| descriptor.get_field_by_name(&name)) else {
                 map.next_value::<IgnoredAny>()?;
@@ -50,6 +51,7 @@ impl<'de> Visitor<'de> for MessageReader {
             };
             let reader = FieldReader(ValueReader { field: &field, depth: depth + 1 });
             let Some(value) = map.next_value_seed(reader)? else { continue };
+            // At most one field of a oneof may be set.
             if let Some(oneof) = field.containing_oneof()
                 && oneof.fields().any(|other| message.has_field(&other))
             {
@@ -91,6 +93,7 @@ impl<'de> Visitor<'de> for FieldReader<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<Value>, A::Error> {
         let mut list = Vec::new();
         while let Some(value) = items.next_element_seed(self.0)? {
+            // `value` is `None` for an unknown enum variant, which is skipped.
             if let Some(value) = value {
                 list.push(value);
             }
@@ -113,6 +116,7 @@ impl<'de> DeserializeSeed<'de> for ValueReader<'_> {
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Option<Value>, D::Error> {
         let kind = self.field.kind();
         let name = self.field.name();
+        // Any field that is not a message is a scalar, which is parsed from its raw JSON text.
         let Kind::Message(descriptor) = kind else {
             let raw = <&RawValue>::deserialize(json)?;
             return scalars::read(raw.get(), &kind)

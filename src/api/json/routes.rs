@@ -1,4 +1,4 @@
-//! The gateway's paths, and the gRPC methods behind them.
+//! Maps the URL paths of the JSON gateway to gRPC methods.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -10,7 +10,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use crate::api::grpc::Method;
 
-/// All paths, without the prefix `/v3`.
+/// Each URL path of the gateway (without the prefix `/v3`), and the gRPC method that it calls.
 const PATHS: [(&str, Method); 51] = [
     ("/kv/range", Method::Range),
     ("/kv/put", Method::Put),
@@ -69,7 +69,7 @@ const PATHS: [(&str, Method); 51] = [
 /// 3.3.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
-/// A path and its method.
+/// A URL path of the JSON gateway, and the gRPC method that it calls.
 pub(super) struct Route {
     /// The HTTP path, without the prefix `/v3`.
     pub(super) path: &'static str,
@@ -89,15 +89,18 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
 });
 
 impl Route {
+    /// Creates the route from `path` to `method`, and looks up the method's descriptor in `pool`.
     fn new(pool: &DescriptorPool, path: &'static str, method: Method) -> Self {
         use Method::{Campaign, DeleteRange, Lock, Observe, Put, Range, Txn, Watch};
         let service = pool.get_service_by_name(method.service());
-        let found = service.and_then(|s| s.methods().find(|m| m.name() == method.name()));
+        let descriptor = service.and_then(|service| {
+            service.methods().find(|candidate| candidate.name() == method.name())
+        });
         let grpc_path = format!("/{}/{}", method.service(), method.name());
         Self {
             path,
             grpc_path: grpc_path.parse().expect("the names are identifiers"),
-            method: found.expect("a test finds the method of every path"),
+            method: descriptor.expect("a test finds the method of every path"),
             may_send_pieces: matches!(method, Range | Put | DeleteRange | Txn | Watch),
             is_open_ended: matches!(method, Watch | Observe | Lock | Campaign),
         }
@@ -138,7 +141,7 @@ fn normalized(path: &str) -> Cow<'_, str> {
         return path;
     }
     let mut characters: Vec<char> = path.chars().collect();
-    characters.dedup_by(|next, last| *next == '/' && *last == '/');
+    characters.dedup_by(|current, previous| *current == '/' && *previous == '/');
     characters.into_iter().collect()
 }
 

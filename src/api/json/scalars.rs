@@ -21,6 +21,7 @@ pub(super) struct Expected(&'static str);
 /// Converts `json`, the text of one well-formed JSON value, to a protobuf value of type `kind`.
 /// Returns `None` if `kind` is an enum, and `json` names an unknown variant.
 pub(super) fn read(json: &str, kind: &Kind) -> Result<Option<Value>, Expected> {
+    // `value` is `None` if `json` is invalid. `expected` is the text for that error.
     let (value, expected) = match kind {
         Kind::Bool => (json.parse().ok().map(Value::Bool), "true or false"),
         Kind::String => (string(json).map(|text| Value::String(text.into())), "a string"),
@@ -36,7 +37,10 @@ pub(super) fn read(json: &str, kind: &Kind) -> Result<Option<Value>, Expected> {
         },
         _ => (None, "of a type that etcd's requests use"),
     };
-    value.map(Some).ok_or(Expected(expected))
+    match value {
+        Some(value) => Ok(Some(value)),
+        None => Err(Expected(expected)),
+    }
 }
 
 /// The content of a JSON string, with its escapes decoded; `None` if `json` is not a string.
@@ -56,7 +60,8 @@ fn bytes(json: &str) -> Option<Bytes> {
     if let Cow::Owned(unescaped) = &mut text {
         unescaped.retain(|character| !matches!(character, '\r' | '\n'));
     }
-    STANDARD.decode(&*text).or_else(|_| URL_SAFE.decode(&*text)).ok().map(Bytes::from)
+    let decoded = STANDARD.decode(&*text).or_else(|_| URL_SAFE.decode(&*text));
+    decoded.ok().map(Bytes::from)
 }
 
 /// Reads an integer from a JSON number, or from a string that contains a number.
@@ -66,7 +71,8 @@ fn integer<T: TryFrom<i128>>(json: &str) -> Option<T> {
         return None;
     }
     // Go parses only the first token of the string, so "5 s" is read as 5.
-    let ends_token = |it: char| !it.is_ascii_alphanumeric() && !"+-._".contains(it);
+    let ends_token =
+        |character: char| !character.is_ascii_alphanumeric() && !"+-._".contains(character);
     let token = text.split(ends_token).next()?;
     whole_number(token)?.try_into().ok()
 }
@@ -75,18 +81,21 @@ fn integer<T: TryFrom<i128>>(json: &str) -> Option<T> {
 fn whole_number(text: &str) -> Option<i128> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_digit());
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let is_integer = |part: &str| is_digits(part.strip_prefix(['+', '-']).unwrap_or(part));
     if !(is_integer(whole) && is_digits(fraction) && is_integer(exponent)) {
         return None;
     }
+    // Rewrite the number as `significant` times a power of ten. For example, `1.50e3` is 15
+    // followed by two zeros.
     let digits = [whole, fraction].concat();
     let significant = digits.trim_end_matches('0');
     if matches!(significant, "" | "+" | "-") {
         return Some(0);
     }
+    let exponent = exponent.parse::<i32>().ok()?;
     // The position of the decimal point in `digits`, after the exponent has moved it.
-    let point = i64::from(exponent.parse::<i32>().ok()?) + whole.len() as i64;
+    let point = whole.len() as i64 + i64::from(exponent);
     // Fails if a significant digit follows the point, which means that there is a fraction.
     let trailing_zeros = u32::try_from(point - significant.len() as i64).ok()?;
     let value = significant.parse::<i128>().ok()?;

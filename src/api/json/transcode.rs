@@ -5,10 +5,11 @@
 //! properties of castd's protobuf encoding: the elements of a repeated field are adjacent, and a
 //! field that is not repeated occurs at most once.
 //!
-//! Some transports need the length of a message's JSON before its first byte. For a long message, a
-//! first pass *measures* that length and discards the text. If the service reads the message from
-//! the store in pieces, the service sends the message twice, and the first copy (the *preview*) is
-//! only measured. Any other message is completely in memory, so both passes read the same bytes.
+//! Some transports must send the length of a message's JSON before the JSON itself. A long message
+//! is therefore translated twice: the first pass only *measures* the length, and discards the text.
+//! Usually the whole message is in memory, and both passes read the same bytes. But a service may
+//! read a message from the store in pieces. That service sends the message twice, and the first
+//! copy (the *preview*) is used for measuring.
 
 use std::collections::VecDeque;
 
@@ -21,15 +22,16 @@ use tonic::Status;
 use super::codec::{self, field_head};
 use crate::services::{PREFIX_BYTES, PREVIEW_MARK};
 
-/// Messages and fields up to this size are translated in one step. Longer `bytes` fields are
-/// encoded in parts of this size. It is a multiple of 3, so that base64 adds no padding between the
-/// parts.
+/// Messages and fields up to this size are translated to JSON in one step. Longer `bytes` fields
+/// are encoded in parts of this size. The size is a multiple of 3, so that base64 adds no padding
+/// between the parts.
 const SHORT_BYTES: usize = 24 << 10;
 
-/// The maximum combined size of a field's protobuf key and length.
+/// The maximum size of what precedes a protobuf field's content: the key (up to 5 bytes), and the
+/// length varint (up to 10 bytes).
 const FIELD_HEAD_BYTES: usize = 15;
 
-/// A part of one message's JSON text, or all of it.
+/// A piece of the JSON text of one response message. A short message consists of a single piece.
 #[derive(Debug)]
 pub(super) struct JsonPiece {
     pub(super) text: Vec<u8>,
@@ -43,13 +45,13 @@ pub(super) struct JsonPiece {
 }
 
 impl JsonPiece {
-    /// A message in one piece.
+    /// Creates a piece that contains the entire JSON text of a message.
     pub(super) fn whole(text: Vec<u8>) -> Self {
         Self { total_bytes: Some(text.len()), text, is_first: true, is_last: true }
     }
 
-    /// Encloses the message in `start` and `end`: the first piece gets `start`, and the last piece
-    /// gets `end`.
+    /// Wraps the message's JSON text in `start` and `end`. Prepends `start` if this is the
+    /// message's first piece, and appends `end` if this is its last piece.
     pub(super) fn enclosed(mut self, start: &str, end: &str) -> Self {
         if self.is_first {
             self.text.splice(..0, start.bytes());
@@ -69,16 +71,16 @@ pub(super) enum Output {
     /// There is no text to send yet, because the input was only measured to find a message's JSON
     /// length. Call `next` again.
     Measured,
-    /// More bytes are needed.
+    /// No text can be produced until more input is pushed.
     Incomplete,
 }
 
-/// The JSON text produced for one piece.
+/// The JSON text that one call of [`Transcoder::next`] produces.
 #[derive(Default)]
 struct Text {
     bytes: Vec<u8>,
-    /// The length of further text that was only counted and not produced. Used while a message is
-    /// measured.
+    /// Length of the JSON text that was counted instead of being written to `bytes`. Nonzero only
+    /// while a message's JSON length is being measured.
     counted_bytes: usize,
 }
 
@@ -92,29 +94,30 @@ impl Text {
 struct OpenValue {
     /// The type of the value if it is a message; `None` if it is a `bytes` field.
     message: Option<MessageDescriptor>,
-    /// Number of encoded bytes that remain. For a message, counts only the fields whose translation
-    /// has not begun.
+    /// Number of protobuf bytes of this value that are still to be translated. For a message, this
+    /// excludes any field whose translation has already begun.
     left_bytes: usize,
-    /// The message's most recently started field.
+    /// The field that is being translated, or was translated last. `None` before the first field.
     field: Option<FieldDescriptor>,
 }
 
 impl OpenValue {
-    /// Writes the value's opening brace or quote.
+    /// Starts a value of `left_bytes` protobuf bytes. Writes `{` to `text` for a message, or `"`
+    /// for a `bytes` field.
     fn open(message: Option<MessageDescriptor>, left_bytes: usize, text: &mut Vec<u8>) -> Self {
         text.push(if message.is_some() { b'{' } else { b'"' });
         Self { message, left_bytes, field: None }
     }
 
-    /// Writes the JSON that precedes a value of `field`. For a further element of the same list,
-    /// that is only a comma. Otherwise, ends the previous field and writes the new field's name.
+    /// Writes the JSON that precedes a value of `field`. If the value continues the current list,
+    /// writes only a comma. Otherwise ends the previous field, and writes the new field's name.
     fn begin_field(&mut self, field: &FieldDescriptor, text: &mut Vec<u8>) {
-        if let Some(last) = self.field.replace(field.clone()) {
-            if last == *field {
+        if let Some(previous) = self.field.replace(field.clone()) {
+            if previous == *field {
                 text.push(b',');
                 return;
             }
-            text.extend_from_slice(if last.is_list() { b"]," } else { b"," });
+            text.extend_from_slice(if previous.is_list() { b"]," } else { b"," });
         }
         text.push(b'"');
         text.extend_from_slice(field.name().as_bytes());
@@ -156,8 +159,9 @@ impl Input {
                 self.front = next;
                 continue;
             }
-            let missing = (length - self.front.len()).min(next.len());
-            self.front = [&self.front[..], &next.split_to(missing)].concat().into();
+            let missing_bytes = length - self.front.len();
+            let addition = next.split_to(missing_bytes.min(next.len()));
+            self.front = [&self.front[..], &addition[..]].concat().into();
             if !next.is_empty() {
                 self.rest.push_front(next);
             }
@@ -165,24 +169,28 @@ impl Input {
         self.front.get(..length)
     }
 
+    /// Removes and returns the next `length` bytes; `None` if fewer bytes have arrived.
     fn take(&mut self, length: usize) -> Option<Bytes> {
+        // `peek` gathers the bytes in `front`.
         self.peek(length)?;
         Some(self.front.split_to(length))
     }
 }
 
-/// Translates the responses of one call.
+/// Translates the response messages of one gRPC call from protobuf to JSON, piece by piece.
 pub(super) struct Transcoder {
     descriptor: MessageDescriptor,
     input: Input,
-    /// The long values that enclose the current position, outermost first.
+    /// A stack of the nested messages and `bytes` fields that are partly translated, outermost
+    /// first.
     open: Vec<OpenValue>,
-    /// Whether the first piece of each message must have [`JsonPiece::total_bytes`].
+    /// Whether the total length of each message's JSON must be known before any of it is returned;
+    /// see [`JsonPiece::total_bytes`].
     needs_lengths: bool,
     /// Whether the input is translated only to find the length of its JSON, and the text is
     /// discarded.
     is_measuring: bool,
-    /// Length of the current message's text so far.
+    /// Number of JSON bytes that were produced or measured so far for the current message.
     text_bytes: usize,
     /// The measured JSON lengths of the current and the following messages, in order.
     lengths: VecDeque<usize>,
@@ -201,7 +209,7 @@ impl Transcoder {
         }
     }
 
-    /// Adds bytes of the response body.
+    /// Adds bytes of the gRPC response body to the input.
     pub(super) fn push(&mut self, bytes: Bytes) {
         self.input.rest.push_back(bytes);
     }
@@ -211,7 +219,8 @@ impl Transcoder {
         !self.open.is_empty() && !self.is_measuring
     }
 
-    /// Translates or measures the next piece.
+    /// Translates the next part of the input to JSON. While a message's JSON length is being
+    /// measured, only counts the text instead of returning it.
     ///
     /// # Errors
     /// `Internal` when a message does not match its descriptor or its measured length.
@@ -221,6 +230,7 @@ impl Transcoder {
         if is_first && !self.begin_message(&mut text)? {
             return Ok(Output::Incomplete);
         }
+        // Translate until the piece is large enough, the message ends, or the input runs out.
         while text.len() < SHORT_BYTES && self.step(&mut text)? {}
         if text.len() == 0 {
             return Ok(Output::Incomplete);
@@ -237,37 +247,45 @@ impl Transcoder {
             return Ok(Output::Measured);
         }
         // The measured length may already have been sent to the client, so the text must match it.
-        let measured =
+        let measured_bytes =
             if is_last { self.lengths.pop_front() } else { self.lengths.front().copied() };
-        if let Some(measured) = measured {
-            let is_consistent =
-                if is_last { self.text_bytes == measured } else { self.text_bytes < measured };
+        if let Some(expected_bytes) = measured_bytes {
+            let is_consistent = if is_last {
+                self.text_bytes == expected_bytes
+            } else {
+                self.text_bytes < expected_bytes
+            };
             if !is_consistent {
                 return Err(Status::internal(
                     "castd: a response does not have its measured length",
                 ));
             }
         }
+        // Only the first piece carries the total length.
         let total_bytes = if !is_first {
             None
         } else if is_last {
             Some(self.text_bytes)
         } else {
-            measured
+            measured_bytes
         };
         Ok(Output::Piece(JsonPiece { text: text.bytes, is_first, is_last, total_bytes }))
     }
 
-    /// Translates a short message, or opens a long one. Returns false if more bytes are needed.
+    /// Starts the next message. A short message is translated completely. For a long message, only
+    /// the opening brace is written, and `step` translates the fields. Returns false if more input
+    /// is needed.
     fn begin_message(&mut self, text: &mut Text) -> Result<bool, Status> {
-        // One mark begins a preview, which is only measured, and the next mark ends the preview.
+        // A preview is an extra copy of a message, which is sent only to measure its JSON length.
+        // `PREVIEW_MARK` appears before and after the preview, so each mark toggles measuring.
         while self.input.peek(PREFIX_BYTES) == Some(&PREVIEW_MARK) {
             self.input.take(PREFIX_BYTES);
             self.is_measuring = !self.is_measuring;
         }
         let Some(prefix) = self.input.peek(PREFIX_BYTES) else { return Ok(false) };
         // The message's length follows the one-byte compression flag.
-        let length = (&prefix[1..]).get_u32() as usize;
+        let mut length_field = &prefix[1..];
+        let length = length_field.get_u32() as usize;
         if length <= SHORT_BYTES {
             let Some(frame) = self.input.take(PREFIX_BYTES + length) else { return Ok(false) };
             text.bytes = codec::write(frame.slice(PREFIX_BYTES..), self.descriptor.clone())?;
@@ -282,7 +300,8 @@ impl Transcoder {
             self.lengths = self.measure_next_message()?;
         }
         self.input.take(PREFIX_BYTES);
-        self.open.push(OpenValue::open(Some(self.descriptor.clone()), length, &mut text.bytes));
+        let message = OpenValue::open(Some(self.descriptor.clone()), length, &mut text.bytes);
+        self.open.push(message);
         Ok(true)
     }
 
@@ -290,18 +309,20 @@ impl Transcoder {
     /// must have arrived. Returns a queue that contains only this length.
     fn measure_next_message(&self) -> Result<VecDeque<usize>, Status> {
         let input = self.input.clone();
-        let mut copy =
-            Self { input, is_measuring: true, ..Self::new(self.descriptor.clone(), false) };
-        while copy.lengths.is_empty() {
-            if let Output::Incomplete = copy.next()? {
+        let needs_lengths = false;
+        let mut measurer = Self::new(self.descriptor.clone(), needs_lengths);
+        measurer.input = input;
+        measurer.is_measuring = true;
+        while measurer.lengths.is_empty() {
+            if let Output::Incomplete = measurer.next()? {
                 return Err(invalid());
             }
         }
-        Ok(copy.lengths)
+        Ok(measurer.lengths)
     }
 
-    /// Translates the next part of the innermost open value. Returns false if no value is open, or
-    /// more bytes are needed.
+    /// Translates the next part of the innermost unfinished message or `bytes` field. Returns false
+    /// if nothing is unfinished, or if more input is needed.
     fn step(&mut self, text: &mut Text) -> Result<bool, Status> {
         let Some(value) = self.open.last_mut() else { return Ok(false) };
         if value.left_bytes == 0 {
@@ -322,6 +343,7 @@ impl Transcoder {
             }
             return Ok(true);
         };
+        // The value is a message: read the key and the length of its next field.
         let Some(head) = self.input.peek(value.left_bytes.min(FIELD_HEAD_BYTES)) else {
             return Ok(false);
         };
@@ -330,6 +352,8 @@ impl Transcoder {
         let field = message.get_field(number).ok_or_else(invalid)?;
         let kind = field.kind();
         let is_long = content_bytes > SHORT_BYTES && matches!(kind, Kind::Message(_) | Kind::Bytes);
+        // A short field is consumed at once. Of a long field, only the key and the length are
+        // consumed now, and later steps translate its content.
         let taken_bytes = if is_long { head_bytes } else { head_bytes + content_bytes };
         let Some(encoded) = self.input.take(taken_bytes) else { return Ok(false) };
         value.left_bytes =
@@ -342,14 +366,16 @@ impl Transcoder {
             && let Some(inner) = kind.as_message()
             && let Some(length) = codec::text_bytes(&encoded[head_bytes..], inner)
         {
+            // Computing the length of the JSON is much faster than writing the JSON.
             text.counted_bytes += length;
         } else {
             // Translate the field as if it were a whole message, which gives `{"name":value}` or
             // `{"name":[value]}`. Then cut out the value.
             let object = codec::write(encoded, message)?;
             let bracket_bytes = usize::from(field.is_list());
+            // The value follows `{"`, the field's name, `":`, and `[` for a list.
             let start = r#"{"":"#.len() + field.name().len() + bracket_bytes;
-            let end = object.len() - 1 - bracket_bytes;
+            let end = object.len() - "}".len() - bracket_bytes;
             text.bytes.extend_from_slice(object.get(start..end).ok_or_else(invalid)?);
         }
         Ok(true)

@@ -41,7 +41,7 @@ use super::errors::ErrorFormat;
 use super::json_values::JsonValues;
 use super::routes::Route;
 use super::transcode::JsonPiece;
-use super::{item, items, max_json_bytes, reject};
+use super::{format_piece, formatted_pieces, max_json_bytes, reject};
 use crate::services::Services;
 
 /// The size of the read buffer of each WebSocket. It is small, because many WebSockets are idle.
@@ -63,7 +63,7 @@ pub(crate) struct WebSocketTask {
 }
 
 impl WebSocketTask {
-    /// Returns the task if the connection was upgraded.
+    /// Takes the task that serves the WebSocket. `None` if the connection was not upgraded.
     pub(crate) fn take(&self) -> Option<BoxFuture<'static, ()>> {
         self.slot.lock().take()
     }
@@ -80,7 +80,8 @@ pub(super) fn is_upgrade<B>(request: &Request<B>) -> bool {
         && header_contains(UPGRADE, "websocket")
 }
 
-/// Accepts a WebSocket and starts a call on it.
+/// Answers a WebSocket handshake. Stores the task that serves the gRPC call in the request's
+/// [`WebSocketTask`], so that the server runs it after the upgrade.
 pub(super) fn accept<B>(
     route: &'static Route,
     services: Arc<Services>,
@@ -96,7 +97,7 @@ pub(super) fn accept<B>(
     };
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
     let has_token = protocol.is_some_and(|protocol| protocol.starts_with("Bearer"));
-    let headers = call_headers(headers);
+    let grpc_headers = call_headers(headers);
     let upgrade = hyper::upgrade::on(&mut request);
     let Some(task) = request.extensions().get::<WebSocketTask>() else {
         return reject(
@@ -104,7 +105,8 @@ pub(super) fn accept<B>(
             &Status::internal("castd: this connection cannot become a WebSocket"),
         );
     };
-    *task.slot.lock() = Some(Box::pin(serve(upgrade, route, services, headers)));
+    *task.slot.lock() = Some(Box::pin(serve(upgrade, route, services, grpc_headers)));
+
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
@@ -112,20 +114,23 @@ pub(super) fn accept<B>(
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     let accept = derive_accept_key(key.as_bytes()).try_into().expect("base64 is a valid header");
     headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    // A client that sent its token as a subprotocol gets that subprotocol confirmed.
     if has_token {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     response
 }
 
-/// Builds the headers for the call: only `Authorization`, and only if the client sent a token.
+/// Builds the headers for the gRPC call from the headers of the WebSocket handshake. The result
+/// contains only `Authorization`, or is empty if the client sent no token.
 ///
 /// Browsers cannot set `Authorization` for a WebSocket. So the client sends its token in the cookie
 /// `token`, or else in the subprotocol `Bearer, <token>`.
 fn call_headers(headers: &HeaderMap) -> HeaderMap {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let protocol = text(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.split_once("Bearer,"));
-    let cookies = text(COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));
+    let header_text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let protocol =
+        header_text(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.split_once("Bearer,"));
+    let cookies = header_text(COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));
     let cookie_token = cookies.filter_map(|cookie| cookie.trim().strip_prefix("token=")).next();
     let protocol_token = protocol.map(|(_, token)| token.trim());
     let token = cookie_token.or(protocol_token);
@@ -170,6 +175,8 @@ async fn serve(
     let body = ReceiverStream::new(body).map(|message| Ok::<_, Infallible>(Frame::data(message)));
     let values = JsonValues::new(StreamBody::new(body), max_bytes);
 
+    // `write_frames` drops `end_call` after the last response, which makes `reading` close the
+    // WebSocket.
     let (end_call, call_ended) = oneshot::channel();
     let reading = async move {
         let close = tokio::select! {
@@ -196,9 +203,9 @@ async fn serve(
     };
 }
 
-/// Forwards the client's messages to the call until the client closes the WebSocket. Keeps reading
-/// even if the call needs no more messages. Returns a close frame if the server must close the
-/// WebSocket.
+/// Forwards the client's WebSocket messages to the gRPC call, until the client closes the
+/// WebSocket. Keeps reading even if the call needs no more messages. If a message is too large,
+/// returns the close frame that the server must send.
 async fn receive(
     source: &mut (impl Stream<Item = Result<Message, Error>> + Unpin),
     messages: mpsc::Sender<Bytes>,
@@ -206,7 +213,8 @@ async fn receive(
     loop {
         match source.next().await {
             Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => {
-                // The newline marks the end of the message, even if the message is not valid JSON.
+                // Append a newline, so that the JSON reader sees where a bare value such as `abc`
+                // ends, even if it is not valid JSON.
                 let line = [&message.into_data()[..], b"\n"].concat();
                 // The send fails if the call needs no more messages. The message is then dropped.
                 let _ = messages.send(line.into()).await;
@@ -222,16 +230,20 @@ async fn receive(
     }
 }
 
-/// Streams the JSON pieces of a call's responses. If the call fails, its error becomes the last
-/// piece. An error in the middle of a response cannot be written as JSON, and is returned as `Err`.
+/// Returns a call's responses as a stream of JSON pieces. `started` is the result of starting the
+/// call. If the call fails, its error becomes the last piece. But an error in the middle of a
+/// response cannot be written as JSON, and is returned as `Err`.
 fn response_pieces(
     route: &'static Route,
     errors: ErrorFormat,
     started: Result<Responses, Status>,
 ) -> impl Stream<Item = Result<JsonPiece, Status>> + Send + use<> {
     match started {
-        Ok(responses) => items(route, errors, responses).left_stream(),
-        Err(status) => stream::iter([Ok(item(route, errors, Err(status)))]).right_stream(),
+        Ok(responses) => formatted_pieces(route, errors, responses).left_stream(),
+        Err(status) => {
+            let error_piece = format_piece(route, errors, Err(status));
+            stream::iter([Ok(error_piece)]).right_stream()
+        }
     }
 }
 
@@ -261,6 +273,7 @@ async fn write_frames(
                     output.write_all(&frame_header_bytes(&piece)?).await?;
                     output.write_all(&piece.text).await?;
                 }
+                // All responses are sent. Dropping `end_call` starts closing the WebSocket.
                 None if !is_inside_frame => end_call = None,
                 // The call ended in the middle of a frame, which cannot be completed.
                 None | Some(Err(_)) => return output.shutdown().await,
@@ -270,8 +283,9 @@ async fn write_frames(
     }
 }
 
-/// Returns the WebSocket frame header if `piece` is the first piece of its response. For any later
-/// piece, returns no bytes.
+/// Returns the WebSocket frame header to send before `piece`. A response is one frame, even if it
+/// is written in several pieces. So only the first piece gets a header, and the result is empty for
+/// later pieces.
 fn frame_header_bytes(piece: &JsonPiece) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     if let Some(length) = piece.total_bytes {

@@ -67,14 +67,15 @@ struct Patterns {
 }
 
 impl Permissions {
+    /// Permissions to read and write all keys.
     fn everything() -> Self {
         let all = || Some(vec!["/*".to_owned()]);
         Self { kv: Patterns { read: all(), write: all() } }
     }
 
     fn is_empty(&self) -> bool {
-        let is_empty = |patterns: &Option<Vec<String>>| patterns.iter().all(Vec::is_empty);
-        is_empty(&self.kv.read) && is_empty(&self.kv.write)
+        let has_none = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);
+        has_none(&self.kv.read) && has_none(&self.kv.write)
     }
 
     /// Whether these permissions allow reading `key` (if `is_read`) or writing it (otherwise). With
@@ -120,7 +121,9 @@ fn read_document<T: DeserializeOwned>(
 ) -> Option<(T, u64)> {
     let path = format!("{directory}{name}");
     let node = store.get(path.as_bytes()).ok()?;
-    Some((serde_json::from_slice(node.value()?).ok()?, node.modified()))
+    let json = node.value()?;
+    let document = serde_json::from_slice(json).ok()?;
+    Some((document, node.modified()))
 }
 
 /// Reads a user and the index of its last modification. The user `root` always has the role `root`.
@@ -214,18 +217,21 @@ pub(super) async fn may_use_key(
     }
     let roles = match authenticate(call, &store).await {
         Ok(Some(user)) => user.roles.unwrap_or_default(),
+        // An anonymous caller has the role `guest`.
         Ok(None) => vec![GUEST.to_owned()],
         Err(()) => return false,
     };
     roles.iter().any(|name| {
-        name == ROOT
-            || role(&store, name)
-                .is_some_and(|(role, _)| role.permissions.allows(key, is_recursive, is_read))
+        if name == ROOT {
+            return true;
+        }
+        let Some((role, _index)) = role(&store, name) else { return false };
+        role.permissions.allows(key, is_recursive, is_read)
     })
 }
 
-/// Proposes a request that changes a user or a role, or that enables or disables authentication.
-/// If the `enabled` key does not exist yet, first creates the auth directories and that key.
+/// Proposes a request that changes a user or a role, or that enables or disables authentication. On
+/// first use, also creates the auth directories, and the key `ENABLED` with the value `false`.
 ///
 /// # Errors
 /// The outer error means that the cluster could not apply the request. The inner error means that
@@ -253,6 +259,7 @@ async fn propose_change(
     }
 }
 
+/// Builds a v2 request that sets the key `path` to `value`.
 fn put_request(path: &str, value: impl Into<bytes::Bytes>) -> V2Request {
     V2Request {
         method: "PUT".to_owned(),
@@ -262,7 +269,8 @@ fn put_request(path: &str, value: impl Into<bytes::Bytes>) -> V2Request {
     }
 }
 
-/// Deletes the user or role `name` from `directory`. Fails like `propose_change`.
+/// Deletes the user or role `name` from `directory`. The outer error means that the cluster could
+/// not apply the request. The inner error means that the store refused it.
 async fn delete(
     call: &Call,
     directory: &str,
@@ -299,7 +307,7 @@ async fn disable(call: &Call) -> Result<(), AuthError> {
     Ok(())
 }
 
-/// Turns an error into a response, and adds the header with the cluster ID.
+/// Builds the final response for a success or an error, and adds the cluster ID header.
 fn respond(call: &Call, result: Result<Response, AuthError>) -> Response {
     let response = result.unwrap_or_else(|AuthError(status, text)| error_response(status, &text));
     call.with_cluster_id(response)
@@ -338,6 +346,7 @@ fn parse_body<T: DeserializeOwned>(call: &Call) -> Result<T, AuthError> {
     documents.next().and_then(Result::ok).ok_or_else(invalid)
 }
 
+/// Serves `/v2/auth/users`: lists, gets, puts or deletes users. Only admins may call it.
 pub(super) async fn serve_users(call: &Call) -> Response {
     let Some(name) = name_in_path(call, "/v2/auth/users/") else {
         return error_response(StatusCode::BAD_REQUEST, "Invalid path");
@@ -362,12 +371,17 @@ struct UserWithRoles {
     roles: Vec<Role>,
 }
 
+/// Responds with all users, each with the full definitions of its roles.
 fn list_users(store: &V2Store) -> Response {
     let with_roles = |name: String| {
         let (user, _) = user(store, &name)?;
-        let roles = user.roles.unwrap_or_default();
-        let roles = roles.iter().filter_map(|name| role(store, name)).map(|(role, _)| role);
-        Some(UserWithRoles { user: name, roles: roles.collect() })
+        let mut roles = Vec::new();
+        for role_name in user.roles.unwrap_or_default() {
+            if let Some((role, _index)) = role(store, &role_name) {
+                roles.push(role);
+            }
+        }
+        Some(UserWithRoles { user: name, roles })
     };
     let users: Vec<_> = names(store, USERS).into_iter().filter_map(with_roles).collect();
     // Like etcd, write an empty list as `null`.
@@ -400,7 +414,8 @@ async fn put_user(call: &Call, name: &str) -> Result<Response, AuthError> {
     if given.user != name {
         return Err(AuthError::invalid("User JSON name does not match the name in the URL"));
     }
-    let has_entries = |list: &Option<Vec<String>>| list.iter().any(|names| !names.is_empty());
+    let has_entries =
+        |list: &Option<Vec<String>>| list.as_ref().is_some_and(|names| !names.is_empty());
     let has_roles = has_entries(&given.roles);
     let has_changes = has_entries(&given.grant) || has_entries(&given.revoke);
     let exists = user(&call.store(), name).is_some();
@@ -428,6 +443,7 @@ async fn hash(call: &Call, password: String) -> Result<String, AuthError> {
     text.ok_or(AuthError::invalid("auth: the password cannot be hashed"))
 }
 
+/// Creates the user `given`, with its password hashed. Returns the stored user.
 async fn create_user(call: &Call, given: User) -> Result<User, AuthError> {
     let name = given.user.clone();
     let already_exists = || AuthError::conflict(format!("auth: User {name} already exists."));
@@ -484,6 +500,7 @@ async fn update_user(call: &Call, given: User) -> Result<User, AuthError> {
         let path = format!("{USERS}{name}");
         let request = V2Request { prev_index: index, ..put_request(&path, json::serialize(&new)) };
         match propose_change(call, request).await? {
+            // Read the user back, because reading adds the role `root` to the user `root`.
             Ok(()) => return Ok(user(&call.store(), &name).map_or(new, |(user, _)| user)),
             // A concurrent request has changed the user. Read it again and retry.
             Err(ErrorCode::CompareFailed) => {}
@@ -501,6 +518,7 @@ async fn delete_user(call: &Call, name: &str) -> Result<(), AuthError> {
     delete(call, USERS, name).await?.map_err(missing)
 }
 
+/// Serves `/v2/auth/roles`: lists, gets, puts or deletes roles. Only admins may call it.
 pub(super) async fn serve_roles(call: &Call) -> Response {
     let Some(name) = name_in_path(call, "/v2/auth/roles/") else {
         return error_response(StatusCode::BAD_REQUEST, "Invalid path");
@@ -520,6 +538,7 @@ pub(super) async fn serve_roles(call: &Call) -> Response {
     respond(call, result)
 }
 
+/// Responds with all roles, sorted by name, including the built-in role `root`.
 fn list_roles(store: &V2Store) -> Response {
     let mut names = names(store, ROLES);
     names.push(ROOT.to_owned());
@@ -529,6 +548,7 @@ fn list_roles(store: &V2Store) -> Response {
     json_line(StatusCode::OK, &format!("{{\"roles\":{}}}", json::serialize(&roles)))
 }
 
+/// Fails for the built-in role `root`, which cannot be modified.
 fn check_not_root(name: &str) -> Result<(), AuthError> {
     if name == ROOT {
         let text = "auth: Cannot modify role root: is root role.";
@@ -543,7 +563,8 @@ async fn put_role(call: &Call, name: &str) -> Result<Response, AuthError> {
     if given.role != name {
         return Err(AuthError::invalid("Role JSON name does not match the name in the URL"));
     }
-    let has_entries = |field: &Option<Permissions>| field.iter().any(|change| !change.is_empty());
+    let has_entries =
+        |field: &Option<Permissions>| field.as_ref().is_some_and(|change| !change.is_empty());
     let has_changes = has_entries(&given.grant) || has_entries(&given.revoke);
     let (role, status) = if !has_changes {
         (create_role(call, given).await?, StatusCode::CREATED)
@@ -555,13 +576,15 @@ async fn put_role(call: &Call, name: &str) -> Result<Response, AuthError> {
     Ok(json_line(status, &json::serialize(&role)))
 }
 
+/// Creates the role `given`. Fails if the role already exists.
 async fn create_role(call: &Call, given: Role) -> Result<Role, AuthError> {
     check_not_root(&given.role)?;
     let path = format!("{ROLES}{}", given.role);
     let request =
         V2Request { prev_exist: Some(false), ..put_request(&path, json::serialize(&given)) };
-    let exists = |_| AuthError::conflict(format!("auth: Role {} already exists.", given.role));
-    propose_change(call, request).await?.map_err(exists)?;
+    let already_exists =
+        |_| AuthError::conflict(format!("auth: Role {} already exists.", given.role));
+    propose_change(call, request).await?.map_err(already_exists)?;
     Ok(given)
 }
 
@@ -579,8 +602,8 @@ async fn update_role(call: &Call, given: &Role) -> Result<Role, AuthError> {
                 let permissions = permissions.clone().unwrap_or_default();
                 select(&permissions.kv).clone().unwrap_or_default()
             };
-            let mut patterns: BTreeSet<String> =
-                select(&old.permissions.kv).iter().flatten().cloned().collect();
+            let old_patterns = select(&old.permissions.kv);
+            let mut patterns: BTreeSet<String> = old_patterns.iter().flatten().cloned().collect();
             for pattern in patterns_in(&given.grant) {
                 if !patterns.insert(pattern.clone()) {
                     let text = format!("auth: Granting duplicate {kind} permission {pattern}");

@@ -1,4 +1,4 @@
-//! Paths and forms, parsed as Go's HTTP server parses them.
+//! Parses request paths and URL-encoded parameters in the same way as Go's HTTP server.
 
 /// The parameters of a request as (name, value) pairs, in the order in which the client sent them.
 pub(super) type Form = Vec<(Vec<u8>, Vec<u8>)>;
@@ -6,11 +6,17 @@ pub(super) type Form = Vec<(Vec<u8>, Vec<u8>)>;
 /// The maximum number of parameters in a query or a body. The v2 API defines only 16 parameters.
 const PARAMETERS_MAX: usize = 100;
 
+/// Decodes the percent escapes in a URL path. A `+` is kept as it is.
+pub(super) fn unescape_path(path: &str) -> Result<Vec<u8>, String> {
+    let is_query = false;
+    unescape(path.as_bytes(), is_query)
+}
+
 /// Decodes percent escapes. In a query, also decodes `+` as a space.
 ///
 /// # Errors
 /// When a percent escape is invalid. The message matches Go's.
-pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
+fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((byte, after)) = rest.split_first() {
@@ -22,10 +28,11 @@ pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
                     Some(character.to_digit(16)? as u8)
                 };
                 let (Some(high), Some(low)) = (hex_digit_at(0), hex_digit_at(1)) else {
+                    // The error shows up to two bytes after the `%`.
                     let escape = String::from_utf8_lossy(&after[..after.len().min(2)]);
                     return Err(format!("invalid URL escape \"%{escape}\""));
                 };
-                decoded.push(high << 4 | low);
+                decoded.push((high << 4) | low);
                 rest = &after[2..];
             }
             b'+' if is_query => decoded.push(b' '),
@@ -58,14 +65,15 @@ pub(super) fn clean_path(path: &[u8]) -> Option<Vec<u8>> {
             element => elements.push(element),
         }
     }
-    let mut clean = [b"/", &elements.join(&b'/')[..]].concat();
+    let joined = elements.join(&b'/');
+    let mut clean = [b"/", &joined[..]].concat();
     if path.ends_with(b"/") && clean.len() > 1 {
         clean.push(b'/');
     }
     (clean != path).then_some(clean)
 }
 
-/// Reads the parameters of a query or a body.
+/// Parses the `name=value&...` parameters of a query string or a URL-encoded body.
 ///
 /// # Errors
 /// When there are too many parameters, or when a parameter is invalid. The message for an invalid
@@ -80,8 +88,11 @@ pub(super) fn parse(text: &[u8]) -> Result<Form, String> {
             return Err("invalid semicolon separator in query".to_owned());
         }
         let equals = pair.iter().position(|byte| *byte == b'=').unwrap_or(pair.len());
+        let name = &pair[..equals];
+        // A parameter without `=` has an empty value.
         let value = pair.get(equals + 1..).unwrap_or_default();
-        form.push((unescape(&pair[..equals], true)?, unescape(value, true)?));
+        let is_query = true;
+        form.push((unescape(name, is_query)?, unescape(value, is_query)?));
     }
     Ok(form)
 }

@@ -8,8 +8,8 @@ pub(super) use castd_common::go::to_json as serialize;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// Encodes `text` as a JSON string, and escapes the same characters as Go. Each byte that is not
-/// valid UTF-8 becomes U+FFFD.
+/// Encodes `text` as a JSON string, and escapes the same characters as Go's JSON encoder. Each byte
+/// that is not valid UTF-8 becomes U+FFFD.
 pub(super) fn quote(text: &[u8]) -> String {
     let mut json = String::with_capacity(text.len() + 2);
     json.push('"');
@@ -28,7 +28,7 @@ pub(super) fn quote(text: &[u8]) -> String {
                 character => json.push(character),
             }
         }
-        for _ in chunk.invalid() {
+        for _invalid_byte in chunk.invalid() {
             json.push_str("\\ufffd");
         }
     }
@@ -59,7 +59,7 @@ pub(super) fn line(
     json + "}\n"
 }
 
-/// An event as a line of JSON.
+/// Formats an event as a line of JSON. `now` is the Unix time in nanoseconds.
 pub(super) fn event_line(event: &Event, now: i64) -> String {
     line(action_name(event.action), Some(&event.node), event.previous.as_ref(), now)
 }
@@ -76,7 +76,8 @@ pub(super) fn action_name(action: Action) -> &'static str {
     }
 }
 
-/// Formats a key or a directory, including its children, as a JSON object.
+/// Formats a key or a directory, including its children, as a JSON object. `now` is the Unix time
+/// in nanoseconds.
 fn node_to_json(node: &NodeInfo, now: i64) -> String {
     let path = client_path(&node.path);
     let is_root = path.is_empty();

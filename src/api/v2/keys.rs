@@ -29,8 +29,8 @@ const RAFT_TERM_HEADER: HeaderName = HeaderName::from_static("x-raft-term");
 /// snapshots, and deeper nesting would exceed the JSON parser's limit.
 const LEVELS_MAX: usize = 60;
 
-/// The maximum total size of all v2 keys and values. The limit exists because each checkpoint
-/// contains the whole v2 store.
+/// The maximum total size of all v2 keys and values. The limit exists because the whole v2 store is
+/// written to disk with every checkpoint of the member's state.
 const STORE_BYTES_MAX: usize = 256 << 20;
 
 /// A response that may be larger than this size is encoded on a blocking thread.
@@ -46,12 +46,13 @@ const INVALID_FORM: u16 = 210;
 const REFRESH_WITH_VALUE: u16 = 211;
 const REFRESH_WITHOUT_TTL: u16 = 212;
 
-/// The error of a failed request for a key.
+/// An error response of `/v2/keys`.
 struct KeysError {
-    /// etcd's error code; see `describe`.
+    /// etcd's v2 error code, such as 100 for "Key not found".
     code: u16,
     cause: Vec<u8>,
-    /// The index of the v2 store, or 0 if the request failed before it reached the store.
+    /// The index of the v2 store's last change, or 0 if the request failed before it reached the
+    /// store.
     index: u64,
 }
 
@@ -103,6 +104,7 @@ fn describe(code: u16) -> (StatusCode, &'static str) {
     }
 }
 
+/// Serves `/v2/keys`. An error is sent in the JSON format of etcd's v2 API.
 pub(super) async fn serve(call: &Call) -> Response {
     let response = respond(call).await.unwrap_or_else(|error| {
         let (status, text) = describe(error.code);
@@ -121,12 +123,13 @@ pub(super) async fn serve(call: &Call) -> Response {
 
 /// Checks the caller's permissions, and runs the request as a read, a watch or a write.
 async fn respond(call: &Call) -> Result<Response, KeysError> {
+    // A member is quarantined if its data differs from the majority's. It then serves no keys.
     if let Some(error) = call.services.actors.quarantine().error() {
         return Err(error.into());
     }
     let options = Options::read(call)?;
     let is_read = matches!(call.parts.method, Method::GET | Method::HEAD);
-    if !auth::may_use_key(call, &options.requested, options.is_recursive, is_read).await {
+    if !auth::may_use_key(call, &options.requested_path, options.is_recursive, is_read).await {
         return Err(KeysError::new(UNAUTHORIZED, "Insufficient credentials"));
     }
     match call.parts.method {
@@ -138,6 +141,8 @@ async fn respond(call: &Call) -> Result<Response, KeysError> {
     }
 }
 
+/// Reads a key or a directory from the local v2 store. A GET with `quorum=true` first waits for a
+/// ReadIndex round, which makes the read linearizable.
 async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     if options.is_quorum && call.parts.method == Method::GET {
         call.with_timeout(call.services.actors.read_index()).await?;
@@ -145,21 +150,22 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let term = applied_term(call);
     let store = call.store();
     let path = &options.request.path;
-    let found = store.get(path);
+    let lookup = store.get(path);
     let counters = &call.services.v2_reads;
-    let counter = if found.is_ok() { &counters.succeeded } else { &counters.failed };
+    let counter = if lookup.is_ok() { &counters.succeeded } else { &counters.failed };
     counter.fetch_add(1, Relaxed);
     if options.is_recursive {
         counters.recursive.fetch_add(1, Relaxed);
     }
     // Return the error of a failed lookup only now, after the read has been counted.
-    found?;
+    lookup?;
     let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
-    // The size of the response is not known yet, so the size of the whole store stands in for it.
+    // The size of the response is not known yet, so use the size of the whole store as an estimate.
     let may_be_large = store.bytes() > SMALL_BYTES;
     let index = store.index();
     let path = path.clone();
     let render = move || {
+        // This second lookup succeeds like the first, because `store` is an immutable snapshot.
         let info = store.get(&path).map(|node| node.info(&path, levels)).unwrap_or_default();
         json::line("get", Some(&info), None, now())
     };
@@ -167,33 +173,38 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     Ok(success(&call.services, StatusCode::OK, index, term, body.into()))
 }
 
-/// Runs `work` on a blocking thread if `is_long`, so that it does not delay other requests.
+/// Runs `work` and returns its result. If `is_slow`, the work runs on a blocking thread, so that it
+/// does not delay other requests.
 async fn off_thread_if<T: Send + 'static>(
-    is_long: bool,
+    is_slow: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    if !is_long {
+    if !is_slow {
         return work();
     }
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+        Ok(output) => output,
+        Err(join_error) => std::panic::resume_unwind(join_error.into_panic()),
     }
 }
 
+/// Proposes a PUT, POST or DELETE through Raft, and responds with the resulting event.
 async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let bytes_after_write = call.store().bytes() + options.request.value.len();
     if bytes_after_write > STORE_BYTES_MAX && call.parts.method != Method::DELETE {
         return Err(Error::NoSpace.into());
     }
+    // The first `?` handles a failed proposal. The second handles a change that the store refused.
     let event = call.propose(options.request.clone()).await??;
     let is_new =
         event.action == Action::Create || (event.action == Action::Set && event.previous.is_none());
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
     let is_removal = matches!(event.action, Action::Delete | Action::CompareAndDelete);
     let index = event.index();
-    let body = if options.is_quiet && !is_removal {
-        json::line(json::action_name(event.action), None, None, 0)
+    let body = if options.omits_nodes && !is_removal {
+        // Send only the action. Without nodes there are no TTLs, so the time is not used.
+        let unused_time = 0;
+        json::line(json::action_name(event.action), None, None, unused_time)
     } else {
         render(event).await
     };
@@ -202,7 +213,8 @@ async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
 
 /// Formats an event as a line of JSON. A large event is formatted on a blocking thread.
 async fn render(event: Arc<Event>) -> String {
-    off_thread_if(event.bytes() > SMALL_BYTES, move || json::event_line(&event, now())).await
+    let is_large = event.bytes() > SMALL_BYTES;
+    off_thread_if(is_large, move || json::event_line(&event, now())).await
 }
 
 /// Returns the Raft term of the last applied entry.
@@ -233,11 +245,12 @@ fn success(
     (status, headers, body).into_response()
 }
 
-/// A watch of a path.
+/// The state of one v2 watch on a key or a directory.
 struct Watch {
     services: Arc<Services>,
     store: watch::Receiver<Arc<V2Store>>,
-    /// Resolves when the member shuts down or is quarantined.
+    /// Resolves when the member shuts down, or is quarantined because its data differs from the
+    /// majority's.
     stopped: BoxFuture<'static, Error>,
     path: Vec<u8>,
     is_recursive: bool,
@@ -295,11 +308,12 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
 }
 
 impl Watch {
-    /// Waits for the next event, and returns it as a line of JSON.
+    /// Waits for the next event, and returns it as a line of JSON. Also returns the watch itself,
+    /// as `stream::unfold` requires.
     ///
     /// Returns `None`, which ends the response body, in these cases:
     /// - The watch is not a stream, and has already sent its event.
-    /// - The member stops or is quarantined.
+    /// - The member stops, or is quarantined because its data differs from the majority's.
     /// - The store has dropped events from its history that the watch has not seen yet.
     async fn next_line(mut self) -> Option<(Result<String, std::convert::Infallible>, Self)> {
         loop {
@@ -322,15 +336,17 @@ impl Watch {
         }
     }
 
-    /// Appends the matching events since the last call to `self.events`. Returns false if the store
-    /// has already dropped some of the unseen events from its history.
+    /// Searches the store's history from `self.next_index` on, and queues the matching events in
+    /// `self.events`. Returns false if the history no longer reaches back to `self.next_index`.
     fn look_for_events(&mut self) -> bool {
         let store = Arc::clone(&self.store.borrow_and_update());
-        if self.next_index <= store.forgotten() {
+        let last_dropped_index = store.forgotten();
+        if self.next_index <= last_dropped_index {
             return false;
         }
         for event in store.events(self.next_index) {
-            // The count is 0 if the event does not match. As in etcd, it can be 2 for a deletion.
+            // Queue the event once per notification, so not at all if it does not match. As in
+            // etcd, a deletion can notify the same watch twice.
             let count = event.notifications(&self.path, self.is_recursive);
             self.events.extend((0..count).map(|_| Arc::clone(event)));
         }
@@ -348,17 +364,18 @@ fn now() -> i64 {
 /// The parameters of a request.
 struct Options {
     /// The path as the client sent it, without the prefix `/v2/keys`.
-    requested: Vec<u8>,
-    /// The request to propose. A read uses only its path.
+    requested_path: Vec<u8>,
+    /// The request that a write proposes through Raft. Reads and watches use only `request.path`.
     request: V2Request,
     is_recursive: bool,
     is_quorum: bool,
     is_watch: bool,
     is_stream: bool,
-    /// The index at which a watch starts (`waitIndex`). With 0, it starts after the current index.
+    /// The index at which a watch starts (`waitIndex`). If this is 0, the watch starts after the
+    /// store's current index.
     wait_index: u64,
     /// Whether the response to a write omits `node` and `prevNode` (`noValueOnSuccess`).
-    is_quiet: bool,
+    omits_nodes: bool,
 }
 
 impl Options {
@@ -383,7 +400,7 @@ impl Options {
         if prev_value == Some(b"") {
             return Err(KeysError::new(PREV_VALUE_REQUIRED, "\"prevValue\" cannot be empty"));
         }
-        let is_quiet = form.bool("noValueOnSuccess")?;
+        let omits_nodes = form.bool("noValueOnSuccess")?;
         let ttl = match form.get("ttl").unwrap_or_default() {
             b"" => None,
             text => {
@@ -391,15 +408,8 @@ impl Options {
                 Some(number(text).ok_or(invalid)?)
             }
         };
-        let optional_bool = |name: &str| match form.get(name) {
-            None => Ok(None),
-            Some(text) => {
-                let invalid = || KeysError::new(INVALID_FIELD, format!("invalid value for {name}"));
-                boolean(text).map(Some).ok_or_else(invalid)
-            }
-        };
-        let prev_exist = optional_bool("prevExist")?;
-        let refresh = optional_bool("refresh")?;
+        let prev_exist = form.optional_bool("prevExist")?;
+        let refresh = form.optional_bool("refresh")?;
         let value = form.get("value").unwrap_or_default();
         if refresh == Some(true) {
             if !value.is_empty() {
@@ -410,8 +420,9 @@ impl Options {
                 return Err(KeysError::new(REFRESH_WITHOUT_TTL, "No TTL value set"));
             }
         }
-        let requested = call.path["/v2/keys".len()..].to_vec();
-        let without_trailing_slash = requested.strip_suffix(b"/").unwrap_or(&requested);
+        let requested_path = call.path["/v2/keys".len()..].to_vec();
+        let without_trailing_slash = requested_path.strip_suffix(b"/").unwrap_or(&requested_path);
+        // The store keeps all keys of clients in the internal directory `KEYS`.
         let path = [KEYS.as_bytes(), without_trailing_slash].concat();
         let depth = path.iter().filter(|byte| **byte == b'/').count();
         if depth > LEVELS_MAX {
@@ -419,7 +430,8 @@ impl Options {
             return Err(KeysError::new(INVALID_FORM, cause));
         }
         // The expiration is a Unix time in nanoseconds. As in etcd, it wraps around for a huge TTL.
-        let expire = |ttl: u64| now().wrapping_add((ttl as i64).wrapping_mul(1_000_000_000));
+        let expiration_after =
+            |ttl: u64| now().wrapping_add((ttl as i64).wrapping_mul(1_000_000_000));
         let request = V2Request {
             method: call.parts.method.as_str().to_owned(),
             path: path.into(),
@@ -428,20 +440,20 @@ impl Options {
             prev_value: prev_value.unwrap_or_default().to_vec().into(),
             prev_index,
             prev_exist,
-            expiration: ttl.map_or(0, expire),
+            expiration: ttl.map_or(0, expiration_after),
             recursive: is_recursive,
             time: 0,
             refresh,
         };
         Ok(Self {
-            requested,
+            requested_path,
             request,
             is_recursive,
             is_quorum,
             is_watch,
             is_stream,
             wait_index,
-            is_quiet,
+            omits_nodes,
         })
     }
 }
@@ -452,13 +464,15 @@ fn read_form(call: &Call) -> Result<Form, String> {
     let media_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default();
     let has_form = matches!(call.parts.method, Method::PUT | Method::POST)
         && media_type.trim().eq_ignore_ascii_case("application/x-www-form-urlencoded");
-    let mut all = match &call.body {
+    let mut parameters = match &call.body {
         Some(body) if has_form => form::parse(body)?,
+        // `None` means that the body was too long or could not be read.
         None if has_form => return Err("http: POST too large".to_owned()),
         _ => Form::new(),
     };
-    all.extend(form::parse(call.parts.uri.query().unwrap_or_default().as_bytes())?);
-    Ok(all)
+    let query = call.parts.uri.query().unwrap_or_default();
+    parameters.extend(form::parse(query.as_bytes())?);
+    Ok(parameters)
 }
 
 /// Looks up the parameters of a request by name.
@@ -467,7 +481,8 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    /// The first value of a parameter.
+    /// Returns the value of the parameter `name`. If the parameter is repeated, its first value
+    /// counts.
     fn get(&self, name: &str) -> Option<&[u8]> {
         let (_, value) = self.form.iter().find(|(key, _)| key == name.as_bytes())?;
         Some(value.as_slice())
@@ -478,6 +493,14 @@ impl Fields<'_> {
         let invalid = || KeysError::new(INVALID_FIELD, format!("invalid value for \"{name}\""));
         let Some(text) = self.get(name) else { return Ok(false) };
         boolean(text).ok_or_else(invalid)
+    }
+
+    /// Parses a boolean parameter. Returns `None` if the parameter is missing.
+    fn optional_bool(&self, name: &str) -> Result<Option<bool>, KeysError> {
+        let invalid = || KeysError::new(INVALID_FIELD, format!("invalid value for {name}"));
+        let Some(text) = self.get(name) else { return Ok(None) };
+        let value = boolean(text).ok_or_else(invalid)?;
+        Ok(Some(value))
     }
 
     /// Parses a parameter that holds a store index. A missing parameter is 0.

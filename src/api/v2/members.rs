@@ -44,20 +44,23 @@ struct Change {
     peer_urls: Option<Vec<String>>,
 }
 
+/// Serves `/v2/members`. Anyone may list the members, but only a v2 admin may change them.
 pub(super) async fn serve(call: &Call) -> Response {
     // While v3 auth is enabled, only v3's root user may change the membership. That user cannot log
     // in to the v2 API, so all changes are refused.
     let is_v3_auth_enabled = call.services.actors.view().cluster().auth.is_enabled();
-    if call.parts.method != Method::GET && (is_v3_auth_enabled || !auth::is_admin(call).await) {
+    let is_change = call.parts.method != Method::GET;
+    if is_change && (is_v3_auth_enabled || !auth::is_admin(call).await) {
         return auth::unauthorized();
     }
-    let id = call.path["/v2/members".len()..].strip_prefix(b"/").unwrap_or_default();
-    let id = String::from_utf8_lossy(id);
+    let subpath = call.path["/v2/members".len()..].strip_prefix(b"/").unwrap_or_default();
+    let subpath = String::from_utf8_lossy(subpath);
     let response = match call.parts.method {
-        Method::GET => list(call, &id),
+        Method::GET => list(call, &subpath),
         Method::POST => add(call).await,
-        _ if id.is_empty() => go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
-        _ => remove_or_update(call, &id).await,
+        // PUT and DELETE need a member ID as the subpath.
+        _ if subpath.is_empty() => go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
+        _ => remove_or_update(call, &subpath).await,
     };
     call.with_cluster_id(response)
 }
@@ -69,10 +72,10 @@ fn list(call: &Call, subpath: &str) -> Response {
     let view = actors.view();
     let members = &view.cluster().members;
     match subpath {
-        "" => json_response(
-            StatusCode::OK,
-            &Members { members: members.values().map(Member::from).collect() },
-        ),
+        "" => {
+            let body = Members { members: members.values().map(Member::from).collect() };
+            json_response(StatusCode::OK, &body)
+        }
         "leader" => match members.get(&actors.raft_status().leader) {
             Some(leader) => json_response(StatusCode::OK, &Member::from(leader)),
             None => error_response(StatusCode::SERVICE_UNAVAILABLE, "During election"),
@@ -81,6 +84,7 @@ fn list(call: &Call, subpath: &str) -> Response {
     }
 }
 
+/// Serves a POST, which adds a voting member with the peer URLs from the request body.
 async fn add(call: &Call) -> Response {
     let mut peer_urls = match read_urls(call) {
         Ok(urls) => urls,
@@ -121,7 +125,8 @@ async fn remove_or_update(call: &Call, hex_id: &str) -> Response {
             Err(response) => return *response,
         };
         if is_removed {
-            // A removed ID cannot be used again. The client gets status 500 for this error.
+            // The ID of a removed member stays reserved, so it counts as existing. The client gets
+            // status 500 for this error.
             Err(Error::MemberExists)
         } else {
             call.with_timeout(actors.raft().update_member(id, peer_urls)).await
@@ -160,7 +165,8 @@ fn read_urls(call: &Call) -> Result<Vec<String>, Box<Response>> {
         return Err(Box::new(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text)));
     }
     let invalid = |text: String| Box::new(error_response(StatusCode::BAD_REQUEST, &text));
-    let change: Change = match serde_json::from_slice(call.body.as_deref().unwrap_or_default()) {
+    let body = call.body.as_deref().unwrap_or_default();
+    let change: Change = match serde_json::from_slice(body) {
         Ok(change) => change,
         Err(error) if error.is_eof() => {
             return Err(invalid("unexpected end of JSON input".to_owned()));
@@ -171,8 +177,14 @@ fn read_urls(call: &Call) -> Result<Vec<String>, Box<Response>> {
     if texts.is_empty() {
         return Err(invalid("no valid URLs given".to_owned()));
     }
-    let urls = texts.iter().map(|text| Url::parse(text).map(|url| url.to_string()));
-    urls.collect::<Result<_, _>>().map_err(invalid)
+    let mut urls = Vec::new();
+    for text in &texts {
+        match Url::parse(text) {
+            Ok(url) => urls.push(url.to_string()),
+            Err(error) => return Err(invalid(error)),
+        }
+    }
+    Ok(urls)
 }
 
 fn json_response(status: StatusCode, value: &impl Serialize) -> Response {

@@ -41,17 +41,18 @@ pub(crate) fn is_v2_path(path: &str) -> bool {
     path.strip_prefix("/v2").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// A request, and the services that answer it.
+/// One HTTP request to the v2 API, together with the member's shared `Services`.
 struct Call {
     services: Arc<Services>,
     parts: Parts,
-    /// The decoded path.
+    /// The request path, with its percent escapes decoded.
     path: Vec<u8>,
-    /// `None` if the body is too long, or cannot be read.
+    /// The request body. `None` if it is too long or cannot be read.
     body: Option<Bytes>,
 }
 
-/// Serves a request.
+/// Serves a request to the v2 API: checks its path and method, reads its body, and calls the
+/// handler for its route.
 pub(crate) async fn serve<B>(
     services: Arc<Services>,
     registry: &Registry,
@@ -61,7 +62,7 @@ where
     B: http_body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
 {
     let (parts, body) = request.into_parts();
-    let Ok(path) = form::unescape(parts.uri.path().as_bytes(), false) else {
+    let Ok(path) = form::unescape_path(parts.uri.path()) else {
         return go_error(StatusCode::BAD_REQUEST, "400 Bad Request");
     };
     if let Some(clean) = form::clean_path(&path) {
@@ -137,7 +138,7 @@ fn route(path: &[u8]) -> Route {
 /// Responds to a path that has no route. As in Go, a path with repeated slashes, `.` or `..` is
 /// redirected to its normalized form. Any other path gets 404.
 pub(super) async fn unknown_path(parts: Parts) -> Response {
-    if let Ok(path) = form::unescape(parts.uri.path().as_bytes(), false)
+    if let Ok(path) = form::unescape_path(parts.uri.path())
         && let Some(clean) = form::clean_path(&path)
     {
         return redirect(&parts, &clean);
@@ -158,6 +159,7 @@ fn redirect(parts: &Parts, clean: &[u8]) -> Response {
         String::new()
     };
     let mut response = (StatusCode::MOVED_PERMANENTLY, text).into_response();
+    // axum has set a content type for the text. Only GET and HEAD get one, and it is HTML.
     response.headers_mut().remove(CONTENT_TYPE);
     if is_get || parts.method == Method::HEAD {
         let html = HeaderValue::from_static("text/html; charset=utf-8");
@@ -186,8 +188,9 @@ fn error_response(status: StatusCode, text: &str) -> Response {
 }
 
 impl Call {
-    /// Returns the current v2 store. Until the store is first used, the published store is only a
-    /// placeholder. In that case, returns an empty store that is built from the cluster state.
+    /// Returns the current v2 store. Before its first use, the store that the actors publish is
+    /// only a placeholder with index 0. This function then returns an empty store whose index is
+    /// computed from the cluster state.
     fn store(&self) -> Arc<V2Store> {
         let actors = &self.services.actors;
         let published = Arc::clone(&actors.v2_store().borrow());
@@ -198,11 +201,11 @@ impl Call {
         &self.parts.headers
     }
 
-    /// Replicates and applies a change.
+    /// Proposes a change of the v2 store through Raft, and waits until it is applied.
     ///
     /// # Errors
     /// The outer error means that the cluster could not apply the change. The inner error means
-    /// that the store refused it.
+    /// that the v2 store refused the change, for example because a comparison failed.
     async fn propose(&self, request: V2Request) -> Result<Result<Arc<Event>, V2Error>, Error> {
         let caller = Caller::internal();
         let proposing = self.services.actors.propose(&caller, Op::V2(request));
@@ -241,12 +244,13 @@ impl Call {
     }
 }
 
-/// Builds a successful response of the members API or the auth API: `json` and a newline.
+/// Builds a successful response of the members API or the auth API. The body is `json` followed by
+/// a newline.
 fn json_line(status: StatusCode, json: &str) -> Response {
     (status, [(CONTENT_TYPE, JSON)], format!("{json}\n")).into_response()
 }
 
-/// Builds a successful response of the auth API that has an empty body.
+/// Builds a successful response with an empty body, for the auth API.
 fn empty() -> Response {
     ([(CONTENT_TYPE, JSON)], Body::empty()).into_response()
 }

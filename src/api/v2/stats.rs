@@ -23,7 +23,8 @@ fn format_system_time(time: SystemTime) -> String {
     castd_actors::v2::format_time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// Serves `/v2/stats/self`: this member's identity, its leader, and its counts of append messages.
+/// Serves `/v2/stats/self`: this member's identity, its leader, and the numbers of Raft append
+/// messages that it has sent and received.
 pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
     let services = &call.services;
     let actors = &services.actors;
@@ -79,19 +80,20 @@ pub(super) fn of_leader(call: &Call, registry: &Registry) -> Response {
     let peer_id = |metric: &Metric| {
         metric.get_label().first().map(|label| label.value().to_owned()).unwrap_or_default()
     };
-    let failures: BTreeMap<String, u64> =
-        metrics(&families, "etcd_network_peer_sent_failures_total")
-            .map(|metric| (peer_id(metric), metric.get_counter().get_value() as u64))
-            .collect();
-    let followers = metrics(&families, "etcd_network_peer_round_trip_time_seconds").map(|metric| {
+    let mut failures: BTreeMap<String, u64> = BTreeMap::new();
+    for metric in metrics(&families, "etcd_network_peer_sent_failures_total") {
+        failures.insert(peer_id(metric), metric.get_counter().get_value() as u64);
+    }
+    let mut followers = BTreeMap::new();
+    for metric in metrics(&families, "etcd_network_peer_round_trip_time_seconds") {
         let id = peer_id(metric);
         let histogram = metric.get_histogram();
         let fail = failures.get(&id).copied().unwrap_or_default();
         let counts = Counts { fail, success: histogram.get_sample_count() };
-        (id, Follower { latency: Latency::from_histogram(histogram), counts })
-    });
+        followers.insert(id, Follower { latency: Latency::from_histogram(histogram), counts });
+    }
     let leader = actors.identity().member_id.to_string();
-    respond(json::serialize(&Leader { leader, followers: followers.collect() }))
+    respond(json::serialize(&Leader { leader, followers }))
 }
 
 #[derive(Serialize)]
@@ -125,7 +127,7 @@ struct Latency {
 }
 
 impl Latency {
-    /// Summarizes a histogram of round-trip times in seconds.
+    /// Computes the statistics in milliseconds from a histogram whose samples are in seconds.
     fn from_histogram(histogram: &Histogram) -> Self {
         let count = histogram.get_sample_count();
         let average = match count {
@@ -151,6 +153,7 @@ impl Latency {
         }
         let deviation = if count == 0 { 0.0 } else { (sum_of_squares / count as f64).sqrt() };
         Self {
+            // A histogram does not keep the latest sample, so `current` repeats the average.
             current: average * 1000.0,
             average: average * 1000.0,
             standard_deviation: deviation * 1000.0,

@@ -1,4 +1,4 @@
-//! Settings of the cluster.
+//! Defines the settings in the "Clustering" section of `--help`.
 
 use super::{FileKey, Flag, SINCE_3_4, SINCE_3_6, Section, Support, Versions, versions};
 use crate::config::value::Kind;

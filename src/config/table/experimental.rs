@@ -6,7 +6,7 @@ use crate::config::value::Kind;
 const IN_3_4_TO_3_6: Versions = versions(4, 6);
 const IN_3_5_AND_3_6: Versions = versions(5, 6);
 
-/// Defines a deprecated flag that the flag named `replacement` has replaced.
+/// Defines a deprecated flag. `replacement` names the flag to use instead.
 const fn alias(
     name: &'static str,
     kind: Kind,
@@ -18,7 +18,7 @@ const fn alias(
         .support(Support::AliasOf(replacement))
 }
 
-/// Defines a deprecated flag that the feature gate named `replacement` has replaced.
+/// Defines a deprecated boolean flag. `replacement` names the feature gate to use instead.
 const fn gate(
     name: &'static str,
     default: &'static str,

@@ -1,4 +1,4 @@
-//! Settings that were experimental in older releases, and settings that can lose data.
+//! Settings that were experimental in older releases, and settings that can cause data loss.
 
 use super::{Flag, SINCE_3_4, SINCE_3_6, Section};
 use crate::config::value::Kind;

@@ -6,6 +6,7 @@ use crate::config::value::Kind;
 const ONLY_3_4: Versions = versions(4, 4);
 const TO_3_5: Versions = versions(4, 5);
 
+/// Defines a flag in the help section for deprecated flags.
 const fn flag(
     name: &'static str,
     kind: Kind,
@@ -16,7 +17,8 @@ const fn flag(
     Flag::new(Section::Deprecated, name, kind, default, versions, help)
 }
 
-/// Defines a timing flag of etcd's v2 proxy, which castd does not have.
+/// Defines a timeout or interval flag of etcd's v2 proxy. The flag has no effect, because castd has
+/// no v2 proxy.
 const fn proxy(name: &'static str, default: &'static str) -> Flag {
     flag(
         name,

@@ -1,4 +1,4 @@
-//! Settings of the member itself.
+//! Defines the settings in the "Member" section of `--help`.
 
 use super::{BBOLT, CASTD, FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section, Support};
 use crate::config::value::Kind;

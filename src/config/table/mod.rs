@@ -13,25 +13,25 @@ mod security;
 
 use super::value::Kind;
 
-/// One setting.
+/// The definition of one setting: its name, type, default and help text.
 #[derive(Debug)]
 pub struct Flag {
-    /// The flag's name without dashes.
+    /// The flag's name without the leading `--`, such as `data-dir`.
     pub name: &'static str,
     /// The type of the value.
     pub kind: Kind,
-    /// The default, as on the command line.
+    /// The default value, written as it would be on the command line.
     pub default: &'static str,
     /// The etcd releases that have this setting. A setting that exists only in castd has the
     /// placeholder range 3.0 to 3.0.
     pub versions: Versions,
-    /// The section of the help text.
+    /// The section of `--help` that lists this setting.
     pub section: Section,
     /// Whether castd supports the setting.
     pub support: Support,
     /// The description in the help text.
     pub help: &'static str,
-    /// The key in a configuration file.
+    /// The setting's key in a configuration file.
     pub file: FileKey,
 }
 
@@ -42,15 +42,16 @@ pub enum Support {
     Works,
     /// Every value is accepted, because castd always behaves as the setting asks.
     AlwaysMet,
-    /// Every value is accepted, but has no effect. A warning says so, and gives the contained
-    /// reason.
+    /// Every value is accepted, but has no effect. The string is the reason, which is logged in a
+    /// warning.
     NoEffect(&'static str),
     /// Any value other than the default is refused. The string is the reason.
     NotYet(&'static str),
-    /// A changed value is refused if the other setting, `flag`, is changed too. Otherwise the value
-    /// is accepted and has no effect.
+    /// The setting is refused if both it and the setting named `flag` differ from their defaults.
+    /// Otherwise it is accepted and has no effect.
     RefusedWith {
-        /// The name of the other setting. Without it, this setting has no effect in etcd either.
+        /// The name of the setting that this one depends on. Even in etcd, this setting has an
+        /// effect only if `flag` is set.
         flag: &'static str,
         /// Why the combination is refused.
         reason: &'static str,
@@ -59,7 +60,7 @@ pub enum Support {
     AliasOf(&'static str),
     /// The setting is deprecated. The string names the feature gate that replaces it.
     GateAlias(&'static str),
-    /// Ignored, as in etcd.
+    /// The setting is obsolete. Both etcd and castd accept it and ignore it.
     Ignored,
 }
 
@@ -70,10 +71,10 @@ pub enum FileKey {
     SameName,
     /// The key is in a nested object. The fields are the object's path and the key.
     Inside(&'static str, &'static str),
-    /// Like `Inside`, but the setting exists only in the file, and has no flag or variable. An
-    /// empty path means the top level.
+    /// The setting exists only in the file, and has no flag or environment variable. The fields are
+    /// the path of the enclosing object (empty for the top level) and the key.
     OnlyInside(&'static str, &'static str),
-    /// The setting cannot be in a file.
+    /// The setting cannot be given in a configuration file.
     None,
 }
 
@@ -82,34 +83,34 @@ pub enum FileKey {
 pub struct Versions {
     /// The first minor version. The value 4 stands for etcd 3.4 or any earlier release.
     pub since: u8,
-    /// The last minor release.
+    /// The last minor version, such as 7 for etcd 3.7.
     pub until: u8,
 }
 
 /// A section of the help text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Section {
-    /// The member itself.
+    /// Settings of this member, such as its name and its data directory.
     Member,
-    /// The cluster.
+    /// Settings for forming and running the cluster.
     Clustering,
-    /// TLS and CORS.
+    /// Settings for TLS and CORS.
     Security,
-    /// Users and tokens.
+    /// Settings for authentication, such as the kind of token.
     Auth,
-    /// Metrics and profiles.
+    /// Settings for metrics and profiling.
     Monitoring,
-    /// Logging.
+    /// Settings for logging.
     Logging,
-    /// OpenTelemetry.
+    /// Settings for distributed tracing with OpenTelemetry.
     Tracing,
     /// Settings that were experimental in older releases.
     Features,
-    /// Settings that can lose data.
+    /// Settings that can cause data loss.
     Unsafe,
-    /// Deprecated names.
+    /// Deprecated flags.
     Deprecated,
-    /// Not in the help text.
+    /// Settings that `--help` does not list.
     Hidden,
 }
 
@@ -161,18 +162,21 @@ impl Flag {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
-    /// Whether an invalid value in a variable or a file causes only a warning instead of an error.
+    /// Whether an invalid value in an environment variable or a configuration file causes only a
+    /// warning instead of an error.
     ///
-    /// This is true for settings that newer etcd releases have removed, and so ignore. In castd,
-    /// such a setting must have no effect, or affect only logging.
+    /// Newer etcd releases ignore the settings that they have removed. So castd tolerates an
+    /// invalid value for a removed setting, provided that the setting has no effect or affects only
+    /// logging.
     pub(crate) fn may_be_invalid(&self) -> bool {
         let has_no_effect = matches!(self.support, Support::NoEffect(_));
         let is_removed = self.versions.until < LATEST_MINOR_VERSION;
-        (is_removed && has_no_effect) || ["debug", "log-output"].contains(&self.name)
+        let is_removed_log_flag = ["debug", "log-output"].contains(&self.name);
+        (is_removed && has_no_effect) || is_removed_log_flag
     }
 
-    /// Whether the setting can be given as a flag or a variable. Some settings exist only in the
-    /// configuration file.
+    /// Whether the setting can be given as a flag or an environment variable. Some settings exist
+    /// only in the configuration file.
     pub fn is_on_command_line(&self) -> bool {
         !matches!(self.file, FileKey::OnlyInside(..))
     }

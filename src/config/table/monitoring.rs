@@ -3,6 +3,7 @@
 use super::{FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section};
 use crate::config::value::Kind;
 
+/// Defines a flag for distributed tracing that exists since etcd 3.6.
 const fn tracing(
     name: &'static str,
     kind: Kind,
@@ -12,6 +13,7 @@ const fn tracing(
     Flag::new(Section::Tracing, name, kind, default, SINCE_3_6, help)
 }
 
+/// Defines a logging flag that exists since etcd 3.4 or earlier.
 const fn logging(
     name: &'static str,
     kind: Kind,

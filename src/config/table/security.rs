@@ -6,6 +6,7 @@ use crate::config::value::Kind;
 const CLIENT: &str = "client-transport-security";
 const PEER: &str = "peer-transport-security";
 
+/// Defines a flag in the "Security" section of `--help`.
 const fn flag(
     name: &'static str,
     kind: Kind,
@@ -16,7 +17,8 @@ const fn flag(
     Flag::new(Section::Security, name, kind, default, versions, help)
 }
 
-/// A TLS setting for client connections, empty or false by default.
+/// Defines a TLS setting for client connections, which is empty or false by default. In a
+/// configuration file, it is `key` in the object `client-transport-security`.
 const fn client(
     name: &'static str,
     kind: Kind,
@@ -28,7 +30,8 @@ const fn client(
     flag(name, kind, default, versions, help).file(FileKey::Inside(CLIENT, key))
 }
 
-/// A TLS setting for peer connections, empty or false by default.
+/// Defines a TLS setting for peer connections, which is empty or false by default. In a
+/// configuration file, it is `key` in the object `peer-transport-security`.
 const fn peer(
     name: &'static str,
     kind: Kind,

@@ -1,4 +1,4 @@
-//! Whether a member may bootstrap or join a cluster.
+//! Tests of the checks that decide whether a member may bootstrap or join a cluster.
 
 use super::config_from;
 use crate::config::Url;

@@ -1,4 +1,4 @@
-//! The command line.
+//! Tests of parsing the command line.
 
 use super::{config_from, expect_error, expect_exit, load, notice};
 use crate::config::{CASTD_VERSION, Url};

@@ -1,4 +1,4 @@
-//! `ETCD_` variables.
+//! Tests of the `ETCD_` environment variables.
 
 use castd_common::logging::Level;
 

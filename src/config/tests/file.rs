@@ -1,4 +1,4 @@
-//! The configuration file.
+//! Tests of reading the configuration file.
 
 use castd_common::logging::{Level, Output};
 

@@ -21,7 +21,8 @@ use std::path::Path;
 /// The default address of the host in these tests.
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7));
 
-/// Loads a configuration from arguments, variables and the text of a file.
+/// Loads a configuration from command-line arguments, environment variables and the text of a
+/// configuration file.
 fn load(args: &[&str], env: &[(&str, &str)], file: &str) -> Outcome {
     let read_file = |path: &Path| match path.to_str() {
         Some("/etc/castd.yml") => Ok(file.as_bytes().to_vec()),

@@ -1,11 +1,11 @@
-//! The table has exactly the flags of etcd 3.4 to 3.7.
+//! Tests that the settings table has exactly the flags of etcd 3.4 to 3.7, plus castd's own flags.
 
 use crate::config::{FileKey, Versions, all_flags, find_flag};
 use std::collections::BTreeSet;
 
-/// The flags of the latest patch releases of etcd 3.4 to 3.7. Each entry has the first minor
-/// version, the last minor version, and the flags that exist in that range. A first version of 4
-/// stands for etcd 3.4 or any earlier release.
+/// The flags of the latest patch releases of etcd 3.4 to 3.7. Each entry is (first minor version,
+/// last minor version, flags that exist in these versions). A first version of 4 stands for etcd
+/// 3.4 or any earlier release.
 const FLAGS: &[(u8, u8, &[&str])] = &[
     // Flags that exist only in castd.
     (0, 0, &["auto-defrag-threshold-megabytes", "cores", "memory-budget", "serve-as-learner"]),

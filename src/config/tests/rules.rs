@@ -1,4 +1,4 @@
-//! etcd's validation rules.
+//! Tests of etcd's validation rules for a configuration.
 
 use castd_common::logging::{Format, Level, LogConfig, LogRotation, Output};
 

@@ -1,4 +1,5 @@
-//! Settings that castd does not support are logged or rejected; deprecated names work.
+//! Tests that unsupported settings cause a warning or an error, and that deprecated flag names
+//! still work.
 
 use castd_common::logging::Level;
 

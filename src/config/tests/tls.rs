@@ -1,4 +1,4 @@
-//! Settings of TLS: what they mean, and which combinations are refused.
+//! Tests of the TLS settings: their effects, and the combinations that are refused.
 
 use castd_common::logging::Level;
 

@@ -22,8 +22,8 @@ fn utf8(bytes: &[u8]) -> impl Iterator<Item = Option<char>> {
     })
 }
 
-/// Decodes UTF-16 in the byte order of `to_code_unit`. Yields `None` for an unpaired surrogate, and
-/// for an odd byte at the end.
+/// Decodes UTF-16. `to_code_unit` combines two bytes, and so determines the byte order. Yields
+/// `None` for an unpaired surrogate, and for a leftover byte at the end.
 fn utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> impl Iterator<Item = Option<char>> {
     let (pairs, odd_byte) = bytes.as_chunks();
     let characters = char::decode_utf16(pairs.iter().copied().map(to_code_unit));
@@ -36,7 +36,7 @@ fn collect(characters: impl Iterator<Item = Option<char>>) -> Result<String, Yam
     let mut text = String::new();
     let mut position = Position { line: 1, column: 1 };
     for character in characters.skip_while(|character| *character == Some(BYTE_ORDER_MARK)) {
-        // Zero characters indicate an unsupported encoding: UTF-32, or UTF-16 without a byte order
+        // A NUL character indicates an unsupported encoding: UTF-32, or UTF-16 without a byte order
         // mark.
         let character = match character {
             None | Some('\0') => return Err(Problem::Encoding.at(position)),

@@ -23,8 +23,8 @@ pub(super) enum EventKind {
     Scalar {
         text: String,
         tag: Option<String>,
-        /// libyaml's `plain_implicit`: the type of the scalar is to be inferred from its text,
-        /// as for a value without quotes and without a tag.
+        /// Whether the scalar's type must be inferred from its text, as for a value without quotes
+        /// or a tag. libyaml calls this flag `plain_implicit`.
         is_plain: bool,
     },
 }

@@ -44,15 +44,15 @@ impl Node {
     }
 }
 
-/// The content of a file.
+/// A parsed YAML or JSON file.
 pub(super) struct Document {
-    /// `None` for an empty file.
+    /// The top-level value; `None` for an empty file.
     pub(super) root: Option<Rc<Node>>,
-    /// The position of the first content after the first YAML document, if there is any. That
-    /// content is ignored.
+    /// Where the ignored content starts, if the file has content after its first YAML document.
     pub(super) ignored: Option<Position>,
 }
 
+/// Parses the first YAML document in the bytes of a file.
 pub(super) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
     let text = encoding::decode(bytes)?;
     let mut reader = Reader { parser: Parser::new(&text), anchors: HashMap::new() };
@@ -102,8 +102,9 @@ impl Reader<'_> {
             }
         };
         let node = Rc::new(Node { content, position, height });
-        // If several anchors have the same name, the last one in the file wins. An anchor nested in
-        // this value is later in the file but was inserted first, so positions are compared.
+        // If several anchors have the same name, the last anchor in the file wins. Insertion order
+        // cannot decide this: a nested anchor comes later in the file than its parent, but is
+        // inserted earlier. So compare the positions.
         if let Some(name) = anchor
             && self.anchors.get(&name).is_none_or(|other| other.position < position)
         {
@@ -112,8 +113,8 @@ impl Reader<'_> {
         Ok(Some(node))
     }
 
-    /// Returns the position of the first content after the first document. Empty documents are
-    /// skipped.
+    /// Looks for content after the first YAML document, and returns the position where that content
+    /// starts. Empty documents do not count as content.
     fn find_further_document(&mut self) -> Result<Option<Position>, YamlError> {
         // A line that is indented less than the first line ends the document early. etcd silently
         // drops the remaining text, whereas castd reports an error.
@@ -135,7 +136,8 @@ impl Reader<'_> {
 /// Builds an object from nodes that alternate between key and value.
 fn build_object(keys_and_values: &[Rc<Node>]) -> Result<Object, YamlError> {
     let mut object = Object::new();
-    for [key, value] in keys_and_values.as_chunks().0 {
+    let (pairs, _) = keys_and_values.as_chunks::<2>();
+    for [key, value] in pairs {
         match &key.content {
             Content::Scalar(key) if key.meaning == Meaning::Merge => object.extend(merged(value)?),
             Content::Scalar(key) => {

@@ -6,7 +6,7 @@ use castd_common::go;
 
 use super::error::Problem;
 
-/// The prefix to which the parser expands `!!`, as in the tag `!!int`.
+/// The parser replaces the `!!` in a tag, such as `!!int`, with this prefix.
 const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
 /// A value that is neither a list nor an object.
@@ -23,23 +23,25 @@ pub(crate) enum Meaning {
     Integer(i128),
     Float(f64),
     Text,
-    /// The key `<<`.
+    /// YAML's merge key `<<`, which copies the entries of other objects into an object.
     Merge,
 }
 
 impl Scalar {
-    /// Determines the meaning of `text` from its tag, such as `!!int`. Without a tag, the meaning
-    /// is inferred from the text if `is_plain`, and is a string otherwise.
+    /// Creates a scalar whose type is given by `tag`, such as `!!int`. If there is no tag, the type
+    /// of a plain (unquoted) scalar is inferred from `text`, and any other scalar is a string.
     pub(super) fn new(text: String, tag: Option<&str>, is_plain: bool) -> Result<Self, Problem> {
         let Some(tag) = tag else {
             let meaning = if is_plain { infer(&text) } else { Meaning::Text };
             return Ok(Self { text, meaning });
         };
+        // A tag that is not one of YAML's standard tags becomes the empty string.
         let tag = tag.strip_prefix(TAG_PREFIX).unwrap_or_default();
         let mismatch = || Problem::Tag(tag.to_owned());
         let inferred = infer(&text);
         let meaning = match (tag, inferred) {
             (_, Meaning::Merge) if is_plain => inferred,
+            // The text is a valid value for the tag.
             ("null", Meaning::Null)
             | ("bool", Meaning::Bool(_))
             | ("int" | "float", Meaning::Integer(_))
@@ -89,7 +91,8 @@ fn number(text: &str) -> Option<Meaning> {
     }
     let digits = text.replace('_', "");
     let signed = go::parse_int(&digits).map(i128::from);
-    if let Ok(integer) = signed.or_else(|_| go::parse_uint(&digits).map(i128::from)) {
+    let signed_or_unsigned = signed.or_else(|_| go::parse_uint(&digits).map(i128::from));
+    if let Ok(integer) = signed_or_unsigned {
         return Some(Meaning::Integer(integer));
     }
     let float: f64 = digits.parse().ok()?;

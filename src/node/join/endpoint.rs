@@ -15,12 +15,12 @@ use tonic::{Code, Status};
 use super::{Failure, JoinError, LOOKUP_TIMEOUT, endpoints};
 use crate::config::Config;
 
-/// An endpoint is first tried by its host name, because a proxy may need the name. After this
-/// delay, each IP address of the host is tried separately too, because the first address may lead
-/// to a member without a quorum, such as this member.
+/// The delay before each IP address of an endpoint's host is tried separately. The host name is
+/// tried first, because a proxy may need the name. But the name's first address may lead to a
+/// member without a quorum, such as this member.
 const ADDRESSES_DELAY: Duration = Duration::from_millis(500);
 
-/// A client of one endpoint.
+/// An etcd client that sends all its calls to a single client URL of the cluster.
 pub(super) struct Endpoint {
     client: Client,
     timeout: Duration,
@@ -36,13 +36,15 @@ impl Endpoint {
     ) -> Result<(Self, MemberListResponse), Failure> {
         let options = castd_ctl::client_options(&endpoints(config)?)
             .await
-            .map_err(|it| JoinError::Client(it.text))?;
+            .map_err(|error| JoinError::Client(error.text))?;
+        // Try each endpoint by its host name, and after a delay also by each of the host's IP
+        // addresses.
         let by_name = options
             .endpoints
             .iter()
             .map(|url| ClientOptions { endpoints: vec![url.clone()], ..options.clone() });
         let by_address: FuturesUnordered<_> =
-            options.endpoints.iter().map(|url| for_each_address(url, &options)).collect();
+            options.endpoints.iter().map(|url| options_per_address(url, &options)).collect();
         let candidates = stream::iter(by_name).chain(by_address.flat_map(stream::iter));
         let mut listings = candidates
             .map(|candidate| Self::list(config, candidate).boxed_local())
@@ -69,6 +71,7 @@ impl Endpoint {
         config: &Config,
         options: ClientOptions,
     ) -> Result<(Self, MemberListResponse), Failure> {
+        // There is only one endpoint, so `concat` returns its URL.
         let url = options.endpoints.concat();
         let client = Client::new(options).map_err(JoinError::Client)?.require_leader();
         let endpoint = Self { client, timeout: config.request_timeout() };
@@ -78,6 +81,8 @@ impl Endpoint {
         }
     }
 
+    /// Sends `request` to this endpoint, and fails if the response does not arrive within the
+    /// timeout.
     pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
         let response = timeout(self.timeout, self.client.call(request)).await;
         let response =
@@ -89,8 +94,10 @@ impl Endpoint {
 /// Waits for [`ADDRESSES_DELAY`], resolves the host name in `url`, and returns client options for
 /// each IP address. Returns no options if the lookup fails, because the attempt with the host name
 /// already reports that error.
-async fn for_each_address(url: &str, options: &ClientOptions) -> Vec<ClientOptions> {
-    let authority = url.split_once("://").map_or(url, |(_scheme, rest)| rest).trim_end_matches('/');
+async fn options_per_address(url: &str, options: &ClientOptions) -> Vec<ClientOptions> {
+    let without_scheme = url.split_once("://").map_or(url, |(_scheme, rest)| rest);
+    let authority = without_scheme.trim_end_matches('/');
+    // A Unix socket or an IP address needs no lookup.
     if url.starts_with("unix") || authority.parse::<SocketAddr>().is_ok() {
         return Vec::new();
     }
@@ -99,6 +106,7 @@ async fn for_each_address(url: &str, options: &ClientOptions) -> Vec<ClientOptio
         return Vec::new();
     };
     let host = authority.rsplit_once(':').map_or(authority, |(host, _port)| host);
+    // The server's certificate is still verified against the host name.
     let tls = options.tls.as_ref().map(|tls| Arc::new(tls.for_host(host)));
     let with_address = |address: SocketAddr| ClientOptions {
         endpoints: vec![url.replacen(authority, &address.to_string(), 1)],
@@ -114,7 +122,10 @@ pub(super) struct CallError(Box<Status>);
 
 /// Formats the error of a call, with a hint if the caller lacks the role `root`.
 fn describe(status: &Status) -> String {
-    let text = connect_error(status).map_or(status.message().to_owned(), |it| it.to_string());
+    let text = match connect_error(status) {
+        Some(error) => error.to_string(),
+        None => status.message().to_owned(),
+    };
     let needs_root =
         status.code() == Code::PermissionDenied || text.ends_with("user name is empty");
     if needs_root {

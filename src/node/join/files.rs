@@ -34,6 +34,7 @@ impl Intent {
         config.member_dir().join("joining")
     }
 
+    /// The content of the intent file.
     fn text(self) -> String {
         match self {
             Self::Voter(id) => id.to_string(),
@@ -65,6 +66,7 @@ impl Intent {
         let _owner = AsOwner::of(&config.snap_dir())?;
         let path = Self::path(config);
         let write = || -> io::Result<()> {
+            // This fails if the data directory was replaced, for example by a mount.
             pinned::check(&path)?;
             let mut file = File::create(&path)?;
             file.write_all(self.text().as_bytes())?;
@@ -74,15 +76,18 @@ impl Intent {
         write().map_err(failed("write", &path))
     }
 
+    /// Removes the intent file, which marks the join as complete.
     pub(super) fn remove(config: &Config) -> Result<(), FileError> {
         let path = Self::path(config);
+        // `pinned::check` fails if the data directory was replaced, for example by a mount.
         let removed = pinned::check(&path).and_then(|()| fs::remove_file(&path));
         removed.map_err(failed("remove", &path))
     }
 }
 
-/// Checks, for a member without a WAL, whether an unfinished join has left a checkpoint. If so, the
-/// caller opens that checkpoint, which either creates the WAL or reports that the WAL is lost.
+/// Returns whether an unfinished join has left a checkpoint. Called only if the member has no WAL.
+/// If there is a checkpoint, the caller opens it. Opening it either creates the WAL, or reports
+/// that the WAL is lost.
 ///
 /// # Errors
 /// When there is no such checkpoint, but other files in or near the data directory may be a
@@ -93,7 +98,8 @@ pub(in crate::node) fn has_data(
 ) -> Result<bool, RunError> {
     let mut must_be_empty = Vec::from(wal_dirs(config));
     let snap_dir = config.snap_dir();
-    if !exists(&Intent::path(config))? {
+    let has_unfinished_join = exists(&Intent::path(config))?;
+    if !has_unfinished_join {
         must_be_empty.push(snap_dir);
     } else if has_files(&snap_dir)? {
         let _owner = AsOwner::of(&snap_dir)?;
@@ -109,8 +115,8 @@ pub(in crate::node) fn has_data(
     Ok(false)
 }
 
-/// Fails if WAL files have appeared, or the data directory was replaced (for example by a mount),
-/// since [`has_data`] found no data.
+/// Repeats the check that this member has no data. Fails if WAL files have appeared since
+/// [`has_data`] ran, or if the data directory was replaced, for example by a mount.
 pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
     for dir in wal_dirs(config) {
         if has_files(&dir).map_err(Failure::step("look for data"))? {
@@ -123,7 +129,7 @@ pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
     }
 }
 
-/// The configured and the default WAL directory.
+/// The two places where a WAL may be: the configured WAL directory, and the default directory.
 fn wal_dirs(config: &Config) -> [PathBuf; 2] {
     [config.wal_dir(), config.member_dir().join("wal")]
 }
@@ -131,7 +137,9 @@ fn wal_dirs(config: &Config) -> [PathBuf; 2] {
 /// Whether `dir` exists and contains anything other than `lost+found`. An unreadable entry counts
 /// as a file.
 fn has_files(dir: &Path) -> Result<bool, FileError> {
-    let is_data =
-        |entry: io::Result<fs::DirEntry>| !entry.is_ok_and(|it| it.file_name() == "lost+found");
+    let is_data = |entry: io::Result<fs::DirEntry>| match entry {
+        Ok(entry) => entry.file_name() != "lost+found",
+        Err(_) => true,
+    };
     Ok(exists(dir)? && dir.read_dir().map_err(failed("list", dir))?.any(is_data))
 }

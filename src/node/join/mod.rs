@@ -29,11 +29,12 @@ use files::Intent;
 pub(super) use files::has_data;
 pub(super) use register::register;
 
-/// The pause between attempts. A new member id is derived from the time in seconds, so a pause of
-/// over a second gives each attempt a different id.
+/// The pause between attempts to join. A new member id is derived from the time in seconds, so a
+/// pause of over a second gives each attempt a different id.
 const RETRY_PAUSE: Duration = Duration::from_millis(1100);
 
-/// Timeout of a DNS lookup. It allows for two unresponsive name servers, five seconds each.
+/// Timeout for a DNS lookup. It is long enough to wait five seconds each for two unresponsive name
+/// servers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
@@ -127,7 +128,8 @@ pub(super) fn check_flags(config: &Config) -> Result<(), JoinError> {
 fn endpoints(config: &Config) -> Result<String, JoinError> {
     let flag = config.join.as_ref().and_then(|join| join.endpoints.clone());
     let text = flag.or_else(|| std::env::var("ETCDCTL_ENDPOINTS").ok());
-    text.filter(|it| !it.trim_matches([',', ' ']).is_empty()).ok_or(JoinError::NoEndpoints)
+    let has_url = |text: &String| !text.trim_matches([',', ' ']).is_empty();
+    text.filter(has_url).ok_or(JoinError::NoEndpoints)
 }
 
 fn peer_urls(member: &MemberInfo) -> BTreeSet<Url> {
@@ -145,16 +147,16 @@ pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
     }
 }
 
-/// Makes one attempt to complete the join: has this member promoted if it is to become a voter, and
-/// then removes the intent file.
+/// Makes one attempt to complete the join. Requests the promotion of this member if it is to become
+/// a voter. Then removes the file that marks the join as unfinished (see `Intent`).
 async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure> {
     let id = actors.identity().member_id;
     let Some(intent) = Intent::read(config, id).map_err(Failure::step("continue the join"))? else {
         return Ok(());
     };
     if intent == Intent::Voter(id) && !config.serve_as_learner {
-        // Catch up with the log first. The leader does not ensure that: it promotes a learner that
-        // has only 90 % of the log.
+        // Catch up with the log first. The leader does not require this: it would promote a learner
+        // that has only 90 % of the log.
         actors.read_index().await.map_err(Failure::step("catch up"))?;
         if actors.is_learner() {
             if let Err(reason) = promote(config, id, None).await {
@@ -165,6 +167,7 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
                     return Err(reason);
                 }
             }
+            // Wait until this member has applied its own promotion.
             actors.read_index().await.map_err(Failure::step("apply the promotion"))?;
         }
         tracing::info!({ "local-member-id" = %id }, "joined the cluster as a voter");

@@ -44,8 +44,9 @@ impl<'a> PeerChecks<'a> {
         Self { config, requests }
     }
 
-    /// Asks all `urls` concurrently for their cluster, and returns the first cluster that passes
-    /// `is_wanted`. If none passes, the error holds all clusters that were reported.
+    /// Requests the member list from all `urls` concurrently, and returns the first reported
+    /// cluster for which `is_wanted` is true. If there is no such cluster, the error holds all
+    /// reported clusters.
     async fn find_cluster(
         self,
         urls: &BTreeSet<Url>,
@@ -64,8 +65,8 @@ impl<'a> PeerChecks<'a> {
         Err(others)
     }
 
-    /// Checks that `urls` lead to the cluster `cluster_id`. Fails only if some URL answers, and
-    /// every answer comes from another cluster.
+    /// Checks that `urls` do not belong to a different cluster than `cluster_id`. The check passes
+    /// if any URL reports `cluster_id`, and also if no URL answers.
     pub(super) async fn check_same_cluster(
         self,
         urls: &BTreeSet<Url>,
@@ -87,46 +88,49 @@ impl<'a> PeerChecks<'a> {
         urls: &BTreeSet<Url>,
     ) -> Option<String> {
         let own_urls = BTreeSet::from_iter(self.config.advertise_peer_urls.clone());
-        let is_own = |member: &MemberInfo| {
+        let is_this_member = |member: &MemberInfo| {
             member.name.is_empty() && !member.is_learner && peer_urls(member) == own_urls
         };
-        let found = self.find_cluster(urls, |cluster| cluster.members.iter().any(is_own)).await;
-        let mut pairs = Vec::new();
+        let found =
+            self.find_cluster(urls, |cluster| cluster.members.iter().any(is_this_member)).await;
+        let mut entries = Vec::new();
         for member in found.ok()?.members {
-            let name = if is_own(&member) {
+            let name = if is_this_member(&member) {
                 self.config.name.clone()
             } else if member.name.is_empty() {
                 member.id.to_string()
             } else {
                 member.name
             };
-            pairs.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
+            entries.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
         }
-        Some(pairs.join(","))
+        Some(entries.join(","))
     }
 
-    /// Returns the rules for adding a learner through the member `asked`. The learner limit is the
-    /// lower of the limits of this member and of `asked`. etcd does not report its
-    /// `--max-learners`, so an etcd that supports the flag is assumed to have the same value as
-    /// this member.
+    /// Returns the conditions under which the member `contacted` accepts a new learner. The learner
+    /// limit is this member's limit or the limit of `contacted`, whichever is lower. etcd does not
+    /// report its `--max-learners`, so an etcd that supports the flag is assumed to have the same
+    /// value as this member.
     pub(super) async fn addition_rules(
         self,
         cluster_id: ClusterId,
-        asked: Option<&MemberInfo>,
+        contacted: Option<&MemberInfo>,
     ) -> AdditionRules {
-        let own = self.config.max_learners;
-        let mut rules = AdditionRules { max_learners: own, needs_all_voters: false };
-        let Some(asked) = asked else { return rules };
-        match peers::identify(cluster_id, asked, self.requests).await {
+        let own_limit = self.config.max_learners;
+        let mut rules = AdditionRules { max_learners: own_limit, needs_all_voters: false };
+        let Some(contacted) = contacted else { return rules };
+        match peers::identify(cluster_id, contacted, self.requests).await {
             Ok((Program::Etcd(release), _)) => {
-                rules.max_learners = own.min(mixed::max_learners(release.version, own));
+                let etcd_limit = mixed::max_learners(release.version, own_limit);
+                rules.max_learners = own_limit.min(etcd_limit);
+                // `fix_for` returns `Some` if this etcd release has the given behaviour.
                 rules.needs_all_voters =
                     release.fix_for(Difference::AdditionNeedsAllVoters).is_some();
             }
             Ok((Program::Castd, url)) => {
                 let cluster = remote::cluster_at(&url, self.requests).await.ok();
-                if let Some(limit) = cluster.and_then(|it| it.max_learners) {
-                    rules.max_learners = own.min(limit);
+                if let Some(limit) = cluster.and_then(|cluster| cluster.max_learners) {
+                    rules.max_learners = own_limit.min(limit);
                 }
             }
             Err(_) => {}
@@ -179,8 +183,9 @@ impl<'a> PeerChecks<'a> {
         Ok(voter)
     }
 
-    /// Requires that no other process, such as the old member, answers at this member's peer URLs.
-    /// This process rejects connections while it joins, so it does not find itself.
+    /// Checks that no other process, such as the member being replaced, answers at this member's
+    /// peer URLs. This process cannot answer its own request, because it rejects connections while
+    /// it joins.
     pub(super) async fn check_own_urls_are_free(self) -> Result<(), Failure> {
         for url in &self.config.advertise_peer_urls {
             if remote::cluster_at(url, self.requests).await.is_ok() {

@@ -1,7 +1,7 @@
 //! Adds this member to the cluster as a learner. If the member list has an old entry with this
 //! member's peer URLs, that entry is removed first.
 //!
-//! The removal cannot be undone, so all possible checks run before it.
+//! The removal cannot be undone, so the join first runs as many checks as it can.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::config::{Config, Discovery, InitialCluster, Url};
 use crate::node::resolve::Addresses;
 use crate::node::{RunError, srv};
 
-/// How long the other voters must keep answering before the old entry is removed. The cluster
-/// accepts the addition that follows only if these voters have been connected for five seconds. The
-/// addition cannot be tried before the removal, because the old entry would fail the cluster's
-/// health check.
+/// How long the other voters must keep answering before this member's old entry is removed from the
+/// member list. This ensures that the member can be added right afterwards: the cluster accepts an
+/// addition only if its voters have been connected for five seconds. The addition cannot be tried
+/// first, because the old entry would fail the cluster's health check.
 const STEADY_DURATION: Duration = Duration::from_secs(6);
 
 /// Adds this member to the cluster as a learner with a new id, and retries after temporary
@@ -54,21 +54,23 @@ pub(in crate::node) async fn register(
 struct Listing {
     endpoint: Endpoint,
     cluster_id: ClusterId,
-    /// The existing entry with this member's peer URLs, which the join replaces.
+    /// The entry in the member list that already has this member's peer URLs. The join replaces it.
     old_entry: Option<MemberInfo>,
     others: Vec<MemberInfo>,
     /// The number of learners that the cluster can still take.
-    free_places: usize,
-    /// Whether the member at `endpoint` accepts an addition only while all voters are connected.
+    free_learner_slots: usize,
+    /// Whether the member at `endpoint` adds a new member only while all voters are connected.
     needs_all_voters: bool,
 }
 
 impl Listing {
-    /// Fetches the member list. Checks that it is the intended cluster, that no other member
-    /// conflicts with this member, and that the cluster can take another learner.
+    /// Fetches the member list. Checks that the list belongs to the intended cluster, that no other
+    /// member conflicts with this member, and that the cluster can take another learner.
     async fn read(config: &Config, checks: PeerChecks<'_>) -> Result<Self, Failure> {
         let known_peers = known_peers(config).await?;
         let listed = Endpoint::first_with_quorum(config, None).await;
+        // The cluster may lack a quorum because it already counts this member as a voter. In that
+        // case, tell the operator how to start this member.
         if let Err(Failure::NoList(_)) = listed
             && let Some(members) = checks.initial_cluster_of_added_voter(&known_peers).await
         {
@@ -78,7 +80,9 @@ impl Listing {
         let header = list.header.unwrap_or_default();
         let cluster_id = ClusterId::new(header.cluster_id);
         let mut others: Vec<MemberInfo> = list.members.into_iter().map(member_info).collect();
-        if others.iter().all(|member| peer_urls(member).is_disjoint(&known_peers)) {
+        let has_known_peer =
+            others.iter().any(|member| !peer_urls(member).is_disjoint(&known_peers));
+        if !has_known_peer {
             return Err(JoinError::OtherCluster(cluster_id).into());
         }
         checks.check_same_cluster(&known_peers, cluster_id).await?;
@@ -87,28 +91,28 @@ impl Listing {
             Some(position) => old_entry = Some(others.remove(position)),
             None => check_default_url(config, &others)?,
         }
-        let asked = others.iter().find(|member| member.id == MemberId::new(header.member_id));
+        let contacted = others.iter().find(|member| member.id == MemberId::new(header.member_id));
         let AdditionRules { max_learners: limit, needs_all_voters } =
-            checks.addition_rules(cluster_id, asked).await;
+            checks.addition_rules(cluster_id, contacted).await;
         let learners: Vec<String> =
             others.iter().filter(|it| it.is_learner).map(describe).collect();
-        let free_places = (limit as usize).saturating_sub(learners.len());
-        if free_places == 0 {
+        let free_learner_slots = (limit as usize).saturating_sub(learners.len());
+        if free_learner_slots == 0 {
             return Err(Failure::LearnerLimit { own: config.max_learners, limit, learners });
         }
-        Ok(Self { endpoint, cluster_id, old_entry, others, free_places, needs_all_voters })
+        Ok(Self { endpoint, cluster_id, old_entry, others, free_learner_slots, needs_all_voters })
     }
 
-    /// Checks that as many voters as an addition needs keep answering for the whole `duration`.
+    /// Checks that enough voters for adding a member keep answering for the whole `duration`.
     async fn check_voters(
         &self,
         checks: PeerChecks<'_>,
         duration: Duration,
     ) -> Result<(), Failure> {
         let voters: Vec<&MemberInfo> = self.others.iter().filter(|it| !it.is_learner).collect();
-        // Wait for all voters only if an old entry will be removed, because a refused addition is
-        // harmful only after that removal. Otherwise the addition is worth trying with a quorum:
-        // etcd accepts it if `--strict-reconfig-check` is off.
+        // Require all voters only if an old entry will be removed, because a refused addition does
+        // harm only after that removal. Otherwise try the addition with a quorum: etcd accepts it
+        // if `--strict-reconfig-check` is off.
         let needs_all = self.needs_all_voters && self.old_entry.is_some();
         let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
         checks.check_voters(self.cluster_id, &voters, needed, duration).await
@@ -133,7 +137,7 @@ async fn attempt(
     checks.check_own_urls_are_free().await?;
     check_still_empty(config)?;
 
-    let Listing { endpoint, cluster_id, old_entry, free_places, .. } = listing;
+    let Listing { endpoint, cluster_id, old_entry, free_learner_slots, .. } = listing;
     if let Some(MemberInfo { id, .. }) = old_entry {
         endpoint
             .call(MemberRemoveRequest { id: id.get() })
@@ -148,24 +152,27 @@ async fn attempt(
     let adding = endpoint.call(MemberAddRequest { peer_urls, is_learner: true });
     let added = adding.await.map_err(Failure::step("add this member as a learner"))?;
     let Some(member) = added.member else {
-        return Err(Failure::step("read the new id")("the response has none"));
+        let to_failure = Failure::step("read the new id");
+        return Err(to_failure("the response has none"));
     };
     let member_id = MemberId::new(member.id);
     tracing::info!(
         { "local-member-id" = %member_id },
         "added this member as a learner"
     );
-    if config.serve_as_learner && free_places == 1 {
+    if config.serve_as_learner && free_learner_slots == 1 {
         tracing::warn!(
             "this replica takes the last place of a learner: raise --max-learners on all members, or no voter can join"
         );
     }
-    let members = added.members.into_iter().map(member_info).map(|it| (it.id, it)).collect();
+    let members = added.members.into_iter().map(member_info);
+    let members = members.map(|member| (member.id, member)).collect();
     Ok((Identity { cluster_id, member_id }, ClusterState { members, ..ClusterState::default() }))
 }
 
-/// Logs the command that starts this member as a voter that was added but has never run. `castd
-/// join` cannot succeed if the quorum needs this voter, because the client API is then unavailable.
+/// Tells the operator how to start this member if the cluster lists it as a voter that has never
+/// run. If the quorum needs this voter, the client API is unavailable, so `castd join` cannot
+/// succeed.
 fn log_start_command(members: &str) {
     tracing::warn!(
         "the peers list this member as a voter that has never started. Leave out 'join' and --endpoints, and start it \
@@ -173,6 +180,7 @@ fn log_start_command(members: &str) {
     );
 }
 
+/// Warns that this member is about to replace `old_entry` in the member list.
 fn log_replacement(config: &Config, old_entry: &MemberInfo) {
     tracing::warn!(
         { "data-dir" = %config.data_dir.display(), "old-member-id" = %old_entry.id },
@@ -202,12 +210,13 @@ fn check_default_url(config: &Config, others: &[MemberInfo]) -> Result<(), JoinE
     if config.advertise_peer_urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL) {
         return Ok(());
     }
-    let includes_localhost =
+    // A wildcard address or an empty host listens on `localhost` too.
+    let listens_on_localhost =
         |url: &Url| matches!(url.host(), "localhost" | "127.0.0.1" | "::1" | "0.0.0.0" | "::" | "");
-    let is_local =
+    let is_loopback =
         |url: Url| url.host() == "localhost" || url.ip().is_some_and(|ip| ip.is_loopback());
-    let is_reachable = config.listen.peer_urls.iter().any(includes_localhost)
-        && others.iter().flat_map(peer_urls).any(is_local);
+    let is_reachable = config.listen.peer_urls.iter().any(listens_on_localhost)
+        && others.iter().flat_map(peer_urls).any(is_loopback);
     if is_reachable { Ok(()) } else { Err(JoinError::DefaultPeerUrl) }
 }
 
@@ -224,22 +233,23 @@ async fn known_peers(config: &Config) -> Result<BTreeSet<Url>, Failure> {
         }
     };
     let others = cluster.members().iter().filter(|(name, _)| **name != config.name);
-    let urls =
-        others.flat_map(|(_, urls)| urls).filter(|url| !config.advertise_peer_urls.contains(url));
-    let urls: BTreeSet<Url> = urls.cloned().collect();
+    let is_own_url = |url: &Url| config.advertise_peer_urls.contains(url);
+    let listed_urls = others.flat_map(|(_, urls)| urls);
+    let urls: BTreeSet<Url> = listed_urls.filter(|url| !is_own_url(url)).cloned().collect();
     if urls.is_empty() { Err(JoinError::NoPeers.into()) } else { Ok(urls) }
 }
 
 /// Returns the position of this member's old entry in `members`. That entry has this member's peer
-/// URLs, and either this member's name or no name, because a member that has never started is
-/// unnamed.
+/// URLs. Its name is this member's name, or is empty if the old member never started.
 ///
 /// # Errors
-/// When an entry matches only in part, or when a voter would be replaced by a replica.
+/// When an entry has only some of this member's name and peer URLs, or when `--serve-as-learner`
+/// would replace a voter with a learner.
 fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<usize>, JoinError> {
     let own_urls = BTreeSet::from_iter(config.advertise_peer_urls.clone());
     let mut found = None;
-    for (position, member @ MemberInfo { id, name, .. }) in members.iter().enumerate() {
+    for (position, member) in members.iter().enumerate() {
+        let MemberInfo { id, name, .. } = member;
         let urls = peer_urls(member);
         if urls == own_urls && (name.is_empty() || *name == config.name) {
             if config.serve_as_learner && !member.is_learner {

@@ -7,8 +7,8 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::api::grpc::requires_leader;
 
-/// A client's auth token and its `hasleader` flag. Two clients share watches, lease renewals and
-/// cached reads only if both values are equal.
+/// A client's auth token, and whether the client requires a leader (etcd's `hasleader` metadata).
+/// Two clients share watches, lease renewals and cached reads only if both values are equal.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Caller {
     token: Option<AsciiMetadataValue>,
@@ -16,6 +16,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
+    /// Reads the caller's metadata from the headers of a request.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION));
         let token = token.and_then(|value| value.as_bytes().try_into().ok());

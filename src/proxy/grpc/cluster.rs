@@ -20,7 +20,7 @@ pub(super) struct Advertised {
     /// The key prefix under which all proxies register their addresses; empty if they do not
     /// register.
     pub(super) prefix: String,
-    /// The TTL of the registration's lease, in seconds.
+    /// The TTL, in seconds, of the lease under which this proxy's address is registered.
     pub(super) ttl: i64,
 }
 
@@ -65,6 +65,7 @@ impl Advertised {
     /// keeps the lease alive, and returns when the lease has expired or cannot be renewed.
     async fn register_once(&self, client: &Client) -> Result<(), Status> {
         let lease = client.call(LeaseGrantRequest { ttl: self.ttl, id: 0 }).await?.id;
+        // `Op` 0 means that the address is added. `Metadata` is JSON inside a string.
         let metadata = serde_json::json!({ "name": hostname() }).to_string();
         let value = serde_json::json!({ "Op": 0, "Addr": self.url, "Metadata": metadata });
         let key = format!("{}/{}", self.prefix, self.url).into();
@@ -72,6 +73,7 @@ impl Advertised {
         client.call(PutRequest { key, value, lease, ..PutRequest::default() }).await?;
         tracing::info!(prefix = self.prefix, address = self.url, "registered this proxy");
         let mut renewals = client.keep_alive(lease);
+        // The loop ends when the lease has expired.
         while renewals.next().await?.is_some() {}
         Ok(())
     }

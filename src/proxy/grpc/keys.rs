@@ -28,11 +28,11 @@ const CACHE_RESPONSES: u64 = 2048;
 /// The maximum total size of the cached responses and their requests.
 const CACHE_BYTES: u64 = 64 << 20;
 
-/// How long a cached response is used. A read that is answered from the cache is at most this much
-/// older than the answer of a member would be.
+/// How long a cached response stays valid. A read that is answered from the cache can therefore be
+/// stale by at most this much more than a read at a member.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// Serves the KV service.
+/// The proxy's KV service, with its cache of serializable reads.
 pub(super) struct Keys {
     client: Client,
     namespace: Namespace,
@@ -103,12 +103,15 @@ impl Keys {
         let size_bytes = response.encoded_len() + size_of_val(&response.kvs[..]);
         let cached = Cached { size_bytes, read_at, key, range_end, response: response.clone() };
         let mut cache = self.cache.lock();
+        // If a write finished during the read, the response may be outdated, and is not cached.
         if cache.writes == writes_before {
             cache.responses.insert(cache_key, Arc::new(cached));
         }
         Ok(response)
     }
 
+    /// Sends a range request to a member, bypassing the cache. Strips the namespace prefix from the
+    /// response's keys.
     async fn read(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Status> {
         let mut response = caller.client(&self.client).call(request).await?;
         self.namespace.strip_range(&mut response);
@@ -164,14 +167,17 @@ impl Keys {
         self.namespace.add_to_txn(&mut request);
         let mut stale_ranges = Vec::new();
         collect_written_ranges(&request, &mut stale_ranges);
-        let compared = request.compare.iter().map(|it| (it.key.clone(), it.range_end.clone()));
-        let compared: Vec<(Bytes, Bytes)> = compared.collect();
+        let compared_ranges: Vec<(Bytes, Bytes)> = request
+            .compare
+            .iter()
+            .map(|compare| (compare.key.clone(), compare.range_end.clone()))
+            .collect();
         let response = caller.client(&self.client).call(request).await;
         if response.as_ref().is_ok_and(|response| !response.succeeded) {
             // The comparison may have failed because the client took its expected values from a
             // stale cached response. Invalidate the compared keys too, so that the client reads
             // fresh values before it retries.
-            stale_ranges.extend(compared);
+            stale_ranges.extend(compared_ranges);
         }
         self.invalidate(&stale_ranges);
         let mut response = response?;
@@ -210,7 +216,7 @@ fn collect_written_ranges(txn: &TxnRequest, written: &mut Vec<(Bytes, Bytes)>) {
 
 /// Whether two `(key, range_end)` ranges have a key in common.
 fn overlap(a: (&Bytes, &Bytes), b: (&Bytes, &Bytes)) -> bool {
-    // Whether a range extends up to `start` or beyond.
+    // Whether a range extends far enough to include the key `start` or a later key.
     let reaches = |(key, end): (&Bytes, &Bytes), start: &Bytes| match &end[..] {
         // The range is the single key `key`.
         b"" => key >= start,
@@ -234,9 +240,10 @@ fn require_key(key: &[u8]) -> Result<(), Status> {
 fn ranges_overlap_if_they_share_a_key() {
     let range = |key: &'static str, end: &'static str| (Bytes::from(key), Bytes::from(end));
     let overlaps = |a: (Bytes, Bytes), b: (Bytes, Bytes)| {
-        let there = overlap((&a.0, &a.1), (&b.0, &b.1));
-        assert_eq!(there, overlap((&b.0, &b.1), (&a.0, &a.1)));
-        there
+        let a_overlaps_b = overlap((&a.0, &a.1), (&b.0, &b.1));
+        let b_overlaps_a = overlap((&b.0, &b.1), (&a.0, &a.1));
+        assert_eq!(a_overlaps_b, b_overlaps_a);
+        a_overlaps_b
     };
     assert!(overlaps(range("a", ""), range("a", "")));
     assert!(!overlaps(range("a", ""), range("b", "")));

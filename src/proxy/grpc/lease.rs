@@ -1,6 +1,6 @@
-//! Forwards lease renewals to the cluster without delay. The response to a renewal is reused for a
-//! short time, so the cluster receives only a few renewals of a lease, however many clients renew
-//! that lease.
+//! The proxy's `LeaseKeepAlive` service. Renewals are forwarded to the cluster without delay, and
+//! each response is reused for a short time. So even if many clients renew the same lease, the
+//! cluster receives only a few renewals.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,20 +15,20 @@ use tonic::{Status, Streaming};
 
 use super::caller::Caller;
 
-/// The response to a renewal is reused for later renewals of the same lease, for a period of the
-/// lease's TTL divided by this number.
-const SHARED_TTL_DIVISOR: u32 = 10;
+/// The lease's TTL divided by this number is how long a response may be reused for later renewals
+/// of the same lease.
+const REUSE_TTL_DIVISOR: u32 = 10;
 /// The longest time for which a response is reused. It is short because a client may revoke the
 /// lease directly at a member, which the proxy does not notice.
-const SHARED_MAX: Duration = Duration::from_secs(1);
+const REUSE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// When more than this number of responses are stored for reuse, all of them are dropped.
+/// Limit on the responses that are stored for reuse. When it is exceeded, all are dropped.
 const RENEWALS_MAX: usize = 10_000;
 
 /// The maximum number of renewal requests in a batch. Requests that arrive together from one client
 /// form a batch, which is sent to a member on a single stream.
 const BATCH_MAX: usize = 256;
-/// The maximum number of batches of one client's stream that are in flight at the same time.
+/// The maximum number of batches in flight per client stream.
 const BATCHES_MAX: usize = 128;
 
 type Answer = Result<LeaseKeepAliveResponse, Status>;
@@ -44,13 +44,14 @@ impl Renewal {
     /// Whether the response may still be reused.
     fn is_recent(&self) -> bool {
         let ttl = Duration::from_secs(self.response.ttl.max(0).unsigned_abs());
-        self.sent.elapsed() < SHARED_MAX.min(ttl / SHARED_TTL_DIVISOR)
+        let reuse_time = REUSE_TIME_MAX.min(ttl / REUSE_TTL_DIVISOR);
+        self.sent.elapsed() < reuse_time
     }
 }
 
 pub(super) struct Leases {
     client: Client,
-    /// The most recent answered renewal, by caller and lease id.
+    /// For each caller and lease id, the latest renewal that a member has answered.
     renewals: Mutex<HashMap<(Caller, i64), Renewal>>,
 }
 
@@ -101,13 +102,18 @@ impl Leases {
                 entry.insert(response);
             }
         }
+        // The error for the leases that are still without a response at the end.
         let mut failure = Status::internal("castd: a member has not answered a renewal");
         // A member's stream may fail after only some of its responses. Retry the other leases,
         // until an attempt renews none of them.
         while !missing.is_empty() {
             let missing_before = missing.len();
             match self.renew(&caller, &missing).await {
-                Ok(renewed) => responses.extend(renewed.into_iter().map(|it| (it.id, Some(it)))),
+                Ok(renewed) => {
+                    for response in renewed {
+                        responses.insert(response.id, Some(response));
+                    }
+                }
                 Err(status) => failure = status,
             }
             missing.retain(|id| responses[id].is_none());
@@ -119,6 +125,7 @@ impl Leases {
         batch.into_iter().map(|request| answer_for(request?.id)).collect()
     }
 
+    /// Returns the stored response for the lease `id`, if the response may still be reused.
     fn recent_response(&self, caller: &Caller, id: i64) -> Option<LeaseKeepAliveResponse> {
         let renewal = self.renewals.lock().get(&(caller.clone(), id)).copied();
         renewal.filter(Renewal::is_recent).map(|renewal| renewal.response)

@@ -1,4 +1,5 @@
-//! `grpc-proxy start`: serves many clients with few requests to the cluster.
+//! The command `grpc-proxy start`. The proxy serves many clients while sending few requests to the
+//! cluster.
 //!
 //! Clients that watch the same keys share one watch of the cluster, and clients that renew the same
 //! lease share renewals. Serializable reads are cached for a second. All other requests are
@@ -51,27 +52,21 @@ const CONNECTION_WAIT: Duration = Duration::from_secs(5);
 /// The limit on the total memory of all requests that the proxy has decompressed.
 const UPLOAD_BUDGET_BYTES: u64 = 128 << 20;
 
-/// The maximum size of a request's headers, which is a quarter of what a member accepts. When the
-/// proxy forwards headers, Huffman coding can make them almost four times as long. If they then
-/// exceeded the member's limit, the member would close the proxy's connection, which all clients
-/// share.
+/// The maximum size of a request's headers. It is only a quarter of a member's limit, because
+/// HTTP/2's Huffman coding can make headers almost four times as long when the proxy forwards them.
+/// If forwarded headers exceeded the member's limit, the member would close the proxy's connection,
+/// which all clients share.
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 
+/// Runs the gRPC proxy until the process receives a termination signal.
 pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     options.drop_empty_values();
     options.warn_about_ignored();
-    let has_resolver_prefix = !options.resolver_prefix.is_empty();
-    let has_resolver_ttl = options.resolver_ttl > 0;
-    if has_resolver_prefix != has_resolver_ttl {
-        let text = "--resolver-prefix and --resolver-ttl need each other";
-        return Err(Failure::new(1, text));
-    }
-    if has_resolver_prefix && options.advertise_client_url.is_empty() {
-        return Err(Failure::new(1, "invalid advertise-client-url \"\""));
-    }
-    let upstream = upstream(&options).await?;
+    check_resolver_flags(&options)?;
+
+    let upstream = upstream_options(&options).await?;
     let client = ClientBuilder::from(upstream.clone()).connect_lazy();
-    let client = client.map_err(|error| Failure::new(1, error.to_string()))?;
+    let client = client.map_err(|error| failure(error.to_string()))?;
     let namespace = Namespace::new(options.namespace.clone());
     let advertised = Advertised {
         url: options.advertise_client_url.clone(),
@@ -80,7 +75,7 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     };
     let metrics = Arc::new(Metrics::new()?);
     let order = ReadOrder::new(options.experimental_serializable_ordering);
-    let server = ServerOptions {
+    let server_options = ServerOptions {
         max_concurrent_streams: options.max_concurrent_streams,
         keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
         keepalive_timeout: options.grpc_keepalive_timeout,
@@ -104,29 +99,31 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
         uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
-        silence: client_silence(&server),
+        silence: client_silence(&server_options),
         keepalive_min_time: options.grpc_keepalive_min_time,
     });
+
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
     let listener = listen(&options.listen_addr).await?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
-    let mut builder = client_builder(&server);
+    let mut builder = client_builder(&server_options);
     builder.http2().max_header_list_size(HEADER_LIST_BYTES_MAX);
-    let serve_with = |builder: auto::Builder<TokioExecutor>, tls: Option<Arc<Acceptor>>| {
+    // Builds the function that `accept` calls for each new connection.
+    let connection_handler = |builder: auto::Builder<TokioExecutor>, tls: Option<Arc<Acceptor>>| {
         let proxy = Arc::clone(&proxy);
         move |socket| serve(Arc::clone(&proxy), builder.clone(), tls.clone(), socket)
     };
     let metrics_port = metrics_listener(&options).await?;
     let serve_metrics = async {
         let Some((listener, tls)) = metrics_port else { return std::future::pending().await };
-        accept(listener, serve_with(auto::Builder::new(TokioExecutor::new()).http1_only(), tls))
-            .await;
+        let http1_builder = auto::Builder::new(TokioExecutor::new()).http1_only();
+        accept(listener, connection_handler(http1_builder, tls)).await;
     };
     tracing::info!(%address, "started gRPC proxy");
     castd_common::os::notify_ready();
     tokio::select! {
-        () = accept(listener, serve_with(builder, tls.clone())) => Ok(()),
+        () = accept(listener, connection_handler(builder, tls.clone())) => Ok(()),
         () = serve_metrics => Ok(()),
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
         () = advertised.register(client) => Ok(()),
@@ -134,8 +131,22 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     }
 }
 
+/// Checks the flags that make the proxy register its address in the cluster.
+fn check_resolver_flags(options: &Options) -> Result<(), Failure> {
+    let has_resolver_prefix = !options.resolver_prefix.is_empty();
+    let has_resolver_ttl = options.resolver_ttl > 0;
+    if has_resolver_prefix != has_resolver_ttl {
+        let text = "--resolver-prefix and --resolver-ttl need each other";
+        return Err(failure(text));
+    }
+    if has_resolver_prefix && options.advertise_client_url.is_empty() {
+        return Err(failure("invalid advertise-client-url \"\""));
+    }
+    Ok(())
+}
+
 /// Builds the options for the proxy's own connections to the members.
-async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
+async fn upstream_options(options: &Options) -> Result<ClientOptions, Failure> {
     let endpoints = options.servers.discover().await?;
     // Refuse a certificate with a common name. Members would take that name as a user name, and
     // every client of the proxy would act as that user.
@@ -143,7 +154,7 @@ async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
         let certificate = Certificate::load(path)?;
         if !certificate.common_name.is_empty() {
             let name = certificate.common_name;
-            return Err(Failure::new(1, format!("cert has non empty Common Name ({name})")));
+            return Err(failure(format!("cert has non empty Common Name ({name})")));
         }
     }
     let security = Security {
@@ -151,10 +162,11 @@ async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
         key: options.key.as_ref(),
         cacert: options.cacert.as_ref(),
         skip_verification: options.insecure_skip_tls_verify,
+        // Endpoints without a scheme use TLS only if one of the settings above is given.
         is_insecure: true,
     };
     Ok(ClientOptions {
-        tls: security.connector(&endpoints).map_err(|error| Failure::new(1, error.text))?,
+        tls: security.connector(&endpoints).map_err(|error| failure(error.text))?,
         endpoints,
         connect_timeout: CONNECT_TIMEOUT,
         keepalive_interval: options.dial_keepalive_time,
@@ -175,16 +187,20 @@ async fn metrics_listener(
         Some(("http", address)) => (address, None),
         Some(("https", address)) => (address, acceptor(options, &["http/1.1"])?),
         _ => {
-            return Err(Failure::new(
-                1,
-                format!("cannot parse --metrics-addr {url:?}: no http:// or https://"),
-            ));
+            return Err(failure(format!(
+                "cannot parse --metrics-addr {url:?}: no http:// or https://"
+            )));
         }
     };
     if tls.is_none() && url.starts_with("https") {
         let text =
             format!("cannot listen on TLS for {address}: --key-file and --cert-file are missing");
-        return Err(Failure::new(1, text));
+        return Err(failure(text));
     }
     Ok(Some((listen(address).await?, tls)))
+}
+
+/// An error that ends the proxy with exit code 1.
+fn failure(text: impl Into<String>) -> Failure {
+    Failure::new(1, text)
 }

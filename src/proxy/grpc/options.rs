@@ -1,4 +1,4 @@
-//! The flags of the proxy.
+//! The command-line flags of the gRPC proxy.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,94 +18,95 @@ pub(in crate::proxy) struct Options {
     pub(crate) listen_addr: String,
     #[command(flatten)]
     pub(super) servers: Servers,
-    /// Another address to serve metrics and health checks on, as a URL.
+    /// An additional URL at which to serve metrics and health checks.
     #[arg(long)]
     pub(super) metrics_addr: Option<String>,
-    /// This proxy's address for clients, which it returns as the only member.
+    /// The address that this proxy advertises to clients. The member list shows it instead of the
+    /// real members.
     #[arg(long, default_value = "127.0.0.1:23790")]
     pub(super) advertise_client_url: String,
-    /// The prefix under which all proxies of this cluster register.
+    /// The key prefix under which all proxies of this cluster register their addresses.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) resolver_prefix: String,
-    /// TTL of the registration, in seconds.
+    /// TTL of this proxy's registration under --resolver-prefix, in seconds.
     #[arg(long, default_value_t = 0, hide_default_value = true, allow_negative_numbers = true)]
     pub(super) resolver_ttl: i64,
-    /// The prefix of all keys, which clients do not see.
+    /// A prefix that the proxy adds to all keys. Clients do not see the prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) namespace: String,
-    /// The directory of generated certificates.
+    /// The directory in which --auto-tls stores the generated certificate.
     #[arg(long, default_value = "default.proxy")]
     pub(super) data_dir: PathBuf,
-    /// The most streams of a connection.
+    /// Maximum number of concurrent streams per client connection.
     #[arg(long, default_value_t = u32::MAX, hide_default_value = true)]
     pub(super) max_concurrent_streams: u32,
-    /// The largest request of a client, in bytes.
+    /// Maximum size of a client's request, in bytes.
     #[arg(long, default_value_t = 1_572_864)]
     pub(super) max_send_bytes: usize,
-    /// The largest response of a member with keys or events, in bytes.
+    /// Maximum size of a member's response that contains keys or events, in bytes.
     #[arg(long, default_value_t = i32::MAX as usize)]
     pub(super) max_recv_bytes: usize,
-    /// Interval of replacing the endpoints by the client URLs of the members; 0 disables it.
+    /// How often to replace the endpoints with the members' client URLs; 0 disables this.
     #[arg(long, default_value = "0", value_parser = parse_go_duration)]
     pub(super) endpoints_auto_sync_interval: Duration,
-    /// Also ping the member while no request is open.
+    /// Send keepalive pings to the member even while no request is in flight.
     #[arg(long)]
     pub(super) permit_without_stream: bool,
     /// Log connections and requests.
     #[arg(long)]
     pub(in crate::proxy) debug: bool,
-    /// The shortest interval at which a client may ping.
+    /// Minimum time that a client must wait between keepalive pings.
     #[arg(long, default_value = "5s", value_parser = parse_go_duration)]
     pub(super) grpc_keepalive_min_time: Duration,
-    /// Interval of pings to idle clients.
+    /// How often to send keepalive pings to idle clients.
     #[arg(long, default_value = "2h", value_parser = parse_go_duration)]
     pub(super) grpc_keepalive_interval: Duration,
     /// Timeout for a client's response to a ping.
     #[arg(long, default_value = "20s", value_parser = parse_go_duration)]
     pub(super) grpc_keepalive_timeout: Duration,
-    /// Interval of pings to the member.
+    /// How often to send keepalive pings to the member.
     #[arg(long, default_value = "10s", value_parser = parse_go_duration)]
     pub(super) dial_keepalive_time: Duration,
     /// Timeout for the member's response to a ping.
     #[arg(long, default_value = "20s", value_parser = parse_go_duration)]
     pub(super) dial_keepalive_timeout: Duration,
-    /// This proxy's certificate for members.
+    /// The TLS certificate that this proxy presents to members.
     #[arg(long)]
     pub(super) cert: Option<PathBuf>,
-    /// The key of this certificate.
+    /// The private key for --cert.
     #[arg(long)]
     pub(super) key: Option<PathBuf>,
-    /// The CA certificates of the members.
+    /// The CA certificates used to verify the members' certificates.
     #[arg(long)]
     pub(super) cacert: Option<PathBuf>,
     /// Do not verify the members' certificates: for tests only.
     #[arg(long)]
     pub(super) insecure_skip_tls_verify: bool,
-    /// This proxy's certificate for clients.
+    /// The TLS certificate that this proxy presents to clients.
     #[arg(long)]
     pub(super) cert_file: Option<PathBuf>,
-    /// The key of this certificate.
+    /// The private key for --cert-file.
     #[arg(long)]
     pub(super) key_file: Option<PathBuf>,
-    /// The CA certificates of clients, which then need a certificate.
+    /// The CA certificates used to verify clients. If set, each client must present a certificate.
     #[arg(long)]
     pub(super) trusted_ca_file: Option<PathBuf>,
-    /// The cipher suites for TLS 1.2 with clients.
+    /// The cipher suites that clients may use with TLS 1.2.
     #[arg(long, value_delimiter = ',')]
     pub(super) listen_cipher_suites: Vec<String>,
-    /// The lowest version of TLS for clients: TLS1.2 or TLS1.3.
+    /// Minimum TLS version for client connections: TLS1.2 or TLS1.3.
     #[arg(long, default_value = "TLS1.2")]
     pub(super) tls_min_version: String,
-    /// The highest one; the newest if it is empty.
+    /// Maximum TLS version for client connections. If empty, the newest version is allowed.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) tls_max_version: String,
-    /// Serial numbers of client certificates that are rejected.
+    /// A certificate revocation list: the serial numbers of the client certificates to reject.
     #[arg(long)]
     pub(super) client_crl_file: Option<PathBuf>,
-    /// Generate a certificate for clients.
+    /// Generate a self-signed certificate to present to clients.
     #[arg(long)]
     pub(super) auto_tls: bool,
-    /// The validity of the generated certificate, in years.
+    /// How long the certificate generated by --auto-tls is valid, in years.
     #[arg(long, default_value_t = 1)]
     pub(super) self_signed_cert_validity: u64,
     /// Never answer a serializable read at a lower revision than an earlier read.
@@ -114,7 +115,7 @@ pub(in crate::proxy) struct Options {
     /// Log the method of each call, without keys and values.
     #[arg(long)]
     pub(super) experimental_enable_grpc_logging: bool,
-    /// No effect: members answer all linearizable reads.
+    /// Has no effect: the proxy sends all linearizable reads to a member.
     #[arg(long, default_value = "", hide_default_value = true)]
     experimental_leasing_prefix: String,
     /// Serve a CPU profile at /debug/pprof/profile.
@@ -133,6 +134,7 @@ impl Options {
         }
     }
 
+    /// Logs a warning if a flag is set that has no effect in castd.
     pub(super) fn warn_about_ignored(&self) {
         if !self.experimental_leasing_prefix.is_empty() {
             let name = "experimental-leasing-prefix";

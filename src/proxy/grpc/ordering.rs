@@ -37,6 +37,7 @@ impl ReadOrder {
             return keys.range(caller, request).await;
         }
         let revision_min = self.revision.load(Ordering::Relaxed);
+        // Before its first response, the proxy cannot know which revisions clients have seen.
         if revision_min == 0 {
             request.serializable = false;
         }

@@ -15,12 +15,14 @@ use crate::api::http::not_found;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
+/// Serves a request that is not a gRPC call, choosing the page by its path.
 pub(super) async fn respond(proxy: &Proxy, request: Request<()>) -> Response<Body> {
     let path = request.uri().path();
     if path.starts_with("/debug/pprof/")
         && let Some(profiles) = &proxy.profiles
     {
-        let Ok(response) = profiles.clone().oneshot(request.map(|()| Body::empty())).await;
+        let request = request.map(|()| Body::empty());
+        let Ok(response) = profiles.clone().oneshot(request).await;
         return response.map(Body::new);
     }
     match path {
@@ -31,6 +33,7 @@ pub(super) async fn respond(proxy: &Proxy, request: Request<()>) -> Response<Bod
     }
 }
 
+/// Builds a plain-text response.
 fn page(status: StatusCode, text: String) -> Response<Body> {
     let mut response = Response::new(Body::new(http_body_util::Full::from(text)));
     *response.status_mut() = status;
@@ -67,8 +70,10 @@ async fn cluster_metrics(proxy: &Proxy) -> Response<Body> {
     page(StatusCode::INTERNAL_SERVER_ERROR, "no member responds\n".to_owned())
 }
 
+/// Serves `/proxy/metrics`, the metrics of the proxy itself.
 fn own_metrics(proxy: &Proxy) -> Response<Body> {
-    proxy.metrics.cache_keys.set(proxy.keys.cached() as i64);
+    let cached_responses = proxy.keys.cached();
+    proxy.metrics.cache_keys.set(cached_responses as i64);
     match TextEncoder::new().encode_to_string(&proxy.metrics.registry.gather()) {
         Ok(text) => page(StatusCode::OK, text),
         Err(error) => page(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),

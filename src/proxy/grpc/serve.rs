@@ -55,13 +55,13 @@ use crate::server::{HEADER_TIMEOUT, Transport, is_abandoned};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::services::uploads::Uploads;
 
-/// Each request runs in a task of its own. While more than this number of a connection's request
-/// tasks have not started yet, the connection yields instead of reading more requests. Tokio has
-/// several run queues, and could otherwise keep running a flooded connection while the tasks that
-/// the connection has spawned pile up.
+/// Limits the request tasks that a connection has spawned, but that have not started yet. Above
+/// this limit, the connection yields to other tasks instead of reading more requests. Without the
+/// limit, tokio could keep running a flooded connection while its request tasks pile up in other
+/// run queues.
 const UNSTARTED_REQUESTS_MAX: usize = 512;
 
-/// Serves requests. All connections share one `Proxy`.
+/// The state that the proxy needs to serve requests. All connections share one `Proxy`.
 pub(super) struct Proxy {
     pub(super) client: Client,
     /// The endpoints and TLS settings for fetching the members' HTTP pages.
@@ -99,30 +99,37 @@ pub(super) async fn serve(
     }
 }
 
+/// Serves the gRPC calls and the plain HTTP requests of one connection, until the connection
+/// closes.
 async fn serve_connection<S>(proxy: Arc<Proxy>, builder: auto::Builder<TokioExecutor>, socket: S)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let transport = Transport::default();
-    let timeout = tokio::time::sleep(HEADER_TIMEOUT);
-    let io = transport.wrap(socket, timeout, proxy.silence, proxy.keepalive_min_time);
+    let preface_timeout = tokio::time::sleep(HEADER_TIMEOUT);
+    let io = transport.wrap(socket, preface_timeout, proxy.silence, proxy.keepalive_min_time);
     // Counts the requests whose task has not started yet. Each such request holds a clone of this
     // `Arc`, so the reference count is the counter.
     let unstarted = Arc::new(());
     let service = http_service(|request| {
         let proxy = Arc::clone(&proxy);
         let unstarted = Arc::clone(&unstarted);
+        // The two branches have different future types and body types. Wrapping both in an `Either`
+        // gives them a common type.
         let response = if is_grpc(&request) {
-            let response = WireForm::of(&request).apply(proxy.respond(request));
+            let wire_form = WireForm::of(&request);
+            let response = wire_form.apply(proxy.respond(request));
             response.map(|response| response.map(Either::Left)).left_future()
         } else {
-            let page = move |request: Request<_>| async move {
+            let serve_page = move |request: Request<_>| async move {
+                // `map(drop)` discards the request body, which no page needs.
                 pages::respond(&proxy, request.map(drop)).await
             };
-            let response = transport.serve_http(request, page);
+            let response = transport.serve_http(request, serve_page);
             response.map(|response| response.map(Either::Right)).right_future()
         };
         async move {
+            // The request's task has started, so the request no longer counts.
             drop(unstarted);
             Ok::<_, Infallible>(response.await)
         }
@@ -141,12 +148,13 @@ where
 }
 
 impl Proxy {
+    /// Serves one gRPC call: decompresses the request, and handles it within its deadline.
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        // `received` holds this request's share of the `uploads` budget. The share is released only
-        // after the request is answered.
-        let received = Arc::default();
+        // `share` holds this request's part of the `uploads` memory budget. That part is released
+        // only after the request is answered.
+        let share = Arc::default();
         let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
-        match decompress(request.map(Body::new), max_bytes, &self.uploads, Arc::clone(&received)) {
+        match decompress(request.map(Body::new), max_bytes, &self.uploads, Arc::clone(&share)) {
             Ok(request) => {
                 with_deadline(timeout(request.headers()), Box::pin(self.dispatch(request))).await
             }
@@ -154,6 +162,13 @@ impl Proxy {
         }
     }
 
+    /// Whether `--namespace` is set.
+    fn has_namespace(&self) -> bool {
+        !self.namespace.is_everything()
+    }
+
+    /// Passes a gRPC call to the proxy's handler for its method. Calls without a handler are
+    /// forwarded to a member.
     async fn dispatch(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let caller = Caller::of(request.headers());
         if self.logs_calls {
@@ -205,7 +220,7 @@ impl Proxy {
                 );
                 Grpc::new(ProstCodec::default()).streaming(serve, request).await
             }
-            Some(Method::RangeStream) if !self.namespace.is_everything() => {
+            Some(Method::RangeStream) if self.has_namespace() => {
                 Status::unimplemented("castd: RangeStream does not work with --namespace")
                     .into_http()
             }
@@ -228,6 +243,7 @@ impl Proxy {
                     let client =
                         caller.client(&proxy.client).wait_for_connection(super::CONNECTION_WAIT);
                     let response = client.call(request).await;
+                    // A stored `LeaseKeepAlive` response would report the lease as alive.
                     proxy.leases.forget();
                     response
                 })
@@ -235,13 +251,12 @@ impl Proxy {
             }
             Some(Method::Lock) => self.relay::<LockRequest>(caller, request).await,
             Some(Method::Campaign) => self.relay::<CampaignRequest>(caller, request).await,
-            // `is_everything` is false if `--namespace` is set.
-            Some(method) if !self.namespace.is_everything() => {
+            Some(method) if self.has_namespace() => {
                 self.forward_in_namespace(method, caller, request).await
             }
             // The proxy does not know this method, but a newer member might. Forwarding it could
             // give access to keys outside the namespace.
-            None if !self.namespace.is_everything() => {
+            None if self.has_namespace() => {
                 Status::unimplemented(crate::methods::unknown(request.uri().path())).into_http()
             }
             _ => self.forward(&caller, request).await,
@@ -278,12 +293,15 @@ impl Proxy {
         with_go_status(grpc.unary(serve, request.map(OneRequest::new)).await)
     }
 
+    /// Serves a client's `Watch` stream. The responses arrive already encoded, so this function
+    /// builds the HTTP response itself.
     fn watch(&self, caller: Caller, request: Request<Body>) -> Response<Body> {
         let decoder =
             ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::default());
-        let limit = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
+        let max_bytes = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
+        // Which revision this client expects in the header of a `created` response.
         let created = created_revision(request.headers());
-        let requests = Streaming::new_request(decoder, request.into_body(), None, limit);
+        let requests = Streaming::new_request(decoder, request.into_body(), None, max_bytes);
         let responses = watch::serve(Arc::clone(&self.watches), caller, created, requests);
         // `responses` ends only after an error, or when the client has disconnected. So trailers
         // are needed only for an error.
@@ -302,7 +320,8 @@ impl Proxy {
     }
 
     /// Decodes a unary request, applies the namespace to it, and sends it with the proxy's etcd
-    /// client. Unlike with [`Self::forward`], the request can be retried at another member.
+    /// client. The client can retry the request at another member, which [`Self::forward`] cannot
+    /// do.
     pub(super) async fn relay<R: Rpc + Default>(
         self: Arc<Self>,
         caller: Caller,

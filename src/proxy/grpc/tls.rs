@@ -1,4 +1,4 @@
-//! TLS of the proxy's listeners.
+//! TLS configuration for the gRPC proxy's listeners.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use castd_tls::{Acceptor, CipherSuites, KeyPairFiles, TlsOptions, Version, creat
 
 use super::options::Options;
 
-/// Builds the TLS acceptor for connections from clients, which offers these ALPN `protocols`.
+/// Builds the TLS acceptor for client connections. The acceptor offers `protocols` through ALPN.
 /// Returns `None` if no certificate is configured and `--auto-tls` is off.
 pub(super) fn acceptor(
     options: &Options,
     protocols: &[&str],
 ) -> Result<Option<Arc<Acceptor>>, Failure> {
-    let server = match (&options.cert_file, &options.key_file) {
+    let key_pair = match (&options.cert_file, &options.key_file) {
         (Some(certificate), Some(key)) => {
             KeyPairFiles { certificate: certificate.clone(), key: key.clone() }
         }
@@ -34,14 +34,14 @@ pub(super) fn acceptor(
         (None, None) => return Ok(None),
         _ => return Err(Failure::new(1, "--cert-file and --key-file need each other")),
     };
-    let version = |text: &str, default| match text {
+    let parse_version = |text: &str, default| match text {
         "" => Ok(default),
         "TLS1.2" => Ok(Version::Tls12),
         "TLS1.3" => Ok(Version::Tls13),
         _ => Err(Failure::new(1, format!("unexpected TLS version {text:?}"))),
     };
-    let min = version(&options.tls_min_version, Version::Tls12)?;
-    let max = version(&options.tls_max_version, Version::Tls13)?;
+    let min = parse_version(&options.tls_min_version, Version::Tls12)?;
+    let max = parse_version(&options.tls_max_version, Version::Tls13)?;
     let mut names = options.listen_cipher_suites.clone();
     names.retain(|name| !name.is_empty());
     let (cipher_suites, skipped) = CipherSuites::from_names(&names, min, max)?;
@@ -49,7 +49,7 @@ pub(super) fn acceptor(
         tracing::warn!(?skipped, "these cipher suites do not exist in castd");
     }
     let tls = TlsOptions {
-        server: Some(server),
+        server: Some(key_pair),
         cipher_suites,
         trusted_ca: options.trusted_ca_file.clone(),
         client_cert_auth: options.trusted_ca_file.is_some(),

@@ -10,14 +10,14 @@ use castd_common::cli::{self, Backup, Restore, ignored_arguments, parse_go_durat
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
-/// Works on backups, and on data directories of members that do not run.
+/// Works on backups, and on data directories of stopped members.
 #[derive(Debug, Parser)]
 #[command(name = "castutl", infer_subcommands = true, subcommand_value_name = "command")]
 pub(super) struct Cli {
     /// How results are printed: simple, table, json, fields or protobuf.
     #[arg(short, long, global = true, default_value = "simple", value_name = "string")]
     pub(super) write_out: String,
-    /// Time to wait for a running member to exit, 0 to wait without a limit.
+    /// How long to wait for a running member to exit. 0 means no limit.
     #[arg(long, global = true, default_value = "10s", value_name = "duration", value_parser = parse_go_duration)]
     pub(super) timeout: Duration,
     /// Print the version.
@@ -36,7 +36,7 @@ pub(super) enum Command {
     },
     /// Prints the hash of the history in a snapshot.
     Hashkv {
-        /// A snapshot, or the database of an etcd that does not run.
+        /// A snapshot, or the database file of a stopped etcd member.
         filename: PathBuf,
         /// The last revision that the hash covers; 0 for the newest.
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "int")]
@@ -45,14 +45,14 @@ pub(super) enum Command {
     /// Frees the disk space of compacted revisions.
     #[command(arg = ignored_arguments())]
     Defrag {
-        /// Required. The data directory of a member that does not run.
+        /// Required. The data directory of a stopped member.
         #[arg(long, value_name = "string")]
         data_dir: PathBuf,
         /// The member's WAL directory, if it has a dedicated one.
         #[arg(long, value_name = "string")]
         wal_dir: Option<PathBuf>,
     },
-    /// Checks a data directory, which castd never has to migrate. For an older etcd, use export.
+    /// Only checks a data directory: castd needs no migration. To run an older etcd, use export.
     #[command(arg = ignored_arguments())]
     Migrate {
         /// The member's data directory.
@@ -61,36 +61,36 @@ pub(super) enum Command {
         /// The member's WAL directory, if it has a dedicated one.
         #[arg(long, value_name = "string")]
         wal_dir: Option<PathBuf>,
-        /// The minor version of etcd to check for, from 3.5 on.
+        /// The target version of etcd, as X.Y: 3.5 or later.
         #[arg(long, value_name = "string")]
         target_version: String,
-        /// Has no effect: there is nothing to override.
+        /// Has no effect, because there is no migration to force.
         #[arg(long, hide = true)]
         force: bool,
     },
-    /// Writes a data directory with which etcd continues as the same member.
+    /// Converts a member's data to etcd's format, so that etcd can run as the same member.
     Export(Export),
     /// Lets a quarantined member serve its data again.
     LiftQuarantine {
-        /// Required. The data directory of a member that does not run.
+        /// Required. The data directory of a stopped member.
         #[arg(long, value_name = "string")]
         data_dir: PathBuf,
     },
-    /// Copies the data directory of a member, which may run.
+    /// Copies a member's data directory, even while the member is running.
     Backup(Backup),
     /// Prints the version.
     #[command(arg = ignored_arguments())]
     Version,
     /// Generates a completion script.
     Completion {
-        /// The shell.
+        /// The shell for which to generate the script.
         shell: Shell,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Saves a snapshot from the files of a member, which may be running.
+    /// Saves a snapshot from a member's files, even while the member is running.
     Save {
         /// The file to write.
         filename: PathBuf,
@@ -103,7 +103,7 @@ pub(super) enum SnapshotCommand {
     },
     /// Restores a snapshot to a new data directory.
     Restore(Restore),
-    /// Prints hash, revision, keys and size of a snapshot, and checks all of its pages.
+    /// Prints a snapshot's hash, revision, key count and size, and checks all of its pages.
     #[command(alias = "s")]
     Status {
         /// The snapshot.
@@ -114,7 +114,7 @@ pub(super) enum SnapshotCommand {
 
 #[derive(Args, Debug)]
 pub(super) struct Export {
-    /// The data directory of a castd that does not run.
+    /// The data directory of a stopped castd member.
     #[arg(long, value_name = "string")]
     pub(super) data_dir: PathBuf,
     /// The member's WAL directory, if it has a dedicated one.
@@ -123,10 +123,10 @@ pub(super) struct Export {
     /// The new data directory for etcd.
     #[arg(long, value_name = "string", required_unless_present = "in_place")]
     pub(super) output: Option<PathBuf>,
-    /// Put etcd's files into --data-dir and --wal-dir instead. castd's files are kept.
+    /// Write etcd's files to --data-dir and --wal-dir instead of --output. castd's files are kept.
     #[arg(long)]
     pub(super) in_place: bool,
-    /// The etcd that will use it: 3.4 to 3.7. A lower cluster version is kept.
+    /// The etcd version to export for: 3.4 to 3.7. If the cluster version is lower, it is kept.
     #[arg(long, default_value = "3.7", value_name = "string")]
     pub(super) etcd_version: EtcdVersion,
 }

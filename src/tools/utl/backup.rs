@@ -29,7 +29,8 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     let member_dir = options.backup_dir.join("member");
     let wal_dir = non_empty(options.backup_wal_dir.as_ref());
     let partial = options.backup_dir.join("member.partial");
-    if let Some(dir) = existing([&member_dir, &partial].into_iter().chain(wal_dir))?.first() {
+    let new_dirs = [&member_dir, &partial].into_iter().chain(wal_dir);
+    if let Some(dir) = existing(new_dirs)?.first() {
         return Err(Failure::new(1, format!("{} exists", dir.display())));
     }
     copy_consistently(&source, &partial, wal_dir).map_err(|error| {
@@ -42,8 +43,8 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     Ok(sync_parent(&member_dir)?)
 }
 
-/// Copies the member's files to a new data directory, and retries until the copy can be opened. If
-/// all attempts fail, removes the incomplete copy.
+/// Copies the member's files to a new data directory, and checks the copy by opening it. Retries if
+/// the copy fails or is inconsistent. If all attempts fail, removes the incomplete copy.
 pub(super) fn copy_consistently(
     source: &StoppedMember,
     data_dir: &Path,
@@ -69,16 +70,17 @@ pub(super) fn copy_consistently(
     Ok(target)
 }
 
-/// Copies the checkpoint and the WAL once, and then opens the copy to check that it is consistent.
+/// Makes one attempt to copy the checkpoint (the store's files) and the WAL. Then opens the copy to
+/// check that it is consistent.
 fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Failure> {
     // Open the checkpoint's files before the WAL's files, so that the copied WAL reaches at least
     // the checkpoint's index.
-    let checkpoint = open_files(&source.snap_dir, &target.snap_dir)?;
-    let mut log = open_files(&source.wal_dir, &target.wal_dir)?;
-    log.retain(|(_, path)| path.extension().is_some_and(|extension| extension == "wal"));
+    let checkpoint_files = open_files(&source.snap_dir, &target.snap_dir)?;
+    let mut wal_files = open_files(&source.wal_dir, &target.wal_dir)?;
+    wal_files.retain(|(_, path)| path.extension().is_some_and(|extension| extension == "wal"));
     // Copy the WAL before the checkpoint, because the member overwrites a WAL segment when it
     // recycles the segment.
-    for (mut file, path) in log.into_iter().chain(checkpoint) {
+    for (mut file, path) in wal_files.into_iter().chain(checkpoint_files) {
         let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         io::copy(&mut file, &mut copy)?;
         copy.sync_all()?;

@@ -27,6 +27,8 @@ const ROOM_BYTES_MIN: u64 = 16 << 20;
 /// etcd's default of `--quota-backend-bytes`.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
+/// Runs `castutl export`. If an in-place export fails, logs whether etcd or castd can start on the
+/// data directory.
 pub(super) fn export(options: &Export, timeout: Duration) -> Result<(), Failure> {
     let member = StoppedMember::new(&options.data_dir, options.wal_dir.as_ref());
     let exported = export_member(&member, options, timeout);
@@ -36,6 +38,7 @@ pub(super) fn export(options: &Export, timeout: Duration) -> Result<(), Failure>
     exported
 }
 
+/// Exports the member to `--output` or in place, and then prints the quota that etcd needs.
 fn export_member(
     member: &StoppedMember,
     options: &Export,
@@ -90,13 +93,14 @@ fn export_to(
     Ok(sync_parent(output)?)
 }
 
-/// Replaces castd's files by etcd's. The command can be repeated after an interruption at any step.
+/// Replaces castd's files with etcd's files in the member's own directories. The command can be
+/// repeated after an interruption at any step.
 fn export_in_place(
     member: &StoppedMember,
     version: EtcdVersion,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let exchange = InPlaceExport::new(&member.snap_dir, &member.wal_dir)?;
+    let in_place = InPlaceExport::new(&member.snap_dir, &member.wal_dir)?;
     let is_interrupted = match InPlaceExport::check_complete(&member.snap_dir) {
         Ok(()) => false,
         Err(ExportError::Interrupted(_)) => true,
@@ -105,8 +109,10 @@ fn export_in_place(
     if is_interrupted || has_etcd_data(&member.snap_dir)? {
         tracing::info!({ "data-dir" = %member.data_dir.display() }, "the files for etcd exist already");
         let _lock = member.lock(timeout)?;
+        // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&member.snap_dir)?;
-        exchange.recover()?;
+        // Complete or clean up the earlier export.
+        in_place.recover()?;
         return check_version(member, version);
     }
     let (_lock, opened) = member.open(timeout)?;
@@ -115,11 +121,12 @@ fn export_in_place(
                     follow 'If the quarantined member is stopped' in QUARANTINE.md";
         return Err(Failure::new(1, text));
     }
+    // New files get the same owner as the member's existing files.
     let _owner = AsOwner::of(&member.snap_dir)?;
-    exchange.run(|dirs| catch_block_file_failure(|| write(opened, dirs, version)))
+    in_place.run(|dirs| catch_block_file_failure(|| write(opened, dirs, version)))
 }
 
-/// Checks that the files of an earlier export were not written for a newer etcd than `version`.
+/// Fails if the member's files were already exported for an etcd that is newer than `version`.
 fn check_version(member: &StoppedMember, version: EtcdVersion) -> Result<(), Failure> {
     let (_, cluster) = read_cluster(&member.snap_dir, &member.wal_dir)?;
     match cluster.minor_version() {
@@ -143,17 +150,20 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
         opened.into_export().map_err(|reason| Failure::new(1, reason))?;
     let mut cluster_version = export.meta().cluster.minor_version().unwrap_or(version);
     let mut has_v2_entry = false;
-    // `entries` come after the commit index on disk. That index lags, so the member may already
-    // have applied them. Their v2 requests and version changes therefore count too.
-    for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
+    // `entries` are the log entries after the commit index that is stored on disk. That index can
+    // lag, so the member may already have applied them. So check them too for v2 requests and for
+    // changes of the cluster version.
+    let requests = entries.iter().flat_map(|entry| decode_request(entry.data.clone()));
+    for (_, op) in requests {
         has_v2_entry |= matches!(op, Op::V2(_));
-        if let Op::ClusterVersionSet(set) = op {
-            cluster_version = set.ver.parse().unwrap_or(cluster_version);
+        if let Op::ClusterVersionSet(request) = op {
+            cluster_version = request.ver.parse().unwrap_or(cluster_version);
         }
     }
 
     let version = version.min(cluster_version);
-    let is_v2_used = has_v2_entry || export.meta().cluster.v2.0.has_keys();
+    let v2_store = &export.meta().cluster.v2.0;
+    let is_v2_used = has_v2_entry || v2_store.has_keys();
     if is_v2_used && version >= EtcdVersion::V3_6 {
         let text = "the v2 API was used, which etcd has only before 3.6: add --etcd-version 3.5, or copy its \
                     keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
@@ -185,11 +195,12 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
 /// Prints the `--quota-backend-bytes` that etcd needs. The quota that was configured for castd may
 /// be too small, because the same data can have twice the `dbSize` in etcd.
 fn print_quota(database_bytes: u64) {
-    let quota = database_bytes + (database_bytes / 4).max(ROOM_BYTES_MIN);
-    let default = if quota <= DEFAULT_QUOTA_BYTES { "is enough" } else { "is too small" };
+    let room_bytes = (database_bytes / 4).max(ROOM_BYTES_MIN);
+    let quota = database_bytes + room_bytes;
+    let verdict = if quota <= DEFAULT_QUOTA_BYTES { "is enough" } else { "is too small" };
     println!(
         "etcd's database has {database_bytes} bytes ({}). With room for writes, etcd needs \
-         --quota-backend-bytes={quota} or more; its default {default}.",
+         --quota-backend-bytes={quota} or more; its default {verdict}.",
         human_bytes(database_bytes)
     );
 }

@@ -47,7 +47,9 @@ pub(super) fn with_log(command: impl FnOnce() -> Result<(), Failure>) -> Result<
 fn execute(cli: args::Cli) -> Result<(), Failure> {
     // An invalid format is an error only for the commands that print a result.
     let format = Format::parse(&cli.write_out);
-    match cli.command.or(cli.version.then_some(Command::Version)) {
+    // Without a subcommand, the flag `--version` acts like the subcommand `version`.
+    let version_command = cli.version.then_some(Command::Version);
+    match cli.command.or(version_command) {
         None => {
             println!("{}", args::Cli::command().render_help());
             Ok(())

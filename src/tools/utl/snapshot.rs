@@ -27,14 +27,15 @@ use serde_json::{Value, json};
 use crate::config::{self, Config, InitialCluster, Outcome};
 use crate::node::{RESTORING, exists, restored_cluster};
 
-/// The size of a database file is a multiple of this number. So a snapshot has a SHA-256 appended
-/// if its length, divided by this number, leaves the length of a SHA-256 as the remainder.
+/// The size of a database file is a multiple of this number. So a snapshot file ends with a SHA-256
+/// (32 bytes) if `length % SECTOR_BYTES == 32`.
 const SECTOR_BYTES: u64 = 512;
 
 /// Runs `castutl snapshot status`.
 pub(super) fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
     let status = SnapshotStatus::read(filenames)?;
     let mut columns = status.columns(status.keys);
+    // Unlike `castctl`, `castutl` also prints the storage version.
     let value = json!(status.version);
     let text = status.version;
     columns.push(Column { title: "VERSION", field: "Version", json: "version", value, text });
@@ -82,17 +83,19 @@ impl SnapshotStatus {
             hash = crc32c::crc32c_append(hash, &bucket);
             let invalid = |reason: String| Failure::new(1, format!("{}: {reason}", path.display()));
             database.visit(&bucket, |key, value| {
-                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
+                hash = crc32c::crc32c_append(hash, key);
+                hash = crc32c::crc32c_append(hash, value);
                 progress.add((key.len() + value.len()) as u64);
                 entries += 1;
                 match &bucket[..] {
                     b"meta" if key == b"storageVersion" => {
                         version = String::from_utf8_lossy(value).into_owned();
                     }
+                    // This bucket is the history: it maps each revision to a key-value pair.
                     b"key" => {
-                        let (written, is_tombstone) = Record::parse_database_key(key)
+                        let (record_revision, is_tombstone) = Record::parse_database_key(key)
                             .ok_or_else(|| invalid("invalid revision".into()))?;
-                        revision = written.main;
+                        revision = record_revision.main;
                         let pair =
                             KeyValue::decode(value).map_err(|error| invalid(error.to_string()))?;
                         if is_tombstone {
@@ -111,6 +114,7 @@ impl SnapshotStatus {
 
     /// The columns that both `castctl` and `castutl` print. `count` is the value for `TOTAL KEYS`.
     pub(in crate::tools) fn columns(&self, count: usize) -> Vec<Column> {
+        // A column has three names: for the output formats `table`, `fields` and `json`.
         let column = |title, field, json, value, text| Column { title, field, json, value, text };
         let Self { hash, revision, bytes, .. } = *self;
         vec![
@@ -125,6 +129,7 @@ impl SnapshotStatus {
 /// Writes a snapshot, with its SHA-256 at the end, and syncs it.
 pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
     let version = export.meta().cluster.version.clone().unwrap_or_default();
+    // Use the format of etcd 3.7, or of the cluster version if that is lower.
     let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
     let progress = Progress::new("saving", database.bytes());
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
@@ -143,11 +148,13 @@ pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
 #[expect(clippy::disallowed_methods, reason = "a tool has no async tasks")]
 pub(super) fn hashkv(path: &Path, revision: i64, format: Format) -> Result<(), Failure> {
     let imported = read_with_progress(path, None)?;
+    // The hash covers only the keys, so the view needs no raft position and no cluster state.
     let view = imported.store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
     let found = view.hash_kv(revision, MayWait::on_this_thread()).map_err(|error| {
         let text = error.to_string();
         Failure::new(1, text.strip_prefix("etcdserver: ").unwrap_or(&text))
     })?;
+    // A column has three names: for the output formats `table`, `fields` and `json`.
     let column = |title, field, json, value: i64| Column {
         title,
         field,
@@ -162,12 +169,13 @@ pub(super) fn hashkv(path: &Path, revision: i64, format: Format) -> Result<(), F
     ])
 }
 
+/// Reads the store from the snapshot file at `path`, and shows a progress bar.
 fn read_with_progress(
     path: &Path,
     files: Option<Arc<BlockFiles>>,
 ) -> Result<ImportedStore, EtcdError> {
-    let bytes = fs::metadata(path).map_or(0, |metadata| metadata.len());
-    let progress = Progress::new("reading", bytes);
+    let file_bytes = fs::metadata(path).map_or(0, |metadata| metadata.len());
+    let progress = Progress::new("reading", file_bytes);
     read_store(path, files, &|bytes| progress.add(bytes))
 }
 
@@ -186,22 +194,25 @@ pub(in crate::tools) fn restore(options: &Restore) -> Result<(), Failure> {
     restored
 }
 
+/// Creates the data directory from the snapshot file at `path`.
 fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     let (identity, cluster) = cluster(options)?;
     let default_dir = || format!("{}.etcd", options.name).into();
     let data_dir = non_empty(options.data_dir.as_ref()).cloned().unwrap_or_else(default_dir);
-    let target =
-        Target::prepare(&data_dir, non_empty(options.wal_dir.as_ref()).map(PathBuf::as_path))?;
+    let wal_dir = non_empty(options.wal_dir.as_ref()).map(PathBuf::as_path);
+    let target = Target::prepare(&data_dir, wal_dir)?;
     let from = path.display();
     let to = data_dir.display();
     tracing::info!({ path = %from, "data-dir" = %to }, "restoring snapshot");
     let is_dir_new = !exists(&data_dir)?;
     let files = BlockFiles::for_import(&target.restoring.join("snap"))?;
+    // A second thread checks the hash while this thread reads the snapshot.
     let imported = std::thread::scope(|scope| {
         let checking = scope.spawn(|| check_hash(path, options.skip_hash_check));
         let imported = read_with_progress(path, Some(files));
+        let hash_result = checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         // Report a wrong hash before a read error, because the wrong hash explains the read error.
-        checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        hash_result?;
         bump_revision(imported?, options.bump_revision)
     });
     if imported.is_err() {
@@ -251,11 +262,14 @@ fn cluster(options: &Restore) -> Result<(Identity, ClusterState), Failure> {
         ("initial-cluster-token", &options.initial_cluster_token),
         ("initial-advertise-peer-urls", &options.initial_advertise_peer_urls),
     ];
-    let args = flags.iter().map(|(flag, value)| format!("--{flag}={value}").into());
-    let args = std::iter::once("castutl".into()).chain(args);
-    let mut config: Config = match config::load(args, std::iter::empty()) {
+    let flag_args = flags.iter().map(|(flag, value)| format!("--{flag}={value}").into());
+    let args = std::iter::once("castutl".into()).chain(flag_args);
+    let no_environment = std::iter::empty();
+    let mut config: Config = match config::load(args, no_environment) {
         Outcome::Run(config) => *config,
         Outcome::Exit(exit) => {
+            // The options are invalid. Report the last `error` field of the log lines (`notices`).
+            // If there is none, report the text for standard error.
             let mut fields = exit.notices.iter().rev().flat_map(|notice| &notice.fields);
             let text = match fields.find(|(name, _)| *name == "error") {
                 Some((_, error)) => text_of(error),
@@ -286,7 +300,8 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     if skip {
         return Ok(());
     }
-    if length % SECTOR_BYTES != SHA256_OUTPUT_LEN as u64 {
+    let has_hash = length % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64;
+    if !has_hash {
         return Err(Failure::new(1, "snapshot missing hash but --skip-hash-check=false"));
     }
     let mut digest = Context::new(&SHA256);
@@ -306,11 +321,13 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     if found.as_ref() == expected {
         return Ok(());
     }
-    let list = |bytes: &[u8]| {
-        format!("[{}]", bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" "))
+    // Formats bytes as Go does, for example `[1 2 3]`.
+    let format_bytes = |bytes: &[u8]| {
+        let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
+        format!("[{}]", numbers.join(" "))
     };
-    let expected = list(&expected);
-    let found = list(found.as_ref());
+    let expected = format_bytes(&expected);
+    let found = format_bytes(found.as_ref());
     Err(Failure::new(1, format!("expected sha256 {expected}, got {found} in {}", path.display())))
 }
 
@@ -336,24 +353,9 @@ impl Target {
         // If `restoring` exists, an earlier restore was interrupted. Only in that case may an
         // existing WAL be removed. Any other WAL may belong to a real member.
         if exists(&restoring)? {
-            match wal_dir {
-                Some(dir) if exists(&dir.join(INCOMPLETE))? => fs::remove_dir_all(dir)?,
-                // Removes only an empty directory.
-                Some(dir) => drop(fs::remove_dir(dir)),
-                None => {}
-            }
-            // If the WAL directory is inside `data_dir`, also remove its empty parent directories.
-            let wal_ancestors = wal_dir.into_iter().flat_map(Path::ancestors);
-            for dir in wal_ancestors.take_while(|dir| dir.starts_with(data_dir)) {
-                let _ = fs::remove_dir(dir);
-            }
-            if exists(&restoring)? {
-                fs::remove_dir_all(&restoring)?;
-            }
+            remove_interrupted_restore(data_dir, &restoring, wal_dir)?;
         }
-        if exists(data_dir)?
-            && fs::read_dir(data_dir).map_or(true, |mut files| files.next().is_some())
-        {
+        if exists(data_dir)? && !is_empty_dir(data_dir) {
             let dir = data_dir.display().to_string();
             return Err(Failure::new(
                 1,
@@ -369,7 +371,7 @@ impl Target {
         let wal = wal_dir.map_or_else(|| member.join("wal"), Path::to_path_buf);
         // A WAL inside `member` is written under the temporary name too, and is renamed with it.
         let wal = match resolve_existing(&wal)?.strip_prefix(resolve_existing(&member)?) {
-            Ok(below) => restoring.join(below),
+            Ok(relative) => restoring.join(relative),
             Err(_) => wal,
         };
         Ok(Self { member, restoring, wal })
@@ -391,6 +393,7 @@ impl Target {
         let _progress = Progress::spinner("writing");
         create(WalOptions::new(&self.wal), &self.restoring.join("snap"), member)?;
         fs::rename(&self.restoring, &self.member)?;
+        // Make the rename durable, and only then remove the marker.
         let mut finished = sync_parent(&self.member);
         if finished.is_ok()
             && let Some(file) = marker
@@ -403,6 +406,35 @@ impl Target {
         }
         Ok(finished?)
     }
+}
+
+/// Removes the files that an interrupted restore has left. `restoring` is the temporary path of its
+/// `member` directory.
+fn remove_interrupted_restore(
+    data_dir: &Path,
+    restoring: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<(), Failure> {
+    match wal_dir {
+        Some(dir) if exists(&dir.join(INCOMPLETE))? => fs::remove_dir_all(dir)?,
+        // Without the marker file, the WAL directory is removed only if it is empty.
+        Some(dir) => drop(fs::remove_dir(dir)),
+        None => {}
+    }
+    // If the WAL directory is inside `data_dir`, also remove its empty parent directories.
+    let wal_ancestors = wal_dir.into_iter().flat_map(Path::ancestors);
+    for dir in wal_ancestors.take_while(|dir| dir.starts_with(data_dir)) {
+        let _ = fs::remove_dir(dir);
+    }
+    if exists(restoring)? {
+        fs::remove_dir_all(restoring)?;
+    }
+    Ok(())
+}
+
+/// Whether `dir` is a readable directory without entries.
+fn is_empty_dir(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut files| files.next().is_none())
 }
 
 /// Makes `path` absolute, and resolves symbolic links. Unlike `canonicalize`, this also works if

@@ -15,7 +15,7 @@ use super::backup::copy_consistently;
 use super::snapshot;
 use crate::node::{AsOwner, DataDir, DataDirError, has_etcd_data};
 
-/// Interval of attempts to lock a data directory that is in use.
+/// The pause between two attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The paths of a stopped member's data.
@@ -41,6 +41,7 @@ impl StoppedMember {
             let dir = self.data_dir.display();
             Failure::new(1, format!("Failed to defragment etcd data[{dir}] ({})", error.text))
         })?;
+        // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
         let _progress = Progress::spinner("defragmenting");
         let before = opened.checkpoints.disk_bytes();
@@ -56,9 +57,7 @@ impl StoppedMember {
     /// Runs `migrate`. castd's files never need a migration, so this only checks the `target`
     /// version and the data directory.
     pub(super) fn migrate(&self, target: &str) -> Result<(), Failure> {
-        let number = |text: &str| text.parse::<u32>().ok();
-        let numbers = target.split_once('.').map(|(major, minor)| (number(major), number(minor)));
-        let Some((Some(major), Some(minor))) = numbers else {
+        let Some((major, minor)) = parse_major_minor(target) else {
             let text = format!("wrong target version format, expected \"X.Y\", got {target:?}");
             return Err(Failure::bad_arguments(text));
         };
@@ -69,8 +68,8 @@ impl StoppedMember {
         let version = target.parse::<EtcdVersion>().map_err(|_| {
             Failure::new(1, format!("target version {target:?} not supported. Use 3.5 to 3.7"))
         })?;
-        // An operator who asks for an older version wants to start an older etcd, which needs an
-        // export.
+        // An operator who asks for an older version wants to start an older etcd. If the directory
+        // has castd's files, they must be exported instead.
         if version < EtcdVersion::V3_7
             && !has_etcd_data(&self.snap_dir)?
             && self.snap_dir.try_exists()?
@@ -94,6 +93,7 @@ impl StoppedMember {
             return Err(Failure::new(1, text));
         }
         let _lock = self.lock(timeout)?;
+        // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
         Quarantine::Lifted.write(&self.snap_dir)?;
         println!("The member will serve its data, also if that differs from a majority");
@@ -106,7 +106,9 @@ impl StoppedMember {
     pub(super) fn save(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
         self.check()?;
         // Only a running member holds the lock on its data directory.
-        if !matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_))) {
+        let is_running =
+            matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_)));
+        if !is_running {
             return self.save_stopped(path, timeout);
         }
         let copy_dir = path.with_added_extension("castutl-copy");
@@ -130,7 +132,8 @@ impl StoppedMember {
         saved
     }
 
-    /// Saves the snapshot. The file gets its final name only when it is complete.
+    /// Saves a snapshot from files that no running member uses. The snapshot file gets its final
+    /// name only when it is complete.
     fn save_stopped(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
         let (_lock, opened) = self.open(timeout)?;
         let export = opened.into_backup().map_err(|reason| Failure::new(1, reason))?;
@@ -164,13 +167,15 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// Locks the data directory as in [`Self::lock`], and opens the member's data.
+    /// Locks the data directory, and opens the member's data. `timeout` limits the wait for the
+    /// lock; zero means no limit.
     pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
         let lock = self.lock(timeout)?;
         if let Some(error) = Quarantine::read(&self.snap_dir)?.error() {
             tracing::warn!("{error}");
         }
+        // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
         Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
     }
@@ -188,4 +193,10 @@ impl StoppedMember {
             }
         }
     }
+}
+
+/// Parses a version of the form `X.Y` into its two numbers.
+fn parse_major_minor(text: &str) -> Option<(u32, u32)> {
+    let (major, minor) = text.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
 }

@@ -82,8 +82,8 @@ fn allocate_directly(pool: SegmentPool) -> Result<Box<dyn SegmentAllocator>, Wal
     Ok(Box::new(DirectPool(pool)))
 }
 
-/// A segment pool without a background thread. As in the pool with a background thread, a failure
-/// to preallocate a segment is not fatal. The log tries again when it needs the segment.
+/// A pool of preallocated WAL segments that needs no background thread. As in production, a failure
+/// to preallocate a segment is not fatal: the WAL tries again when it needs the segment.
 struct DirectPool(SegmentPool);
 
 impl SegmentAllocator for DirectPool {

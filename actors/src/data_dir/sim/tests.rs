@@ -60,7 +60,7 @@ fn state_at(index: u64) -> Store {
     store
 }
 
-/// The hashes of all readable revisions.
+/// Each readable revision of `store`, with the store's hash at that revision.
 #[expect(clippy::disallowed_methods, reason = "tests run no async tasks")]
 fn hashes(store: &Store) -> Vec<(i64, u32)> {
     let view = store.view(LogIndex::new(7), Term::new(7), Arc::new(cluster()));
@@ -126,7 +126,7 @@ struct World {
     last: u64,
     /// Index of the last durable entry, in the log or in a checkpoint.
     durable: u64,
-    /// Index of the last checkpoint that was reported as durable.
+    /// Applied index of the last checkpoint that was written successfully.
     checkpoint: u64,
     /// Whether disk operations may fail.
     may_fail: bool,
@@ -182,8 +182,8 @@ impl World {
         self.member = Some(member);
     }
 
-    /// Returns the value of `result`. An error ends the simulated process, and fails the test
-    /// unless a disk fault was injected.
+    /// Converts `result` to an `Option`. On an error, the simulated process ends. The error also
+    /// fails the test, unless the test has injected a disk fault.
     fn end_on_error<T, E: std::fmt::Debug>(&mut self, result: Result<T, E>) -> Option<T> {
         if let Err(error) = &result {
             assert!(self.may_fail, "{error:?}");
@@ -274,7 +274,8 @@ impl World {
         Some(())
     }
 
-    /// Applies all durable entries, writes a checkpoint, and releases the log up to it.
+    /// Applies all durable entries and writes a checkpoint. Then releases the log entries that the
+    /// checkpoint covers.
     fn write_checkpoint(&mut self, reclaim: Reclaim) {
         let Some(member) = &mut self.member else { return };
         for index in self.applied + 1..=self.durable {
@@ -350,9 +351,9 @@ fn interrupted_bootstrap_is_completed_at_the_next_start() {
     assert!((50..290).contains(&failed), "{failed}");
 }
 
-/// A process that is killed while it writes a checkpoint may leave a manifest that is in the page
-/// cache only. Once the restarted member has opened that checkpoint, a power failure must not bring
-/// back the previous checkpoint.
+/// If a process is killed while it writes a checkpoint, the checkpoint's manifest may be in the
+/// page cache but not on disk. The restarted member can still open that checkpoint. After it has
+/// done so, a power failure must not bring back the previous checkpoint.
 #[test]
 fn checkpoint_that_was_opened_survives_a_power_failure() {
     let mut newer = 0;
@@ -422,8 +423,8 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
             open(&disk, SEGMENT_BYTES, IDENTITY, &InitialState::Bootstrap(cluster()), false);
         if position.starts_with("/member/snap/") {
             in_snap += 1;
-            // Opening does not read the values, so hash the store to read them and verify their
-            // checksums.
+            // Opening the store does not read the values. Hashing it reads them, and so verifies
+            // their checksums.
             let read = || opened.map(|opened| hashes(&opened.store));
             let found = catch_unwind(AssertUnwindSafe(read));
             assert!(!matches!(found, Ok(Ok(_))), "{position}");

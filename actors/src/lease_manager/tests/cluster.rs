@@ -13,9 +13,9 @@ const TICK_MS: u64 = 500;
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// Time passes; members that are not paused tick.
+    /// This many milliseconds pass. The members that are not paused run their periodic work.
     Time(u64),
-    /// Time passes while all members are paused.
+    /// This many milliseconds pass while all members are paused.
     AllPaused(u64),
     Grant {
         ttl_s: i64,
@@ -24,15 +24,15 @@ enum Event {
         at: usize,
         lease: usize,
     },
-    /// This member becomes leader; the previous leader does not learn of it.
+    /// The member with this index becomes leader. The previous leader is not told.
     Elect(usize),
-    /// This member learns which member is the current leader.
+    /// The member with this index learns who the current leader is.
     LearnLeader(usize),
     Pause(usize),
     Resume(usize),
-    /// This member applies the whole log.
+    /// The member with this index applies the whole log.
     Apply(usize),
-    /// A client queries the remaining time of all leases.
+    /// A client asks the member with this index for the remaining time of all leases.
     TimeToLive(usize),
 }
 
@@ -192,9 +192,9 @@ impl Cluster {
     }
 
     fn process_keep_alives(&mut self, at: usize) {
-        // Each round executes the actions that the queue requests. Eight rounds are enough for the
-        // longest chain of actions. Keep-alives that are still queued after that wait for other
-        // members.
+        // Each round executes the actions that the queue requests, and an action can lead to
+        // further actions. Eight rounds are enough for the longest such chain. Any keep-alives that
+        // remain in the queue afterwards are waiting for other members.
         for _ in 0..8 {
             let role = self.role(at);
             let now = self.now;
@@ -224,8 +224,8 @@ impl Cluster {
             Action::ClearCheckpoints { batch_id, ids, .. } => {
                 if leads {
                     let known = ids.into_iter().filter(|id| self.promised.contains_key(id));
+                    // Only append the entries to the log. This member applies them later.
                     self.log.extend(known.map(|id| LeaseChange::Remaining { id, remaining_s: 0 }));
-                    // The entry is in the log, but this member applies it later.
                 }
                 let member = &mut self.members[at];
                 member.queue.checkpoints_cleared(batch_id, leads, &mut member.core);
@@ -270,7 +270,7 @@ impl Cluster {
         all.ok_or(crate::framework::Error::NotLeader)
     }
 
-    /// A client receives the answer to a keep-alive.
+    /// Simulates a client that receives the answer to a keep-alive. `ttl_s` is `None` for an error.
     fn answered(&mut self, sent: &SentKeepAlive, ttl_s: Option<i64>) {
         let SentKeepAlive { id, sent_ms } = *sent;
         match (ttl_s, self.promised.get_mut(&id)) {
@@ -281,7 +281,7 @@ impl Cluster {
                     "lease {id} exists, but its client got the answer that it does not"
                 )
             }
-            // A former leader does not know yet that the lease was revoked.
+            // The lease is revoked, but a former leader that does not know this yet has answered.
             (Some(_), None) => {}
             (Some(ttl_s), Some(until)) => *until = (*until).max(sent_ms + 1000 * ttl_s as u64),
         }

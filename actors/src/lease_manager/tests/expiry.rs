@@ -1,4 +1,4 @@
-//! Expiry, checkpoints and batches of revocations.
+//! Tests of lease expiry, lease checkpoints and batches of revocations.
 
 use std::collections::BTreeMap;
 
@@ -90,8 +90,8 @@ fn leader_extends_leases_when_it_leads_in_later_term() {
     assert_eq!(core.time_to_live(1, 8_500).map(|left| left.ttl_s), Some(10));
 }
 
-/// Runs six batches of revocations, and returns their sizes. `others` is the number of other
-/// entries that are committed during each batch, and `keys` the number of keys of each lease.
+/// Runs six batches of revocations, and returns their sizes. Each revoked lease has `keys` keys.
+/// During each batch, `others` unrelated log entries are committed.
 fn batches(core: &mut LeaseCore, others: u64, keys: usize) -> [usize; 6] {
     std::array::from_fn(|_| {
         let due = core.take_expired(5_000);
@@ -182,7 +182,7 @@ fn leases_do_not_expire_while_member_is_paused() {
         core.apply_change(granted(id, 10), 0);
     }
     assert_eq!(core.take_expired(1_000), NONE);
-    // Paused for an hour.
+    // The process is paused for an hour.
     let hour = 3_600_000;
     assert_eq!(core.take_expired(hour), NONE);
     assert_eq!(core.keep_alive(1, hour + 100), KeepAliveOutcome::Renewed(10));
@@ -208,8 +208,8 @@ fn reset_replaces_all_leases() {
     assert_eq!(core.take_expired(13_000), [1]);
 }
 
-/// Creates the core of a newly elected leader that schedules `step` leases in each
-/// `LeaseCore::step`.
+/// Creates the `LeaseCore` of a newly elected leader. Each call of `LeaseCore::step` schedules the
+/// expiry of `step` leases.
 fn new_leader(leases: impl IntoIterator<Item = LeaseMeta>, step: usize) -> LeaseCore {
     let settings = LeaseSettings { leases_per_step: step, ..settings_without_pauses() };
     let mut core = LeaseCore::new(settings, leases, 0);
@@ -217,7 +217,7 @@ fn new_leader(leases: impl IntoIterator<Item = LeaseMeta>, step: usize) -> Lease
     core
 }
 
-/// Runs all remaining steps, and returns their number.
+/// Calls `LeaseCore::step` until no work is left, and returns the number of calls.
 fn finish_steps(core: &mut LeaseCore) -> usize {
     let mut steps = 0;
     while core.has_work() {
@@ -275,7 +275,8 @@ fn checkpoint_of_previous_term_is_applied_by_next_leader() {
     assert_eq!(core.keep_alive(2, 300_000), KeepAliveOutcome::HasCheckpoint);
     core.set_leader_term(Some(Term::new(3)), 300_001);
     assert_eq!(core.keep_alive(2, 300_002), KeepAliveOutcome::Renewed(3600));
-    // The checkpoint is applied after the election, before its lease is scheduled.
+    // The member is elected again. It applies the checkpoint before it has scheduled the expiry of
+    // that lease.
     core.set_leader_term(Some(Term::new(5)), 300_003);
     core.apply_change(LeaseChange::Remaining { id: 2, remaining_s: 3301 }, 300_004);
     assert_eq!(core.keep_alive(2, 300_004), KeepAliveOutcome::HasCheckpoint);
@@ -295,7 +296,7 @@ fn leases_are_listed_in_pages() {
 }
 
 proptest! {
-    /// Queries have the same results for any number of leases per step.
+    /// The results of queries do not depend on how many leases each `LeaseCore::step` schedules.
     #[test]
     fn step_size_has_no_visible_effect(
         leases in prop::collection::btree_map(0i64..30, (1i64..700, 0i64..400), 0..30),

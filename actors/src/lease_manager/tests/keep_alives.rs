@@ -1,4 +1,4 @@
-//! The queue of keep-alives.
+//! Tests of the queue of keep-alives.
 
 use super::*;
 use crate::framework::Error;

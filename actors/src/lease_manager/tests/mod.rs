@@ -17,7 +17,7 @@ fn revoked(id: i64) -> LeaseChange {
     LeaseChange::Revoked { id, keys: 1 }
 }
 
-/// Creates the core of a leader in term 1, without leases.
+/// Creates the `LeaseCore` of a leader in term 1, without leases.
 fn leader() -> LeaseCore {
     let mut core = LeaseCore::new(settings_without_pauses(), [], 0);
     core.set_leader_term(Some(Term::new(1)), 0);

@@ -31,10 +31,12 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::wire::{CALLBACK_HEADERS, CALLBACK_PATH};
 
-/// The placeholder URL of a connection that the peer has opened as a callback.
+/// A callback (a connection that the peer opens for this member) has no URL to dial. This
+/// placeholder is used wherever a URL is required.
 pub(super) const URL: &str = "http://localhost";
-/// Maximum number of open callbacks to one peer. The peer needs only three, one for each lane. The
-/// limit is higher because dead connections stay open until they time out.
+/// Maximum number of open callbacks (connections opened at the peer's request) to one peer. The
+/// peer needs only three, one for each lane. The limit is higher because dead connections stay open
+/// until they time out.
 const CALLBACKS_MAX: usize = 12;
 
 /// Asks the peer to open a connection to this member, and waits for that connection.
@@ -42,12 +44,12 @@ pub(super) async fn request(
     context: &LinkContext,
     timeouts: Timeouts,
 ) -> Result<Box<dyn Socket>, LinkError> {
-    let (reply, socket) = oneshot::channel();
-    let wanted = CallerEvent::CallbackWanted(reply).about(context.peer);
-    context.transport.send(wanted).await.map_err(|_| LinkError::Closed)?;
+    let (reply, socket_receiver) = oneshot::channel();
+    let message = CallerEvent::CallbackWanted(reply).about(context.peer);
+    context.transport.send(message).await.map_err(|_| LinkError::Closed)?;
     // If the peer's connection arrives after the timeout, PeerTransport gives it to the next lane
     // that waits for a callback.
-    match timeout(timeouts.answer, socket).await {
+    match timeout(timeouts.answer, socket_receiver).await {
         Ok(Ok(socket)) => Ok(socket),
         // The reply channel was dropped, because the peer has no open stream on which it could be
         // asked.
@@ -65,8 +67,9 @@ pub(crate) struct Callbacks {
 }
 
 impl Callbacks {
-    /// Opens a connection to the peer at its request. `way` describes the connection on which the
-    /// request arrived. The new connection goes to the same URL.
+    /// Opens a connection to the peer, because the peer has asked for one. `way` is the protocol
+    /// and URL of the connection on which that request arrived. The new connection goes to the same
+    /// URL.
     pub(crate) fn open(&mut self, context: &LinkContext, way: &Way) {
         // Remove the finished tasks, so that only open connections count against the limit.
         while self.tasks.try_join_next().is_some() {}
@@ -91,6 +94,7 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
     let LinkContext { settings, call_metadata, grpc_routes: Some(routes), .. } = &context else {
         return Ok(());
     };
+    // Build the HTTP upgrade request that offers the connection to the peer.
     let mut request = Request::new(Body::empty());
     *request.uri_mut() = Uri::from_static(CALLBACK_PATH);
     *request.headers_mut() = call_metadata.headers();
@@ -102,6 +106,7 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
     let upgrading = settings.dialer.open_http(&url, timeouts).await?.upgrade(request);
     let socket = within(timeouts.answer, "response", upgrading).await?;
     let socket = TokioIo::new(SilenceTimeout::new(socket, silence_max));
+    // On the upgraded connection, the roles are reversed: this member is the gRPC server.
     let serving = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .auto_date_header(false)

@@ -46,11 +46,12 @@ pub(crate) struct Connector<C: Connection> {
     context: LinkContext,
     shared: C::Shared,
     ways: Ways,
-    /// A change means that the peer's URLs must be read again, and the backoff delay skipped.
+    /// Signals that the connector must read the peer's URLs again, and retry without waiting for
+    /// the backoff delay.
     retries: watch::Receiver<()>,
     attempts: FuturesUnordered<BoxFuture<'static, (Attempt, Result<C, LinkError>)>>,
-    /// The last informative error from dialling one of the peer's URLs. It is reported in
-    /// [`DialFailure`].
+    /// The last error from dialling one of the peer's URLs, reported in [`DialFailure`].
+    /// [`LinkError::NoMember`] is not stored, because it gives no details.
     last_error: Option<LinkError>,
 }
 
@@ -81,6 +82,7 @@ impl<C: Connection> Connector<C> {
                     }
                     Err(error) => self.record_failure(&attempt, error)?,
                 },
+                // The peer's URLs have changed, or the peer is known to be running.
                 Ok(()) = self.retries.changed() => {
                     self.ways.set_urls(&self.context.dial_urls.get());
                     self.ways.wake(timer_now());
@@ -104,6 +106,8 @@ impl<C: Connection> Connector<C> {
         self.ways.cancel_attempts();
     }
 
+    /// Starts the attempt that is due, if any. If the peer refuses this member, the attempt also
+    /// reports that to PeerTransport.
     fn start_attempt(&mut self) {
         let Some(attempt) = self.ways.next_attempt(timer_now()) else { return };
         let context = self.context.clone();

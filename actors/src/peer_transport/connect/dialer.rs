@@ -40,8 +40,8 @@ pub(crate) struct Timeouts {
     pub(crate) lookup: Duration,
     /// The timeout for opening the TCP connection or the Unix socket.
     pub(crate) connect: Duration,
-    /// The timeout of the TLS handshake. The first response has a separate timeout of the same
-    /// length.
+    /// The timeout of the TLS handshake. The wait for the first response is then limited to this
+    /// duration again.
     pub(crate) answer: Duration,
 }
 
@@ -81,9 +81,10 @@ impl Dialer {
                 let connecting = connect_to_any(&addresses, self.local_address);
                 Box::new(within(timeouts.connect, "connection", connecting).await?)
             }
-            "unix" | "unixs" => Box::new(
-                within(timeouts.connect, "connection", UnixStream::connect(address)).await?,
-            ),
+            "unix" | "unixs" => {
+                let connecting = UnixStream::connect(address);
+                Box::new(within(timeouts.connect, "connection", connecting).await?)
+            }
             _ => return Err(io::Error::other("it is not an http, https, unix or unixs URL")),
         };
         let uses_tls = matches!(scheme, "https" | "unixs");
@@ -98,8 +99,8 @@ impl Dialer {
         Ok(Box::new(within(timeouts.answer, "TLS handshake", handshake).await?))
     }
 
-    /// Opens an HTTP/1.1 connection. `lookup_limit` is the timeout of the lookup, and `limit` the
-    /// timeout of each further step.
+    /// Opens an HTTP/1.1 connection. `lookup_limit` is the timeout of the DNS lookup. `limit` is
+    /// the timeout of each further step, such as connecting or the TLS handshake.
     ///
     /// # Errors
     /// When the URL is invalid, or the connection or its handshake fails.
@@ -112,7 +113,7 @@ impl Dialer {
         self.open_http(url, Timeouts { lookup: lookup_limit, ..Timeouts::all(limit) }).await
     }
 
-    /// Like [`Self::connect_http`], with a separate timeout for each step.
+    /// Opens an HTTP/1.1 connection, with a separate timeout for each step.
     pub(crate) async fn open_http(
         &self,
         url: &str,
@@ -121,12 +122,13 @@ impl Dialer {
         let host = HeaderValue::try_from(host_header(url)).map_err(io::Error::other)?;
         let socket = TokioIo::new(self.connect(url, "http/1.1", timeouts).await?);
         let (sender, connection) = http1::handshake(socket).await.map_err(io::Error::other)?;
-        Ok(HttpConnection { host, sender, task: tokio::spawn(connection.with_upgrades()) })
+        let task = tokio::spawn(connection.with_upgrades());
+        Ok(HttpConnection { host, sender, task })
     }
 }
 
-/// Runs `step`, and fails with [`io::ErrorKind::TimedOut`] after `limit`. `what` names the awaited
-/// result in the error.
+/// Runs `step`, and fails with [`io::ErrorKind::TimedOut`] after `limit`. The error message is "no
+/// `what` within `limit`".
 pub(crate) async fn within<T>(
     limit: Duration,
     what: &str,

@@ -37,9 +37,9 @@ pub(crate) enum LinkError {
     /// through.
     #[error("entries do not arrive")]
     Stuck,
-    /// The connection is open, but proposals do not arrive, or log entries do not arrive and the
-    /// peer runs etcd. Unlike with [`Self::Stuck`], the link counts as down only long enough for an
-    /// election.
+    /// The connection is open, but proposals do not arrive. Also used if the log entries of a peer
+    /// that runs etcd do not arrive. The link then counts as down only long enough for an election,
+    /// not until the next term as with [`Self::Stuck`].
     #[error("messages do not arrive")]
     Stalled,
     /// The connection was lost, or the peer has answered with an error.
@@ -82,7 +82,7 @@ impl LinkError {
         }
     }
 
-    /// Classifies this error of a connection attempt. The class decides how the next attempts are
+    /// Classifies the error of a connection attempt. The result decides how the next attempts are
     /// scheduled.
     pub(super) fn failure(&self) -> Failure {
         match self {

@@ -21,9 +21,9 @@ use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
 /// only responses. Entries and snapshots flow to the server, which sets its own windows.
 const WINDOW_BYTES: u32 = 1 << 20;
 
-/// How many pings an idle connection sends within the time after which a silent connection is
-/// closed. With frequent pings, the connection survives a network outage that lasts for most of
-/// that time.
+/// Number of pings that an idle connection sends per silence timeout (the time without incoming
+/// bytes after which it is closed). With frequent pings, the connection survives a network outage
+/// that lasts for most of that timeout.
 const PINGS_PER_TIMEOUT: u32 = 5;
 
 /// Opens a gRPC connection as the [`Attempt`] describes, and runs `call` as the first request, to
@@ -49,7 +49,7 @@ pub(crate) async fn connect<R, F: Future<Output = Result<R, Status>>>(
         Ok((client, response))
     };
     let result = timeout(timeouts.answer, calling).await;
-    result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.to_owned() }))
+    result.unwrap_or_else(|_elapsed| Err(LinkError::Timeout { url: url.to_owned() }))
 }
 
 /// Starts a gRPC client on a socket that is already connected.
@@ -69,8 +69,8 @@ async fn start_client(
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    // The connector hands out the socket once, and fails when tonic tries to reconnect. This is
-    // intended, because the calling lane opens a new connection itself.
+    // `connect` gives tonic the socket on the first call, and fails when tonic calls it again to
+    // reconnect. This is intended, because the caller opens a new connection itself.
     let mut socket = Some(TokioIo::new(SilenceTimeout::after_first_bytes(socket, silence_max)));
     let connect = move |_: Uri| std::future::ready(socket.take().ok_or("the connection was lost"));
     let channel = endpoint

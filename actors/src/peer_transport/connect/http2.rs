@@ -28,7 +28,8 @@ pub const STREAMS_MAX: u32 = 1024;
 /// answers.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The silence timeout is divided into this many ticks.
+/// A connection times out after more than this many timer ticks without progress. One tick lasts
+/// the timeout divided by this number.
 const SILENT_TICKS_MAX: u32 = 10;
 
 /// Returns the ping interval and the silence timeout for the server side of a peer connection.
@@ -48,8 +49,8 @@ pub fn called_timeouts(silence_max: Duration) -> (Duration, Duration) {
 
 /// A socket that fails when it has made no progress for a while.
 ///
-/// Blocked writes check the timeout too, not only reads. The h2 crate stops reading while it cannot
-/// write, so a check in reads alone would never run.
+/// Both reads and blocked writes check the timeout. Checking only in reads would not be enough,
+/// because the h2 crate stops reading while it cannot write.
 #[derive(Debug)]
 pub struct SilenceTimeout<S> {
     socket: S,
@@ -70,7 +71,7 @@ enum State {
     Off,
 }
 
-/// The silence timeouts of an accepted connection; `None` for no timeout.
+/// How long an accepted connection may make no progress before it is closed; `None` for no limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SilenceLimits {
     /// The timeout of reads and blocked writes in HTTP/2.
@@ -80,20 +81,22 @@ pub struct SilenceLimits {
     pub http1_write: Option<Duration>,
 }
 
-/// Measures silence by counting ticks, instead of reading the clock. If this process is paused, it
-/// sends no pings, so the peer's silence means nothing. Such a pause counts as only one tick.
+/// Measures how long a connection has made no progress. It counts timer ticks instead of reading
+/// the clock, so a pause of this process counts as only one tick. A paused process sends no pings,
+/// so it cannot expect bytes from the peer.
 #[derive(Debug)]
 struct Timer {
     ticks: Interval,
     silent_ticks: u32,
     /// Whether pending reads can time out. If false, only blocked writes can.
     limits_reads: bool,
-    /// Whether the last write, and the last flush, returned `Pending`. Indexed by [`Output`].
+    /// For each kind of [`Output`] (write or flush), whether its last call returned `Pending`.
     is_blocked: [bool; 2],
 }
 
-/// The kinds of call that send data. They are tracked separately, because a write that succeeds
-/// after a blocked flush does not show progress: TLS may only have buffered the bytes.
+/// The two kinds of call that send data. Whether a call was blocked is tracked for each kind
+/// separately. A write that succeeds after a blocked flush does not show progress, because TLS may
+/// only have buffered the bytes.
 #[derive(Clone, Copy)]
 enum Output {
     Write,
@@ -130,8 +133,8 @@ impl<S> SilenceTimeout<S> {
         Self { socket, state: State::on(limit, true) }
     }
 
-    /// Wraps a dialled connection. Until the peer answers, only the timeout of the connection
-    /// attempt applies.
+    /// Wraps a dialled connection. The timeout `limit` starts when the first bytes arrive. Until
+    /// then, only the timeout of the connection attempt applies.
     pub(crate) fn after_first_bytes(socket: S, limit: Duration) -> Self {
         Self { socket, state: State::Connecting(limit) }
     }
@@ -172,21 +175,27 @@ impl<S: AsyncRead + Unpin> AsyncRead for SilenceTimeout<S> {
         let Self { socket, state } = self.get_mut();
         let filled_before = buffer.filled().len();
         let result = Pin::new(socket).poll_read(context, buffer);
-        let has_read = result.is_ready();
-        match (&mut *state, has_read) {
-            (State::On(timer), true) => timer.silent_ticks = 0,
-            (State::On(timer), false) if timer.limits_reads => {
+        if result.is_pending() {
+            if let State::On(timer) = &mut *state
+                && timer.limits_reads
+            {
                 return timer.poll_elapsed(context).map(Err);
             }
-            (State::Undecided(limits), true) => {
+            return result;
+        }
+        match &mut *state {
+            State::On(timer) => timer.silent_ticks = 0,
+            State::Undecided(limits) => {
                 let received = &buffer.filled()[filled_before..];
                 // An HTTP/2 client begins with the preface `PRI * HTTP/2.0`.
                 let is_http2 = received.starts_with(b"PRI");
                 let limit = if is_http2 { limits.http2 } else { limits.http1_write };
-                *state = limit.map_or(State::Off, |limit| State::on(limit, is_http2));
+                // In HTTP/1, only blocked writes can time out.
+                let limits_reads = is_http2;
+                *state = limit.map_or(State::Off, |limit| State::on(limit, limits_reads));
             }
-            (State::Connecting(limit), true) => *state = State::on(*limit, true),
-            _ => {}
+            State::Connecting(limit) => *state = State::on(*limit, true),
+            State::Off => {}
         }
         result
     }

@@ -7,9 +7,9 @@
 //! - A *round* tries the ways in order. The next attempt starts when the previous attempt has
 //!   failed, or has had no answer for a moment. The first attempt that connects is used.
 //! - While a lane is connected, further rounds try only ways that are better than the current way.
-//! - A way that timed out gets a *patient* attempt: an attempt whose timeout is longer, and grows
+//! - A way that timed out gets an *extended* attempt: an attempt whose timeout is longer, and grows
 //!   after each further timeout. Attempts with the usual timeouts continue in parallel, because the
-//!   patient attempt may be waiting on a dead connection.
+//!   extended attempt may be waiting on a dead connection.
 //! - A way is *broken* if its connections open, but then fail. Broken ways are tried last.
 
 use std::collections::VecDeque;
@@ -19,22 +19,24 @@ use super::backoff::Backoff;
 use super::dialer::Timeouts;
 use crate::peer_transport::settings::BackoffLimits;
 
-/// The last attempt of a round starts at most this long after the first attempt.
+/// A round of attempts tries each protocol and URL once. The round's last attempt starts at most
+/// this long after its first attempt.
 const ROUND_SPREAD: Duration = Duration::from_millis(600);
-/// After an attempt has timed out, the timeout of the next attempt is the usual timeout times this
-/// factor.
-const PATIENCE_MIN: u32 = 2;
-/// The factor on the usual timeout doubles after each further timeout, up to this limit.
-const PATIENCE_MAX: u32 = 8;
-/// While a lane is connected, it keeps trying better ways to connect. This is the longest delay
-/// between two rounds of such attempts.
+/// After an attempt has timed out, the next attempt gets a longer timeout: the usual timeout times
+/// this factor.
+const TIMEOUT_FACTOR_MIN: u32 = 2;
+/// Each time an attempt with longer timeouts starts, the timeout factor for the next such attempt
+/// doubles, up to this limit.
+const TIMEOUT_FACTOR_MAX: u32 = 8;
+/// While a lane is connected, it keeps trying to get a better kind of connection. This is the
+/// longest delay between two rounds of such attempts.
 const UPGRADE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// A way (a protocol and URL) is marked as broken when this many of its connections in a row have
-/// each lasted less than [`SHORT_CONNECTION`].
+/// A [`Way`] is marked as broken after this many short connections in a row. A connection is short
+/// if it lasts less than [`SHORT_CONNECTION`].
 const SHORT_CONNECTIONS_MAX: u32 = 3;
 const SHORT_CONNECTION: Duration = Duration::from_secs(10);
-/// After a way was marked as broken, a lane that has another connection does not try that way again
-/// for this long.
+/// A connected lane does not try to upgrade to a broken [`Way`] until this much time has passed
+/// since the way was marked as broken.
 const BROKEN_PERIOD: Duration = Duration::from_secs(30);
 
 /// One way to connect to a peer: a protocol, and the URL to dial.
@@ -48,7 +50,7 @@ pub(crate) enum Way {
 }
 
 impl Way {
-    /// The preference among the ways. A lower rank is better.
+    /// Ranks the kinds of connection by preference. A lower rank is better.
     fn rank(&self) -> u8 {
         match self {
             Self::Grpc(_) => 0,
@@ -71,7 +73,7 @@ pub(crate) struct Attempt {
     pub(crate) way: Way,
     pub(crate) timeouts: Timeouts,
     /// Whether the attempt has longer timeouts than usual, because an earlier attempt timed out.
-    is_patient: bool,
+    is_extended: bool,
 }
 
 /// Why an attempt has failed.
@@ -87,7 +89,7 @@ pub(crate) enum Failure {
     Removed,
 }
 
-/// How the attempts failed when this member cannot dial the peer.
+/// The reason why this member cannot dial the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outage {
     /// At one of the peer's URLs, the connections of all protocols were refused or closed. This
@@ -111,20 +113,22 @@ pub(crate) enum Ending {
     Broken,
 }
 
-/// A way to the peer, with its running attempts and its past failures.
+/// A [`Way`] to connect to the peer, with its running attempts and its past failures.
 #[derive(Debug)]
 struct Candidate {
     way: Way,
     /// Whether an attempt with the usual timeouts is running.
     has_usual_attempt: bool,
-    /// When the running patient attempt (an attempt with longer timeouts) started, if there is one.
-    patient_since: Option<Instant>,
-    /// The next patient attempt multiplies the usual timeout by this factor.
-    patience: u32,
+    /// The start time of the running attempt with extended timeouts; `None` if no such attempt is
+    /// running.
+    extended_since: Option<Instant>,
+    /// The next attempt with extended timeouts multiplies the usual timeout by this factor.
+    timeout_factor: u32,
     last_failure: Option<Failure>,
     /// Number of connections in a row that lasted less than [`SHORT_CONNECTION`].
     short_connections: u32,
-    /// When this way was marked as broken; `None` if it is not broken.
+    /// When `way` was marked as broken, because its connections failed after opening; `None` if it
+    /// is not broken.
     broken_at: Option<Instant>,
 }
 
@@ -133,39 +137,40 @@ impl Candidate {
         Self {
             way,
             has_usual_attempt: false,
-            patient_since: None,
-            patience: PATIENCE_MIN,
+            extended_since: None,
+            timeout_factor: TIMEOUT_FACTOR_MIN,
             last_failure: None,
             short_connections: 0,
             broken_at: None,
         }
     }
 
-    /// Starts an attempt on this way. If the last attempt timed out, and no patient attempt is
-    /// running, the new attempt is patient: it gets longer timeouts than `usual`. Returns `None` if
-    /// an attempt with the usual timeouts is running, or a patient attempt has only just started.
+    /// Starts an attempt to connect with this protocol and URL. If the last attempt timed out, the
+    /// new attempt gets extended timeouts instead of `usual`, unless an extended attempt is already
+    /// running. Returns `None` if an attempt with the usual timeouts is running, or an extended
+    /// attempt has only just started.
     fn start(&mut self, usual: Timeouts, now: Instant) -> Option<Attempt> {
         let has_just_started = |since: Instant| now < since + usual.connect;
-        if self.has_usual_attempt || self.patient_since.is_some_and(has_just_started) {
+        if self.has_usual_attempt || self.extended_since.is_some_and(has_just_started) {
             return None;
         }
         let way = self.way.clone();
-        if self.patient_since.is_none() && self.last_failure == Some(Failure::Silent) {
-            let timeouts = Timeouts::all(usual.answer * self.patience);
-            self.patient_since = Some(now);
-            self.patience = PATIENCE_MAX.min(2 * self.patience);
-            return Some(Attempt { way, timeouts, is_patient: true });
+        let has_timed_out = self.last_failure == Some(Failure::Silent);
+        if has_timed_out && self.extended_since.is_none() {
+            let timeouts = Timeouts::all(usual.answer * self.timeout_factor);
+            self.extended_since = Some(now);
+            self.timeout_factor = TIMEOUT_FACTOR_MAX.min(2 * self.timeout_factor);
+            return Some(Attempt { way, timeouts, is_extended: true });
         }
         self.has_usual_attempt = true;
-        Some(Attempt { way, timeouts: usual, is_patient: false })
+        Some(Attempt { way, timeouts: usual, is_extended: false })
     }
 }
 
 #[derive(Debug)]
 enum State {
-    /// The lane has no connection. The field is the way that the last connection used, if that way
-    /// is still usable. The attempt on that way starts at once, without waiting for the attempts on
-    /// better ways.
+    /// The lane has no connection. The field is the [`Way`] of the last connection, unless that way
+    /// has proved unusable. It is tried at once, in parallel with the attempts on better ways.
     Connecting(Option<Way>),
     Connected {
         way: Way,
@@ -181,12 +186,12 @@ pub(crate) struct Ways {
     timeouts: Timeouts,
     delays: BackoffLimits,
     backoff: Backoff,
-    /// All ways, best first.
+    /// All combinations of protocol and URL that can be tried, best first.
     candidates: Vec<Candidate>,
     state: State,
-    /// The ways that this round has not tried yet.
+    /// The protocols and URLs that the current round of attempts has not tried yet.
     round: VecDeque<Way>,
-    /// The way of the attempt that was started last.
+    /// The protocol and URL of the most recently started attempt.
     last_started: Option<Way>,
     /// When the next attempt is due.
     next_at: Instant,
@@ -212,6 +217,7 @@ impl Ways {
     pub(crate) fn set_urls(&mut self, urls: &[String]) {
         self.candidates.retain(|candidate| match candidate.way.url() {
             Some(url) => urls.iter().any(|current| current == url),
+            // A callback has no URL, and is always kept.
             None => true,
         });
         for url in urls {
@@ -249,11 +255,13 @@ impl Ways {
             return None;
         }
         if self.round.is_empty() {
+            // Start a new round of attempts.
             let mut wanted: Vec<&Candidate> = self.wanted(now).collect();
             // Broken ways go last, because `None` sorts before `Some`.
             wanted.sort_by_key(|it| it.broken_at);
             self.round = wanted.into_iter().map(|it| it.way.clone()).collect();
         }
+        // Take ways from the round until one of them can start an attempt.
         let mut attempt = None;
         let timeouts = self.timeouts;
         while attempt.is_none()
@@ -274,24 +282,26 @@ impl Ways {
         if self.round.is_empty() {
             return self.backoff.delay();
         }
-        // Advance without delay to the way of the last connection, which is likely to work again.
+        // The protocol and URL of the last connection are likely to work again. So do not wait
+        // between attempts until the round has reached them.
         if let State::Connecting(Some(last_used)) = &self.state
             && self.round.contains(last_used)
         {
             return Duration::ZERO;
         }
-        let gaps_per_round = (self.candidates.len() as u32 - 1).max(1);
+        let attempts_per_round = self.candidates.len() as u32;
+        let gaps_per_round = (attempts_per_round - 1).max(1);
         ROUND_SPREAD / gaps_per_round
     }
 
-    /// The ways that the next round should try. A lane without a connection tries all ways. A
-    /// connected lane tries only ways that are better than its current way and were not marked as
-    /// broken recently.
+    /// The candidates that the next round of attempts should try. A lane without a connection tries
+    /// all candidates. A connected lane tries only candidates that are better than its connection,
+    /// and were not marked as broken recently.
     fn wanted(&self, now: Instant) -> impl Iterator<Item = &Candidate> {
         self.candidates.iter().filter(move |it| match &self.state {
             State::Connected { way, .. } => {
-                it.way.rank() < way.rank()
-                    && it.broken_at.is_none_or(|at| now >= at + BROKEN_PERIOD)
+                let is_better = it.way.rank() < way.rank();
+                is_better && it.broken_at.is_none_or(|broken_at| now >= broken_at + BROKEN_PERIOD)
             }
             State::Connecting(_) | State::Removed => true,
         })
@@ -309,29 +319,35 @@ impl Ways {
             self.state = State::Removed;
             return Some(Outage::Unanswered);
         }
-        // If the newest attempt has failed, the round goes on to its next way without a delay.
-        if self.last_started.as_ref() == Some(&attempt.way) && !self.round.is_empty() {
+        // If the newest attempt has failed, start the round's next attempt without a delay.
+        let is_newest = self.last_started.as_ref() == Some(&attempt.way);
+        if is_newest && !self.round.is_empty() {
             self.next_at = now;
         }
         let candidate = self.candidate(&attempt.way)?;
         candidate.last_failure = Some(failure);
         candidate.short_connections = 0;
-        if attempt.is_patient {
-            candidate.patient_since = None;
+        if attempt.is_extended {
+            candidate.extended_since = None;
         } else {
             candidate.has_usual_attempt = false;
         }
-        self.outage(attempt.way.url()?, now)
+        // A callback has no URL, and its failure says nothing about dialling the peer.
+        let url = attempt.way.url()?;
+        self.outage(url, now)
     }
 
-    /// Decides, after an attempt at `url` has failed, whether the peer cannot be dialled. That is
-    /// the case if `url` refuses or closes the connections of all protocols, or if all ways that
-    /// dial a URL have failed.
+    /// Called after an attempt at `url` has failed. Returns an [`Outage`] if the peer cannot be
+    /// dialled. That is the case if `url` refuses or closes the connections of all protocols, or if
+    /// the attempts with every protocol and URL have failed.
     fn outage(&self, url: &str, now: Instant) -> Option<Outage> {
         let has_dialled_connection =
             matches!(&self.state, State::Connected { way, .. } if *way != Way::Callback);
+        if has_dialled_connection {
+            return None;
+        }
         // There is no outage yet while this round has another protocol to try at `url`.
-        if has_dialled_connection || self.round.iter().any(|way| way.url() == Some(url)) {
+        if self.round.iter().any(|way| way.url() == Some(url)) {
             return None;
         }
         let ways_with_url = || self.wanted(now).filter(|it| it.way.url().is_some());
@@ -343,9 +359,9 @@ impl Ways {
         have_all_failed.then_some(Outage::Unanswered)
     }
 
-    /// Records that the lane has connected by `way`. The caller must cancel the running attempts.
-    /// `may_upgrade` says whether to keep trying better ways. It is false if the peer runs etcd,
-    /// which supports only HTTP/1.1.
+    /// Records that the lane has connected with the protocol and URL of `way`. The caller must
+    /// cancel the running attempts. `may_upgrade` says whether to keep trying to get a better
+    /// connection. It is false if the peer runs etcd, which supports only HTTP/1.1.
     pub(crate) fn connected(&mut self, way: Way, may_upgrade: bool, now: Instant) {
         // Move `way` before the other ways of the same rank (`false` sorts first).
         self.candidates.sort_by_key(|it| (it.way.rank(), it.way != way));
@@ -365,18 +381,21 @@ impl Ways {
         } else if let Some(used) = self.candidate(&way) {
             let is_short = ending == Ending::Closed && now < since + SHORT_CONNECTION;
             used.short_connections = if is_short { used.short_connections + 1 } else { 0 };
-            is_usable &= used.short_connections < SHORT_CONNECTIONS_MAX;
-            used.broken_at = (!is_usable).then_some(now);
+            if used.short_connections >= SHORT_CONNECTIONS_MAX {
+                is_usable = false;
+            }
+            used.broken_at = if is_usable { None } else { Some(now) };
         }
-        self.restart(State::Connecting(is_usable.then_some(way)), self.delays.max);
+        let way_to_retry = is_usable.then_some(way);
+        self.restart(State::Connecting(way_to_retry), self.delays.max);
         // The backoff delay counts from the time at which the connection was opened, so it has
         // usually passed already, and the lane retries at once. A quick retry speeds up failover,
         // because a refused attempt shows that the peer, which may be the leader, has exited.
         self.next_at = since + self.backoff.delay();
     }
 
-    /// Forgets the running attempts and the failures of earlier attempts, but remembers which ways
-    /// are broken. The caller must cancel the running attempts.
+    /// Forgets the running attempts and the failures of earlier attempts. Keeps the record of
+    /// connections that failed after opening. The caller must cancel the running attempts.
     pub(crate) fn cancel_attempts(&mut self) {
         self.round.clear();
         for candidate in &mut self.candidates {
@@ -389,6 +408,7 @@ impl Ways {
     }
 
     /// Enters `state`, forgets the running attempts, and resets the backoff to its shortest delay.
+    /// The backoff can then grow to `delay_max` or to the configured maximum, whichever is longer.
     fn restart(&mut self, state: State, delay_max: Duration) {
         self.cancel_attempts();
         self.state = state;

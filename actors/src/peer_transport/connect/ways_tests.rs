@@ -27,7 +27,8 @@ struct Running {
     failure: Option<Failure>,
 }
 
-/// A simulated lane. `paths[i]` is the outcome of attempts on the way `all_ways()[i]`.
+/// A simulated lane that connects to a peer. `paths[i]` is the outcome of its attempts with the
+/// protocol and URL `all_ways()[i]`.
 struct Lane {
     ways: Ways,
     paths: Vec<Path>,
@@ -109,8 +110,8 @@ impl Lane {
         }
     }
 
-    /// Changes the network. Running attempts keep their outcome: an attempt that started on a dead
-    /// path still fails.
+    /// Sets the outcome of future attempts on each [`Way`]. Attempts that are already running keep
+    /// their old outcome, even if that is a failure.
     fn set_paths(&mut self, paths: &[Path]) {
         let is_changed = self.in_use.is_some_and(|way| self.paths[way] != paths[way]);
         self.paths = paths.to_vec();

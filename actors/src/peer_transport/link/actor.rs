@@ -22,7 +22,7 @@ use crate::peer_transport::metrics::LinkMetrics;
 use crate::peer_transport::rafthttp::OutgoingStreams;
 use crate::peer_transport::snapshot::lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
 
-/// Maximum number of queued questions.
+/// Maximum number of questions (requests to the peer) that wait to be sent.
 const QUESTION_QUEUE: usize = CALLS_MAX;
 
 /// PeerTransport's handle of a link. Dropping it stops the link.
@@ -31,14 +31,15 @@ pub(crate) struct LinkHandle {
     pub(crate) link_id: u64,
     /// The member's peer URLs, as recorded in the cluster's membership.
     pub(crate) urls: Vec<String>,
-    /// The member's URLs before their last change.
+    /// The other member's previous peer URLs, from before their last change.
     old_urls: Vec<String>,
-    /// The URLs that the member announces in its calls.
+    /// The peer URLs that the other member announces in its requests to this member.
     claimed_urls: Vec<String>,
-    /// Sends the link the list of all URLs to dial. The link stops when this sender is dropped.
+    /// Passes the list of all URLs to dial to the link's actor. The link stops when this sender is
+    /// dropped.
     dial_urls: watch::Sender<Vec<String>>,
     link: Addr<Link>,
-    /// The streams of etcd's protocol that the member has opened.
+    /// The streams that the other member has opened to this member with etcd's protocol (rafthttp).
     pub(crate) etcd_streams: OutgoingStreams,
     pub(crate) urgent: LaneSender,
     pub(crate) bulk: LaneSender,
@@ -56,15 +57,15 @@ impl LinkHandle {
         self.update_dial_urls();
     }
 
-    /// Makes the link also dial the URLs that the member announces in its calls. This keeps a
-    /// member reachable that has moved to a new address which the cluster has not recorded yet.
+    /// Makes the link also dial the URLs that the other member announces in its requests. A member
+    /// that has moved then stays reachable, even before the cluster has recorded its new address.
     pub(crate) fn set_claimed_urls(&mut self, urls: Vec<String>) {
         self.claimed_urls = urls;
         self.update_dial_urls();
     }
 
-    /// Sends the link the URLs to dial: the current URLs first, then the announced and the old
-    /// URLs.
+    /// Passes the URLs to dial to the link's actor: first the current URLs, then the URLs that the
+    /// peer has announced, then its previous URLs.
     fn update_dial_urls(&self) {
         let mut dial_urls = self.urls.clone();
         let others = self.claimed_urls.iter().chain(&self.old_urls);
@@ -80,14 +81,15 @@ impl LinkHandle {
         let _ = self.link.try_send(Reconnect);
     }
 
-    /// Whether the link has failed.
+    /// Whether the link has stopped by itself. A stopped link has dropped the receiving ends of its
+    /// queues.
     pub(crate) fn has_failed(&self) -> bool {
         self.urgent.is_closed()
     }
 }
 
-/// Starts a link on the current actix arbiter. `lane_urls` must be the publisher behind
-/// `context.dial_urls`; the link uses it to pass changed URLs to its lanes.
+/// Starts a link on the current actix arbiter. The link passes changed URLs to its lanes through
+/// `lane_urls`. So `context.dial_urls` must be a reader of `lane_urls`.
 pub(crate) fn start(
     context: LinkContext,
     lane_urls: Publisher<Vec<String>>,
@@ -97,7 +99,7 @@ pub(crate) fn start(
     let (bulk, bulk_queue) = lane_queue(BULK_QUEUE, context.settings.ask_timeout);
     let (snapshots, snapshot_queue) = mpsc::channel(1);
     let (questions, question_queue) = mpsc::channel(QUESTION_QUEUE);
-    let (dial_urls, published_urls) = watch::channel(lane_urls.get().to_vec());
+    let (dial_urls, url_changes) = watch::channel(lane_urls.get().to_vec());
     let queues = LinkQueues {
         urgent: urgent_queue,
         bulk: bulk_queue,
@@ -106,8 +108,9 @@ pub(crate) fn start(
         source,
     };
     let link = Link::create(|actor_context| {
+        // The only message is `Reconnect`, and one queued copy is enough.
         actor_context.set_mailbox_capacity(1);
-        actor_context.add_stream(WatchStream::from_changes(published_urls));
+        actor_context.add_stream(WatchStream::from_changes(url_changes));
         Link { context: context.clone(), lane_urls, queues: Some(queues) }
     });
     LinkHandle {
@@ -148,6 +151,7 @@ struct Link {
 impl Actor for Link {
     type Context = Context<Self>;
 
+    /// Starts the tasks of the three lanes, and stops the link as soon as one of them ends.
     fn started(&mut self, context: &mut Self::Context) {
         let LinkQueues { urgent, bulk, snapshots, questions, source } =
             self.queues.take().expect("an actor starts once");
@@ -160,13 +164,14 @@ impl Actor for Link {
         lanes.spawn_local(SnapshotLane::new(self.context.clone(), snapshots, source).run());
         // The future owns the JoinSet, so the lanes are aborted when the actor stops.
         let first_lane_ended = async move { lanes.join_next().await };
-        context.spawn(first_lane_ended.into_actor(self).map(|result, link, context| {
+        let stop_link = first_lane_ended.into_actor(self).map(|result, link, context| {
             if let Some(Err(error)) = result {
                 let peer = link.context.peer.to_string();
                 tracing::error!({ "remote-peer-id" = peer, %error }, "link to peer failed");
             }
             context.stop();
-        }));
+        });
+        context.spawn(stop_link);
     }
 }
 
@@ -185,6 +190,7 @@ impl Handler<Reconnect> for Link {
 }
 
 impl StreamHandler<Vec<String>> for Link {
+    /// Passes changed URLs to the lanes, and makes the lanes retry at once.
     fn handle(&mut self, urls: Vec<String>, _: &mut Self::Context) {
         self.lane_urls.set(urls.into());
         self.context.retries.send_replace(());

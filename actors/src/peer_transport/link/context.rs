@@ -1,5 +1,5 @@
-//! The state that a link shares with its lanes, and helpers for lost messages and for questions
-//! (requests to the peer).
+//! The state that a link shares with its lanes. Also defines [`LossReporter`], which tells raft
+//! about lost messages, and [`PendingQuestion`], a request that waits for the peer's answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -34,15 +34,16 @@ pub(crate) struct LinkContext {
     pub(crate) link_id: u64,
     /// The URLs to connect to.
     pub(crate) dial_urls: Published<Vec<String>>,
-    /// A change tells the lanes to read `dial_urls` again, and to skip their backoff delay.
+    /// Sending on this channel makes the lanes read `dial_urls` again, and retry without waiting
+    /// for their backoff delay.
     pub(crate) retries: watch::Sender<()>,
     pub(crate) settings: Arc<PeerSettings>,
     pub(crate) call_metadata: CallMetadata,
     /// The peer URLs that this member announces in its requests.
     pub(crate) own_urls: Vec<String>,
     pub(crate) metrics: LinkMetrics,
-    /// The metrics of all peers, which include the counters of received messages. The link needs
-    /// them because, in etcd's protocol, messages arrive on connections that the link opens.
+    /// The metrics of all peers, for counting received messages. The link must count them because,
+    /// in etcd's protocol, messages arrive on connections that the link opens.
     pub(crate) all_metrics: PeerMetrics,
     pub(crate) raft: Mailbox<RaftInbound>,
     pub(crate) view: Published<View>,
@@ -54,9 +55,10 @@ pub(crate) struct LinkContext {
     pub(crate) transport: Mailbox<PeerMessage>,
     /// The latest term in which this member was the leader or followed a leader.
     pub(crate) term: Published<Term>,
-    /// How often the urgent lane's incoming stream has fallen silent; used only with etcd's
-    /// protocol. If this count rises while the bulk lane's stream is silent too, the whole network
-    /// path is out. The bulk lane is then not reported as stuck.
+    /// Number of times that the urgent lane has received nothing for too long; used only with
+    /// etcd's protocol. The bulk lane checks this count when it receives nothing either. If the
+    /// count has risen, the whole network path is down, so the bulk lane does not report itself as
+    /// stuck.
     pub(crate) outages: Arc<AtomicU64>,
     /// The gRPC service that this member serves on callbacks: connections that it opens because the
     /// peer cannot dial this member.
@@ -64,6 +66,7 @@ pub(crate) struct LinkContext {
 }
 
 impl LinkContext {
+    /// Sends an event of this link to PeerTransport.
     pub(crate) async fn notify(&self, notice: Notice) {
         // Fails only if PeerTransport has stopped, and the link will stop too.
         let _ = self.transport.send(PeerMessage::Notice(notice)).await;
@@ -77,30 +80,31 @@ pub(crate) struct LossReporter {
     raft: Mailbox<RaftInbound>,
     tick: Duration,
     start: Instant,
-    /// Time of the next possible report, in nanoseconds from `start`.
-    next_ns: Arc<AtomicU64>,
+    /// The earliest time for the next report, in nanoseconds since `start`.
+    next_report_ns: Arc<AtomicU64>,
 }
 
 impl LossReporter {
     pub(crate) fn new(peer: MemberId, raft: Mailbox<RaftInbound>, tick: Duration) -> Self {
-        Self { peer, raft, tick, start: timer_now(), next_ns: Arc::new(AtomicU64::new(0)) }
+        Self { peer, raft, tick, start: timer_now(), next_report_ns: Arc::new(AtomicU64::new(0)) }
     }
 
     /// Reports a lost message, unless a loss was reported within the last tick.
     pub(crate) fn report(&self) {
         let as_nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let elapsed = timer_now() - self.start;
-        if as_nanos(elapsed) < self.next_ns.load(Relaxed) {
+        if as_nanos(elapsed) < self.next_report_ns.load(Relaxed) {
             return;
         }
-        // If raft's mailbox is full, `next_ns` stays unchanged, so the next loss tries again.
+        // If raft's mailbox is full, `next_report_ns` stays unchanged, so the next loss is
+        // reported.
         if self.raft.try_send(RaftInbound::Unreachable(self.peer)).is_ok() {
-            self.next_ns.store(as_nanos(elapsed + self.tick), Relaxed);
+            self.next_report_ns.store(as_nanos(elapsed + self.tick), Relaxed);
         }
     }
 }
 
-/// A request to the peer that has not been answered yet. The asker always gets a reply: if this
+/// A request to the peer that has not been answered yet. The caller always gets a reply: if this
 /// value is dropped without an answer, the reply is [`Error::Timeout`].
 #[derive(Debug)]
 pub(crate) struct PendingQuestion {
@@ -118,20 +122,22 @@ impl PendingQuestion {
         Self { question, token, reply: Some(reply) }
     }
 
+    /// Passes the peer's answer, or the error, to the caller that made the request.
     pub(crate) fn answer(mut self, result: Result<Answer, AskError>) {
         if let Some(reply) = self.reply.take() {
-            // Fails if the asker has stopped waiting.
+            // Fails if the caller has stopped waiting.
             let _ = reply.send(result.map_err(AskError::into_error));
         }
     }
 
-    /// Tells the asker that the question was never sent to the peer.
+    /// Tells the caller that its request was never sent to the peer.
     pub(crate) fn refuse(self) {
         self.answer(Err(AskError::NotSent));
     }
 }
 
 impl Drop for PendingQuestion {
+    /// Fails the request if it is still unanswered.
     fn drop(&mut self) {
         if let Some(reply) = self.reply.take() {
             let _ = reply.send(Err(AskError::Interrupted.into_error()));
@@ -139,8 +145,8 @@ impl Drop for PendingQuestion {
     }
 }
 
-/// Waits for the next question. Waits forever if the queue is closed, or if `questions` is `None`,
-/// as it is for the bulk lane.
+/// Waits for the next request that must be sent to the peer. Waits forever if the queue is closed,
+/// or if `questions` is `None`, as it is for the bulk lane.
 pub(super) async fn next_question(
     questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
 ) -> PendingQuestion {

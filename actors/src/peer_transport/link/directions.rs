@@ -48,16 +48,17 @@ pub(crate) struct Directions {
     /// Whether the peer has sent a request since the urgent lane last lost its connection. Without
     /// such a request, an open stream from the peer proves nothing, because the stream may be dead.
     pub(crate) has_called: bool,
-    /// Whether the peer counts as active only because it has opened streams of etcd's protocol to
-    /// this member, while this member cannot dial the peer.
+    /// Whether the peer counts as active only because of its incoming streams: this member cannot
+    /// dial the peer, but the peer has opened streams to this member with etcd's protocol.
     pub(crate) relies_on_streams: bool,
-    /// Whether the last working connection was opened by the peer, not dialled by this member. If
-    /// so, the peer may always refuse this member's connections, so a refusal does not mean that
-    /// the peer's process has exited.
+    /// Whether the last working connection was opened by the peer, not dialled by this member. Such
+    /// a peer may refuse this member's connections even while it runs. So a refused connection does
+    /// not show that the peer's process has exited.
     pub(crate) is_one_way: bool,
     /// The direction that is blocked now, and when it became blocked.
     blocked_since: Option<(Blocked, Instant)>,
-    /// The blocked direction that [`Self::check`] has returned last.
+    /// The blocked direction that [`Self::check`] last reported; `None` if it has reported none, or
+    /// has reported the end of the blockage.
     reported: Option<Blocked>,
 }
 
@@ -80,15 +81,15 @@ impl Directions {
         if blocked != blocked_before {
             self.blocked_since = blocked.map(|direction| (direction, now));
         }
-        let lasting = match self.blocked_since {
+        let blocked_long_enough = match self.blocked_since {
             Some((direction, since)) if now - since >= ONE_WAY_DELAY => Some(direction),
             _ => None,
         };
-        if lasting == self.reported {
+        if blocked_long_enough == self.reported {
             return None;
         }
-        self.reported = lasting;
-        Some(lasting)
+        self.reported = blocked_long_enough;
+        Some(blocked_long_enough)
     }
 }
 

@@ -1,5 +1,5 @@
-//! A lane's gRPC connection: one stream for batches of raft messages (parcels), and a unary call
-//! for each question.
+//! A lane's gRPC connection. Raft messages travel on one stream, in batches called *parcels*. Each
+//! other request to the peer (a *question*) is a unary call.
 
 use std::time::{Duration, Instant};
 
@@ -36,12 +36,15 @@ pub(super) struct GrpcStream {
 }
 
 impl GrpcStream {
+    /// Connects to the peer as `attempt` describes, and opens the lane's stream of raft messages.
     pub(super) async fn open(
         context: &LinkContext,
         lane: Lane,
         attempt: &Attempt,
     ) -> Result<Self, LinkError> {
-        // The peer can ask for callbacks only on an urgent stream that this member has dialled.
+        // The option selects the extra responses that the peer sends on the stream. The peer may
+        // ask for a callback (a connection for its own use) only on an urgent stream that this
+        // member has dialled.
         let option = match (lane, &attempt.way) {
             (Lane::Urgent, Way::Callback) => None,
             (Lane::Urgent, _) => Some(StreamOption::CallsBack),
@@ -69,7 +72,7 @@ impl GrpcStream {
     /// Tests whether large packets get through: sends [`PADDING`], and waits until the peer
     /// confirms its arrival.
     pub(super) async fn send_padding(&mut self) -> Result<(), LinkError> {
-        // The peer echoes any `probe` other than 0 once it has received the parcel.
+        // When the peer receives a parcel whose `probe` is not 0, it sends that value back.
         let parcel = Parcel { probe: 1, padding: PADDING, ..Parcel::default() };
         self.parcels.send(parcel).await.map_err(|_| LinkError::Closed)?;
         loop {
@@ -80,7 +83,8 @@ impl GrpcStream {
         }
     }
 
-    /// Sends messages and questions until the stream breaks; returns the reason.
+    /// Sends raft messages and questions (requests to the peer) until the stream breaks. Returns
+    /// the reason.
     pub(super) async fn run(
         &mut self,
         queue: &mut LaneReceiver,
@@ -89,24 +93,25 @@ impl GrpcStream {
     ) -> LinkError {
         let Self { context, lane, way, client, parcels, answers } = self;
         let start = Instant::now();
-        let mut round_trip = Duration::ZERO;
+        let mut previous_round_trip = Duration::ZERO;
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut stalls = StallDetector::default();
         let is_urgent = *lane == Lane::Urgent;
         let mut last_parcel_had_entries = false;
-        let mut ticks =
-            interval(if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL });
+        let period = if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL };
+        let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 answer = answers.message() => match answer {
                     Ok(Some(Delivered { call_back: true, .. })) => callbacks.open(context, way),
-                    // A response without a probe is the peer's periodic report on this stream.
+                    // A response without a probe is the peer's periodic report. `is_starved` means
+                    // that the peer has waited for bytes on this stream, and none arrived.
                     Ok(Some(Delivered { probe: 0, is_starved, .. })) => stalls.report(is_starved),
                     // The peer has echoed a probe: its send time, in nanoseconds since `start`.
                     Ok(Some(Delivered { probe, .. })) => {
                         let took = start.elapsed().saturating_sub(Duration::from_nanos(probe));
-                        context.metrics.observe_round_trip(took, &mut round_trip);
+                        context.metrics.observe_round_trip(took, &mut previous_round_trip);
                     }
                     Ok(None) => return LinkError::Closed,
                     Err(status) => return status.into(),
@@ -141,7 +146,7 @@ impl GrpcStream {
         }
     }
 
-    /// Ends the stream. Returns whether the peer has received all its parcels.
+    /// Ends the stream. Returns whether the peer has received everything that was sent on it.
     pub(super) async fn finish(self) -> bool {
         let Self { parcels, mut answers, .. } = self;
         drop(parcels);
@@ -149,8 +154,8 @@ impl GrpcStream {
     }
 }
 
-/// Waits until the stream has room, and sends the queued messages as one parcel. Returns the number
-/// of `MsgAppend`s in the parcel. Cancel safe.
+/// Waits until the stream has room, and sends the queued raft messages as one batch (a [`Parcel`]).
+/// Returns the number of `MsgAppend`s in the batch. Cancel safe.
 async fn send_next(
     parcels: &mpsc::Sender<Parcel>,
     queue: &mut LaneReceiver,
@@ -175,7 +180,8 @@ async fn close_reason(answers: &mut Streaming<Delivered>) -> LinkError {
     }
 }
 
-/// Sends a question as a unary call, and passes the answer or the error to the asker.
+/// Sends a request to the peer as a unary call, with the timeout `limit`. Passes the answer or the
+/// error to the caller that waits for it.
 async fn ask(
     mut client: PeerClient<Channel>,
     metadata: CallMetadata,

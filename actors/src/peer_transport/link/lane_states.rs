@@ -34,12 +34,14 @@ pub(crate) struct LaneStates {
     bulk: Option<Protocol>,
     /// When either lane last connected or disconnected.
     changed_at: Instant,
-    /// The term in which the bulk lane got stuck; `None` while the lane works.
+    /// The term in which the bulk lane got stuck (its entries stopped arriving); `None` while the
+    /// lane works.
     pub(crate) stuck_in_term: Option<Term>,
     pub(crate) last_stall: Option<LastStall>,
 }
 
-/// The term and the time of the bulk lane's last stall; see the [module](self).
+/// The raft term and the time at which the bulk lane last stalled, meaning that its data stopped
+/// arriving; see the [module](self).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastStall {
     pub(crate) term: Term,
@@ -51,11 +53,13 @@ impl LaneStates {
         Self { urgent: None, bulk: None, changed_at: now, stuck_in_term: None, last_stall: None }
     }
 
-    /// The protocol of a lane's connection.
+    /// The protocol of a lane's connection; `None` if the lane is not connected.
     pub(crate) fn protocol(&self, lane: Lane) -> Option<Protocol> {
         if lane == Lane::Urgent { self.urgent } else { self.bulk }
     }
 
+    /// Records that a lane has connected with `protocol`, or has disconnected if `protocol` is
+    /// `None`.
     pub(crate) fn set_protocol(&mut self, lane: Lane, protocol: Option<Protocol>, now: Instant) {
         if lane == Lane::Urgent {
             self.urgent = protocol;
@@ -65,8 +69,9 @@ impl LaneStates {
         self.changed_at = now;
     }
 
-    /// Whether the link is down in `term`, because entries do not get through. `limit` is how long
-    /// the bulk lane may take to connect, and also how long a stall keeps the link down.
+    /// Whether the link counts as down in `term` because log entries do not get through. `limit`
+    /// has two uses: the bulk lane may take this long to connect, and the link stays down for this
+    /// long after a stall (see the [module](self)).
     pub(crate) fn is_down(&self, term: Term, limit: Duration, now: Instant) -> bool {
         // A missing bulk connection matters only with gRPC. With etcd's protocol, entries can also
         // use the urgent lane's connection.

@@ -1,5 +1,6 @@
-//! The urgent and the bulk lane: each sends raft messages on its own connection. A lane reconnects
-//! when its connection breaks, and switches when a preferred kind of connection becomes possible.
+//! Runs the urgent lane (heartbeats and elections) and the bulk lane (entries). Each lane sends
+//! raft messages on its own connection. A lane reconnects when its connection breaks, and switches
+//! to a better kind of connection when that becomes possible.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +27,8 @@ const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// When a lane switches to a better connection, it waits this long for the peer to receive the
 /// messages that are still in flight on the old connection.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a lane has switched from etcd's protocol to a better connection, it keeps reading the old
-/// stream for this long, because the peer writes to the old stream until the peer has switched too.
+/// How long a lane keeps reading the old stream after it has switched from etcd's protocol to a
+/// better connection. The peer writes to the old stream until the peer has switched too.
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
 
 enum LaneConnection {
@@ -36,7 +37,8 @@ enum LaneConnection {
 }
 
 impl Connection for LaneConnection {
-    /// The lane, and the lock that [`Http1Connection::open`] takes.
+    /// What all connection attempts of one lane share: the lane's type, and a lock that lets only
+    /// one attempt at a time request a stream (see [`Http1Connection::open`]).
     type Shared = (Lane, Arc<Mutex<()>>);
 
     async fn open(
@@ -44,15 +46,17 @@ impl Connection for LaneConnection {
         (lane, lock): Self::Shared,
         attempt: &Attempt,
     ) -> Result<Self, LinkError> {
-        Ok(match &attempt.way {
+        match &attempt.way {
             Way::Grpc(_) | Way::Callback => {
-                Self::Grpc(GrpcStream::open(context, lane, attempt).await?.into())
+                let stream = GrpcStream::open(context, lane, attempt).await?;
+                Ok(Self::Grpc(Box::new(stream)))
             }
             Way::Http1(url) => {
-                let opening = Http1Connection::open(context, url, lane, attempt.timeouts, &lock);
-                Self::Http1(opening.await?.into())
+                let connection =
+                    Http1Connection::open(context, url, lane, attempt.timeouts, &lock).await?;
+                Ok(Self::Http1(Box::new(connection)))
             }
-        })
+        }
     }
 
     fn may_upgrade(&self) -> bool {
@@ -75,6 +79,7 @@ impl LaneConnection {
         }
     }
 
+    /// Tests whether large packets get through, by sending a large dummy payload to the peer.
     async fn send_padding(&mut self) -> Result<(), LinkError> {
         match self {
             Self::Grpc(stream) => stream.send_padding().await,
@@ -93,13 +98,15 @@ pub(super) struct MessageLane {
     questions: Option<mpsc::Receiver<PendingQuestion>>,
     dialler: LaneDialler,
     callbacks: Callbacks,
-    /// The tasks that still read old streams of etcd's protocol; see [`DRAIN_PERIOD`].
+    /// The tasks that keep reading a replaced HTTP/1.1 stream for [`DRAIN_PERIOD`], because the
+    /// peer may still write to that stream.
     draining: JoinSet<()>,
-    /// The term in which the bulk lane got stuck: its entries stopped arriving. Cleared when a
-    /// large test parcel has arrived, or a new term has begun.
+    /// The term in which the bulk lane got stuck, meaning that its entries stopped arriving.
+    /// Cleared when a large test message has reached the peer, or when a new term has begun.
     stuck_in_term: Option<Term>,
-    /// The term in which the bulk lane stalled: proposals, or the entries of an etcd peer, stopped
-    /// arriving. Unlike `stuck_in_term`, this is cleared as soon as the lane reconnects.
+    /// The term in which the bulk lane stalled. In a stall, this member's proposals do not reach
+    /// the peer, or an etcd peer's entries do not reach this member. Unlike `stuck_in_term`, this
+    /// field is cleared as soon as the lane reconnects.
     stalled_in_term: Option<Term>,
 }
 
@@ -110,8 +117,9 @@ impl MessageLane {
         queue: LaneReceiver,
         questions: Option<mpsc::Receiver<PendingQuestion>>,
     ) -> Self {
+        let stream_request_lock = Arc::new(Mutex::new(()));
         let dialler = LaneDialler {
-            connector: Connector::new(context.clone(), (lane, Arc::default())),
+            connector: Connector::new(context.clone(), (lane, stream_request_lock)),
             context: context.clone(),
             log_throttle: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
         };
@@ -128,13 +136,17 @@ impl MessageLane {
         }
     }
 
-    /// Connects and sends until the link is dropped.
+    /// Sends the queued messages, and reconnects whenever the connection breaks. Returns when the
+    /// queue is closed, which happens when the link to the peer is dropped.
     pub(super) async fn run(mut self) {
         while !self.queue.is_closed() {
             let (mut way, mut connection) = self.connect().await;
             let error = loop {
                 match self.use_connection(&way, connection).await {
-                    Ok(better) => (way, connection) = better,
+                    Ok((better_way, better_connection)) => {
+                        way = better_way;
+                        connection = better_connection;
+                    }
                     Err(error) => break error,
                 }
             };
@@ -142,9 +154,9 @@ impl MessageLane {
         }
     }
 
-    /// Waits for a connection. Once dialling has failed, queued questions fail at once instead of
-    /// waiting. If the outage lasts longer than half the keep-alive timeout, the queued raft
-    /// messages are dropped too.
+    /// Waits for a connection. After dialling has failed once, queued questions (requests to the
+    /// peer) fail immediately instead of waiting. If there is still no connection after half the
+    /// keep-alive timeout, the queued raft messages are dropped too.
     async fn connect(&mut self) -> (Way, LaneConnection) {
         // Queued messages are kept during a short outage.
         let drop_queued_at = timer_now() + self.context.settings.keepalive_timeout / 2;
@@ -186,8 +198,9 @@ impl MessageLane {
                     error = stream.run(queue, questions.as_mut(), callbacks) => return Err(error),
                     better = upgrading => better,
                 };
-                // Unless the peer confirms the old stream's end, messages may have been lost.
-                if timeout(FINISH_TIMEOUT, stream.finish()).await != Ok(true) {
+                // End the old stream. If the peer does not confirm, messages may have been lost.
+                let is_confirmed = timeout(FINISH_TIMEOUT, stream.finish()).await == Ok(true);
+                if !is_confirmed {
                     context.loss_reporter.report();
                 }
                 Ok(better)
@@ -202,9 +215,12 @@ impl MessageLane {
                     error = &mut sending => return Err(error),
                     better = upgrading => better,
                 };
-                // Remove finished tasks, and keep reading the old stream in the background.
+                // Remove the tasks that have finished reading earlier streams.
                 while draining.try_join_next().is_some() {}
-                draining.spawn(async move { drop(timeout(DRAIN_PERIOD, receiving).await) });
+                // Keep reading the old stream in the background, and ignore how it ends.
+                draining.spawn(async move {
+                    let _ = timeout(DRAIN_PERIOD, receiving).await;
+                });
                 // Let the POST request that is in flight finish. If it does not, messages may have
                 // been lost.
                 stop.notify_one();
@@ -216,9 +232,9 @@ impl MessageLane {
         }
     }
 
-    /// If the lane's data did not arrive on the previous connection, tests the new connection with
-    /// a large parcel. Reports the lane as recovered when the parcel has arrived, or a new term has
-    /// begun.
+    /// Tests a new connection with a large message if the previous connection was stuck or stalled
+    /// (it was open, but its data did not arrive). Reports the lane as recovered when the test
+    /// message has reached the peer, or when a new term has begun.
     ///
     /// A stuck lane repeats the test on each new connection until it recovers. A stalled lane is
     /// tested only on its first new connection.
@@ -227,20 +243,22 @@ impl MessageLane {
         // A stalled lane to an etcd peer is not tested, because etcd has no route for the test.
         let stalled_in = if connection.program() == Program::Castd { stalled_in } else { None };
         let Some(failed_term) = self.stuck_in_term.or(stalled_in) else { return Ok(()) };
-        let mut term = self.context.term.subscribe();
+        let mut current_term = self.context.term.subscribe();
         let mut result = Ok(());
-        let is_same_term = **term.borrow() <= failed_term;
+        let is_same_term = **current_term.borrow() <= failed_term;
         if is_same_term {
             let limit = self.context.settings.etcd.read_timeout;
             tokio::select! {
                 sent = timeout(limit, connection.send_padding()) => match sent {
                     Ok(sent) => sent?,
-                    Err(_) if self.stuck_in_term.is_some() => return Err(LinkError::Stuck),
-                    Err(_) => return Err(LinkError::Closed),
+                    Err(_elapsed) if self.stuck_in_term.is_some() => return Err(LinkError::Stuck),
+                    Err(_elapsed) => return Err(LinkError::Closed),
                 },
-                // A new term ends the test. The unfinished test parcel still blocks this
+                // A new term ends the test. The unfinished test message still blocks this
                 // connection, so the lane must open a new connection.
-                _ = term.wait_for(|term| **term > failed_term) => result = Err(LinkError::Closed),
+                _ = current_term.wait_for(|term| **term > failed_term) => {
+                    result = Err(LinkError::Closed);
+                }
             }
         }
         self.set_stuck(None).await;
@@ -327,15 +345,16 @@ struct LaneDialler {
 }
 
 impl LaneDialler {
-    /// Waits for a connection, like [`Connector::next`]. Returns `None` if the peer cannot be
-    /// dialled.
+    /// Waits for a new connection, and returns it together with the way in which it was opened.
+    /// Returns `None` if the peer cannot be dialled.
     async fn next(&mut self) -> Option<(Way, LaneConnection)> {
         let DialFailure { outage, error } = match self.connector.next().await {
             Ok(connected) => return Some(connected),
             Err(failure) => failure,
         };
         let LinkContext { peer, link_id, .. } = self.context;
-        // The bulk lane has no throttle, and returns here without reporting the failure.
+        // Only the urgent lane reports failures. The bulk lane has no `log_throttle`, so `?`
+        // returns `None` here.
         let log_throttle = self.log_throttle.as_mut()?;
         if log_throttle.pass(timer_now()) {
             let peer = peer.to_string();

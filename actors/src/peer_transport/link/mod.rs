@@ -1,8 +1,9 @@
-//! The link to one other member.
+//! The link to one peer. A link has three *lanes* (urgent, bulk and snapshot), each with its own
+//! queue and connection.
 //!
 //! | module | job |
 //! |---|---|
-//! | `actor` | owns the three lanes; PeerTransport has its handle |
+//! | `actor` | the link's actor, which owns the three lanes; PeerTransport holds its handle |
 //! | `queue` | the lanes, and the queues of their messages |
 //! | `message_lane` | runs the urgent lane and the bulk lane, with either protocol |
 //! | `grpc_stream` | a lane's connection over HTTP/2 |

@@ -1,4 +1,5 @@
-//! The lanes of a link, and the queues of their messages.
+//! Sorts the raft messages for one peer into three classes ([`Lane`]), and provides a bounded queue
+//! for a lane's messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -18,7 +19,7 @@ pub(crate) const URGENT_QUEUE: QueueLimits =
 pub(crate) const BULK_QUEUE: QueueLimits = QueueLimits { messages_max: 4096, bytes_max: 64 << 20 };
 /// Once a parcel (one batch of raft messages) has reached this size, no further message is added.
 pub(crate) const PARCEL_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of messages in a parcel.
+/// Maximum number of raft messages that are sent as one batch (a parcel).
 const PARCEL_MESSAGES_MAX: usize = 1024;
 
 /// A class of raft messages with its own queue and connection, so that large messages never delay
@@ -103,8 +104,8 @@ struct Queued {
     proposal: Option<QueuedProposal>,
 }
 
-/// The data that the receiver needs to decide whether a queued proposal is outdated and must be
-/// dropped.
+/// Records when a proposal was queued, so that the queue's receiver can drop the proposal if it is
+/// outdated.
 #[derive(Clone, Copy, Debug)]
 struct QueuedProposal {
     queued_at: Instant,
@@ -128,7 +129,8 @@ impl LaneSender {
         self.try_send_within(message, usize::MAX)
     }
 
-    /// Like [`Self::try_send`], but with `bytes_max` as an additional limit on the queued bytes.
+    /// Queues a message, unless the queue is full or the queued bytes would exceed `bytes_max`. The
+    /// queue's own limits apply too.
     pub(crate) fn try_send_within(
         &self,
         message: Message,
@@ -136,8 +138,9 @@ impl LaneSender {
     ) -> Result<(), SendError<()>> {
         let bytes = message.encoded_len();
         let queued_bytes = self.counts.queued_bytes.load(Relaxed);
+        let limit_bytes = self.bytes_max.min(bytes_max);
         // An empty queue accepts a message of any size.
-        if queued_bytes > 0 && queued_bytes + bytes > self.bytes_max.min(bytes_max) {
+        if queued_bytes > 0 && queued_bytes + bytes > limit_bytes {
             return Err(SendError::Full(()));
         }
         self.counts.queued_bytes.fetch_add(bytes, Relaxed);
@@ -146,9 +149,9 @@ impl LaneSender {
             queued_at: Instant::now(),
             discards: self.counts.discards.load(Relaxed),
         });
-        let Err(refused) = self.sender.try_send(Queued { message, bytes, proposal }) else {
-            return Ok(());
-        };
+        let queued = Queued { message, bytes, proposal };
+        let Err(refused) = self.sender.try_send(queued) else { return Ok(()) };
+        // The message was not queued, so undo the addition above.
         self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
         match refused {
             mpsc::error::TrySendError::Full(_) => Err(SendError::Full(())),
@@ -180,7 +183,7 @@ pub(crate) struct LaneReceiver {
     request_timeout: Duration,
 }
 
-/// Raft messages that are sent together, as one parcel.
+/// Raft messages that are sent to the peer together.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) messages: Vec<Message>,
@@ -195,10 +198,11 @@ impl Batch {
 }
 
 impl LaneReceiver {
-    /// Waits for a message, and returns as many queued messages as fit into a parcel. Returns
+    /// Waits for a message, and returns as many queued messages as fit into one batch. Returns
     /// `None` when the sender was dropped and the queue is empty. Cancel safe.
     pub(crate) async fn recv(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
+        // `take` drops outdated proposals, so the batch may still be empty after a message.
         while batch.messages.is_empty() {
             let first = self.receiver.recv().await?;
             self.take(first, &mut batch);
@@ -214,14 +218,15 @@ impl LaneReceiver {
     /// was discarded.
     fn take(&self, Queued { message, bytes, proposal }: Queued, batch: &mut Batch) {
         self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
-        let is_current = |proposal: QueuedProposal| {
-            proposal.queued_at.elapsed() < self.request_timeout
-                && proposal.discards == self.counts.discards.load(Relaxed)
-        };
-        if proposal.is_none_or(is_current) {
-            batch.bytes += bytes;
-            batch.messages.push(message);
+        if let Some(proposal) = proposal {
+            let has_timed_out = proposal.queued_at.elapsed() >= self.request_timeout;
+            // A changed counter means that `discard_proposals` was called in the meantime.
+            if has_timed_out || proposal.discards != self.counts.discards.load(Relaxed) {
+                return;
+            }
         }
+        batch.bytes += bytes;
+        batch.messages.push(message);
     }
 
     /// Whether the sender was dropped.

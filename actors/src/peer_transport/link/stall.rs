@@ -20,13 +20,13 @@ use bytes::Bytes;
 /// How often the receiver of a stream of entries reports whether bytes are arriving.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The payload that tests whether large packets get through. A stuck link is up again once the
-/// payload has arrived. The payload is larger than a jumbo frame, but fits into TCP's initial
-/// congestion window.
+/// The dummy payload that tests whether large packets get through. A link that is down because of
+/// lost large packets is up again once this payload has reached the peer. The payload is larger
+/// than a jumbo frame, but fits into TCP's initial congestion window.
 pub(crate) const PADDING: Bytes = Bytes::from_static(&[0; 12 << 10]);
 
-/// A stall requires at least this many reports in a row in which the receiver says that no bytes
-/// arrived. Further reports are not required, because they may never be seen: the h2 crate stops
+/// A stream counts as stalled only after the receiver has reported this many times in a row that no
+/// bytes arrived. The number is low because later reports may never be read: the h2 crate stops
 /// reading from a connection on which it cannot answer a ping.
 const REPORTS_MIN: u32 = 4;
 
@@ -37,9 +37,9 @@ const GAP_TICKS_MIN: u32 = 3;
 /// Why a stream has delivered no bytes for the whole read timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stall {
-    /// The receiver's reports kept arriving, so only large packets are lost.
+    /// The receiver's small status reports kept arriving, so the network loses only large packets.
     Stuck,
-    /// The receiver's reports were interrupted too.
+    /// The receiver's small status reports were interrupted too, so the network had an outage.
     Outage,
 }
 
@@ -62,19 +62,20 @@ impl StallDetector {
     pub(super) fn report(&mut self, is_starved: bool) {
         if is_starved {
             self.starved_reports += 1;
-            self.has_gap |= self.ticks - self.last_report_tick >= GAP_TICKS_MIN;
+            let ticks_since_last_report = self.ticks - self.last_report_tick;
+            self.has_gap |= ticks_since_last_report >= GAP_TICKS_MIN;
             self.last_report_tick = self.ticks;
         } else {
             *self = Self::default();
         }
     }
 
-    /// Counts one tick; must be called once in each [`REPORT_INTERVAL`]. Returns the cause if the
-    /// receiver has got no bytes for `limit`.
+    /// Counts one tick. Must be called once in each [`REPORT_INTERVAL`]. If no bytes have reached
+    /// the receiver for the duration `limit`, returns the cause of the stall.
     pub(super) fn tick(&mut self, limit: Duration) -> Option<Stall> {
         self.ticks = self.ticks.saturating_add(1);
-        let is_stalled =
-            self.starved_reports >= REPORTS_MIN && REPORT_INTERVAL * self.ticks >= limit;
+        let time_without_bytes = REPORT_INTERVAL * self.ticks;
+        let is_stalled = self.starved_reports >= REPORTS_MIN && time_without_bytes >= limit;
         if !is_stalled {
             return None;
         }

@@ -26,8 +26,9 @@ use crate::peer_transport::wire::PARCEL_PATH;
 /// The slowest transfer rate that a POST request tolerates. The request's timeout is extended by
 /// the time that its body takes at this rate.
 const SLOW_LINK_BYTES_PER_SECOND: u64 = 64 << 10;
-/// If a batch is larger than this, its messages are posted one by one. A proxy may limit the size
-/// of request bodies to what etcd needs, and etcd posts only one message per request.
+/// If a batch of raft messages is larger than this, its messages are posted one by one. etcd posts
+/// only one message per request, so a proxy that was configured for etcd may reject larger request
+/// bodies.
 const PARCEL_BYTES_MAX: usize = 512 << 10;
 
 /// Sends requests to one URL, and keeps their connections for further requests.
@@ -45,12 +46,13 @@ impl Client {
         Self { context, url, program, idle: Mutex::default(), slots }
     }
 
-    /// Gives the borrowed file descriptors that are no longer needed back to the clients' pool, and
-    /// closes one idle connection for each of them.
+    /// Returns unneeded file descriptors to the pool for client connections, from which they were
+    /// borrowed. Closes one idle connection for each returned descriptor.
     pub(super) fn close_unneeded(&self) {
         let descriptors = self.slots.take_unneeded(timer_now());
         let mut idle = self.idle.lock();
         let count = descriptors.len().min(idle.len());
+        // Close the connections first. `descriptors` goes back to the pool when it is dropped.
         idle.drain(..count);
     }
 
@@ -60,8 +62,9 @@ impl Client {
         self.fetch_now(request).await
     }
 
-    /// Posts raft messages in order. Unlike [`Self::fetch`], this does not wait for the limit on
-    /// concurrent requests.
+    /// Posts raft messages in order. Small batches for a castd peer are sent in one request;
+    /// otherwise each message gets its own request. The limit on concurrent requests does not
+    /// apply.
     pub(super) async fn post(&self, Batch { messages, bytes }: Batch) -> Result<(), LinkError> {
         let parcel = |messages| Parcel { messages, ..Parcel::default() };
         if self.program == Program::Castd && bytes <= PARCEL_BYTES_MAX {
@@ -80,11 +83,16 @@ impl Client {
         self.post_body(PARCEL_PATH, parcel.encode_to_vec()).await
     }
 
+    /// Posts `body`, and fails unless the peer answers with success. The timeout grows with the
+    /// size of the body.
     async fn post_body(&self, path: &str, body: Vec<u8>) -> Result<(), LinkError> {
         let transfer_time = Duration::from_secs(body.len() as u64 / SLOW_LINK_BYTES_PER_SECOND);
         let limit = self.context.settings.etcd.write_timeout + transfer_time;
-        let response = timeout(limit, self.fetch_now(request(Method::POST, path, body))).await;
-        let response = response.map_err(|_| LinkError::Timeout { url: self.url.clone() })??;
+        let posting = self.fetch_now(request(Method::POST, path, body));
+        let Ok(result) = timeout(limit, posting).await else {
+            return Err(LinkError::Timeout { url: self.url.clone() });
+        };
+        let response = result?;
         if !response.status().is_success() {
             return Err(failure(&response));
         }
@@ -114,8 +122,8 @@ impl Client {
     }
 }
 
-/// Opens a connection, and checks it with a probe request. Also returns the status of the probe's
-/// response.
+/// Opens a connection, and checks it with a probe request. Returns the connection, and the HTTP
+/// status of the probe's response.
 pub(in crate::peer_transport) async fn connect(
     context: &LinkContext,
     url: &str,
@@ -128,7 +136,9 @@ pub(in crate::peer_transport) async fn connect(
     let mut connection = open().await?;
     let probing = async {
         let response = connection.fetch(request(Method::GET, PROBING_PATH, ())).await?;
-        Ok((response.status(), connection.is_reusable().await))
+        let status = response.status();
+        let is_reusable = connection.is_reusable().await;
+        Ok((status, is_reusable))
     };
     let probed = within(timeouts.answer, "response", probing).await;
     let (status, is_reusable) = probed.map_err(|error| LinkError::unanswered(url, &error))?;
@@ -150,8 +160,8 @@ pub(in crate::peer_transport) async fn post_snapshot(
     let response = connection.fetch(request).await?;
     match response.status() {
         StatusCode::NO_CONTENT => Ok(()),
-        // A member answers with 204. Another success status comes from some other web server, which
-        // may answer every request with a page.
+        // A member always answers with 204. Any other success status comes from a web server that
+        // is not a member, and that may answer every request with a web page.
         status if status.is_success() => Err(LinkError::NoMember),
         _ => Err(failure(&response)),
     }

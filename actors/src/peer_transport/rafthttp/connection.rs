@@ -1,5 +1,5 @@
-//! A lane's connection in etcd's protocol. The urgent lane reads etcd's `message` stream, and the
-//! bulk lane reads its `msgapp` stream.
+//! A connection to a peer in etcd's peer protocol. The urgent lane (heartbeats) reads etcd's
+//! `message` stream, and the bulk lane (entries) reads etcd's `msgapp` stream.
 
 use std::convert::Infallible;
 use std::io;
@@ -42,7 +42,7 @@ pub(in crate::peer_transport) struct Http1Connection {
     client: Arc<Client>,
     kind: StreamKind,
     /// The stream of incoming raft messages. `None` if the peer runs etcd and does not know this
-    /// member yet. Until it does, both members send their messages as POST requests.
+    /// member yet. In that case, both members send their messages as POST requests.
     stream: Option<OpenStream>,
 }
 
@@ -61,8 +61,8 @@ impl Http1Connection {
         lock: &Mutex<()>,
     ) -> Result<Self, LinkError> {
         let kind = if lane == Lane::Urgent { StreamKind::Message } else { StreamKind::MsgApp };
-        let (connection, _) = connect(context, url, timeouts).await?;
-        let _turn = lock.lock().await;
+        let (connection, _probe_status) = connect(context, url, timeouts).await?;
+        let _guard = lock.lock().await;
         let (program, stream) = request_stream(connection, context, url, kind, timeouts).await?;
         let client = Arc::new(Client::new(context.clone(), url.to_owned(), program));
         Ok(Self { client, kind, stream })
@@ -77,7 +77,8 @@ impl Http1Connection {
     pub async fn send_padding(&self) -> Result<(), LinkError> {
         match self.program() {
             Program::Castd => {
-                self.client.post_parcel(Parcel { padding: PADDING, ..Parcel::default() }).await
+                let parcel = Parcel { padding: PADDING, ..Parcel::default() };
+                self.client.post_parcel(parcel).await
             }
             Program::Etcd(_) => Ok(()),
         }
@@ -90,26 +91,28 @@ impl Http1Connection {
         receiving.map(|Err(error)| error)
     }
 
-    /// Sends messages and questions until the peer refuses them, and returns the reason. After
-    /// `stop` is notified, returns as soon as no message is in flight.
+    /// Sends the queued raft messages and questions (other requests to the peer). Returns the error
+    /// if the peer refuses a message. After `stop` is notified, returns as soon as no message is in
+    /// flight.
     pub async fn send(
         &self,
         queue: &mut LaneReceiver,
         questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
         stop: &Notify,
     ) -> LinkError {
-        let has_questions = questions.is_some();
+        // Only the urgent lane has a queue of questions.
+        let is_urgent_lane = questions.is_some();
         tokio::select! {
             error = self.post_all(queue, stop) => error,
             never = self.ask_all(questions) => match never {},
-            // Only the urgent lane has questions, and only that lane measures the round trip.
-            never = self.probe(), if has_questions => match never {},
+            // Only the urgent lane measures the round-trip time.
+            never = self.probe(), if is_urgent_lane => match never {},
         }
     }
 
-    /// Sends the lane's queued messages as POST requests, in order. Messages are put into this
-    /// queue only while the peer has no stream open; otherwise they are written to the peer's
-    /// stream.
+    /// Sends the queued messages as POST requests, in order. This queue is used only while the peer
+    /// has no stream open to this member. While the peer has one, messages are written to that
+    /// stream instead.
     async fn post_all(&self, queue: &mut LaneReceiver, stop: &Notify) -> LinkError {
         let LinkContext { metrics, loss_reporter, .. } = &self.client.context;
         loop {
@@ -127,8 +130,8 @@ impl Http1Connection {
                     metrics.appends_sent.inc_by(appends);
                 }
                 Err(refused @ LinkError::Refused(_)) => return refused,
-                // Do not end the connection. It may be healthy, because etcd also answers with an
-                // error when it merely drops a proposal.
+                // Keep the connection after any other error. The connection may be healthy, because
+                // etcd also answers with an error when it merely drops a proposal.
                 Err(_) => {
                     metrics.send_failures.inc();
                     loss_reporter.report();
@@ -137,7 +140,8 @@ impl Http1Connection {
         }
     }
 
-    /// Sends the queued questions concurrently. Never returns.
+    /// Sends the queued questions (requests to the peer) concurrently. Never returns, even if
+    /// `queue` is `None` or is closed.
     async fn ask_all(&self, queue: Option<&mut mpsc::Receiver<PendingQuestion>>) -> Infallible {
         if let Some(queue) = queue {
             stream::poll_fn(|context| queue.poll_recv(context))
@@ -150,12 +154,12 @@ impl Http1Connection {
     /// Periodically measures the round-trip time, and closes connections that are no longer needed.
     async fn probe(&self) -> Infallible {
         let LinkContext { settings, metrics, .. } = &self.client.context;
-        let mut round_trip = Duration::ZERO;
+        let mut previous_round_trip = Duration::ZERO;
         loop {
             let start = Instant::now();
             let probing = self.client.fetch(request(Method::GET, PROBING_PATH, ()));
             if let Ok(Ok(_)) = timeout(settings.etcd.read_timeout, probing).await {
-                metrics.observe_round_trip(start.elapsed(), &mut round_trip);
+                metrics.observe_round_trip(start.elapsed(), &mut previous_round_trip);
             }
             self.client.close_unneeded();
             sleep(settings.probe_interval).await;
@@ -181,9 +185,9 @@ async fn receive(
         let connection = connecting.map_err(|error| LinkError::connecting(url, &error))?;
         let (new_program, new_stream) =
             request_stream(connection, context, url, kind, settings.timeouts()).await?;
-        // etcd answers 404 not only to an unknown member, but also while it shuts down. If etcd is
-        // upgraded and restarted between two requests of this loop, neither request fails. Only the
-        // changed version then shows that the lane must reconnect.
+        // Detect an upgrade of etcd. While etcd shuts down, it answers 404, just as it answers an
+        // unknown member. So etcd can be restarted between two requests of this loop without any
+        // request failing. Only the changed version then shows that the lane must reconnect.
         if new_program != *program {
             return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
         }
@@ -201,9 +205,10 @@ async fn receive(
     let mut body = body.into_data_stream();
     let mut decoder = FrameDecoder::new(kind);
     loop {
-        // The peer writes to each stream at least three times within the read timeout, so half a
-        // timeout of silence is already abnormal. The wait is split into two halves so that the
-        // urgent lane can record an outage before the bulk lane's timeout ends.
+        // Wait for data in two steps, each of half the read timeout. A healthy peer writes at least
+        // three times per timeout, so one silent half is already abnormal. The urgent lane counts a
+        // silent first half as an outage, so that the bulk lane sees the outage before its own
+        // timeout ends.
         let half_timeout = settings.etcd.read_timeout / 2;
         let outages_before = outages.load(Relaxed);
         let mut next = timeout(half_timeout, body.next()).await;
@@ -213,11 +218,16 @@ async fn receive(
             }
             next = timeout(half_timeout, body.next()).await;
         }
-        let next = next.map_err(|_| silence_error(outages.load(Relaxed) > outages_before))?;
+        let Ok(next) = next else {
+            let is_outage = outages.load(Relaxed) > outages_before;
+            return Err(silence_error(is_outage));
+        };
         let piece = next.ok_or(LinkError::Closed)?;
         decoder.push(&piece.map_err(io::Error::other)?);
         // Decode all complete messages, and stop at the first error.
-        match std::iter::from_fn(|| decoder.next_message().transpose()).collect() {
+        let decoded: Result<Vec<_>, _> =
+            std::iter::from_fn(|| decoder.next_message().transpose()).collect();
+        match decoded {
             Ok(messages) => intake.pass_to_raft(messages).await,
             Err(error) => {
                 intake.metrics.receive_failures.inc();
@@ -252,10 +262,15 @@ async fn request_stream(
         Program::Castd
     } else {
         let checked = check_peer(*peer, response.headers(), settings, view.get().cluster());
-        Program::Etcd(checked.map_err(|refusal| LinkError::Unsupported { version, refusal })?)
+        let release = checked.map_err(|refusal| LinkError::Unsupported { version, refusal })?;
+        Program::Etcd(release)
     };
     match response.status() {
-        StatusCode::OK => Ok((program, Some((connection, response.into_body())))),
+        StatusCode::OK => {
+            let stream = (connection, response.into_body());
+            Ok((program, Some(stream)))
+        }
+        // etcd answers 404 to a member that it does not know yet.
         StatusCode::NOT_FOUND if program != Program::Castd => Ok((program, None)),
         _ => {
             let response = within(timeouts.answer, "response", collect(response)).await?;

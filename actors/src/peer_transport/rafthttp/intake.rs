@@ -1,4 +1,4 @@
-//! Passes the messages of etcd's protocol to raft.
+//! Checks the raft messages that arrive in etcd's peer protocol, and passes them to raft.
 
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -33,9 +33,10 @@ impl Intake<'_> {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         self.metrics.received_bytes.inc_by(bytes as u64);
         self.metrics.appends_received.inc_by(count_appends(&messages));
-        let mut dropped = messages.len();
+        let received_count = messages.len();
         let status = self.status.get();
         let own_id = self.settings.identity.member_id;
+        // Drop the messages that arrive on a link that is down, and then the invalid messages.
         messages.retain(|message| !status.drops(self.peer, message));
         match self.program {
             Program::Etcd(release) => {
@@ -43,17 +44,16 @@ impl Intake<'_> {
             }
             Program::Castd => messages.retain(|message| is_valid(message, self.peer, own_id)),
         }
-        let limit = match self.program {
+        let mailbox_timeout = match self.program {
             Program::Etcd(_) => self.settings.tick,
             Program::Castd => self.settings.etcd.write_timeout,
         };
-        let valid = messages.len();
+        let valid_count = messages.len();
         let sending = self.raft.send(RaftInbound::Step(messages));
-        if valid > 0 && timeout(limit, sending).await.is_ok() {
-            dropped -= valid;
-        }
-        if dropped > 0 {
-            self.metrics.receive_failures.inc_by(dropped as u64);
+        let is_sent = valid_count > 0 && timeout(mailbox_timeout, sending).await.is_ok();
+        let dropped_count = if is_sent { received_count - valid_count } else { received_count };
+        if dropped_count > 0 {
+            self.metrics.receive_failures.inc_by(dropped_count as u64);
         }
     }
 
@@ -64,18 +64,20 @@ impl Intake<'_> {
         // purposes.
         message.request_snapshot = 0;
         message.deprecated_priority = 0;
-        let limit = max_learners(release.version, self.settings.max_learners);
+        // etcd's entries that add a learner do not contain the learner limit, which castd needs.
+        let learner_limit = max_learners(release.version, self.settings.max_learners);
         for entry in &mut message.entries {
-            record_max_learners(entry, limit);
+            record_max_learners(entry, learner_limit);
         }
         let own_id = self.settings.identity.member_id;
         // When a follower forwards a proposal or a read request, `from` remains the id of the
         // original sender. So `from` need not be the peer for these two message types.
         match message.msg_type() {
             MessageType::MsgPropose => {
-                // castd puts the term of the intended leader into a proposal's `log_term`. If a
-                // castd member made this proposal, the intended leader was the etcd member that has
-                // now forwarded it, so that term must not be checked here.
+                // Treat the proposal as the peer's own, and clear the two fields that only castd
+                // sets in proposals. castd stores the term of the intended leader in `log_term`. In
+                // a proposal that etcd has forwarded, that leader was the etcd member, so the term
+                // must not be checked here.
                 message.from = self.peer.get();
                 message.log_term = 0;
                 message.reject = false;

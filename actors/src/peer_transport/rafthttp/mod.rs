@@ -6,9 +6,10 @@
 //! the messages. While the receiver has no stream open, the sender sends its messages as POST
 //! requests.
 //!
-//! A castd member shows that it runs castd: its requests carry the same metadata as its gRPC calls,
-//! and its responses carry castd's version. Between two castd members, only the streams follow
-//! etcd's protocol. Posted messages, questions and snapshots use castd's own routes and bodies.
+//! A castd member identifies itself as castd: its requests carry the same metadata as its gRPC
+//! calls, and its responses carry castd's version. Between two castd members, only the streams
+//! follow etcd's protocol. All other requests (posted messages, snapshots, and questions such as
+//! lease renewals) use castd's own routes and bodies.
 //!
 //! | module | job |
 //! |---|---|

@@ -23,9 +23,10 @@ pub const PEER_URLS: &str = "x-peerurls";
 
 pub const PROBING_PATH: &str = "/raft/probing";
 
-/// The body of the error response to a POST request from a removed member.
+/// The error text with which a POST request from a removed member is answered.
 pub const REMOVED_TEXT: &str = "cannot process message from removed member";
-/// The body of the error response to a stream request that is addressed to another member.
+/// The error text with which a stream request is answered if the request is addressed to another
+/// member.
 pub const WRONG_MEMBER_TEXT: &str = "to field mismatch";
 
 /// The value of a header; empty if it is missing or not text.
@@ -47,26 +48,28 @@ fn hexadecimal(headers: &HeaderMap, name: &str) -> u64 {
     u64::from_str_radix(text(headers, name), 16).unwrap_or_default()
 }
 
-/// A request for one of the protocol's paths.
+/// Builds an HTTP request for a path of etcd's peer protocol.
 pub(super) fn request(method: Method, path: &str, body: impl Into<Body>) -> Request<Body> {
     let request = Request::builder().method(method).uri(path).body(body.into());
     request.expect("the paths consist of constants and numbers")
 }
 
-/// Adds the headers that name this member and its peer.
+/// Adds the headers of the peer protocol: the ids of the cluster, this member and the peer, and
+/// this member's versions and peer URLs.
 pub fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
     let PeerSettings { identity, version, .. } = &*context.settings;
     let headers = request.headers_mut();
     headers.extend(context.call_metadata.headers());
     headers.insert(CASTD_VERSION_HEADER, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     headers.insert("x-min-cluster-version", HeaderValue::from_static("3.0.0"));
-    for (name, value) in [
+    let etcd_headers = [
         (CLUSTER_ID, identity.cluster_id.to_string()),
         (FROM, identity.member_id.to_string()),
         (TO, context.peer.to_string()),
         (VERSION, version.clone()),
         (PEER_URLS, context.own_urls.join(",")),
-    ] {
+    ];
+    for (name, value) in etcd_headers {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(name, value);
         }
@@ -81,9 +84,9 @@ pub fn check_peer(
     settings: &PeerSettings,
     cluster: &ClusterState,
 ) -> Result<EtcdRelease, Refusal> {
-    // Recognizes an initial member of the cluster (a founder) that is starting for the first time:
-    // it has a name, but has not published client URLs yet. A member that is added later gets its
-    // name and its client URLs at the same time.
+    // A founder is an initial member of the cluster. On its first start, a founder has a name, but
+    // has not published its client URLs yet. This never happens to a member that is added later,
+    // which gets its name and its client URLs at the same time.
     let is_new_founder = |member: &MemberInfo| member.is_started() && member.client_urls.is_empty();
     if cluster_id(headers) != settings.identity.cluster_id {
         Err(Refusal::ClusterMismatch)
@@ -100,19 +103,20 @@ pub fn check_peer(
 
 /// Converts an unsuccessful response into an error.
 pub(super) fn failure(response: &Response<Bytes>) -> LinkError {
-    let text = String::from_utf8_lossy(response.body());
-    match (response.status(), text.trim_end()) {
-        (StatusCode::GONE, _) | (StatusCode::FORBIDDEN, REMOVED_TEXT) => {
-            LinkError::Refused(Refusal::Removed)
-        }
-        (StatusCode::PRECONDITION_FAILED, WRONG_MEMBER_TEXT) => {
-            LinkError::Refused(Refusal::MemberMismatch)
-        }
-        (status, text) => match Refusal::from_text(text) {
-            Some(refusal) if status == StatusCode::PRECONDITION_FAILED => {
-                LinkError::Refused(refusal)
-            }
-            _ => LinkError::Disconnected(format!("HTTP {status}: {text:.200}")),
-        },
+    let status = response.status();
+    let body = String::from_utf8_lossy(response.body());
+    let text = body.trim_end();
+    if status == StatusCode::GONE || (status == StatusCode::FORBIDDEN && text == REMOVED_TEXT) {
+        return LinkError::Refused(Refusal::Removed);
     }
+    if status == StatusCode::PRECONDITION_FAILED {
+        if text == WRONG_MEMBER_TEXT {
+            return LinkError::Refused(Refusal::MemberMismatch);
+        }
+        if let Some(refusal) = Refusal::from_text(text) {
+            return LinkError::Refused(refusal);
+        }
+    }
+    // `.200` cuts the text off after 200 characters.
+    LinkError::Disconnected(format!("HTTP {status}: {text:.200}"))
 }

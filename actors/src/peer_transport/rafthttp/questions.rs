@@ -1,5 +1,5 @@
-//! Sends questions (lease renewals, promotions, hashes) as HTTP/1.1 requests, and translates their
-//! errors.
+//! Sends questions to a peer over HTTP/1.1, and translates the peer's errors. A question is a
+//! request such as a lease renewal, a learner's promotion or a hash request.
 
 use std::time::Duration;
 
@@ -72,10 +72,12 @@ pub struct LeaseInternalResponse {
 
 /// The HTTP status and body that represent this error in etcd's peer protocol.
 pub fn peer_error(error: Error) -> (StatusCode, String) {
-    match ERRORS.iter().find(|(known, ..)| *known == error) {
-        Some((_, status, text)) => (*status, format!("{text}\n")),
-        None => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+    for (known_error, status, text) in ERRORS {
+        if known_error == error {
+            return (status, format!("{text}\n"));
+        }
     }
+    (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))
 }
 
 /// Returns the body of a successful response. Otherwise, decodes the peer's error from the body.
@@ -85,8 +87,10 @@ fn body_of(response: Response<Bytes>) -> Result<Bytes, AskError> {
     }
     let text = String::from_utf8_lossy(response.body());
     let line = text.trim_end();
-    if let Some((error, ..)) = ERRORS.iter().find(|(.., known)| *known == line) {
-        return Err(AskError::Peer(*error));
+    for (error, _status, known_text) in ERRORS {
+        if known_text == line {
+            return Err(AskError::Peer(error));
+        }
     }
     if let Some(error) = Error::from_text(line) {
         return Err(AskError::Peer(error));
@@ -98,7 +102,8 @@ fn body_of(response: Response<Bytes>) -> Result<Bytes, AskError> {
     Err(AskError::unknown_peer_error(line))
 }
 
-/// The request for a peer's hash up to `revision`. Revision 0 means the peer's newest revision.
+/// Builds the request for the hash of a peer's key-value store up to `revision`. Revision 0 means
+/// the peer's newest revision.
 pub fn hash_request(revision: i64) -> Request<Body> {
     request(Method::GET, "/members/hashkv", json!({ "revision": revision }).to_string())
 }
@@ -113,6 +118,7 @@ pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
     parse_hash(response).map_err(AskError::into_error)
 }
 
+/// Decodes the JSON response to a hash request.
 fn parse_hash(response: Response<Bytes>) -> Result<answer::HashKv, AskError> {
     let json: Value = serde_json::from_slice(&body_of(response)?).map_err(AskError::malformed)?;
     // etcd leaves out fields that are zero.
@@ -123,7 +129,7 @@ fn parse_hash(response: Response<Bytes>) -> Result<answer::HashKv, AskError> {
     })
 }
 
-/// Sends a question to the peer, and replies to the asker with the result.
+/// Sends a question to the peer, and passes the result to the requester that waits in `pending`.
 pub(super) async fn ask(client: &Client, pending: PendingQuestion) {
     let result = match client.program {
         Program::Castd => {
@@ -141,6 +147,7 @@ pub(in crate::peer_transport) fn castd_request(question: &Question) -> Request<B
     request(Method::POST, ASK_PATH, question.encode_to_vec())
 }
 
+/// Posts a question to a castd peer, and returns the peer's answer or error.
 async fn ask_castd(client: &Client, question: &Question) -> Result<Answer, AskError> {
     let response = fetch(client, castd_request(question)).await?;
     if response.status() != StatusCode::OK {
@@ -150,32 +157,35 @@ async fn ask_castd(client: &Client, question: &Question) -> Result<Answer, AskEr
     from_answer_to(question, answer)
 }
 
-/// Answers a question with requests to the matching route of a peer that runs etcd.
+/// Translates a question into requests of etcd's peer protocol, sends them to a peer that runs
+/// etcd, and builds the answer from the responses.
 async fn ask_etcd(
     client: &Client,
     release: EtcdRelease,
     pending: &PendingQuestion,
 ) -> Result<Answer, AskError> {
-    use answer::Answer as A;
-    use question::Question as Q;
+    use answer::Answer as AnswerKind;
+    use question::Question as QuestionKind;
     let question = &pending.question.question;
     let asking = async {
         Ok(match question.as_ref().ok_or(AskError::Unsupported)? {
-            Q::KeepAlive(leases) => {
+            QuestionKind::KeepAlive(leases) => {
                 let ttl_s =
                     try_join_all(leases.ids.iter().map(|id| keep_alive(client, *id))).await?;
-                A::KeepAlive(answer::KeepAlive { ttl_s })
+                AnswerKind::KeepAlive(answer::KeepAlive { ttl_s })
             }
-            Q::TimeToLive(lease) => {
-                A::TimeToLive(time_to_live(client, lease.id, lease.keys).await?)
+            QuestionKind::TimeToLive(lease) => {
+                let lease_info = time_to_live(client, lease.id, lease.keys).await?;
+                AnswerKind::TimeToLive(lease_info)
             }
-            Q::Promote(learner) => {
+            QuestionKind::Promote(learner) => {
                 let learner_id = MemberId::new(learner.member_id);
-                A::Promote(promote(client, learner_id, pending.token.as_ref()).await?)
+                let promoted = promote(client, learner_id, pending.token.as_ref()).await?;
+                AnswerKind::Promote(promoted)
             }
-            Q::HashKv(hash) => A::HashKv(hash_kv(client, hash.revision).await?),
+            QuestionKind::HashKv(hash) => AnswerKind::HashKv(hash_kv(client, hash.revision).await?),
             // No request is needed, because the peer's release is known from its response headers.
-            Q::Info(_) => A::Info(answer::Info {
+            QuestionKind::Info(_) => AnswerKind::Info(answer::Info {
                 version: release.to_string(),
                 cluster_version: release.version.to_string(),
                 ..answer::Info::default()
@@ -183,7 +193,7 @@ async fn ask_etcd(
         })
     };
     let limit = match question {
-        Some(Q::HashKv(_)) => HASH_TIMEOUT,
+        Some(QuestionKind::HashKv(_)) => HASH_TIMEOUT,
         _ => client.context.settings.ask_timeout,
     };
     let result = timeout(limit, asking).await.unwrap_or(Err(AskError::Timeout));
@@ -211,23 +221,28 @@ async fn post_lease<R: Message + Default>(
 
 /// Renews a lease. Returns its new TTL in seconds, or 0 if the lease does not exist.
 async fn keep_alive(client: &Client, id: i64) -> Result<i64, AskError> {
-    let renewed = post_lease(client, "/leases", LeaseKeepAliveRequest { id }).await?;
-    Ok(renewed.map_or(0, |renewed: LeaseKeepAliveResponse| renewed.ttl))
+    let response: Option<LeaseKeepAliveResponse> =
+        post_lease(client, "/leases", LeaseKeepAliveRequest { id }).await?;
+    Ok(response.map_or(0, |response| response.ttl))
 }
 
+/// Asks etcd for the TTL of a lease. If `with_keys` is true, also asks for the keys that are
+/// attached to the lease.
 async fn time_to_live(
     client: &Client,
     id: i64,
-    keys: bool,
+    with_keys: bool,
 ) -> Result<answer::TimeToLive, AskError> {
-    let request = LeaseInternalRequest { time_to_live: Some(LeaseTimeToLiveRequest { id, keys }) };
-    let Some(LeaseInternalResponse { time_to_live }) =
-        post_lease(client, "/leases/internal", request).await?
-    else {
+    let time_to_live = Some(LeaseTimeToLiveRequest { id, keys: with_keys });
+    let request = LeaseInternalRequest { time_to_live };
+    let response: Option<LeaseInternalResponse> =
+        post_lease(client, "/leases/internal", request).await?;
+    let Some(response) = response else {
+        // The lease does not exist. The default answer has `found: false`.
         return Ok(answer::TimeToLive::default());
     };
     let LeaseTimeToLiveResponse { ttl, granted_ttl, mut keys, .. } =
-        time_to_live.ok_or_else(|| AskError::malformed("it has no time to live"))?;
+        response.time_to_live.ok_or_else(|| AskError::malformed("it has no time to live"))?;
     keys.sort_unstable();
     Ok(answer::TimeToLive {
         found: true,
@@ -237,6 +252,8 @@ async fn time_to_live(
     })
 }
 
+/// Asks etcd to promote the learner `id`. `token` is the auth token of the client that requested
+/// the promotion.
 async fn promote(
     client: &Client,
     id: MemberId,
@@ -249,22 +266,25 @@ async fn promote(
     {
         request.headers_mut().insert(AUTHORIZATION, value);
     }
-    body_of(fetch(client, request).await?)?;
+    let response = fetch(client, request).await?;
+    // Only success or failure matters, so the body is ignored.
+    body_of(response)?;
     Ok(answer::Promote {})
 }
 
 /// Asks for the peer's hash up to `revision`. If the peer has not reached that revision, waits
-/// until the peer has applied all committed entries, and asks again. So [`Error::FutureRevision`]
-/// does not mean that the peer merely lags.
+/// until the peer has applied all committed entries, and asks again. So a peer that merely lags
+/// behind never causes [`Error::FutureRevision`].
 async fn hash_kv(client: &Client, revision: i64) -> Result<answer::HashKv, AskError> {
-    match parse_hash(fetch(client, hash_request(revision)).await?) {
-        Err(AskError::Peer(Error::FutureRevision)) => {
-            // This request only serves to wait until the peer has caught up; its result is not
-            // used. `/downgrade/enabled` is the only peer route on which etcd does a linearizable
-            // read.
-            body_of(fetch(client, request(Method::GET, "/downgrade/enabled", ())).await?)?;
-            parse_hash(fetch(client, hash_request(revision)).await?)
-        }
-        answer => answer,
+    let response = fetch(client, hash_request(revision)).await?;
+    let result = parse_hash(response);
+    if !matches!(result, Err(AskError::Peer(Error::FutureRevision))) {
+        return result;
     }
+    // Make the peer catch up with a linearizable read, and ignore the body of the response.
+    // `/downgrade/enabled` is the only peer route on which etcd does such a read.
+    let response = fetch(client, request(Method::GET, "/downgrade/enabled", ())).await?;
+    body_of(response)?;
+    let response = fetch(client, hash_request(revision)).await?;
+    parse_hash(response)
 }

@@ -1,9 +1,9 @@
 //! Limits the concurrent requests to one member that runs etcd.
 //!
 //! etcd renews only one lease per request, and each concurrent request needs its own connection.
-//! Only a few file descriptors are reserved for these connections, which would allow too few
-//! renewals per round trip. So further requests borrow unused descriptors from the pool for client
-//! connections.
+//! Only a few file descriptors are reserved for these connections. With those alone, too few leases
+//! could be renewed per round trip. So further requests borrow unused descriptors from the pool for
+//! client connections.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,15 +14,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use crate::framework::timer_now;
 use crate::peer_transport::EtcdLimits;
 
-/// Maximum number of concurrent requests, including requests on borrowed descriptors.
+/// Maximum number of concurrent requests to one peer, including the requests that use file
+/// descriptors borrowed from the pool for client connections.
 const REQUESTS_MAX: usize = 512;
 
-/// Borrowed file descriptors are returned to the clients' pool once no request has needed them for
-/// this long.
+/// File descriptors that were borrowed from the pool for client connections are given back once no
+/// request has needed them for this long.
 const RETURN_AFTER: Duration = Duration::from_secs(60);
 
-/// Limits the concurrent requests to one member. There is one slot for each reserved or borrowed
-/// file descriptor.
+/// Limits the concurrent requests to one peer. Each request takes a slot, and each slot stands for
+/// one file descriptor. A descriptor is either reserved for this peer, or borrowed from the pool
+/// for client connections.
 pub(super) struct RequestSlots {
     free: Semaphore,
     reserved: usize,
@@ -50,18 +52,21 @@ impl RequestSlots {
         self.free.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// If all slots are in use, adds a slot by borrowing a file descriptor from the clients' pool.
-    /// Borrows only if the pool then still has at least as many free descriptors as are borrowed.
+    /// If all slots are in use, adds a slot by borrowing a file descriptor from the pool for client
+    /// connections. The pool must keep at least as many free descriptors as are borrowed from it;
+    /// otherwise nothing is borrowed.
     fn borrow_if_needed(&self) {
         let mut borrowed = self.borrowed.lock();
         let free_slots = self.free.available_permits();
         let borrowed_count = borrowed.descriptors.len();
-        let are_reserved_slots_used_up = free_slots <= borrowed_count;
-        if are_reserved_slots_used_up {
+        let slot_count = self.reserved + borrowed_count;
+        // True if there are at least as many requests in flight as reserved slots.
+        let needs_borrowed_slots = free_slots <= borrowed_count;
+        if needs_borrowed_slots {
             borrowed.last_needed = timer_now();
         }
         if free_slots == 0
-            && self.reserved + borrowed_count < REQUESTS_MAX
+            && slot_count < REQUESTS_MAX
             && let Some(lender) = &self.lender
             && lender.available_permits() > borrowed_count + 1
             && let Ok(descriptor) = Arc::clone(lender).try_acquire_owned()
@@ -71,21 +76,21 @@ impl RequestSlots {
         }
     }
 
-    /// Removes the borrowed file descriptors that should go back to the clients' pool, and returns
-    /// them. Descriptors that a request is using are never removed.
+    /// Takes out the borrowed file descriptors that should go back to the pool for client
+    /// connections. The caller must close one connection for each of these descriptors, and then
+    /// drop the descriptors.
     ///
-    /// If no borrowed descriptor was needed for [`RETURN_AFTER`], all of them go back. Otherwise
-    /// the borrowed descriptors are reduced to the number of free descriptors in the clients' pool.
-    /// The caller must close one connection for each returned descriptor before it drops the
-    /// descriptors.
+    /// If no borrowed descriptor was needed for [`RETURN_AFTER`], all of them are taken out.
+    /// Otherwise, only as many are kept as the pool has free descriptors. A descriptor that a
+    /// request is using is never taken out.
     pub(super) fn take_unneeded(&self, now: Instant) -> Vec<OwnedSemaphorePermit> {
         let mut borrowed = self.borrowed.lock();
         let is_needed = now < borrowed.last_needed + RETURN_AFTER;
-        let kept = match &self.lender {
+        let keep_count = match &self.lender {
             Some(lender) if is_needed => lender.available_permits(),
             _ => 0,
         };
-        let surplus = borrowed.descriptors.len().saturating_sub(kept);
+        let surplus = borrowed.descriptors.len().saturating_sub(keep_count);
         // Only free slots can be removed, so `count` may be less than `surplus`.
         let count = self.free.forget_permits(surplus);
         borrowed.descriptors.drain(..count).collect()

@@ -26,7 +26,8 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The largest header in front of an encoded message: a type byte and an 8-byte length.
 const FRAME_HEADER_BYTES_MAX: usize = 9;
 
-/// The queues of the streams to one peer. A stream ends when its queue is dropped.
+/// The streams on which one peer receives raft messages in etcd's protocol. Each stream has a queue
+/// of messages, and ends when that queue is dropped.
 #[derive(Debug, Default)]
 pub(in crate::peer_transport) struct OutgoingStreams {
     queues: BTreeMap<StreamKind, LaneSender>,
@@ -51,24 +52,26 @@ impl OutgoingStreams {
         tokio::spawn(write(kind, queue, body, metrics, settings.etcd.write_timeout));
     }
 
-    /// Returns the queue of the open stream that should carry this type of message. Bulk messages
-    /// prefer the `msgapp` stream, and fall back to the `message` stream.
-    pub fn queue_for(&self, message: MessageType) -> Option<&LaneSender> {
-        let open = |kind| self.queues.get(&kind).filter(|queue| !queue.is_closed());
+    /// Returns the queue of the open stream that should carry this type of message. Bulk messages,
+    /// such as entries, use etcd's `msgapp` stream if it is open. Everything else uses the
+    /// `message` stream.
+    pub fn queue_for(&self, message_type: MessageType) -> Option<&LaneSender> {
+        let open_queue = |kind| self.queues.get(&kind).filter(|queue| !queue.is_closed());
         // etcd expects only `MsgAppend` on the `msgapp` stream; castd accepts all bulk messages.
         let is_bulk = match self.program {
-            Some(Program::Castd) => Lane::of(message) == Some(Lane::Bulk),
-            _ => message == MessageType::MsgAppend,
+            Some(Program::Castd) => Lane::of(message_type) == Some(Lane::Bulk),
+            _ => message_type == MessageType::MsgAppend,
         };
-        if is_bulk && let Some(queue) = open(StreamKind::MsgApp) {
+        if is_bulk && let Some(queue) = open_queue(StreamKind::MsgApp) {
             return Some(queue);
         }
-        open(StreamKind::Message)
+        open_queue(StreamKind::Message)
     }
 
     /// Whether the peer has opened the `message` stream. That stream can carry all types of
     /// messages.
     pub fn is_open(&self) -> bool {
+        // Heartbeats always use the `message` stream.
         self.queue_for(MessageType::MsgHeartbeat).is_some()
     }
 
@@ -78,6 +81,7 @@ impl OutgoingStreams {
     }
 
     /// Closes all streams if the peer has switched from etcd to castd, or from castd to etcd.
+    /// `program` is the program that the peer runs now.
     pub fn keep_only(&mut self, program: Program) {
         let was_castd = self.program == Some(Program::Castd);
         let is_castd = program == Program::Castd;

@@ -29,8 +29,9 @@ impl Arrivals {
     /// Wraps the request's body so that arriving bytes are tracked. The handler finds the
     /// [`Arrivals`] in the request's extensions.
     pub(super) fn watch(mut request: Request) -> Request {
-        let Self { state } = Self::default();
-        request.extensions_mut().insert(Self { state: Arc::clone(&state) });
+        let arrivals = Self::default();
+        let state = Arc::clone(&arrivals.state);
+        request.extensions_mut().insert(arrivals);
         request.map(|body| {
             let mut pieces = body.into_data_stream();
             Body::from_stream(stream::poll_fn(move |context| {
@@ -38,7 +39,8 @@ impl Arrivals {
                 if next.is_ready() {
                     state.store(BUSY, Relaxed);
                 } else {
-                    // Turns `BUSY` into `WAITING`, and leaves `STARVED` unchanged.
+                    // The states are ordered `BUSY` < `WAITING` < `STARVED`. So this turns `BUSY`
+                    // into `WAITING`, and leaves `STARVED` unchanged.
                     state.fetch_max(WAITING, Relaxed);
                 }
                 next
@@ -46,10 +48,14 @@ impl Arrivals {
         })
     }
 
-    /// Whether the receiver has been waiting since the last call, and no byte has arrived.
+    /// Whether the receiver has waited for bytes during the whole time since the previous call of
+    /// this function, without receiving any.
     pub(super) fn check_starved(&self) -> bool {
-        // The first call during a wait only changes `WAITING` to `STARVED`. A later call that finds
-        // `STARVED` knows that no byte has arrived in between.
-        self.state.compare_exchange(WAITING, STARVED, Relaxed, Relaxed) == Err(STARVED)
+        match self.state.compare_exchange(WAITING, STARVED, Relaxed, Relaxed) {
+            // The wait began after the previous call, so it is too early to tell.
+            Ok(_) => false,
+            // An earlier call has set `STARVED`, and any byte since then would have reset it.
+            Err(state) => state == STARVED,
+        }
     }
 }

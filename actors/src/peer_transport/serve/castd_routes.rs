@@ -1,5 +1,6 @@
-//! The HTTP/1.1 routes that only castd members use. One route accepts callbacks. The other routes
-//! replace the gRPC calls when HTTP/2 does not get through.
+//! The HTTP/1.1 routes that only castd members use. One route accepts callbacks, which are
+//! connections that a peer opens at this member's request. The other routes replace the gRPC calls
+//! when HTTP/2 does not get through.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -38,9 +39,11 @@ impl PeerService {
             .with_state(self.clone())
     }
 
-    /// Checks castd's call metadata in the headers of a request. Returns the caller's id.
+    /// Checks whether a request from a castd peer is allowed. Its headers must hold the same
+    /// metadata as a gRPC call. Returns the caller's id.
     pub(super) fn check_castd(&self, headers: &HeaderMap) -> Result<MemberId, Failure> {
-        self.inner.check_call(&MetadataMap::from_headers(headers.clone())).map_err(failure)
+        let metadata = MetadataMap::from_headers(headers.clone());
+        self.inner.check_call(&metadata).map_err(failure)
     }
 
     /// Checks the caller, notifies PeerTransport of the call, and decodes the request body. Returns
@@ -52,16 +55,22 @@ impl PeerService {
     ) -> Result<(MemberId, M), Failure> {
         let from = self.check_castd(&headers)?;
         self.inner.notify_call(from, &MetadataMap::from_headers(headers));
-        Ok((from, self.read_body(body).await?))
+        let message = self.read_body(body).await?;
+        Ok((from, message))
     }
 
     pub(super) async fn read_body<M: Message + Default>(&self, body: Body) -> Result<M, Failure> {
         M::decode(self.read_bytes(body, FRAME_BYTES_MAX).await?).map_err(bad_request)
     }
 
+    /// Reads a whole request body. Fails if the body is larger than `bytes_max`, or takes longer
+    /// than the `snapshot_stall` timeout.
     async fn read_bytes(&self, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
-        let reading = timeout(self.inner.settings.snapshot_stall, to_bytes(body, bytes_max));
-        reading.await.map_err(bad_request)?.map_err(bad_request)
+        let limit = self.inner.settings.snapshot_stall;
+        match timeout(limit, to_bytes(body, bytes_max)).await {
+            Ok(result) => result.map_err(bad_request),
+            Err(elapsed) => Err(bad_request(elapsed)),
+        }
     }
 }
 
@@ -94,8 +103,9 @@ async fn accept_callback(
     Ok((StatusCode::SWITCHING_PROTOCOLS, CALLBACK_HEADERS))
 }
 
-/// Passes a parcel's messages to raft. A parcel may have padding, which tests whether large packets
-/// get through. The response echoes the padding, so that the test covers both directions.
+/// Passes a batch of raft messages (a parcel) to raft. A parcel may contain padding, which tests
+/// whether large packets get through. The response echoes the padding, so that the test covers both
+/// directions.
 async fn parcel(
     State(service): State<PeerService>,
     headers: HeaderMap,
@@ -107,13 +117,15 @@ async fn parcel(
     Ok(padding)
 }
 
+/// Answers a castd peer's question, such as a lease renewal.
 async fn ask(
     State(service): State<PeerService>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Vec<u8>, Failure> {
     let (from, question) = service.read_call(headers, body).await?;
-    Ok(service.answer(from, question).await.encode_to_vec())
+    let answer = service.answer(from, question).await;
+    Ok(answer.encode_to_vec())
 }
 
 /// Accepts one numbered part of a snapshot from a castd member.
@@ -125,10 +137,12 @@ async fn snapshot_part(
 ) -> Result<StatusCode, Failure> {
     let from = service.check_castd(&headers)?;
     let part = service.read_bytes(body, PART_BYTES_MAX).await?;
-    let receiver = service.clone();
-    let receive = |body| async move {
-        let incoming = IncomingSnapshot::from_body(body, Format::Castd, &receiver.inner.settings);
-        receiver.receive_snapshot(from, incoming.await?).await
+    let task_service = service.clone();
+    // The first part spawns this closure as a task. Its argument streams the bytes of all parts.
+    let receive = |all_parts| async move {
+        let settings = &task_service.inner.settings;
+        let incoming = IncomingSnapshot::from_body(all_parts, Format::Castd, settings).await?;
+        task_service.receive_snapshot(from, incoming).await
     };
     service.inner.snapshot_parts.take(from, number, part, receive).await.map_err(failure)?;
     Ok(StatusCode::NO_CONTENT)

@@ -41,11 +41,12 @@ use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{Refusal, claimed_key_budget, has_call_metadata, split_urls};
 use crate::v2::format_time;
 
-/// Tells nginx to pass on each piece of a stream at once.
+/// This response header tells an nginx proxy to forward a stream's data immediately, without
+/// buffering.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 
-/// The prefix of the `User-Agent` header that etcd sends. This header is the only way to recognise
-/// a hash request from etcd that works for all etcd releases.
+/// The prefix of the `User-Agent` header that etcd sends. No other sign identifies a hash request
+/// as etcd's in all etcd releases.
 const ETCD_USER_AGENT: &str = "Go-http-client/";
 
 impl PeerService {
@@ -66,8 +67,8 @@ impl PeerService {
     }
 
     /// Checks a caller that runs etcd, and returns its id and release. A caller that was removed
-    /// from the cluster is refused with `removed_status`. That must be the status that makes etcd
-    /// shut down when it gets the status on this route.
+    /// from the cluster gets the HTTP status `removed_status`. That status depends on the route,
+    /// and must be the status on which etcd shuts itself down.
     fn check_etcd(
         &self,
         headers: &HeaderMap,
@@ -88,26 +89,27 @@ impl PeerService {
         }
     }
 
-    /// Adds the headers that etcd reads in every response of a raft route.
+    /// Converts `result` into a response, and adds the cluster id and this member's version as
+    /// headers. etcd reads these headers in every response of a raft route.
     fn respond(&self, result: Result<impl IntoResponse, Failure>) -> Response {
         let settings = &self.inner.settings;
         let cluster_id = settings.identity.cluster_id.to_string();
-        ([(CLUSTER_ID, cluster_id), (VERSION, settings.version.clone())], result).into_response()
+        let headers = [(CLUSTER_ID, cluster_id), (VERSION, settings.version.clone())];
+        (headers, result).into_response()
     }
 
-    /// Answers a question that has arrived on one of etcd's routes.
+    /// Answers a question (a request such as a lease renewal) that has arrived on one of etcd's
+    /// routes.
     async fn answer_etcd(
         &self,
         question: question::Question,
     ) -> Result<Option<answer::Answer>, Failure> {
+        let question = Question { question: Some(question) };
         // The sender is `MemberId::NONE`, because etcd's requests on these routes do not name their
         // sender.
-        let answer = self
-            .inner
-            .edges
-            .questions
-            .answer(MemberId::NONE, Question { question: Some(question) });
-        Ok(answer.await.map_err(peer_error)?.answer)
+        let result = self.inner.edges.questions.answer(MemberId::NONE, question).await;
+        let response = result.map_err(peer_error)?;
+        Ok(response.answer)
     }
 }
 
@@ -136,10 +138,12 @@ async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> R
         let stream = EtcdStream { from, urls, program, key_budget, kind, body };
         let opened = PeerMessage::EtcdStream(stream);
         service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
-        Ok(([UNBUFFERED], Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>))))
+        let pieces = ReceiverStream::new(pieces).map(Ok::<_, Infallible>);
+        Ok(([UNBUFFERED], Body::from_stream(pieces)))
     };
     let castd_header = is_castd.then_some([(CASTD_VERSION_HEADER, env!("CARGO_PKG_VERSION"))]);
-    (castd_header, service.respond(opening.await)).into_response()
+    let response = service.respond(opening.await);
+    (castd_header, response).into_response()
 }
 
 /// Receives one raft message that an etcd peer has posted, and passes it to raft.
@@ -160,24 +164,30 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
     service.respond(receiving.await)
 }
 
-/// Receives a snapshot from etcd. The response is sent only after the snapshot is installed,
-/// because etcd keeps the log entries that this member needs next only until it gets the response.
+/// Receives a snapshot from etcd, and responds only after the snapshot is installed. This member
+/// next needs the log entries that follow the snapshot, and etcd may discard those entries as soon
+/// as it gets the response.
 async fn snapshot(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
     let installing = async {
         let (from, _) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
-        let incoming = IncomingSnapshot::from_body(body, Format::Etcd, &service.inner.settings);
-        let installed = async { service.receive_snapshot(from, incoming.await?).await }.await;
-        installed.map(|()| StatusCode::NO_CONTENT).map_err(|status| bad_request(status.message()))
+        let settings = &service.inner.settings;
+        let incoming = IncomingSnapshot::from_body(body, Format::Etcd, settings).await;
+        let incoming = incoming.map_err(|status| bad_request(status.message()))?;
+        let installed = service.receive_snapshot(from, incoming).await;
+        installed.map_err(|status| bad_request(status.message()))?;
+        Ok(StatusCode::NO_CONTENT)
     };
     service.respond(installing.await)
 }
 
-/// Answers etcd's health probe, which includes this member's current time.
+/// Answers etcd's health probe. The response includes this member's current time.
 async fn probing() -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    json!({ "OK": true, "Now": format_time(i64::try_from(now).unwrap_or(i64::MAX)) }).to_string()
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_ns = i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX);
+    json!({ "OK": true, "Now": format_time(now_ns) }).to_string()
 }
 
+/// Renews one lease for an etcd peer.
 async fn keep_alive(State(service): State<PeerService>, body: Bytes) -> Result<Vec<u8>, Failure> {
     let id = LeaseKeepAliveRequest::decode(body).map_err(bad_request)?.id;
     let keep_alive = question::KeepAlive { ids: vec![id], accepts_partial: false };
@@ -185,12 +195,14 @@ async fn keep_alive(State(service): State<PeerService>, body: Bytes) -> Result<V
     let Some(answer::Answer::KeepAlive(renewed)) = service.answer_etcd(question).await? else {
         return Err(peer_error(Error::NotCapable));
     };
+    // The answer has one TTL per requested lease. A TTL of 0 means that the lease does not exist.
     match renewed.ttl_s[..] {
         [ttl] if ttl > 0 => Ok(LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()),
         _ => Err(peer_error(Error::LeaseNotFound)),
     }
 }
 
+/// Tells an etcd peer the TTL of a lease, and the lease's keys if the peer asks for them.
 async fn time_to_live(State(service): State<PeerService>, body: Bytes) -> Result<Vec<u8>, Failure> {
     let request = LeaseInternalRequest::decode(body).map_err(bad_request)?;
     let LeaseTimeToLiveRequest { id, keys } = request.time_to_live.unwrap_or_default();
@@ -198,30 +210,37 @@ async fn time_to_live(State(service): State<PeerService>, body: Bytes) -> Result
     let Some(answer::Answer::TimeToLive(lease)) = service.answer_etcd(question).await? else {
         return Err(peer_error(Error::NotCapable));
     };
-    let answer::TimeToLive { found: true, granted_ttl_s: granted_ttl, ttl_s: ttl, keys } = lease
-    else {
+    if !lease.found {
         return Err(peer_error(Error::LeaseNotFound));
-    };
+    }
     // The etcd member that asked writes its own values into the header, so the header must be
     // present, even if empty.
     let header = Some(ResponseHeader::default());
-    let time_to_live = Some(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys });
+    let time_to_live = Some(LeaseTimeToLiveResponse {
+        header,
+        id,
+        ttl: lease.ttl_s,
+        granted_ttl: lease.granted_ttl_s,
+        keys: lease.keys,
+    });
     Ok(LeaseInternalResponse { time_to_live }.encode_to_vec())
 }
 
+/// Answers a peer's request for the hash of this member's key-value store, in etcd's JSON format.
 async fn hash_kv(
     State(service): State<PeerService>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<String, Failure> {
     let cluster_id = protocol::cluster_id(&headers);
+    // The id is 0 if the request has no valid cluster id header.
     if cluster_id.get() != 0 && cluster_id != service.inner.settings.identity.cluster_id {
         return Err(peer_error(Error::ClusterIdMismatch));
     }
     let request: Value = serde_json::from_slice(&body).map_err(bad_request)?;
     let revision = request["revision"].as_i64().unwrap_or_default();
-    // etcd exits at startup if a single peer's hash differs, whereas castd compares the hashes of
-    // all members and follows the majority. `counts_votes` marks a caller of the second kind.
+    // `counts_votes` is true unless the caller is etcd. castd compares the hashes of all members
+    // and follows the majority, whereas etcd exits at startup if a single peer's hash differs.
     let counts_votes = !protocol::text(&headers, "user-agent").starts_with(ETCD_USER_AGENT);
     let question = question::Question::HashKv(question::HashKv { revision, counts_votes });
     let Some(answer::Answer::HashKv(found)) = service.answer_etcd(question).await? else {

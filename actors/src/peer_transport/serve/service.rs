@@ -39,13 +39,15 @@ use crate::peer_transport::wire::{
 use crate::raft_node::{RaftInbound, SnapshotHold};
 use crate::{ClusterId, EtcdVersion, MemberId, Term};
 
-/// Maximum number of requests for a callback (a connection that the peer opens to this member) that
-/// can be queued on one stream. Each of the three lanes needs one request.
+/// Maximum number of callback requests that can be queued on one stream. Such a request asks the
+/// peer to open a connection to this member. Each of a link's three lanes needs one such
+/// connection.
 const CALLBACK_REQUESTS_MAX: usize = 3;
 
 /// Answers questions: requests from other members, such as lease renewals.
 pub trait QuestionHandler: Send + Sync + 'static {
-    /// Answers a question of the member `from`. [`PeerService`] answers `Info` itself.
+    /// Answers a question of the member `from`. The `Info` question never reaches this method,
+    /// because [`PeerService`] answers it.
     ///
     /// # Errors
     /// Any error. The asking member receives the same error.
@@ -63,15 +65,15 @@ pub trait QuestionHandler: Send + Sync + 'static {
 pub struct ServiceEdges {
     /// Receives the raft messages. A full mailbox blocks the sending members.
     pub raft: Mailbox<RaftInbound>,
-    /// PeerTransport's mailbox, for notices of calls.
+    /// PeerTransport's mailbox. The service reports incoming calls and streams to it.
     pub transport: Mailbox<PeerMessage>,
-    /// The latest view of the store, from which the service reads the membership and the applied
-    /// index.
+    /// The latest published state of the store. The service reads the membership and the applied
+    /// index from it.
     pub view: Published<View>,
-    /// Tells which links are down. Messages that arrive on such a link in etcd's protocol are
-    /// dropped.
+    /// Shows which links to peers are down. The service drops messages that arrive in etcd's
+    /// protocol from those peers.
     pub status: Published<PeerStatus>,
-    /// Answers the questions.
+    /// Answers requests from other members, such as lease renewals.
     pub questions: Arc<dyn QuestionHandler>,
 }
 
@@ -118,8 +120,9 @@ impl PeerService {
             .max_encoding_message_size(FRAME_BYTES_MAX)
     }
 
-    /// Returns [`Self::server`] as routes. The routes also track whether the bytes of each request
-    /// keep arriving, so that the service can tell a caller that its stream is stuck.
+    /// Returns the gRPC service ([`Self::server`]) as routes. The routes also track whether the
+    /// bytes of each request keep arriving, so that the service can tell a caller when its data no
+    /// longer gets through.
     pub fn grpc_routes(&self) -> Routes {
         let routes = Routes::new(self.server()).into_axum_router();
         routes.layer(MapRequestLayer::new(Arrivals::watch)).with_state(()).into()
@@ -175,8 +178,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Passes the valid messages of a parcel to raft, and counts the invalid messages as failures.
-    /// Waits while raft's mailbox is full.
+    /// Passes the valid messages to raft, and counts the invalid messages as failures. Waits while
+    /// raft's mailbox is full.
     pub(super) async fn pass_to_raft(
         &self,
         from: MemberId,
@@ -187,11 +190,12 @@ impl Inner {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         metrics.received_bytes.inc_by(bytes as u64);
         metrics.appends_received.inc_by(count_appends(&messages));
-        let received = messages.len();
+        let received_count = messages.len();
         let own_id = self.settings.identity.member_id;
         messages.retain(|message| is_valid(message, from, own_id));
-        if messages.len() < received {
-            metrics.receive_failures.inc_by((received - messages.len()) as u64);
+        let invalid_count = received_count - messages.len();
+        if invalid_count > 0 {
+            metrics.receive_failures.inc_by(invalid_count as u64);
         }
         if messages.is_empty() {
             return Ok(());
@@ -209,9 +213,9 @@ struct IncomingParcels {
 }
 
 impl IncomingParcels {
-    /// Passes the incoming messages to raft until a parcel has a probe: a number other than 0 that
-    /// the caller wants echoed. Returns the echo, and `self` for the next call. Returns `None` when
-    /// the stream ends.
+    /// Passes incoming messages to raft until the caller asks for an acknowledgement, which it does
+    /// with a parcel whose `probe` is not 0. Returns the acknowledgement, which echoes `probe`, and
+    /// returns `self` for the next call. Returns `None` when the stream ends.
     async fn next(mut self) -> Result<Option<(Delivered, Self)>, Status> {
         loop {
             let parcel = match self.parcels.message().await {
@@ -225,23 +229,26 @@ impl IncomingParcels {
             let probe = parcel.probe;
             self.service.pass_to_raft(self.from, parcel.messages, &self.metrics).await?;
             if probe != 0 {
-                return Ok(Some((Delivered { probe, ..Delivered::default() }, self)));
+                let echo = Delivered { probe, ..Delivered::default() };
+                return Ok(Some((echo, self)));
             }
         }
     }
 }
 
-/// The response stream for an incoming stream of parcels. It ends when the incoming stream ends.
+/// The response stream of the `Deliver` RPC, in which a peer streams raft messages to this member.
+/// It ends when the peer's stream ends.
 struct Responses {
     from: MemberId,
     transport: Mailbox<PeerMessage>,
-    /// The echoes of the caller's probes. Polling this stream also passes the caller's messages to
-    /// raft.
+    /// The acknowledgements that the caller has asked for. Polling this stream also passes the
+    /// caller's messages to raft.
     answers: DeliveredStream,
-    /// Each item is a request that the caller should open a callback connection.
+    /// Each item makes this stream ask the caller to open a new connection to this member (a
+    /// callback).
     callbacks: mpsc::Receiver<()>,
-    /// The timer for the periodic reports on whether the caller's bytes arrive. Only the bulk
-    /// lane's stream gets these reports.
+    /// The timer for the periodic reports that tell the caller whether its bytes are arriving.
+    /// `None` unless the stream carries entries (the bulk lane).
     report_timer: Option<Interval>,
     arrivals: Arrivals,
 }
@@ -249,6 +256,8 @@ struct Responses {
 impl Stream for Responses {
     type Item = Result<Delivered, Status>;
 
+    /// Yields the next response. Requests for a callback come first, then the periodic report on
+    /// whether the caller's bytes arrive, and then acknowledgements.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.callbacks.poll_recv(context) == Poll::Ready(Some(())) {
             let request = Delivered { probe: 0, call_back: true, is_starved: false };
@@ -258,7 +267,8 @@ impl Stream for Responses {
             && ticks.poll_tick(context).is_ready()
         {
             let is_starved = self.arrivals.check_starved();
-            return Poll::Ready(Some(Ok(Delivered { probe: 0, call_back: false, is_starved })));
+            let report = Delivered { probe: 0, call_back: false, is_starved };
+            return Poll::Ready(Some(Ok(report)));
         }
         self.answers.as_mut().poll_next(context)
     }
@@ -277,6 +287,8 @@ impl Drop for Responses {
 impl Peer for PeerService {
     type DeliverStream = DeliveredStream;
 
+    /// Accepts a peer's stream of raft messages, and reports the new stream to PeerTransport. The
+    /// messages are passed to raft while the returned response stream is polled.
     async fn deliver(
         &self,
         request: Request<Streaming<Parcel>>,
@@ -285,7 +297,7 @@ impl Peer for PeerService {
         self.inner.notify_call(from, request.metadata());
         let option = StreamOption::of(request.metadata());
         let key_budget = claimed_key_budget(request.metadata().as_ref());
-        let arrivals = request.extensions().get().cloned().unwrap_or_default();
+        let arrivals = request.extensions().get::<Arrivals>().cloned().unwrap_or_default();
         let incoming = IncomingParcels {
             service: Arc::clone(&self.inner),
             parcels: request.into_inner(),
@@ -296,7 +308,8 @@ impl Peer for PeerService {
         let transport = self.inner.edges.transport.clone();
         let calls_back = option == Some(StreamOption::CallsBack);
         let stream = CallerStream { requests, calls_back, key_budget };
-        transport.send(CallerEvent::Opened(stream).about(from)).await.map_err(|_| stopped())?;
+        let opened = CallerEvent::Opened(stream).about(from);
+        transport.send(opened).await.map_err(|_| stopped())?;
         let mut report_timer = None;
         if option == Some(StreamOption::Bulk) {
             let mut ticks = interval(REPORT_INTERVAL);
@@ -313,15 +326,17 @@ impl Peer for PeerService {
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<SnapshotReceived>, Status> {
         let from = self.inner.check_call(request.metadata())?;
-        let incoming = IncomingSnapshot::from_grpc(request.into_inner(), &self.inner.settings);
-        self.receive_snapshot(from, incoming.await?).await?;
+        let incoming =
+            IncomingSnapshot::from_grpc(request.into_inner(), &self.inner.settings).await?;
+        self.receive_snapshot(from, incoming).await?;
         Ok(Response::new(SnapshotReceived {}))
     }
 
     async fn ask(&self, request: Request<Question>) -> Result<Response<Answer>, Status> {
         let from = self.inner.check_call(request.metadata())?;
         self.inner.notify_call(from, request.metadata());
-        Ok(Response::new(self.answer(from, request.into_inner()).await))
+        let answer = self.answer(from, request.into_inner()).await;
+        Ok(Response::new(answer))
     }
 }
 
@@ -345,11 +360,12 @@ impl PeerService {
         let mut terms = self.inner.snapshot_term.subscribe();
         let receiving = async {
             let permit = self.inner.snapshot.acquire().await.map_err(|_| stopped())?;
-            let guard = self.inner.metrics.caller(from).snapshots.begin();
+            let metrics_guard = self.inner.metrics.caller(from).snapshots.begin();
             let started = Instant::now();
-            Ok::<_, Status>((permit, guard, started, incoming.receive(&self.inner.settings).await?))
+            let (message, state) = incoming.receive(&self.inner.settings).await?;
+            Ok::<_, Status>((permit, metrics_guard, started, message, state))
         };
-        let (_permit, guard, started, (message, state)) = tokio::select! {
+        let (_permit, metrics_guard, started, message, state) = tokio::select! {
             received = receiving => received?,
             _ = terms.wait_for(|newest| *newest > term) => {
                 return Err(Status::aborted("the snapshot of a newer leader replaces this one"));
@@ -358,7 +374,7 @@ impl PeerService {
         let (hold, released) = SnapshotHold::new();
         let inbound = RaftInbound::Snapshot { message, state, hold };
         self.inner.edges.raft.send(inbound).await.map_err(|_| stopped())?;
-        guard.arrived();
+        metrics_guard.arrived();
         // `hold` is dropped when the snapshot is installed or rejected, which ends this wait. No
         // value is ever sent on the channel, so the result is always an error.
         let _ = released.await;
@@ -366,6 +382,8 @@ impl PeerService {
         Ok(())
     }
 
+    /// Answers a peer's question. `Info` is answered here, and all other questions by the
+    /// [`QuestionHandler`].
     pub(super) async fn answer(&self, from: MemberId, question: Question) -> Answer {
         let Inner { settings, edges, .. } = &*self.inner;
         match question.question {

@@ -1,5 +1,5 @@
-//! The connections of the snapshot lane. Each new connection is first tested with a small request,
-//! so that a large snapshot is sent only on a connection on which the peer answers.
+//! The connections on which snapshots are sent. Each new connection is first tested with a small
+//! request, so that a large snapshot is sent only if the peer answers.
 
 use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Answer, Question, question};
@@ -28,11 +28,16 @@ pub(super) enum CastdConnection {
 impl Connection for CastdConnection {
     type Shared = ();
 
-    async fn open(context: &LinkContext, (): (), attempt: &Attempt) -> Result<Self, LinkError> {
+    /// Opens a gRPC or HTTP/1.1 connection, and checks that a castd member answers on it.
+    async fn open(
+        context: &LinkContext,
+        _shared: (),
+        attempt: &Attempt,
+    ) -> Result<Self, LinkError> {
         // The `Info` question has no side effects, and serves as the test request.
         let info = Question { question: Some(question::Question::Info(question::Info {})) };
         let Way::Http1(url) = &attempt.way else {
-            // All other ways use gRPC, on a dialled connection or on a callback.
+            // Any other kind of connection uses gRPC, whether this member or the peer opens it.
             let request = context.call_metadata.request(info);
             let call = |mut client: PeerClient<Channel>| async move { client.ask(request).await };
             let connecting = grpc::connect(context, attempt, context.settings.snapshot_stall, call);
@@ -44,9 +49,9 @@ impl Connection for CastdConnection {
         let mut request = castd_request(&info);
         add_headers(&mut request, context);
         let response = within(attempt.timeouts.answer, "response", connection.fetch(request)).await;
-        let body = response.map_err(|error| LinkError::unanswered(url, &error))?.into_body();
+        let response = response.map_err(|error| LinkError::unanswered(url, &error))?;
         // A body that cannot be decoded becomes an empty answer, which fails the check below.
-        let answer = Answer::decode(body).unwrap_or_default();
+        let answer = Answer::decode(response.into_body()).unwrap_or_default();
         from_answer_to(&info, answer).map_err(|_| LinkError::NoMember)?;
         Ok(Self::Http1(PartSender { connection, url: url.clone(), timeouts: attempt.timeouts }))
     }
@@ -58,7 +63,13 @@ pub(super) struct EtcdConnection(pub(super) HttpConnection);
 impl Connection for EtcdConnection {
     type Shared = ();
 
-    async fn open(context: &LinkContext, (): (), attempt: &Attempt) -> Result<Self, LinkError> {
+    /// Opens an HTTP/1.1 connection, and checks that the peer answers etcd's probe request.
+    async fn open(
+        context: &LinkContext,
+        _shared: (),
+        attempt: &Attempt,
+    ) -> Result<Self, LinkError> {
+        // etcd accepts snapshots only over HTTP/1.1.
         let Way::Http1(url) = &attempt.way else { return Err(LinkError::NoMember) };
         let (connection, status) = rafthttp::connect(context, url, attempt.timeouts).await?;
         if status != StatusCode::OK {

@@ -36,8 +36,8 @@ use crate::{EtcdVersion, LogIndex, MemberId};
 const PIECE_BYTES: usize = 128 << 10;
 /// Maximum number of encoded pieces that wait to be sent.
 const PIECES_AHEAD: usize = 4;
-/// Sending a snapshot fails if no connection is open after the usual response timeout times this
-/// number. That leaves enough time even for the connection attempt with the longest timeout.
+/// The time limit for connecting to the peer, as a multiple of the normal response timeout. The
+/// limit is long enough even for the connection attempt with the longest timeout.
 const CONNECT_TIMEOUTS: u32 = 16;
 /// How long to wait for the peer to install a snapshot that was sent over HTTP/1.1. The wait needs
 /// a limit because HTTP/1.1, unlike HTTP/2, has no pings that would detect a dead connection.
@@ -72,6 +72,7 @@ impl OutgoingSnapshot {
         Self { message, raft, is_reported: false }
     }
 
+    /// Tells raft whether the snapshot has arrived at the peer.
     async fn report(mut self, arrived: bool) {
         let sent = RaftInbound::SnapshotSent { to: MemberId::new(self.message.to), arrived };
         // Fails only if RaftNode has stopped.
@@ -81,6 +82,7 @@ impl OutgoingSnapshot {
 }
 
 impl Drop for OutgoingSnapshot {
+    /// Reports a failure to raft, unless a result was already reported.
     fn drop(&mut self) {
         if self.is_reported {
             return;
@@ -116,11 +118,13 @@ impl SnapshotLane {
         Self { context, queue, source, to_castd, to_etcd }
     }
 
-    /// Sends one snapshot at a time until the link is dropped.
+    /// Sends the queued snapshots one at a time, and reports each result to raft. Returns when the
+    /// link to the peer is dropped.
     pub(crate) async fn run(mut self) {
         while let Some(snapshot) = self.queue.recv().await {
             let guard = self.context.metrics.snapshots.begin();
             let result = self.send(snapshot.message.clone()).await;
+            // Each snapshot uses a new connection. Tell the connectors how the last one ended.
             let ending = if result.is_ok() { Ending::Finished } else { Ending::Broken };
             self.to_castd.disconnected(ending);
             self.to_etcd.disconnected(ending);
@@ -153,10 +157,11 @@ impl SnapshotLane {
     /// Exports the current state, and sends it in the format of the program that the peer runs.
     async fn send(&mut self, mut message: Message) -> Result<SentSnapshot, SendFailure> {
         let start = timer_now();
-        let failed = |what: &str, error: &dyn std::fmt::Display| {
+        let link_error = |what: &str, error: &dyn std::fmt::Display| {
             LinkError::Disconnected(format!("{what}: {error}"))
         };
-        let export = self.source.export().await.map_err(|e| failed("cannot export", &e))?;
+        let export =
+            self.source.export().await.map_err(|error| link_error("cannot export", &error))?;
         let index = export.index();
         export
             .set_metadata(&mut message)
@@ -169,9 +174,10 @@ impl SnapshotLane {
         let progress = Arc::new(Progress::default());
         match self.context.status.get().programs.get(&self.context.peer) {
             Some(Program::Etcd(etcd)) => {
-                let version = check_snapshot(&export.meta().cluster, etcd.version);
-                let version = version.map_err(|e| failed("etcd cannot install it", &e))?;
-                self.send_to_etcd(message, export, version, &progress).await?;
+                let checked = check_snapshot(&export.meta().cluster, etcd.version);
+                let format_version =
+                    checked.map_err(|error| link_error("etcd cannot install it", &error))?;
+                self.send_to_etcd(message, export, format_version, &progress).await?;
             }
             _ => self.send_to_castd(message, export, &progress).await?,
         }
@@ -179,6 +185,7 @@ impl SnapshotLane {
         Ok(SentSnapshot { index, bytes, took: start.elapsed() })
     }
 
+    /// Sends the snapshot in castd's format, and waits until the peer has installed it.
     async fn send_to_castd(
         &mut self,
         message: Message,
@@ -186,14 +193,15 @@ impl SnapshotLane {
         progress: &Arc<Progress>,
     ) -> Result<(), SendFailure> {
         let connection = connect(&mut self.to_castd, &self.context).await?;
-        let encoded = encode_on_thread(|pieces| {
+        let encoded = encode_on_thread(|sender| {
             for piece in export.into_pieces(PIECE_BYTES) {
-                pieces.blocking_send(piece)?;
+                sender.blocking_send(piece)?;
             }
             Ok(())
         })?;
         let pace = self.context.snapshot_pace.clone();
         let pieces = rate_limited(encoded, pace, Arc::clone(progress));
+        // Once the last piece was sent, the peer is installing the snapshot.
         let is_installing = || progress.is_complete.load(Relaxed);
         let context = &self.context;
         match connection {
@@ -211,18 +219,22 @@ impl SnapshotLane {
                     is_fully_sent: is_broken && is_installing(),
                 })
             }
-            CastdConnection::Http1(parts) => {
+            CastdConnection::Http1(part_sender) => {
+                // The body starts with the raft message, which is followed by the state.
                 let mut frame = BytesMut::new();
                 StreamKind::Message.encode(&message, &mut frame);
                 let body = stream::iter([frame.freeze()]).chain(pieces);
-                let call = parts.send(context, body);
+                let call = part_sender.send(context, body);
                 // After the last piece, wait for the installation while the peer is active, but at
                 // most for `INSTALL_TIMEOUT`. The deadline is set when it is first checked.
                 let deadline = OnceLock::new();
                 let may_wait = || {
-                    is_installing()
-                        && context.status.get().active_since.contains_key(&context.peer)
-                        && timer_now() < *deadline.get_or_init(|| timer_now() + INSTALL_TIMEOUT)
+                    if !is_installing() || !is_peer_active(context) {
+                        return false;
+                    }
+                    let now = timer_now();
+                    let install_deadline = *deadline.get_or_init(|| timer_now() + INSTALL_TIMEOUT);
+                    now < install_deadline
                 };
                 match wait_unless_stalled(context, call, progress, may_wait).await {
                     Ok(answered) => answered.map_err(SendFailure::from),
@@ -232,6 +244,7 @@ impl SnapshotLane {
         }
     }
 
+    /// Sends the snapshot in the format of etcd `version`, and waits until the peer has stored it.
     async fn send_to_etcd(
         &mut self,
         message: Message,
@@ -239,20 +252,22 @@ impl SnapshotLane {
         version: EtcdVersion,
         progress: &Arc<Progress>,
     ) -> Result<(), SendFailure> {
-        let encoded = encode_on_thread(move |pieces| {
-            let mut piece = BytesMut::new();
+        let encoded = encode_on_thread(move |sender| {
+            // Collect the encoded bytes in `buffer`, and send them whenever they fill a piece.
+            let mut buffer = BytesMut::new();
             write_snapshot(message, export, version, |bytes| {
-                piece.extend_from_slice(bytes);
-                if piece.len() < PIECE_BYTES {
-                    Ok(())
-                } else {
-                    pieces.blocking_send(piece.split().freeze())
+                buffer.extend_from_slice(bytes);
+                if buffer.len() < PIECE_BYTES {
+                    return Ok(());
                 }
+                let piece = buffer.split().freeze();
+                sender.blocking_send(piece)
             })?;
-            pieces.blocking_send(piece.freeze())
+            sender.blocking_send(buffer.freeze())
         })?;
         let pace = self.context.snapshot_pace.clone();
-        let mut body = Box::pin(rate_limited(encoded, pace, Arc::clone(progress)).peekable());
+        let pieces = rate_limited(encoded, pace, Arc::clone(progress));
+        let mut body = Box::pin(pieces.peekable());
         // Wait for the first piece before connecting. Encoding the first piece can take long, and
         // etcd closes a connection that is silent for 5 seconds.
         body.as_mut().peek().await;
@@ -260,7 +275,8 @@ impl SnapshotLane {
         let call = post_snapshot(&mut connection, &self.context, "/raft/snapshot", body);
         // etcd answers as soon as it has synced the snapshot file, before it installs the state. So
         // no extra wait for the installation is needed.
-        match wait_unless_stalled(&self.context, call, progress, || false).await {
+        let may_wait = || false;
+        match wait_unless_stalled(&self.context, call, progress, may_wait).await {
             Ok(answered) => answered.map_err(SendFailure::from),
             Err(error) => {
                 Err(SendFailure { error, is_fully_sent: progress.is_complete.load(Relaxed) })
@@ -269,20 +285,25 @@ impl SnapshotLane {
     }
 }
 
+/// Whether the peer is reachable, meaning that heartbeats get through to it.
+fn is_peer_active(context: &LinkContext) -> bool {
+    context.status.get().active_since.contains_key(&context.peer)
+}
+
 /// Connects to the peer. Failed attempts are retried as long as the peer is active, because an
 /// active peer receives heartbeats, which proves that a connection is possible.
 async fn connect<C: Connection>(
     connector: &mut Connector<C>,
     context: &LinkContext,
 ) -> Result<C, LinkError> {
-    let mut error = LinkError::NoMember;
+    let mut last_error = LinkError::NoMember;
     let connecting = async {
         loop {
             match connector.next().await {
                 Ok((_, connection)) => return Some(connection),
-                Err(failure) => error = failure.error,
+                Err(failure) => last_error = failure.error,
             }
-            if !context.status.get().active_since.contains_key(&context.peer) {
+            if !is_peer_active(context) {
                 return None;
             }
         }
@@ -292,7 +313,7 @@ async fn connect<C: Connection>(
         return Ok(connection);
     }
     connector.give_up();
-    Err(error)
+    Err(last_error)
 }
 
 /// Waits for `call`, the request that sends the snapshot. Fails if no byte was sent during a whole
@@ -349,7 +370,8 @@ struct SentSnapshot {
     took: Duration,
 }
 
-/// Starts a thread that encodes the pieces. The thread waits while the returned channel is full.
+/// Runs `encode` on a new thread, and returns the channel on which the encoded pieces of the
+/// snapshot arrive. The thread waits while that channel is full.
 fn encode_on_thread(
     encode: impl FnOnce(mpsc::Sender<Bytes>) -> Result<(), mpsc::error::SendError<Bytes>>
     + Send
@@ -365,7 +387,8 @@ fn encode_on_thread(
     Ok(encoded)
 }
 
-/// Delays the pieces to keep the rate limit, and records the progress.
+/// Turns the encoded pieces of a snapshot into a stream that obeys the rate limit. `pace` decides
+/// how long each piece is delayed. The bytes sent are recorded in `progress`.
 fn rate_limited(
     encoded: mpsc::Receiver<Bytes>,
     pace: Mailbox<PaceRequest>,
@@ -395,8 +418,8 @@ fn body(
     message: Message,
     pieces: impl Stream<Item = Bytes> + Send,
 ) -> impl Stream<Item = SnapshotPiece> + Send {
-    let piece = |piece| SnapshotPiece { piece: Some(piece) };
-    let first = piece(snapshot_piece::Piece::Message(message));
-    let rest = pieces.map(move |bytes| piece(snapshot_piece::Piece::State(bytes)));
+    let wrap = |piece| SnapshotPiece { piece: Some(piece) };
+    let first = wrap(snapshot_piece::Piece::Message(message));
+    let rest = pieces.map(move |bytes| wrap(snapshot_piece::Piece::State(bytes)));
     stream::once(std::future::ready(first)).chain(rest)
 }

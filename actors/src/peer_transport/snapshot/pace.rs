@@ -17,20 +17,20 @@ use tokio::sync::oneshot;
 use super::token_bucket::TokenBucket;
 use crate::LogIndex;
 
-/// The time between two changes of the rate.
+/// The minimum time between two adjustments of the snapshot rate limit.
 const STEP: Duration = Duration::from_millis(50);
 
-/// A transfer begins at the lowest rate times this factor. If it began at the lowest rate, a small
-/// snapshot would spend much of its transfer time waiting for the rate to rise.
+/// The initial rate of a snapshot transfer, as a multiple of the minimum rate. Without this head
+/// start, a small snapshot would spend much of its transfer time waiting for the rate to rise.
 const FIRST_SPEEDUP: u64 = 4;
 
 /// If no snapshot data was sent for this long, the transfer counts as ended.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// A commit is slow if it takes longer than twice the usual time plus this tolerance.
+/// A commit counts as slow if its latency exceeds `2 * usual latency + TOLERANCE`.
 const TOLERANCE: Duration = Duration::from_millis(10);
 
-/// A snapshot lane's request to send a piece of a snapshot.
+/// Asks the rate limiter how long to wait before the next piece of a snapshot is sent.
 #[derive(Debug)]
 pub(crate) struct PaceRequest {
     /// The size of the piece.
@@ -39,13 +39,13 @@ pub(crate) struct PaceRequest {
     pub(crate) reply: oneshot::Sender<Duration>,
 }
 
-/// The rate limit of all outgoing snapshots together.
+/// The rate limit that all outgoing snapshots share.
 #[derive(Debug)]
 pub(crate) struct SnapshotPace {
     bucket: TokenBucket,
-    /// The lowest rate, in bytes a second.
+    /// The lowest rate, in bytes per second.
     rate_min: u64,
-    /// The highest rate, in bytes a second.
+    /// The highest rate, in bytes per second.
     rate_max: u64,
     /// When the rate was last adjusted.
     changed_at: Instant,
@@ -84,12 +84,15 @@ impl SnapshotPace {
     /// the entry.
     pub(crate) fn observe(&mut self, messages: &[Message], now: Instant) {
         for message in messages {
+            // Finish the measurement if the timed entry is now committed.
             if let Some(timed) = self.timed_entry
                 && timed.index <= LogIndex::new(message.commit)
             {
                 self.timed_entry = None;
-                self.record_commit(now.saturating_duration_since(timed.sent_at), now);
+                let latency = now.saturating_duration_since(timed.sent_at);
+                self.record_commit(latency, now);
             }
+            // Start a measurement if none is running and the message has an uncommitted entry.
             if self.timed_entry.is_none()
                 && let Some(last) = message.entries.last()
                 && last.index > message.commit
@@ -105,13 +108,16 @@ impl SnapshotPace {
     /// halved after a slow commit, and otherwise grows by half.
     pub(crate) fn take(&mut self, bytes: usize, now: Instant) -> Duration {
         if self.is_idle(now) {
-            self.bucket.set_rate(self.rate_min.saturating_mul(FIRST_SPEEDUP).min(self.rate_max));
+            // A new transfer begins.
+            let initial_rate = self.rate_min.saturating_mul(FIRST_SPEEDUP);
+            self.bucket.set_rate(initial_rate.min(self.rate_max));
             self.changed_at = now;
             self.has_slow_commit = false;
         } else if now.saturating_duration_since(self.changed_at) >= STEP {
             let rate = self.bucket.rate();
-            let rate = if self.has_slow_commit { rate / 2 } else { rate.saturating_add(rate / 2) };
-            self.bucket.set_rate(rate.clamp(self.rate_min, self.rate_max));
+            let new_rate =
+                if self.has_slow_commit { rate / 2 } else { rate.saturating_add(rate / 2) };
+            self.bucket.set_rate(new_rate.clamp(self.rate_min, self.rate_max));
             self.changed_at = now;
             self.has_slow_commit = false;
         }
@@ -124,15 +130,17 @@ impl SnapshotPace {
         self.last_piece_at.is_none_or(|at| now.saturating_duration_since(at) > IDLE)
     }
 
-    /// Records the latency of one commit. While no snapshot is sent, the latency updates the usual
-    /// latency. During a transfer, it is compared with the usual latency.
+    /// Records that a commit took the time `took`. While no snapshot is being sent, this updates
+    /// the average of the usual latency. During a snapshot transfer, it checks whether the commit
+    /// was slow compared with that average.
     fn record_commit(&mut self, took: Duration, now: Instant) {
         if self.is_idle(now) {
             let usual = self.usual.unwrap_or(took);
             // An exponential moving average, in which the new sample has a weight of 1/16.
             self.usual = Some((usual * 15 + took) / 16);
         } else {
-            self.has_slow_commit |= took > 2 * self.usual.unwrap_or_default() + TOLERANCE;
+            let slow_threshold = 2 * self.usual.unwrap_or_default() + TOLERANCE;
+            self.has_slow_commit |= took > slow_threshold;
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::peer_transport::wire::SNAPSHOT_PATH;
 /// bodies.
 pub(crate) const PART_BYTES_MAX: usize = 1_000_000;
 
-/// Posts the parts of one snapshot.
+/// Sends one snapshot over HTTP/1.1, split into several POST requests (parts).
 pub(super) struct PartSender {
     pub(super) connection: HttpConnection,
     /// The URL for reconnecting, since a proxy may close the connection after any response.
@@ -36,7 +36,8 @@ pub(super) struct PartSender {
 }
 
 impl PartSender {
-    /// Posts all parts, and returns when the peer has installed the snapshot.
+    /// Regroups `pieces` into parts of at most [`PART_BYTES_MAX`], and posts each part in its own
+    /// request. An empty part marks the end. Returns when the peer has installed the snapshot.
     pub(super) async fn send(
         mut self,
         context: &LinkContext,
@@ -50,7 +51,8 @@ impl PartSender {
             {
                 buffer.extend_from_slice(&piece);
             }
-            let part = buffer.split_to(buffer.len().min(PART_BYTES_MAX)).freeze();
+            let part_bytes = buffer.len().min(PART_BYTES_MAX);
+            let part = buffer.split_to(part_bytes).freeze();
             if !self.connection.is_reusable().await {
                 self.connection =
                     context.settings.dialer.open_http(&self.url, self.timeouts).await?;
@@ -66,7 +68,7 @@ impl PartSender {
     }
 }
 
-/// Reassembles snapshots from their parts.
+/// Reassembles snapshots that arrive split into several POST requests (parts).
 #[derive(Default)]
 pub(crate) struct PartReceiver {
     /// The unfinished snapshots, by the id of their sender.
@@ -82,9 +84,12 @@ struct Upload {
 }
 
 impl PartReceiver {
-    /// Accepts one part of a snapshot from the member `from`. Part 0 spawns `receive` with a
-    /// streaming body, and each part is appended to that body. For the last part, which is empty,
-    /// this function waits for the result of `receive`.
+    /// Accepts one part of a snapshot from the member `from`.
+    ///
+    /// - Part 0 spawns `receive` as a task, and gives it a streaming body.
+    /// - The bytes of every part are appended to that body.
+    /// - An empty part ends the body. This function then waits for the task, and returns its
+    ///   result.
     pub(crate) async fn take<F: Future<Output = Result<(), Status>> + Send + 'static>(
         &self,
         from: MemberId,
@@ -92,14 +97,18 @@ impl PartReceiver {
         part: Bytes,
         receive: impl FnOnce(Body) -> F,
     ) -> Result<(), Status> {
-        // A part with an unexpected number discards the sender's unfinished upload.
-        let earlier = self.uploads.lock().remove(&from).filter(|it| it.next_number == number);
+        // Take out the sender's unfinished upload. Discard it if it expects a different part
+        // number.
+        let earlier =
+            self.uploads.lock().remove(&from).filter(|upload| upload.next_number == number);
         let Upload { parts, receiving, .. } = match earlier {
             Some(upload) => upload,
             None if number == 0 => {
+                // Forget the uploads whose tasks have ended.
                 self.uploads.lock().retain(|_, upload| !upload.receiving.is_finished());
-                let (parts, body) = mpsc::channel(1);
-                let body = Body::from_stream(ReceiverStream::new(body).map(Ok::<_, Infallible>));
+                let (parts, queued_parts) = mpsc::channel(1);
+                let part_stream = ReceiverStream::new(queued_parts).map(Ok::<_, Infallible>);
+                let body = Body::from_stream(part_stream);
                 Upload { next_number: 0, parts, receiving: tokio::spawn(receive(body)) }
             }
             None => return Err(Status::aborted("an earlier part of the snapshot is missing")),
@@ -108,7 +117,10 @@ impl PartReceiver {
         // early. In both cases, close the body and return the task's result.
         if part.is_empty() || parts.send(part).await.is_err() {
             drop(parts);
-            return receiving.await.map_err(|error| Status::internal(error.to_string()))?;
+            return match receiving.await {
+                Ok(result) => result,
+                Err(join_error) => Err(Status::internal(join_error.to_string())),
+            };
         }
         self.uploads.lock().entry(from).or_insert(Upload {
             next_number: number + 1,

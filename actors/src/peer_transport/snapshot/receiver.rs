@@ -1,4 +1,4 @@
-//! Receives a snapshot of another member and builds the state from it.
+//! Receives a snapshot from another member, and builds the store's state from it.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use crate::{ClusterId, LogIndex, MemberId, Term};
 /// Maximum number of received pieces that wait for the builder, the thread that builds the state.
 const PIECES_AHEAD: usize = 4;
 
-/// The encoding of a snapshot's state.
+/// The format of a snapshot's data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Format {
     Castd,
@@ -40,8 +40,10 @@ impl IncomingSnapshot {
         mut pieces: Streaming<SnapshotPiece>,
         settings: &PeerSettings,
     ) -> Result<Self, Status> {
-        let next = timeout(settings.snapshot_stall, pieces.message()).await;
-        let first = next.map_err(|_| stalled())??;
+        let Ok(result) = timeout(settings.snapshot_stall, pieces.message()).await else {
+            return Err(stalled());
+        };
+        let first = result?;
         let Some(SnapshotPiece { piece: Some(snapshot_piece::Piece::Message(message)) }) = first
         else {
             return Err(Status::invalid_argument("the first piece is not a raft message"));
@@ -64,8 +66,9 @@ impl IncomingSnapshot {
             body.into_data_stream().map_err(|error| Status::unavailable(error.to_string()));
         let mut decoder = FrameDecoder::new(StreamKind::Message);
         let message = loop {
-            let next =
-                timeout(settings.snapshot_stall, body.next()).await.map_err(|_| stalled())?;
+            let Ok(next) = timeout(settings.snapshot_stall, body.next()).await else {
+                return Err(stalled());
+            };
             let Some(bytes) = next else {
                 return Err(Status::invalid_argument("the raft message is incomplete"));
             };
@@ -77,7 +80,8 @@ impl IncomingSnapshot {
             }
         };
         // The decoder may already hold the first bytes of the state.
-        let pieces = stream::iter([Ok(decoder.into_rest())]).chain(body);
+        let first_bytes = decoder.into_rest();
+        let pieces = stream::iter([Ok(first_bytes)]).chain(body);
         Ok(Self { message, format, pieces: pieces.boxed() })
     }
 
@@ -102,12 +106,12 @@ impl IncomingSnapshot {
         let files = settings.block_files.clone();
         match format {
             Format::Castd => {
-                let mut state = SnapshotReceiver::with_files(files);
+                let mut receiver = SnapshotReceiver::with_files(files);
                 let build = move |mut pieces: Pieces| {
                     while let Some(piece) = pieces.next()? {
-                        state.take(&piece)?;
+                        receiver.take(&piece)?;
                     }
-                    Ok(state.finish()?)
+                    Ok(receiver.finish()?)
                 };
                 receive_state(message, pieces, build, settings).await
             }
@@ -140,20 +144,24 @@ async fn receive_state(
     let index = LogIndex::new(message.get_snapshot().get_metadata().index);
     let log = ReceiveLog::begin(format!("{}", MemberId::new(message.from)), index);
 
-    let (received, queued) = mpsc::channel(PIECES_AHEAD);
-    let built = build_on_thread(move || build(Pieces { receiver: queued }))?;
-    let forwarded = forward(pieces, received, settings).await;
-    // If the builder has failed, report its error, which explains why forwarding ended. The
-    // exception is `EndedEarly`, which is only a consequence of a forwarding error.
-    let result = match (forwarded, built.await) {
-        (Err(status), Ok(Err(BuildError::EndedEarly) | Ok(_))) => Err(status),
-        (_, Ok(Err(error))) => Err(Status::data_loss(error.to_string())),
-        (Ok(()), Ok(Ok(state))) => {
-            check_state(&state, &message, settings.identity.cluster_id).map(|()| (message, state))
-        }
-        (_, Err(_)) => Err(Status::internal("the snapshot builder ended early")),
+    let (sender, receiver) = mpsc::channel(PIECES_AHEAD);
+    let built = build_on_thread(move || build(Pieces { receiver }))?;
+    let forwarded = forward(pieces, sender, settings).await;
+    let result = match built.await {
+        Ok(build_result) => match (forwarded, build_result) {
+            // `EndedEarly` is only a consequence of the transfer's error, so report that error.
+            (Err(status), Ok(_) | Err(BuildError::EndedEarly)) => Err(status),
+            // Any other error of the builder explains why the transfer ended.
+            (_, Err(error)) => Err(Status::data_loss(error.to_string())),
+            (Ok(()), Ok(state)) => {
+                let checked = check_state(&state, &message, settings.identity.cluster_id);
+                checked.map(|()| (message, state))
+            }
+        },
+        Err(_) => Err(Status::internal("the snapshot builder ended early")),
     };
-    log.end(result.as_ref().err().map(Status::message));
+    let error_text = result.as_ref().err().map(Status::message);
+    log.end(error_text);
     result
 }
 
@@ -209,7 +217,8 @@ fn check_message(message: &Message, from: MemberId, own_id: MemberId) -> Result<
     Err(Status::invalid_argument("the raft message is not a snapshot for this member"))
 }
 
-/// Checks that the state belongs to this cluster, and has the index and term in the raft message.
+/// Checks that the received state belongs to this cluster, and that its index and term match the
+/// raft message.
 fn check_state(
     state: &ReceivedSnapshot,
     message: &Message,
@@ -238,8 +247,11 @@ async fn forward(
     settings: &PeerSettings,
 ) -> Result<(), Status> {
     loop {
-        let next = timeout(settings.snapshot_stall, pieces.next()).await;
-        let piece = next.map_err(|_| stalled())?.transpose()?;
+        let Ok(next) = timeout(settings.snapshot_stall, pieces.next()).await else {
+            return Err(stalled());
+        };
+        // `None` is forwarded too. It tells the builder that the snapshot is complete.
+        let piece = next.transpose()?;
         let is_last = piece.is_none();
         // A failed send means that the builder has stopped. The builder reports the error.
         if builder.send(piece).await.is_err() || is_last {
@@ -248,7 +260,7 @@ async fn forward(
     }
 }
 
-/// The channel from which the thread that builds the state reads the pieces of a snapshot.
+/// The receiving end of the channel that carries a snapshot's pieces to the builder thread.
 struct Pieces {
     receiver: mpsc::Receiver<Piece>,
 }

@@ -1,8 +1,8 @@
-//! The rate limit of snapshots.
+//! A token bucket, which limits the rate at which snapshots are sent.
 
 use std::time::{Duration, Instant};
 
-/// The bucket's capacity is its rate per second divided by this number.
+/// The bucket's capacity is its tokens per second divided by this number: 200 ms worth of tokens.
 const CAPACITY_DIVISOR: f64 = 5.0;
 
 /// A token bucket. It holds at most as many tokens as it earns in 200 ms.
@@ -14,7 +14,7 @@ pub(super) struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// A full bucket at `now`.
+    /// Creates a full bucket that earns `per_second` tokens per second, starting at `now`.
     pub(super) fn new(per_second: u64, now: Instant) -> Self {
         let per_second = per_second.max(1) as f64;
         Self { per_second, tokens: per_second / CAPACITY_DIVISOR, updated_at: now }
@@ -31,12 +31,15 @@ impl TokenBucket {
     /// Takes `tokens`, even if the balance becomes negative. Returns the time until the balance is
     /// no longer negative.
     pub(super) fn take(&mut self, tokens: usize, now: Instant) -> Duration {
-        let earned = now.saturating_duration_since(self.updated_at).as_secs_f64() * self.per_second;
+        let elapsed = now.saturating_duration_since(self.updated_at);
+        let earned = elapsed.as_secs_f64() * self.per_second;
         self.updated_at = now;
         let capacity = self.per_second / CAPACITY_DIVISOR;
-        self.tokens = (self.tokens + earned).min(capacity) - tokens as f64;
+        let available = (self.tokens + earned).min(capacity);
+        self.tokens = available - tokens as f64;
         let missing_tokens = -self.tokens;
-        Duration::from_secs_f64((missing_tokens / self.per_second).max(0.0))
+        let wait_s = (missing_tokens / self.per_second).max(0.0);
+        Duration::from_secs_f64(wait_s)
     }
 }
 

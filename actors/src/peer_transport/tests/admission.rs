@@ -1,4 +1,4 @@
-//! Tests of which calls and messages are accepted.
+//! Tests that a member accepts valid calls and messages from its peers, and refuses the others.
 
 use castd_proto::castdpb::Parcel;
 use raft::eraftpb::Snapshot;
@@ -106,7 +106,8 @@ async fn unknown_caller_gets_a_link() {
     b.send(vec![Message { from: B.get(), to: A.get(), ..heartbeat(7) }]);
     assert_eq!(indexes(&a.receive_messages(1).await), [7]);
 
-    // Once the caller is known to be removed from the cluster, it loses its link.
+    // When this member learns that the caller was removed from the cluster, it drops the link to
+    // the caller.
     let cluster = ClusterState { removed: [A].into(), ..ClusterState::default() };
     b.post(PeerMessage::Members(Arc::new(cluster)));
     b.flush().await;

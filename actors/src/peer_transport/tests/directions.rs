@@ -64,7 +64,7 @@ async fn peer_that_has_always_refused_is_not_gone_after_a_reset() {
     tokio::time::pause();
     let (mut a, mut b, _to_b, to_a) = one_way_pair().await;
     a.wait_for_notice(|notice| is_connected(notice, false)).await;
-    // Before B's first call, A reported B as gone. Discard these old reports.
+    // Before B first connected, A reported that B had exited. Discard those old reports.
     is_reported_gone(&mut a).await;
     to_a.set(Mode::Cut);
     assert!(!is_reported_gone(&mut a).await);
@@ -83,7 +83,8 @@ async fn lane_dials_again_while_it_waits_for_a_callback() {
     b.set_peer(A, to_a.address);
     a.wait_connected().await;
     b.wait_connected().await;
-    // The relay stalls the callback connection that B opens, so A keeps waiting for it.
+    // A will ask B to open a connection to A (a callback). The relay stalls that connection, so A
+    // keeps waiting for it.
     to_a.set(Mode::StallAfter(0));
     to_b.set(Mode::Cut);
     a.wait_for_notice(|notice| matches!(notice, Notice::DialFailed { .. })).await;

@@ -1,4 +1,4 @@
-//! Tests of the urgent and the bulk lane.
+//! Tests of the urgent lane (heartbeats and elections) and the bulk lane (entries).
 
 use super::relay::Mode;
 use super::*;
@@ -136,8 +136,7 @@ async fn link_follows_the_urls_and_removal_of_its_member() {
     a.flush().await;
     assert_eq!(a.metric("castd_peer_messages_undeliverable_total"), 1);
 
-    // B gets another URL: existing connections stay open, and only new connections use the URL.
-    // Then B is removed.
+    // Give B another URL. Existing connections stay open, and only new connections use the new URL.
     let mut other = Relay::start(b.address).await;
     a.set_peer(B, other.address);
     a.send(vec![heartbeat(2)]);
@@ -184,8 +183,8 @@ async fn members_connect_over_a_unix_socket() {
 async fn slow_raft_blocks_its_senders() {
     tokio::time::pause();
     let (a, mut b, _relay) = pair().await;
-    // Each message here is large enough to fill a parcel. Raft's mailbox holds only 64 parcels, so
-    // 100 messages block the sender.
+    // Each message here is so large that it is sent as a batch of its own. Raft's mailbox holds
+    // only 64 batches, so 100 messages block the sender.
     for index in 0..100 {
         a.send(vec![append(index, 1 << 20)]);
         a.flush().await;

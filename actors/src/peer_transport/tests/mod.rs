@@ -60,7 +60,7 @@ async fn with_timeout<F: Future>(future: F) -> F::Output {
         .expect("the future completes in time")
 }
 
-/// What a member's [`SnapshotSource`] does.
+/// What a test member's [`SnapshotSource`] does when it is asked to export a snapshot.
 enum ExportAction {
     Return(Box<Export>),
     Fail,
@@ -141,7 +141,8 @@ impl TestMember {
             )),
             snapshots: Arc::new(Source(source.reader())),
         };
-        // Forwards the notices of the links to the actor, and then to the test.
+        // A task forwards each notice from the links to the PeerTransport actor, and then sends a
+        // copy to the test.
         let (to_test, notices) = mpsc::channel(1024);
         let to_actor = transport.clone();
         tokio::spawn(async move {
@@ -366,8 +367,8 @@ async fn relayed_pair(
     (a, b, to_b, to_a)
 }
 
-/// Repeats a message until it arrives. A test cannot simply wait for `Notice::Connected`, which
-/// covers only the urgent lane.
+/// Sends a message repeatedly until it arrives. Waiting for `Notice::Connected` would not be
+/// enough, because that notice covers only the connection for heartbeats (the urgent lane).
 async fn deliver(from: &TestMember, to: &mut TestMember, message: Message) {
     let mut repeats = tokio::time::interval(Duration::from_millis(20));
     with_timeout(async {

@@ -12,12 +12,12 @@ use super::*;
 /// interval of the timer that checks for silence, and one round of connection attempts.
 const RECOVERY_MAX: Duration = Duration::from_millis(6500);
 
-/// Each pair has the mode of the relay to B, and the mode of the relay to A. The first pair makes A
-/// use gRPC, the second callbacks, and the third etcd's protocol.
+/// The relay modes that force each kind of connection, as (relay to B, relay to A). In this order,
+/// A uses gRPC on its own connection, gRPC on a connection that B opens, and etcd's protocol.
 const WAYS: [(Mode, Mode); 3] =
     [(Mode::Open, Mode::Open), (Mode::Cut, Mode::Open), (Mode::OnlyHttp1, Mode::OnlyHttp1)];
 
-/// Runs `work` while both members' messages to raft are discarded.
+/// Runs `work`, and meanwhile discards all messages that A and B pass to raft.
 async fn while_discarding(a: &mut TestMember, b: &mut TestMember, work: impl Future) {
     tokio::select! {
         _ = work => {}
@@ -47,8 +47,8 @@ async fn run_outages(seed: u64) {
         while_discarding(&mut a, &mut b, sleep(length)).await;
         to_b.set(to_b_mode);
         to_a.set(to_a_mode);
-        // Recovery through a callback takes twice as long, because B must reconnect to A before A
-        // can ask for the callback.
+        // If A cannot dial B, recovery takes twice as long: B must first reconnect to A, and only
+        // then can A ask B to open another connection.
         let bound = if to_b_mode == Mode::Cut { 2 * RECOVERY_MAX } else { RECOVERY_MAX };
         let healed = Instant::now();
         let outage = format!("seed {seed}, {fault:?} for {length:?}");

@@ -1,4 +1,4 @@
-//! Tests of questions to other members.
+//! Tests of questions: requests to other members, such as lease renewals.
 
 use castd_proto::castdpb::{answer, question};
 

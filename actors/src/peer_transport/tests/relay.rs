@@ -17,11 +17,11 @@ pub(super) enum Mode {
     /// Stall each connection when a large chunk of data arrives, like a network path with a wrong
     /// MTU.
     StallAtLargeRead,
-    /// Close the connections that begin with HTTP/2.
+    /// Close each connection that uses HTTP/2, so that only HTTP/1.1 gets through.
     OnlyHttp1,
     /// Close each connection after this many bytes.
     CutAfter(u64),
-    /// Close all connections at once, and new ones too.
+    /// Close all open connections immediately, and close each new connection too.
     Cut,
     /// Hold back the bytes of both directions until the mode changes, like a network outage.
     Silent,

@@ -1,4 +1,4 @@
-//! Tests of the snapshot lane.
+//! Tests of sending snapshots between members.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use super::*;
 use crate::auth::Access;
 use crate::mvcc::{Origin, StoreMeta};
 
-/// A state at index 50 with `kib` KiB of pseudorandom values.
+/// The data of a state machine at log index 50, with `kib` KiB of pseudorandom values.
 pub(super) fn state(kib: usize) -> Box<Export> {
     let mut store = Store::default();
     for number in 0..kib {
@@ -45,7 +45,7 @@ pub(super) fn snapshot(index: u64) -> Message {
     Message { snapshot, ..message(MessageType::MsgSnapshot, 0) }
 }
 
-/// Waits until raft at A is told whether its snapshot arrived.
+/// Waits for the report on the snapshot that member A sent to B. Returns whether it arrived.
 pub(super) async fn snapshot_result(a: &mut TestMember) -> bool {
     loop {
         if let RaftInbound::SnapshotSent { to, arrived } = a.next_inbound().await {
@@ -66,7 +66,7 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
     let (mut a, mut b, _relay) = pair_with(settings_of_a).await;
     a.source.set(Arc::new(ExportAction::Return(state(2048))));
     let start = Instant::now();
-    // Raft requested index 40, but the state has advanced to 50.
+    // Raft asks for a snapshot at index 40, but the state machine has advanced to index 50.
     a.send(vec![snapshot(40)]);
     let RaftInbound::Snapshot { message, state, hold } = b.next_inbound().await else {
         panic!("not a snapshot")
@@ -92,8 +92,8 @@ async fn snapshot_can_be_sent_again_after_a_broken_connection() {
     let (mut a, mut b, relay) = pair().await;
     a.wait_connected().await;
     a.source.set(Arc::new(ExportAction::Return(state(4096))));
-    // Cut the connection early in the transfer. Once the last piece is in the socket's buffers, the
-    // sender would report success despite the cut.
+    // Cut the connection early in the transfer. A later cut could go unnoticed: the sender reports
+    // success once all its data is in the socket's buffers.
     relay.set(Mode::CutAfter(64 << 10));
     a.send(vec![snapshot(40)]);
     assert!(!snapshot_result(&mut a).await);
@@ -174,8 +174,8 @@ async fn snapshots_that_are_not_sent_are_reported_as_failed() {
     let mut a = TestMember::start(settings_of_a).await;
     a.send(vec![snapshot(40)]);
     assert!(!snapshot_result(&mut a).await);
-    // One snapshot is being sent, one is queued, and the other two are dropped. Removing the link
-    // fails the first two.
+    // Send four snapshots through a stalled relay. The first gets stuck, the second is queued, and
+    // the other two are dropped. The first two fail when the link to B is removed.
     let relay = Relay::start(b.address).await;
     relay.set(Mode::StallAfter(0));
     a.source.set(Arc::new(ExportAction::Return(state(1))));

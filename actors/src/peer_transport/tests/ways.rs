@@ -6,7 +6,8 @@ use super::relay::Mode;
 use super::*;
 use crate::mixed::Program;
 
-/// Waits until both lanes of a member have reported this protocol.
+/// Waits until both of the member's lanes (its connections for urgent and for bulk messages) have
+/// reported that they use the protocol `wanted`.
 async fn wait_for_protocol(member: &mut TestMember, wanted: Protocol) {
     let mut lanes = std::collections::BTreeSet::new();
     while lanes.len() < 2 {
@@ -101,8 +102,8 @@ async fn link_is_down_until_large_parcels_pass() {
     a.send(vec![append(2, 100_000)]);
     wait_for_activity(&a, B, false).await;
 
-    // The link is down, so it drops the heartbeat. The vote request passes, because it has a higher
-    // term.
+    // The link is down, so the heartbeat is dropped. The vote request is still delivered, because
+    // its term is higher than the term of the earlier messages.
     let vote = Message { term: 4, ..message(MessageType::MsgRequestPreVote, 9) };
     a.send(vec![heartbeat(3), vote.clone()]);
     let mut received = Vec::new();

@@ -1,5 +1,5 @@
-//! Tests of a single RaftCore, for which the test plays the disk and the state machine. The module
-//! `cluster` tests several cores together.
+//! Tests of a single RaftCore. Each test simulates the disk and the state machine itself. The
+//! module `cluster` tests several cores together.
 
 mod cluster;
 

@@ -25,7 +25,8 @@ pub(super) struct RangeIndex {
 }
 
 impl RangeIndex {
-    /// The id of exactly this range.
+    /// Returns the id of the range that equals `range`. `key_of` returns the key for the id of a
+    /// single-key range.
     pub(super) fn get<'a>(
         &self,
         range: &KeyRange,

@@ -63,9 +63,11 @@ impl KeyTable {
         key_of: impl Fn(u32) -> &'a [u8],
     ) -> Option<u32> {
         let at = self.find(key, key_of)?;
+        // Unlink the entry from its bucket's list.
         let successor = self.entry(at).next;
         *self.link_to(at) = successor;
-        // `swap_remove` moves the last entry to `at`, so redirect the link to the last entry.
+        // `swap_remove` will move the last entry to `at`. So the link that points to the last entry
+        // must now point to `at`.
         let last = (self.entries.len() - 1) as Link;
         if at != last {
             *self.link_to(last) = at;
@@ -79,9 +81,11 @@ impl KeyTable {
         Some(id)
     }
 
+    /// Returns the position of the entry for `key`. `key_of` returns the key of an id.
     fn find<'a>(&self, key: &[u8], key_of: impl Fn(u32) -> &'a [u8]) -> Option<Link> {
         let hash = self.hash(key);
-        let mut at = *self.buckets.get(bucket_of(hash, self.buckets.len()))?;
+        let bucket = bucket_of(hash, self.buckets.len());
+        let mut at = *self.buckets.get(bucket)?;
         while at != NIL {
             let entry = self.entry(at);
             if entry.hash == hash && key_of(entry.id) == key {
@@ -158,10 +162,11 @@ fn bucket_of(hash: u32, count: usize) -> usize {
     if bucket < count { bucket } else { bucket & (mask >> 1) }
 }
 
-/// The bucket that is split to create `bucket`. Its index is `bucket` with the highest set bit
-/// cleared.
+/// Returns the existing bucket that is split when the table adds `bucket`. The result is `bucket`
+/// with its highest set bit cleared.
 fn split_source(bucket: usize) -> usize {
-    bucket.checked_ilog2().map_or(0, |bit| bucket - (1 << bit))
+    let Some(highest_bit) = bucket.checked_ilog2() else { return 0 };
+    bucket - (1 << highest_bit)
 }
 
 /// Frees spare capacity if a large vector is less than a quarter full.
@@ -183,7 +188,8 @@ impl KeyTable {
                 let entry = self.entry(at);
                 assert_eq!(entry.hash, self.hash(key_of(entry.id)));
                 assert_eq!(bucket_of(entry.hash, self.buckets.len()), bucket);
-                assert!(!std::mem::replace(&mut seen[at as usize], true));
+                assert!(!seen[at as usize]);
+                seen[at as usize] = true;
                 at = entry.next;
             }
         }
@@ -191,7 +197,7 @@ impl KeyTable {
         assert!((self.len()..=2 * self.len() + 1).contains(&self.buckets.len()));
     }
 
-    /// Whether all excess capacity was freed.
+    /// Whether the capacity of both vectors is below [`SHRINK_CAPACITY_MIN`].
     pub(super) fn is_small(&self) -> bool {
         self.buckets.capacity() < SHRINK_CAPACITY_MIN
             && self.entries.capacity() < SHRINK_CAPACITY_MIN

@@ -57,7 +57,7 @@ enum Step {
     Find(Bytes),
 }
 
-/// Short keys of few letters, so that many ranges are equal, nested or adjacent.
+/// Generates short keys from a small alphabet, so that many ranges are equal, nested or adjacent.
 fn key() -> impl Strategy<Value = Bytes> {
     let letter = prop_oneof![Just(0u8), Just(b'a'), Just(b'b'), Just(0xff)];
     prop::collection::vec(letter, 0..4).prop_map(Bytes::from)

@@ -123,7 +123,7 @@ impl IntervalTree {
         self.len
     }
 
-    /// The id of exactly this range.
+    /// Returns the id of the range that has exactly these bounds.
     pub(super) fn get(&self, bounds: Bounds<'_>) -> Option<u32> {
         let mut at = self.root;
         while at != NIL {
@@ -137,7 +137,8 @@ impl IntervalTree {
         None
     }
 
-    /// Adds a range. If it exists, returns its id and changes nothing.
+    /// Adds a range and returns `None`. If the range already exists, returns its existing id and
+    /// changes nothing.
     pub(super) fn insert(&mut self, bounds: Bounds<'_>, id: u32) -> Option<u32> {
         let existing_id = self.get(bounds);
         if existing_id.is_none() {
@@ -170,7 +171,7 @@ impl IntervalTree {
                 continue;
             }
             // This node starts at or before `key`, and so does its whole left subtree.
-            self.visit_started(node.left, key, found);
+            self.for_each_ending_after(node.left, key, found);
             if node.end().is_after(key) {
                 found(node.id);
             }
@@ -180,7 +181,7 @@ impl IntervalTree {
 
     /// Calls `found` for each range in the subtree at `at` that contains `key`. All ranges of the
     /// subtree must start at or before `key`, so only their ends are checked.
-    fn visit_started(&self, at: Link, key: &[u8], found: &mut impl FnMut(u32)) {
+    fn for_each_ending_after(&self, at: Link, key: &[u8], found: &mut impl FnMut(u32)) {
         if at == NIL {
             return;
         }
@@ -189,11 +190,11 @@ impl IntervalTree {
         if !greatest_end.is_after(key) {
             return;
         }
-        self.visit_started(node.left, key, found);
+        self.for_each_ending_after(node.left, key, found);
         if node.end().is_after(key) {
             found(node.id);
         }
-        self.visit_started(node.right, key, found);
+        self.for_each_ending_after(node.right, key, found);
     }
 
     /// Inserts `new` into the subtree at `at`; returns the subtree's new root.
@@ -244,10 +245,11 @@ impl IntervalTree {
         if right == NIL {
             return left;
         }
+        // The leftmost node of the right subtree becomes the new root.
         let Split { first, rest } = self.split_first(right);
-        let top = self.node_mut(first);
-        top.left = left;
-        top.right = rest;
+        let new_root = self.node_mut(first);
+        new_root.left = left;
+        new_root.right = rest;
         self.rebalance(first)
     }
 
@@ -262,22 +264,26 @@ impl IntervalTree {
         Split { first, rest: self.rebalance(at) }
     }
 
-    /// Rebalances the subtree at `at`, whose sides may differ in height by two; returns the
-    /// subtree's new root.
+    /// Restores the AVL balance of the subtree at `at`. The heights of its two children may differ
+    /// by up to two. Returns the new root of the subtree.
     fn rebalance(&mut self, at: Link) -> Link {
         let left = self.node(at).left;
         let right = self.node(at).right;
         if self.height(left) > self.height(right) + 1 {
-            if self.height(self.node(left).left) < self.height(self.node(left).right) {
-                let top = self.rotate_left(left);
-                self.node_mut(at).left = top;
+            let child = self.node(left);
+            let needs_double_rotation = self.height(child.left) < self.height(child.right);
+            if needs_double_rotation {
+                let new_left = self.rotate_left(left);
+                self.node_mut(at).left = new_left;
             }
             return self.rotate_right(at);
         }
         if self.height(right) > self.height(left) + 1 {
-            if self.height(self.node(right).right) < self.height(self.node(right).left) {
-                let top = self.rotate_right(right);
-                self.node_mut(at).right = top;
+            let child = self.node(right);
+            let needs_double_rotation = self.height(child.right) < self.height(child.left);
+            if needs_double_rotation {
+                let new_right = self.rotate_right(right);
+                self.node_mut(at).right = new_right;
             }
             return self.rotate_left(at);
         }
@@ -285,22 +291,24 @@ impl IntervalTree {
         at
     }
 
+    /// Makes the right child of `at` the root of the subtree, and returns the new root.
     fn rotate_left(&mut self, at: Link) -> Link {
-        let top = self.node(at).right;
-        self.node_mut(at).right = self.node(top).left;
-        self.node_mut(top).left = at;
+        let new_root = self.node(at).right;
+        self.node_mut(at).right = self.node(new_root).left;
+        self.node_mut(new_root).left = at;
         self.update(at);
-        self.update(top);
-        top
+        self.update(new_root);
+        new_root
     }
 
+    /// Makes the left child of `at` the root of the subtree, and returns the new root.
     fn rotate_right(&mut self, at: Link) -> Link {
-        let top = self.node(at).left;
-        self.node_mut(at).left = self.node(top).right;
-        self.node_mut(top).right = at;
+        let new_root = self.node(at).left;
+        self.node_mut(at).left = self.node(new_root).right;
+        self.node_mut(new_root).right = at;
         self.update(at);
-        self.update(top);
-        top
+        self.update(new_root);
+        new_root
     }
 
     /// Updates the height and greatest end of a node from its children.
@@ -329,6 +337,7 @@ impl IntervalTree {
     /// Stores `node` in place of an unused node, or else at the end of the vector. Returns its
     /// index.
     fn allocate(&mut self, node: Node) -> Link {
+        // Unused nodes form a list that is linked through their `left` fields.
         if self.free != NIL {
             let at = self.free;
             self.free = self.node(at).left;
@@ -346,6 +355,7 @@ impl IntervalTree {
         let free = self.free;
         let node = self.node_mut(at);
         node.bounds = Box::default();
+        // The free list is linked through the `left` fields.
         node.left = free;
         self.free = at;
     }
@@ -367,18 +377,19 @@ impl IntervalTree {
         self.check_subtree(self.root, &mut ranges);
         assert!(ranges.is_sorted_by(|one, next| one < next));
         assert_eq!(ranges.len(), self.len);
-        let mut free = 0;
+        let mut free_count = 0;
         let mut at = self.free;
         while at != NIL {
             assert!(self.node(at).bounds.is_empty());
-            free += 1;
+            free_count += 1;
             at = self.node(at).left;
         }
-        assert_eq!(self.len + free, self.nodes.len());
+        assert_eq!(self.len + free_count, self.nodes.len());
         ranges
     }
 
-    /// Returns the height and the greatest end of a subtree.
+    /// Asserts the invariants of a subtree, and appends its ranges to `ranges` in order. Returns
+    /// the subtree's height and its greatest range end.
     fn check_subtree<'a>(
         &'a self,
         at: Link,
@@ -388,13 +399,13 @@ impl IntervalTree {
             return (0, None);
         }
         let node = self.node(at);
-        let (left, left_end) = self.check_subtree(node.left, ranges);
+        let (left_height, left_end) = self.check_subtree(node.left, ranges);
         ranges.push(node.bounds());
-        let (right, right_end) = self.check_subtree(node.right, ranges);
-        assert!(left.abs_diff(right) <= 1);
-        assert_eq!(node.height, 1 + left.max(right));
-        let end = Some(node.end()).max(left_end).max(right_end);
-        assert_eq!(Some(self.node(node.max_end).end()), end);
-        (node.height, end)
+        let (right_height, right_end) = self.check_subtree(node.right, ranges);
+        assert!(left_height.abs_diff(right_height) <= 1);
+        assert_eq!(node.height, 1 + left_height.max(right_height));
+        let greatest_end = Some(node.end()).max(left_end).max(right_end);
+        assert_eq!(Some(self.node(node.max_end).end()), greatest_end);
+        (node.height, greatest_end)
     }
 }

@@ -55,16 +55,17 @@ impl Access {
         self.check(|permissions| permissions.read.contains(key, range_end))
     }
 
-    /// As [`Self::check_read`], for writes.
+    /// Checks that the caller may write all keys that `key` and `range_end` select.
     ///
     /// # Errors
-    /// As [`Self::check_read`].
+    /// The same errors as [`Self::check_read`] returns.
     pub fn check_write(&self, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check(|permissions| permissions.write.contains(key, range_end))
     }
 
     fn check(&self, is_permitted: impl FnOnce(&KeyPermissions) -> bool) -> Result<(), Error> {
         match &self.keys {
+            // `None` permits all keys.
             Ok(None) => Ok(()),
             Ok(Some(permissions)) if is_permitted(permissions) => Ok(()),
             Ok(Some(_)) => Err(Error::PermissionDenied),

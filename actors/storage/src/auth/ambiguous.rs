@@ -14,9 +14,9 @@ use super::{AuthState, Permission};
 pub const ORDERED_PERMISSIONS_MAX: usize = 12;
 
 impl AuthState {
-    /// Returns the permissions of a role that etcd may hold in a different order than castd. These
-    /// are the permissions that share their start key with another permission, if the role has more
-    /// than [`ORDERED_PERMISSIONS_MAX`] permissions.
+    /// Returns the role's permissions whose order in etcd may differ from their order in castd. A
+    /// permission is affected if it has the same start key as another permission, and the role has
+    /// more than [`ORDERED_PERMISSIONS_MAX`] permissions.
     pub fn ambiguous_permissions(&self, role: &str) -> Vec<authpb::Permission> {
         let Some(permissions) = self.config.roles.get(role) else { return Vec::new() };
         if permissions.len() <= ORDERED_PERMISSIONS_MAX {
@@ -31,7 +31,8 @@ impl AuthState {
         ambiguous
     }
 
-    /// The names of the roles for which [`Self::ambiguous_permissions`] is not empty.
+    /// The names of the roles whose permissions may be in a different order in etcd than in castd;
+    /// see [`Self::ambiguous_permissions`].
     pub fn ambiguous_roles(&self) -> impl Iterator<Item = &String> {
         self.role_names().filter(|role| !self.ambiguous_permissions(role).is_empty())
     }

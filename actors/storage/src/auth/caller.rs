@@ -21,9 +21,11 @@ impl Caller {
         Self { username, revision: u64::MAX }
     }
 
-    /// Returns the caller to record in a raft log entry. Users and roles may change before the
-    /// entry is applied. So a caller from [`Self::current`], who is valid at any auth revision, is
-    /// limited to `auth_revision`. Other callers are returned unchanged.
+    /// Returns the caller as it must be recorded in a raft log entry.
+    ///
+    /// A caller from [`Self::current`] is valid at any auth revision, but users and roles may
+    /// change before the entry is applied. So the revision of such a caller is set to
+    /// `auth_revision`. Other callers are returned unchanged.
     pub fn at(mut self, auth_revision: u64) -> Self {
         if self.revision == u64::MAX {
             self.revision = auth_revision;

@@ -7,8 +7,8 @@ use castd_proto::authpb;
 use super::name::{name_from_bytes, name_to_bytes};
 use super::{AuthState, Config, Permission, User};
 
-/// A user as stored in etcd's database. Unlike in [`authpb::User`], role names are bytes, because
-/// they may be invalid UTF-8.
+/// A user as stored in etcd's database. It differs from [`authpb::User`] in that role names are
+/// bytes, because they may be invalid UTF-8.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(crate) struct DatabaseUser {
@@ -37,7 +37,8 @@ impl AuthState {
         let convert_user = |user: DatabaseUser| {
             let no_password = user.options.is_some_and(|options| options.no_password);
             let roles = user.roles.iter().map(|role| name_from_bytes(role)).collect();
-            (name_from_bytes(&user.name), User { password_hash: user.password, no_password, roles })
+            let name = name_from_bytes(&user.name);
+            (name, User { password_hash: user.password, no_password, roles })
         };
         let convert_role = |role: authpb::Role| {
             let permissions = role.key_permission.into_iter().map(|permission| {
@@ -50,6 +51,7 @@ impl AuthState {
         let expected_count = users.len() + roles.len();
         let users: BTreeMap<_, _> = users.into_iter().map(convert_user).collect();
         let roles: BTreeMap<_, _> = roles.into_iter().map(convert_role).collect();
+        // Entries with the same name have overwritten each other in the maps.
         if users.len() + roles.len() != expected_count {
             return Err("two users or roles have the same name".to_owned());
         }

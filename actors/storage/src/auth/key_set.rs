@@ -14,7 +14,7 @@ struct Range {
 }
 
 impl Range {
-    /// The range of a request's `key` and `range_end`.
+    /// Converts a request's `key` and `range_end` to a range.
     fn new(key: &[u8], range_end: &[u8]) -> Self {
         let end = match range_end {
             // A single key. The range ends at the next possible key: `key` plus a zero byte.
@@ -26,15 +26,16 @@ impl Range {
         Self { start: key.to_vec(), end }
     }
 
-    /// Whether the range's exclusive end is less than `key`. False if the end equals `key`, so that
-    /// adjacent ranges are merged.
+    /// Whether the range ends before `key`, with a gap in between. If the exclusive end equals
+    /// `key`, there is no gap and the result is false, so that adjacent ranges are merged.
     fn ends_before(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_some_and(|end| end.as_slice() < key)
     }
 }
 
 impl<'a> FromIterator<(&'a [u8], &'a [u8])> for KeySet {
-    /// The union of the ranges, each a `key` and a `range_end` as in requests.
+    /// Builds the union of the given ranges. Each range is a pair of `key` and `range_end`, as in a
+    /// request.
     fn from_iter<I: IntoIterator<Item = (&'a [u8], &'a [u8])>>(ranges: I) -> Self {
         let mut ranges: Vec<Range> =
             ranges.into_iter().map(|(key, range_end)| Range::new(key, range_end)).collect();
@@ -63,8 +64,9 @@ impl KeySet {
     /// Whether the set contains all keys that a request's `key` and `range_end` select.
     pub(super) fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
         // Only the last range that starts at or before `key` can contain `key`.
-        let started_count = self.ranges.partition_point(|range| range.start.as_slice() <= key);
-        let Some(range) = self.ranges[..started_count].last() else { return false };
+        let first_after_key = self.ranges.partition_point(|range| range.start.as_slice() <= key);
+        let Some(range) = self.ranges[..first_after_key].last() else { return false };
+        // A range without an end contains all keys from its start on.
         let Some(end) = &range.end else { return true };
         let is_whole_range_inside = match range_end {
             // The request selects only `key`.
@@ -124,7 +126,8 @@ mod tests {
             let wanted = all_keys().into_iter().filter(|key| is_in(key, &start, &end));
             let wanted: Vec<Vec<u8>> = wanted.collect();
             let is_permitted = |key: &Vec<u8>| ranges.iter().any(|(s, e)| is_in(key, s, e));
-            // For an empty range either answer is right, because nothing is read.
+            // Skip a request that selects no keys. It reads nothing, so it may be permitted or
+            // denied.
             if !wanted.is_empty() {
                 prop_assert_eq!(set.contains(&start, &end), wanted.iter().all(is_permitted));
             }

@@ -159,7 +159,7 @@ impl<C> bincode::Decode<C> for AuthState {
 bincode::impl_borrow_decode!(AuthState);
 
 impl AuthState {
-    /// Whether callers need permissions.
+    /// Whether auth is enabled, so that callers need permissions.
     pub fn is_enabled(&self) -> bool {
         self.config.enabled
     }
@@ -169,7 +169,7 @@ impl AuthState {
         self.config.revision
     }
 
-    /// The user of this name.
+    /// Returns the user with this name, if there is one.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.config.users.get(name)
     }
@@ -194,6 +194,7 @@ impl AuthState {
         if name == ROOT {
             let everything = authpb::Permission {
                 perm_type: Type::Readwrite.into(),
+                // An empty key with a `range_end` of `[0]` selects all keys.
                 range_end: vec![0].into(),
                 ..authpb::Permission::default()
             };
@@ -424,6 +425,7 @@ impl AuthState {
         match candidates.find(|permission| permission.range_end == *range_end) {
             Some(permission) => permission.kind = granted.perm_type,
             None => {
+                // Keep the list sorted by start key.
                 let at = permissions.partition_point(|permission| permission.key <= *key);
                 let key = key.to_vec();
                 let range_end = range_end.to_vec();
@@ -446,7 +448,9 @@ impl AuthState {
         let permissions = self.config.roles.get_mut(&request.role).ok_or(Error::RoleNotFound)?;
         let before = permissions.len();
         permissions.retain(|permission| {
-            permission.key != request.key || permission.range_end != request.range_end
+            let is_revoked =
+                permission.key == request.key && permission.range_end == request.range_end;
+            !is_revoked
         });
         if permissions.len() == before {
             return Err(Error::PermissionNotGranted);
@@ -475,7 +479,8 @@ impl AuthState {
         self.permissions = permissions;
     }
 
-    /// The permissions of all roles of a user.
+    /// Returns the merged permissions of all the user's roles, or `None` if the user does not
+    /// exist. The result is cached.
     fn permissions_of(&self, username: &str) -> Option<Arc<KeyPermissions>> {
         let cached = self.permissions.get(username)?;
         let merged = cached.get_or_init(|| {
@@ -486,12 +491,14 @@ impl AuthState {
         Some(Arc::clone(merged))
     }
 
-    /// The keys for which a role of the user has a permission of type `kind` or `Readwrite`.
+    /// Returns the keys that the user's roles allow to be read, or to be written, depending on
+    /// `kind`. A `Readwrite` permission counts for both.
     fn permitted_keys(&self, username: &str, kind: Type) -> KeySet {
         let Some(user) = self.config.users.get(username) else { return KeySet::default() };
         let kinds = [kind as i32, Type::Readwrite as i32];
-        let granted = user.roles.iter().filter_map(|role| self.config.roles.get(role)).flatten();
-        let included = granted.filter(|permission| kinds.contains(&permission.kind));
+        let permissions_by_role = user.roles.iter().filter_map(|role| self.config.roles.get(role));
+        let included =
+            permissions_by_role.flatten().filter(|permission| kinds.contains(&permission.kind));
         included.map(|permission| (&permission.key[..], &permission.range_end[..])).collect()
     }
 }

@@ -4,7 +4,7 @@
 //! private-use character: U+10FE00 plus the byte's value. When castd writes files in etcd's format,
 //! it restores the original bytes.
 
-/// An invalid byte is escaped as the character with this code point plus the byte's value.
+/// A byte that is not valid UTF-8 is replaced by the character `ESCAPE_BASE + byte`.
 const ESCAPE_BASE: u32 = 0x10_fe00;
 
 /// Converts bytes to a name, and escapes each byte that is not valid UTF-8.
@@ -23,10 +23,15 @@ pub(crate) fn name_from_bytes(bytes: &[u8]) -> String {
 pub(super) fn name_to_bytes(name: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(name.len());
     for character in name.chars() {
-        // The conversion succeeds only for the 256 characters from `ESCAPE_BASE` on.
-        match u8::try_from(u32::from(character).wrapping_sub(ESCAPE_BASE)) {
+        // The offset fits into a byte only for the 256 escape characters.
+        let escape_offset = u32::from(character).wrapping_sub(ESCAPE_BASE);
+        match u8::try_from(escape_offset) {
             Ok(byte) => bytes.push(byte),
-            Err(_) => bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
+            Err(_) => {
+                let mut buffer = [0; 4];
+                let utf8 = character.encode_utf8(&mut buffer);
+                bytes.extend_from_slice(utf8.as_bytes());
+            }
         }
     }
     // A client may have put escape characters into a name itself. Unescaping them could produce

@@ -9,11 +9,11 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buc
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
-/// Memory of a cache entry in addition to its content.
+/// Memory that a cache entry uses in addition to its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// Minimum size of one of the cache's shards. A smaller shard would refuse an entry that holds all
-/// values of a block.
+/// Minimum size of a cache shard. One entry may hold all values of a block, and a smaller shard
+/// would reject such a large entry.
 const SHARD_BYTES_MIN: u64 = 8 << 20;
 
 const SHARDS_MAX: u64 = 16;
@@ -29,8 +29,8 @@ const UNSAVED_BYTES_MAX: u64 = 128 << 20;
 /// thread panics.
 pub type FailureReport = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// A cache key. It identifies either all values of a block, or a single value, by the position in a
-/// block file.
+/// A cache key: a position in a block file. The cached entry is either the single value at that
+/// position, or all values of the block that starts there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PartId {
     pub(super) file: u64,
@@ -71,11 +71,10 @@ impl ValueCache {
     /// Never: the options are always valid.
     pub fn new(budget_bytes: u64, metrics: CacheMetrics, on_failure: FailureReport) -> Self {
         let shards = (budget_bytes / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX);
+        let entry_count = usize::try_from(budget_bytes / TYPICAL_ENTRY_BYTES).unwrap_or(usize::MAX);
         let options = OptionsBuilder::new()
             .weight_capacity(budget_bytes)
-            .estimated_items_capacity(
-                usize::try_from(budget_bytes / TYPICAL_ENTRY_BYTES).unwrap_or(usize::MAX),
-            )
+            .estimated_items_capacity(entry_count)
             .shards(shards as usize)
             .build()
             .expect("capacities are given");
@@ -105,7 +104,8 @@ impl ValueCache {
         Self { files_max, ..self }
     }
 
-    /// A cache for tests and tools. Reading a damaged file panics.
+    /// Creates a cache for tests and tools, which exports no metrics. Reading a damaged file
+    /// panics.
     pub fn without_metrics(budget_bytes: u64) -> Self {
         Self::new(budget_bytes, CacheMetrics::default(), Arc::new(|_| {}))
     }
@@ -130,7 +130,7 @@ impl ValueCache {
     }
 }
 
-/// Metrics of reads of values that are on disk.
+/// Metrics for reading values that are stored in block files.
 #[derive(Clone, Debug)]
 pub struct CacheMetrics {
     pub(super) hits: IntCounter,

@@ -1,4 +1,4 @@
-//! Finished block files, and reads from them.
+//! Manages the block files in a directory, and reads from the files that are completely written.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,9 +24,9 @@ const RESERVE_BYTES: u64 = 48 << 20;
 /// Size of a full block file during an import.
 const IMPORT_FILE_BYTES: u64 = 64 << 20;
 
-/// A range request that spans many blocks prefetches the file into the page cache, in aligned
-/// windows of this size. The windows are large because cloud volumes limit the number of I/O
-/// operations per second.
+/// Size of the aligned windows in which a block file is prefetched into the page cache. A range
+/// request triggers the prefetch if it spans many blocks. The windows are large because cloud disks
+/// limit the number of I/O operations per second.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 /// Options of [`BlockFiles`].
@@ -63,8 +63,8 @@ impl fmt::Debug for BlockFiles {
 }
 
 impl BlockFiles {
-    /// Creates a directory for the block files of an imported state. A later checkpoint lists these
-    /// files.
+    /// Creates a directory for the block files of a store that is imported, for example from an
+    /// etcd database. The files become part of a checkpoint later.
     ///
     /// # Errors
     /// When the directory cannot be used.
@@ -72,11 +72,12 @@ impl BlockFiles {
         let disk = RealDisk { unsafe_no_fsync: false };
         disk.create_dir(dir)?;
         let options = BlockFilesOptions { file_bytes: IMPORT_FILE_BYTES, is_paced: false };
-        let values = Arc::new(ValueCache::without_metrics(0));
-        Self::new(Arc::new(disk), dir, values, options).map(Arc::new)
+        let cache_budget_bytes = 0;
+        let cache = Arc::new(ValueCache::without_metrics(cache_budget_bytes));
+        Self::new(Arc::new(disk), dir, cache, options).map(Arc::new)
     }
 
-    /// The files in `dir`, which must exist.
+    /// Creates a handle for the block files in `dir`. The directory must exist.
     ///
     /// # Errors
     /// When the directory cannot be read.
@@ -117,10 +118,11 @@ impl BlockFiles {
     /// been dropped.
     fn mark_in_use(&self, number: u64) -> Arc<FileUse> {
         let mut in_use = self.in_use.lock();
-        let mark = in_use.get(&number).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(FileUse));
-        in_use.insert(number, Arc::downgrade(&mark));
+        let existing = in_use.get(&number).and_then(Weak::upgrade);
+        let guard = existing.unwrap_or_else(|| Arc::new(FileUse));
+        in_use.insert(number, Arc::downgrade(&guard));
         in_use.retain(|_, file| file.strong_count() > 0);
-        mark
+        guard
     }
 
     /// Whether a file is being written or read.
@@ -156,7 +158,8 @@ impl BlockFiles {
     /// free space.
     pub(crate) fn has_room_to_save(&self, unsaved_bytes: u64) -> bool {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
-        self.room_to_rewrite(unsaved_bytes) > 0 || unsaved_bytes < free / 8
+        let keeps_reserve = self.room_to_rewrite(unsaved_bytes) > 0;
+        keeps_reserve || unsaved_bytes < free / 8
     }
 
     /// Size of a full file.
@@ -164,14 +167,14 @@ impl BlockFiles {
         self.options.file_bytes
     }
 
-    /// The numbers of all files, in order.
+    /// Lists the numbers of all block files in the directory, in ascending order.
     pub(crate) fn numbers(&self) -> io::Result<Vec<u64>> {
         let number_of = |name: &String| {
             let digits = name.strip_prefix(PREFIX).filter(|digits| digits.len() == 16)?;
             u64::from_str_radix(digits, 16).ok()
         };
-        let mut numbers: Vec<u64> =
-            self.disk.list(&self.dir)?.iter().filter_map(number_of).collect();
+        let names = self.disk.list(&self.dir)?;
+        let mut numbers: Vec<u64> = names.iter().filter_map(number_of).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
@@ -206,9 +209,10 @@ pub(crate) struct BlockFile {
     /// Length of the file.
     pub(crate) bytes: u64,
     file: Box<dyn DiskFile>,
-    /// For each window of [`WINDOW_BYTES`] in the file, whether it has been prefetched. A window is
-    /// prefetched only once. If the store is larger than the page cache, prefetching it again would
-    /// waste I/O, because it may be evicted before its other values are needed.
+    /// One flag for each window of [`WINDOW_BYTES`] in the file, set once the window has been
+    /// prefetched. A window is never prefetched twice. If the store is larger than the page cache,
+    /// a second prefetch would waste I/O: the window may be evicted again before most of its values
+    /// are needed.
     windows: Box<[AtomicBool]>,
     cache: Arc<ValueCache>,
     _in_use: Arc<FileUse>,
@@ -220,13 +224,14 @@ impl fmt::Debug for BlockFile {
     }
 }
 
-/// The position of a block's value part and key part in its file.
+/// The position of a block in its file. The block's values and its keys are stored in two separate
+/// parts of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(crate) struct PlaceInFile {
     pub(crate) values_offset: u64,
     pub(crate) keys_offset: u64,
     pub(crate) keys_bytes: u32,
-    /// CRC32C of the key part.
+    /// CRC32C of the block's key part, which holds everything except the values.
     pub(crate) keys_crc: u32,
 }
 
@@ -253,8 +258,8 @@ impl Place {
         }
     }
 
-    /// Reads and caches one value. `range` is the value's byte range within the block's value part.
-    /// `is_valid` verifies the checksum of bytes that come from the file.
+    /// Reads one value, and adds it to the cache. `range` is the value's byte range, relative to
+    /// the block's first value. `is_valid` verifies the checksum if the bytes come from the file.
     pub(crate) fn read_value<W: WaitPolicy>(
         &self,
         range: Range<usize>,
@@ -263,7 +268,9 @@ impl Place {
     ) -> Result<Bytes, W::Miss> {
         let BlockFile { cache, .. } = &*self.file;
         let value_id = self.value_id(range.start);
-        let from_cached_block = cache.get(self.all_values_id()).map(|all| all.slice(range.clone()));
+        // The value may be cached as part of its whole block, or by itself.
+        let cached_block = cache.get(self.all_values_id());
+        let from_cached_block = cached_block.map(|values| values.slice(range.clone()));
         if let Some(found) = from_cached_block.or_else(|| cache.get(value_id)) {
             cache.metrics.hits.inc();
             return Ok(found);
@@ -288,13 +295,14 @@ impl Place {
         self.read(0..bytes, wait, is_valid)
     }
 
-    /// Adds the block's whole value part to the cache.
+    /// Adds all values of the block to the cache, as one entry.
     pub(crate) fn cache_values(&self, values: Bytes) {
         self.file.cache.insert(self.all_values_id(), values);
     }
 
     /// Starts to read the block's values into the page cache. `bytes` is their total size.
     pub(crate) fn read_ahead(&self, bytes: usize) {
+        // Prefetch the surrounding part of the file, unless that was done before.
         self.read_surroundings(bytes);
         self.file.file.read_ahead(self.at.values_offset, bytes as u64);
     }
@@ -305,26 +313,29 @@ impl Place {
         let BlockFile { file, windows, .. } = &*self.file;
         let start = self.at.values_offset;
         let end = start + bytes as u64;
-        for window in start / WINDOW_BYTES..end.div_ceil(WINDOW_BYTES) {
+        let first_window = start / WINDOW_BYTES;
+        let end_window = end.div_ceil(WINDOW_BYTES);
+        for window in first_window..end_window {
             let Some(is_prefetched) = windows.get(window as usize) else { continue };
-            if !is_prefetched.swap(true, Ordering::Relaxed) {
+            let was_prefetched = is_prefetched.swap(true, Ordering::Relaxed);
+            if !was_prefetched {
                 file.read_ahead(window * WINDOW_BYTES, WINDOW_BYTES);
             }
         }
     }
 
-    /// The cache key for the single value at `offset` in the block's value part.
+    /// The cache key for the single value that starts `offset` bytes into the block's values.
     fn value_id(&self, offset: usize) -> PartId {
         let offset = self.at.values_offset + offset as u64;
         PartId { file: self.file.number, offset, is_whole_block: false }
     }
 
-    /// The cache key for the block's whole value part.
+    /// The cache key for the entry that holds all values of the block.
     fn all_values_id(&self) -> PartId {
         PartId { file: self.file.number, offset: self.at.values_offset, is_whole_block: true }
     }
 
-    /// Reads `range` of the block's value part from the page cache, or from the disk if `wait`
+    /// Reads a byte range of the block's values from the page cache, or from the disk if `wait`
     /// permits that. Ends the process if the read fails, or if `is_valid` rejects the bytes.
     fn read<W: WaitPolicy>(
         &self,

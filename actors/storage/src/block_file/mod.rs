@@ -34,10 +34,10 @@ pub(crate) use writer::BlockFileWriter;
 /// With [`MayWait`], the error type is `Infallible`, so callers can write `let Ok(value) =
 /// read(wait);` without an `else`.
 pub trait WaitPolicy: Copy {
-    /// The error of a read that needs the disk but must not wait.
+    /// The error that a read returns if it needs the disk but must not wait.
     type Miss;
 
-    /// The permission to wait for the disk.
+    /// Asks for permission to wait for the disk.
     ///
     /// # Errors
     /// When the read must not wait.
@@ -60,8 +60,8 @@ impl MayWait {
         Self(())
     }
 
-    /// The permission for the thread that applies writes to the store, and for offline tools. Both
-    /// run on dedicated threads without async tasks.
+    /// Grants the permission to wait to the thread that applies writes to the store, and to offline
+    /// tools. Neither runs async tasks on its thread.
     pub(crate) const fn writer() -> Self {
         Self(())
     }
@@ -75,8 +75,8 @@ impl WaitPolicy for MayWait {
     }
 }
 
-/// The policy of a thread with async tasks: it reads only values that are in memory or in the page
-/// cache.
+/// The [`WaitPolicy`] for threads that run async tasks. Such a thread may read only values that are
+/// in memory or in the page cache.
 #[derive(Clone, Copy, Debug)]
 pub struct NoWait;
 

@@ -1,4 +1,4 @@
-//! Block files that no checkpoint lists yet.
+//! The block files of a received snapshot, before they become part of a checkpoint.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

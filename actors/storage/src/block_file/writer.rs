@@ -26,9 +26,10 @@ pub(crate) struct BlockFileWriter {
     written: u64,
     /// CRC32C of the bytes written so far.
     crc: u32,
-    /// The offset of each block's values.
-    blocks: Vec<u64>,
-    /// Size of the blocks' key parts.
+    /// For each added block, the file offset at which its values start.
+    values_offsets: Vec<u64>,
+    /// Total size of the added blocks without their values. `finish` writes these key parts at the
+    /// end of the file.
     keys_bytes: u64,
     is_paced: bool,
 }
@@ -46,7 +47,7 @@ impl BlockFileWriter {
             buffer,
             written: 0,
             crc: 0,
-            blocks: Vec::new(),
+            values_offsets: Vec::new(),
             keys_bytes: 0,
             is_paced: files.options.is_paced && !is_urgent,
             files: Arc::clone(files),
@@ -57,24 +58,26 @@ impl BlockFileWriter {
         self.number
     }
 
-    /// Adds the value part of a block. `keys_bytes` is the size of the block's key part. Returns
-    /// whether the file is full.
+    /// Appends the values of one block. `keys_bytes` is the size of the rest of the block (its key
+    /// part), which [`Self::finish`] writes later. Returns whether the file is now full.
     pub(crate) fn add(&mut self, keys_bytes: usize, values: &[u8]) -> io::Result<bool> {
-        self.blocks.push(self.offset());
+        self.values_offsets.push(self.offset());
         self.keys_bytes += keys_bytes as u64;
         self.write(values)?;
         Ok(self.offset() + self.keys_bytes >= self.files.options.file_bytes)
     }
 
-    /// Appends the key parts, which must be in the order of the `add` calls. Then syncs the file,
-    /// and reads it back to verify it. Returns the location of each block. The caller must sync the
-    /// directory.
+    /// Completes the file, syncs it, and reads it back to verify it. Returns the location of each
+    /// block. The caller must sync the directory.
+    ///
+    /// `key_parts` yields each block without its values, in the order of the `add` calls.
     pub(crate) fn finish(
         mut self,
         key_parts: impl Iterator<Item = Bytes>,
     ) -> io::Result<Vec<Place>> {
-        let mut places = Vec::with_capacity(self.blocks.len());
-        for (keys, values_offset) in key_parts.zip(std::mem::take(&mut self.blocks)) {
+        let mut places = Vec::with_capacity(self.values_offsets.len());
+        let values_offsets = std::mem::take(&mut self.values_offsets);
+        for (keys, values_offset) in key_parts.zip(values_offsets) {
             places.push(PlaceInFile {
                 values_offset,
                 keys_offset: self.offset(),
@@ -115,6 +118,7 @@ impl BlockFileWriter {
                 let started = Instant::now();
                 self.flush()?;
                 if self.is_paced {
+                    // Sleep, so that the WAL gets its share of the disk's time.
                     leave_disk_to_log(started);
                 }
             }
@@ -122,6 +126,7 @@ impl BlockFileWriter {
         Ok(())
     }
 
+    /// Writes the buffer to the file, and empties the buffer.
     fn flush(&mut self) -> io::Result<()> {
         self.crc = crc32c::crc32c_append(self.crc, &self.buffer);
         self.file.write_through(&self.buffer, self.written)?;
@@ -137,7 +142,8 @@ fn crc_of(file: &dyn DiskFile, length: u64) -> io::Result<u32> {
     let mut crc = 0;
     let mut buffer = vec![0; WINDOW_BYTES];
     while offset < length {
-        let read_bytes = buffer.len().min(usize::try_from(length - offset).unwrap_or(usize::MAX));
+        let remaining_bytes = usize::try_from(length - offset).unwrap_or(usize::MAX);
+        let read_bytes = buffer.len().min(remaining_bytes);
         file.read_at(&mut buffer[..read_bytes], offset)?;
         crc = crc32c::crc32c_append(crc, &buffer[..read_bytes]);
         offset += read_bytes as u64;

@@ -12,21 +12,24 @@ use bytes::{Bytes, BytesMut};
 
 use crate::Revision;
 
-/// Maximum number of a block's bytes in one piece. Pieces are kept small for two reasons. sled
-/// moves a value out of its log file if the value takes a quarter of a log segment or more. And
-/// large values leave more unused space at the end of each segment.
+/// Maximum payload of a piece. A larger block is split into several pieces, each stored as one sled
+/// value. Pieces are kept small for two reasons:
+///
+/// - sled stores a value in a separate file if it takes a quarter of a log segment or more.
+/// - Large values leave more unused space at the end of each log segment.
 pub(super) const PIECE_BYTES_MAX: usize = 128 * 1024 - 256;
 
 const CRC_BYTES: usize = 4;
 const HEADER_BYTES: usize = 36;
-/// Bytes of a piece's CRC and header.
+/// Combined size of the CRC and the header at the start of each piece.
 pub(super) const PIECE_OVERHEAD_BYTES: usize = CRC_BYTES + HEADER_BYTES;
 
-/// Maximum size of a block. It is far above the size of any request, and only limits the allocation
-/// that a damaged length can cause.
+/// Maximum size of a block. The limit is far above the size of any request. Its only purpose is to
+/// prevent a huge allocation if a length field is damaged.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 30;
 
-/// Maximum size of the buffer that is allocated for a block before its pieces have been read.
+/// Maximum size of the buffer that is allocated up front when a block is reassembled from its
+/// pieces.
 const PREALLOCATED_BYTES_MAX: u32 = 16 << 20;
 
 const HEADER_CONFIG: Configuration<LittleEndian, Fixint, Limit<HEADER_BYTES>> =
@@ -42,17 +45,17 @@ struct PieceHeader {
     block_bytes: u32,
     /// Index of this piece within its block.
     part: u32,
-    /// Number of pieces of the block.
+    /// Number of pieces into which the block is split.
     parts: u32,
 }
 
-/// Number of pieces of a block.
+/// Returns the number of pieces into which a block of this size is split.
 pub(super) fn piece_count(block_bytes: usize) -> usize {
     block_bytes.div_ceil(PIECE_BYTES_MAX).max(1)
 }
 
-/// The CRC of a piece. It also covers the piece's position: the volume number, and the index within
-/// the volume.
+/// Computes the CRC of a piece. Besides the content, the CRC covers where the piece belongs: the
+/// number of its volume, and its index within that volume.
 fn crc_of(volume: u64, index: u32, header_and_bytes: &[u8]) -> u32 {
     let mut position = [0u8; 12];
     position[..8].copy_from_slice(&volume.to_le_bytes());
@@ -74,11 +77,13 @@ pub(super) fn encode<'a>(
         return Err(format!("block {first} of {} bytes is too long", bytes.len()));
     }
     let parts = piece_count(bytes.len()) as u32;
-    let piece = move |part: u32| {
+    let encode_piece = move |part: u32| {
         let start = part as usize * PIECE_BYTES_MAX;
-        let body = &bytes[start..bytes.len().min(start + PIECE_BYTES_MAX)];
+        let end = bytes.len().min(start + PIECE_BYTES_MAX);
+        let body = &bytes[start..end];
         let header = PieceHeader { first, last, block_bytes: bytes.len() as u32, part, parts };
         let mut out = Vec::with_capacity(PIECE_OVERHEAD_BYTES + body.len());
+        // Reserve space for the CRC and the header. The CRC is filled in last.
         out.resize(PIECE_OVERHEAD_BYTES, 0);
         bincode::encode_into_slice(header, &mut out[CRC_BYTES..], HEADER_CONFIG)
             .expect("the header has a fixed size");
@@ -87,7 +92,7 @@ pub(super) fn encode<'a>(
         out[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
         out
     };
-    Ok((0..parts).map(piece))
+    Ok((0..parts).map(encode_piece))
 }
 
 /// Verifies the CRC of the piece at `index` of the volume, and returns the piece's header.
@@ -108,7 +113,7 @@ fn decode_piece(volume: u64, index: u32, piece: &[u8]) -> Result<PieceHeader, St
     Ok(header)
 }
 
-/// A complete block.
+/// A block that was reassembled from all its pieces.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Block {
     pub(crate) first: Revision,
@@ -130,8 +135,8 @@ impl Assembler {
         Self { volume, index: 0, unfinished: None }
     }
 
-    /// Adds the next piece and returns the block that it completes, if any. A block of one piece
-    /// shares the piece's memory.
+    /// Adds the next piece of the volume. Returns the block if this was its last piece. A block
+    /// that has only one piece is not copied.
     pub(super) fn push(&mut self, piece: &Bytes) -> Result<Option<Block>, String> {
         let header = decode_piece(self.volume, self.index, piece)?;
         self.index = self.index.checked_add(1).ok_or("too many pieces")?;
@@ -149,7 +154,8 @@ impl Assembler {
             _ => return Err("the piece does not continue the previous one".to_owned()),
         };
         bytes.extend_from_slice(&body);
-        if header.part + 1 < header.parts {
+        let has_more_pieces = header.part + 1 < header.parts;
+        if has_more_pieces {
             self.unfinished = Some((header, bytes));
             return Ok(None);
         }
@@ -167,17 +173,19 @@ impl Assembler {
 
 /// Whether `next` is the piece that comes directly after `previous` in the same block.
 fn is_next_piece(previous: &PieceHeader, next: &PieceHeader) -> bool {
-    *next == PieceHeader { part: previous.part + 1, ..*previous }
+    let expected = PieceHeader { part: previous.part + 1, ..*previous };
+    *next == expected
 }
 
-/// Checks that the lengths in a header match each other and the length of the piece.
+/// Checks that the sizes and counts in a header agree with each other and with `body_bytes`, the
+/// size of the piece's payload. Also checks that the header's revisions are in order.
 fn check_lengths(header: &PieceHeader, body_bytes: usize) -> Result<(), String> {
     let block_bytes = header.block_bytes as usize;
-    let start = (header.part as usize).saturating_mul(PIECE_BYTES_MAX);
+    let offset_in_block = (header.part as usize).saturating_mul(PIECE_BYTES_MAX);
     let is_valid = block_bytes <= BLOCK_BYTES_MAX
         && header.parts as usize == piece_count(block_bytes)
         && header.part < header.parts
-        && body_bytes == (block_bytes - start).min(PIECE_BYTES_MAX)
+        && body_bytes == (block_bytes - offset_in_block).min(PIECE_BYTES_MAX)
         && header.first <= header.last;
     if is_valid { Ok(()) } else { Err(format!("invalid header: {header:?}")) }
 }

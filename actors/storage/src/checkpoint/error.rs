@@ -9,7 +9,7 @@ pub enum StoreError {
     /// A file operation failed.
     #[error("checkpoint: cannot {action} {}: {source}", path.display())]
     Io {
-        /// The operation, as a verb.
+        /// The operation that failed, as a verb such as `create` or `read`.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -37,12 +37,12 @@ pub enum StoreError {
     OtherFormat {
         /// The path of the manifest.
         path: PathBuf,
-        /// The format in the file.
+        /// The format number that was found in the manifest.
         found: u32,
-        /// The format that this program reads.
+        /// The format number that this version of castd supports.
         supported: u32,
     },
-    /// A volume is missing or damaged.
+    /// A volume (the checkpoint's sled database) or a block file is missing or damaged.
     #[error(
         "checkpoint volume {}{} is damaged: {reason}; restore a snapshot into a new data \
          directory, or move this member's data away and start it with 'castd join'",
@@ -58,8 +58,8 @@ pub enum StoreError {
         /// A description of the damage.
         reason: String,
     },
-    /// sled returned an error or panicked. The volume was either being created, or its files had
-    /// valid checksums.
+    /// sled returned an error or panicked. This happened either while it created a database, or
+    /// while it read a database whose files had valid checksums.
     #[error(
         "checkpoint volume {}: sled failed: {reason}; if this happens at start, restore a \
          snapshot into a new data directory, or move this member's data away and \
@@ -67,7 +67,7 @@ pub enum StoreError {
         volume.display()
     )]
     Engine {
-        /// The volume's directory.
+        /// The directory of the sled database.
         volume: PathBuf,
         /// sled's error or panic text.
         reason: String,
@@ -76,7 +76,7 @@ pub enum StoreError {
     /// loaded block.
     #[error("checkpoint: {0}")]
     Caller(String),
-    /// A test simulates a crash.
+    /// A crash that a test has simulated.
     #[cfg(test)]
     #[error("simulated crash")]
     Crash,

@@ -1,4 +1,5 @@
-//! The manifest: the file that lists the volumes of the current checkpoint.
+//! The manifest: the file that describes the current checkpoint, and names its volumes (sled
+//! databases).
 //!
 //! ```text
 //!   "castdckp" │ format u32 LE │ payload, bincode │ crc32c u32 LE of everything before
@@ -14,12 +15,12 @@ use crate::{LogIndex, Revision, Term, codec, format1};
 
 const MAGIC: &[u8; 8] = b"castdckp";
 /// The manifest format that this version of castd writes. In this format, the manifest lists one
-/// volume, which holds a [`Directory`] of the blocks.
+/// volume (a sled database). That volume holds the [`Directory`] with the location of each block.
 ///
 /// [`Directory`]: super::directory::Directory
 const FORMAT: u32 = 3;
-/// An older format that castd still reads. In this format, the volumes contain the blocks
-/// themselves. Format 1 is read in the same way, because it differs only in the encoding of
+/// An older format that castd still reads. It has no block files: the blocks are stored in the sled
+/// databases. Format 1 is read in the same way, because it differs only in the encoding of
 /// [`Manifest::meta`].
 const FORMAT_WITH_BLOCKS: u32 = 2;
 const CRC_BYTES: usize = 4;
@@ -31,9 +32,9 @@ const TEMPORARY_NAME: &str = "manifest.tmp";
 /// A manifest that was read from the disk. The variant tells which format it has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// The current format.
+    /// The current format, in which the blocks are in block files and sled stores their locations.
     WithDirectory(Manifest),
-    /// An older format, in which the volumes contain the blocks.
+    /// An older format, in which the blocks themselves are stored in sled.
     WithBlocks(Manifest),
 }
 
@@ -44,10 +45,11 @@ pub(super) struct Manifest {
     pub(super) applied_term: Term,
     /// The last revision that the checkpoint includes.
     pub(super) last: Revision,
-    /// The checkpoint's volumes, ordered by revision. Their revision ranges do not overlap.
+    /// The checkpoint's volumes (sled databases), ordered by revision. Their revision ranges do not
+    /// overlap.
     pub(super) volumes: Vec<VolumeEntry>,
     /// In the older formats: the encoded state that is not in blocks, such as leases and members.
-    /// Empty in the current format, which stores that state in the volume.
+    /// Empty in the current format, which stores that state in sled.
     pub(super) meta: Vec<u8>,
 }
 
@@ -71,10 +73,9 @@ fn encode(manifest: &Manifest) -> Result<Vec<u8>, String> {
 
 fn decode(file: &[u8]) -> Result<Found, Unreadable> {
     let damaged = |reason: &str| Unreadable::Damaged(reason.to_owned());
-    let (checksummed, crc) =
-        file.split_last_chunk::<CRC_BYTES>().ok_or_else(|| damaged("it is too short"))?;
-    let (magic, rest) =
-        checksummed.split_first_chunk::<8>().ok_or_else(|| damaged("it is too short"))?;
+    let too_short = || damaged("it is too short");
+    let (checksummed, crc) = file.split_last_chunk::<CRC_BYTES>().ok_or_else(too_short)?;
+    let (magic, rest) = checksummed.split_first_chunk::<8>().ok_or_else(too_short)?;
     if magic != MAGIC {
         return Err(damaged("it is not a manifest"));
     }
@@ -85,8 +86,7 @@ fn decode(file: &[u8]) -> Result<Found, Unreadable> {
         let reason = format!("CRC mismatch: expected {expected:08x}, found {found:08x}");
         return Err(Unreadable::Damaged(reason));
     }
-    let (format, payload) =
-        rest.split_first_chunk::<4>().ok_or_else(|| damaged("it is too short"))?;
+    let (format, payload) = rest.split_first_chunk::<4>().ok_or_else(too_short)?;
     let read_manifest = || decode_payload(payload).map_err(Unreadable::Damaged);
     match u32::from_le_bytes(*format) {
         FORMAT => read_manifest().map(Found::WithDirectory),
@@ -111,7 +111,9 @@ fn check(manifest: &Manifest) -> Result<(), String> {
         if !numbers.insert(number) {
             return Err(format!("volume {number:016x} is listed twice"));
         }
-        if volume.from > volume.to || previous_end.is_some_and(|end| volume.from <= end) {
+        let is_reversed = volume.from > volume.to;
+        let overlaps_previous = previous_end.is_some_and(|end| volume.from <= end);
+        if is_reversed || overlaps_previous {
             return Err(format!("volume {number:016x} is out of order"));
         }
         volume.check()?;
@@ -148,7 +150,7 @@ pub(super) fn write_temporary(dir: &CheckpointDir, next: &Manifest) -> Result<u6
     Ok(bytes.len() as u64)
 }
 
-/// Replaces the manifest by the temporary file, durably.
+/// Renames the temporary file to be the manifest, and syncs the directory to make that durable.
 pub(super) fn install_temporary(dir: &CheckpointDir) -> Result<(), StoreError> {
     dir.rename(TEMPORARY_NAME, NAME)?;
     dir.sync()

@@ -14,30 +14,31 @@ use super::Reclaim;
 pub(super) struct FileUse {
     pub(super) number: u64,
     pub(super) bytes: u64,
-    /// Size of the blocks in use.
+    /// Total size of the file's blocks that are still in use.
     pub(super) used_bytes: u64,
 }
 
 /// Limits for choosing the block files that a checkpoint rewrites.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Limits {
-    /// Size of a full file.
+    /// The size at which a block file is considered full.
     pub(crate) file_bytes: u64,
-    /// Maximum number of bytes that one checkpoint copies to remove gaps from files. A checkpoint
-    /// may always rewrite one file, even if that exceeds the limit. [`Reclaim::All`] ignores the
-    /// limit.
+    /// Maximum number of bytes that one checkpoint copies to free the unused space in files. A
+    /// checkpoint may always rewrite one file, even if that exceeds the limit. [`Reclaim::All`]
+    /// ignores the limit.
     pub(crate) rewrite_bytes: u64,
     /// The number of file descriptors that block files may use. If there are more files than this,
     /// even large files are merged.
     pub(crate) files_max: usize,
 }
 
-/// Small files are merged as soon as one size class has at least this many files.
+/// Small files of similar size are merged as soon as there are this many; see
+/// [`SMALL_FILE_DIVISORS`].
 const MERGE_FAN_IN: usize = 8;
-/// Defines the size classes of small files. A file is in a class if its size is at most the size of
-/// a full file divided by the class's number. As with the levels of an LSM tree, each byte is
-/// rewritten about once per class.
-const SMALL_FRACTIONS: [u64; 4] = [2048, 256, 32, 4];
+/// Defines four size classes of small files: files of at most 1/2048, 1/256, 1/32 and 1/4 of the
+/// full file size. Files are merged when a class has many of them. As with the levels of an LSM
+/// tree, each byte is rewritten about once per class.
+const SMALL_FILE_DIVISORS: [u64; 4] = [2048, 256, 32, 4];
 
 /// Returns the numbers of the files to rewrite. `room_bytes` is the disk space that is available
 /// for the copies. If the space is not enough for all candidates, the files with the fewest used
@@ -49,8 +50,10 @@ pub(super) fn files_to_rewrite(
     mut room_bytes: u64,
 ) -> BTreeSet<u64> {
     let mut rewrite = files_with_gaps(files, reclaim, limits);
-    for fraction in SMALL_FRACTIONS {
-        let small = files.iter().filter(|file| file.bytes <= limits.file_bytes / fraction);
+    // Merge small files if a size class has many of them.
+    for divisor in SMALL_FILE_DIVISORS {
+        let class_bytes_max = limits.file_bytes / divisor;
+        let small = files.iter().filter(|file| file.bytes <= class_bytes_max);
         if small.clone().count() >= MERGE_FAN_IN {
             rewrite.extend(small.map(|file| file.number));
         }
@@ -58,11 +61,12 @@ pub(super) fn files_to_rewrite(
     if files.len() > limits.files_max {
         rewrite.extend(least_used_files(files, limits));
     }
-    let mut chosen: Vec<&FileUse> =
+    // Keep only as many of the candidates as fit into `room_bytes`.
+    let mut candidates: Vec<&FileUse> =
         files.iter().filter(|file| rewrite.contains(&file.number)).collect();
-    chosen.sort_by_key(|file| file.used_bytes);
+    candidates.sort_by_key(|file| file.used_bytes);
     let mut fitting = BTreeSet::new();
-    for file in chosen {
+    for file in candidates {
         if file.used_bytes > room_bytes {
             break;
         }
@@ -72,21 +76,23 @@ pub(super) fn files_to_rewrite(
     fitting
 }
 
-/// Returns the numbers of the four files with the fewest used bytes. Returns nothing unless each of
-/// them is at most three quarters full, which guarantees that merging them saves one file.
+/// Returns the numbers of the four files with the fewest used bytes, so that they can be merged.
+/// Returns an empty list if one of them is more than three quarters full, because the four might
+/// then not fit into three files.
 fn least_used_files(files: &[FileUse], limits: Limits) -> Vec<u64> {
     let mut files = files.to_vec();
     files.sort_by_key(|file| file.used_bytes);
     let Some(four) = files.first_chunk::<4>() else { return Vec::new() };
     let [.., fullest] = four;
-    if fullest.used_bytes * 4 > limits.file_bytes * 3 {
+    let is_over_three_quarters_full = fullest.used_bytes * 4 > limits.file_bytes * 3;
+    if is_over_three_quarters_full {
         return Vec::new();
     }
     four.iter().map(|file| file.number).collect()
 }
 
-/// Returns the numbers of the files whose gaps are large enough for a rewrite. Files with the
-/// fewest used bytes are chosen first, until the rewrite budget is spent.
+/// Returns the numbers of the files that have enough unused space (gaps) to be worth a rewrite.
+/// Files with the fewest used bytes are chosen first, until the rewrite budget is spent.
 fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTreeSet<u64> {
     // A file is a candidate if gaps make up more than this many tenths of its size.
     let gap_tenths_max = match reclaim {
@@ -97,11 +103,11 @@ fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTree
         Reclaim::Paced | Reclaim::Stepwise => limits.rewrite_bytes,
         Reclaim::All => u64::MAX,
     };
-    let has_gaps = |file: &&FileUse| {
+    let has_large_gaps = |file: &&FileUse| {
         let gap_bytes = file.bytes.saturating_sub(file.used_bytes);
         gap_bytes * 10 > file.bytes * gap_tenths_max
     };
-    let mut candidates: Vec<&FileUse> = files.iter().filter(has_gaps).collect();
+    let mut candidates: Vec<&FileUse> = files.iter().filter(has_large_gaps).collect();
     candidates.sort_by_key(|file| (file.used_bytes, file.number));
     let mut rewrite = BTreeSet::new();
     for file in candidates {

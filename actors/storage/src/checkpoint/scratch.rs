@@ -48,18 +48,21 @@ impl ScratchDir {
         Self::create_in(parent)
     }
 
-    /// Creates a scratch directory in `dir`, with a random name and access for the owner only. So
-    /// `dir` may be a directory like `/tmp`, which other users and members also use.
+    /// Creates a scratch directory in `dir`, with a random name and with access only for its owner.
+    /// This is safe even if `dir` is shared with other users and members, as `/tmp` is.
     pub(super) fn create_private(dir: &Path) -> Result<Self, StoreError> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("castd-").permissions(Permissions::from_mode(0o700));
-        Self::create_in(builder.tempdir_in(dir).map_err(StoreError::io("create", dir))?.keep())
+        let parent = builder.tempdir_in(dir).map_err(StoreError::io("create", dir))?;
+        // `keep` stops `tempfile` from removing the directory. `ScratchDir` removes it on drop.
+        Self::create_in(parent.keep())
     }
 
-    /// Creates a numbered directory with an empty database file in `parent`. The file is in memory
-    /// if possible.
+    /// Creates a numbered directory in `parent`, and an empty database file in that directory. If
+    /// possible, the file is kept in memory instead of on disk.
     fn create_in(parent: PathBuf) -> Result<Self, StoreError> {
-        let dir = parent.join(NEXT_NUMBER.fetch_add(1, Ordering::Relaxed).to_string());
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let dir = parent.join(number.to_string());
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
         let path = dir.join(DB);
         let db = file_in_memory(&path)
@@ -73,7 +76,7 @@ impl ScratchDir {
         &self.dir
     }
 
-    /// Reads the whole database file, and calls `f` with each consecutive piece.
+    /// Reads the whole database file, and passes its bytes to `f`, one buffer at a time.
     pub(super) fn read_db(
         &self,
         mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,
@@ -121,6 +124,7 @@ impl Drop for ScratchDir {
     }
 }
 
+/// Calls `read` again for as long as a signal interrupts it.
 fn retry_interrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match read() {
@@ -132,6 +136,7 @@ fn retry_interrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<
 
 /// Removes a directory with its content.
 pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
+    // Fail if the data directory was replaced, because `dir` could then belong to another member.
     crate::pinned::check(dir)?;
     std::fs::remove_dir_all(dir)
 }

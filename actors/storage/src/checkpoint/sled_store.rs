@@ -17,7 +17,7 @@ use crate::disk::{Disk, RealDisk};
 /// Options of a [`SledStore`].
 #[derive(Clone, Copy, Debug)]
 pub struct SledStoreOptions {
-    /// Size of a full block file.
+    /// The size at which a block file is considered full.
     pub file_bytes: u64,
     /// Maximum number of bytes that one checkpoint copies to free disk space, when it uses
     /// [`Reclaim::Paced`](super::Reclaim::Paced) or

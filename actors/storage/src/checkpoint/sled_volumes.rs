@@ -25,7 +25,7 @@ use super::volume::{
 /// directory when the disk is full.
 const MEMORY_DIR: &str = "/dev/shm";
 
-/// Each volume is a directory with the files of one database.
+/// Stores each volume of a checkpoint as a directory with the files of one sled database.
 #[derive(Debug)]
 pub(super) struct SledVolumes {
     pub(super) root: PathBuf,
@@ -50,16 +50,18 @@ impl Volumes for SledVolumes {
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError> {
         let dir = self.dir_of(entry.number);
         check_conf(entry, &dir)?;
-        let open = |scratch: Result<ScratchDir, StoreError>| {
+        // Copies the database to a scratch directory, and opens the copy.
+        let open_copy = |scratch: Result<ScratchDir, StoreError>| {
             let scratch = scratch?;
             copy_db(entry, &dir, &scratch)?;
-            Ok::<_, StoreError>((Engine::open(&scratch, entry.segment_bytes, &dir)?, scratch))
+            let engine = Engine::open(&scratch, entry.segment_bytes, &dir)?;
+            Ok::<_, StoreError>((engine, scratch))
         };
-        let (engine, _scratch) = match open(ScratchDir::create(&self.root)) {
+        let (engine, _scratch) = match open_copy(ScratchDir::create(&self.root)) {
             Err(error) if error.is_disk_full() => {
                 // A member must be able to start on a full disk, so try other file systems.
                 let elsewhere = [PathBuf::from(MEMORY_DIR), std::env::temp_dir()];
-                let open_in = |dir: &PathBuf| open(ScratchDir::create_private(dir)).ok();
+                let open_in = |dir: &PathBuf| open_copy(ScratchDir::create_private(dir)).ok();
                 elsewhere.iter().find_map(open_in).ok_or(error)?
             }
             opened => opened?,
@@ -84,19 +86,20 @@ impl Volumes for SledVolumes {
     }
 }
 
-/// Upper bound for the bytes that sled adds to each value in its log: the key, lengths, and the
-/// message and segment headers.
+/// Upper bound for the bytes that sled adds to each value in its log file: the key, the length
+/// fields, and the headers of the log message and of the log segment.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
-/// Chooses sled's segment size for a volume: about an eighth of the volume, but at least four times
-/// the longest piece. The minimum is needed because sled writes a value to a separate file if it
+/// Chooses the size of sled's log segments: about an eighth of the data, but at least four times
+/// the largest value. The minimum is needed because sled writes a value to a separate file if it
 /// exceeds a quarter of a segment.
 fn segment_bytes_for(layout: &VolumeLayout) -> u32 {
     let required_bytes = 4 * (layout.piece_bytes_max + RECORD_OVERHEAD_BYTES);
     let eighth_of_volume = usize::try_from(layout.block_bytes / 8).unwrap_or(usize::MAX);
-    let wanted =
-        required_bytes.max(eighth_of_volume).min(SEGMENT_BYTES_MAX as usize).next_power_of_two();
-    (wanted as u32).max(SEGMENT_BYTES_MIN)
+    let wanted_bytes = required_bytes.max(eighth_of_volume);
+    let capped_bytes = wanted_bytes.min(SEGMENT_BYTES_MAX as usize);
+    let rounded_bytes = capped_bytes.next_power_of_two() as u32;
+    rounded_bytes.max(SEGMENT_BYTES_MIN)
 }
 
 /// Wraps a sled database, and converts sled's panics to errors.
@@ -127,6 +130,7 @@ impl Engine {
         Ok(Self { db: Some(db), _config: config, volume: volume.to_owned() })
     }
 
+    /// Runs `f` on the database, and converts sled's error or panic to a [`StoreError`].
     fn run<T>(&self, f: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, StoreError> {
         let db = self.db.as_ref().expect("the database is open");
         catch_panic(&self.volume, || f(db))
@@ -156,6 +160,7 @@ fn catch_panic<T>(volume: &Path, f: impl FnOnce() -> sled::Result<T>) -> Result<
         Ok(Err(sled::Error::Io(error))) => Err(StoreError::io("run sled for", volume)(error)),
         Ok(result) => result.map_err(|e| failed(e.to_string())),
         Err(panic) => {
+            // The message of a panic is either a `String` or a `&str`.
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
             Err(failed(format!("panic: {}", text.unwrap_or("unknown"))))
@@ -163,17 +168,21 @@ fn catch_panic<T>(volume: &Path, f: impl FnOnce() -> sled::Result<T>) -> Result<
     }
 }
 
-/// Number of unused keys that are inserted after the keys of the pieces, so that no piece is in
-/// sled's last leaf. sled splits a leaf with more than 16 keys into a leaf with 9 keys and a leaf
-/// with the rest. So only the last leaf may have more than 9 keys, or pending deltas (links).
-/// Either could make sled write that leaf's values again.
+/// Number of dummy keys that are inserted after the real keys, to keep the real keys out of sled's
+/// last leaf node.
+///
+/// sled splits a leaf with more than 16 keys into one leaf with 9 keys and one with the rest. So
+/// only the last leaf can have more than 9 keys, or updates that are not merged into it yet. In
+/// both cases, sled could write the values of that leaf a second time.
 const SPARE_KEYS: u32 = 17;
 
-/// Inserts the keys of all pieces with empty values; see the module documentation.
+/// Inserts all keys with empty values first, so that sled later writes each real value only once.
+/// The module documentation explains why.
 fn insert_keys(engine: &Engine, pieces: u32) -> Result<(), StoreError> {
     engine.run(|db| {
         for index in 0..pieces + SPARE_KEYS {
-            db.insert(index.to_be_bytes(), &[][..])?;
+            let empty_value: &[u8] = &[];
+            db.insert(index.to_be_bytes(), empty_value)?;
         }
         Ok(())
     })
@@ -199,12 +208,13 @@ impl NewVolume for NewDatabase {
         engine.run(|db| db.flush())?;
         check_no_blobs(&scratch, &dir)?;
         let conf_path = scratch.dir().join(CONF);
-        let conf = std::fs::read(&conf_path).map_err(StoreError::io("read", &conf_path))?;
+        let conf_bytes = std::fs::read(&conf_path).map_err(StoreError::io("read", &conf_path))?;
         engine.close()?;
+        // Fail if the data directory was replaced since the process opened it.
         crate::pinned::check(&dir).map_err(StoreError::io("create", &dir))?;
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
         let db = write_file(&dir.join(DB), |write| scratch.read_db(write))?;
-        let conf = write_file(&dir.join(CONF), |write| write(&conf))?;
+        let conf = write_file(&dir.join(CONF), |write| write(&conf_bytes))?;
         let synced = File::open(&dir).and_then(|dir| dir.sync_all());
         synced.map_err(StoreError::io("fsync", &dir))?;
         Ok(VolumeFiles { segment_bytes, db, conf })
@@ -225,16 +235,19 @@ fn check_no_blobs(scratch: &ScratchDir, volume: &Path) -> Result<(), StoreError>
     }
 }
 
-/// Receives the next bytes of a file.
+/// A callback that appends bytes to a file.
 type Write<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), StoreError>;
 
-/// Creates a file, syncs it, and returns its checksum. `content` supplies the bytes by calling the
-/// function that it is given. The file is then dropped from the page cache, so that reading it back
-/// verifies the bytes on the disk.
+/// Creates a file, fills it, syncs it, and returns its checksum. `content` is called once with a
+/// callback, through which it writes the bytes.
+///
+/// The file is then dropped from the page cache, so that reading it back verifies the bytes on the
+/// disk.
 fn write_file(
     path: &Path,
     content: impl FnOnce(Write<'_>) -> Result<(), StoreError>,
 ) -> Result<Checksum, StoreError> {
+    // Fail if the data directory was replaced since the process opened it.
     crate::pinned::check(path).map_err(StoreError::io("create", path))?;
     let mut file = File::create_new(path).map_err(StoreError::io("create", path))?;
     let mut length = 0;
@@ -261,6 +274,7 @@ fn drop_from_cache(file: &File) {
 fn check_conf(entry: &VolumeEntry, dir: &Path) -> Result<(), StoreError> {
     let path = dir.join(CONF);
     let mut conf = Vec::new();
+    // Read one byte more than the maximum, so that a file that is too long fails the check.
     open_to_read(&path)?
         .take(CONF_BYTES_MAX + 1)
         .read_to_end(&mut conf)

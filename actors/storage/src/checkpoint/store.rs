@@ -15,15 +15,15 @@ use crate::{LogIndex, Term};
 /// in use leave *gaps* in their file, and rewriting the file removes the gaps.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Reclaim {
-    /// Rewrite files that are more than half gaps. Each checkpoint copies only a limited number of
-    /// bytes.
+    /// Rewrite a file if more than half of it is unused. Each checkpoint copies only a limited
+    /// number of bytes.
     #[default]
     Paced,
-    /// Rewrite files that are more than a tenth gaps, like [`Self::All`], but copy only a limited
-    /// number of bytes per checkpoint, like [`Self::Paced`]. This needs little free disk space, and
-    /// does not delay the next checkpoint.
+    /// Rewrite a file if more than a tenth of it is unused. Each checkpoint copies only a limited
+    /// number of bytes. So this mode needs little free disk space, and does not delay the next
+    /// checkpoint.
     Stepwise,
-    /// Rewrite every file that is more than a tenth gaps, however many bytes that copies.
+    /// Rewrite a file if more than a tenth of it is unused. There is no limit on the bytes copied.
     All,
 }
 
@@ -34,19 +34,20 @@ pub struct CheckpointJob {
     pub applied_index: LogIndex,
     /// Raft term of the entry at `applied_index`.
     pub applied_term: Term,
-    /// The state that is not in records (leases, members, alarms, ...). The checkpoint store does
-    /// not interpret it.
+    /// The encoded state other than key-value records: leases, members, alarms and so on. The
+    /// checkpoint store does not interpret it.
     pub meta: Bytes,
-    /// How much to rewrite to free disk space.
+    /// How aggressively to rewrite old block files to free disk space.
     pub reclaim: Reclaim,
-    /// Whether to write without pauses. Set for a snapshot from the leader, which is not
-    /// acknowledged until its checkpoint is durable.
+    /// Whether to write at full speed, instead of pausing to leave disk time to the WAL. Set for a
+    /// snapshot from the leader, because the snapshot is not acknowledged until its checkpoint is
+    /// durable.
     pub is_urgent: bool,
     /// Whether the checkpoint is only meant to free memory or disk space. If the disk is full, an
     /// optional checkpoint is abandoned instead of failing.
     pub is_optional: bool,
-    /// A view of the records to save. It must be taken after a call of
-    /// [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks).
+    /// A read-only snapshot of the key-value store, with the records to save. Call
+    /// [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks) before taking it.
     pub view: Arc<View>,
 }
 
@@ -94,16 +95,17 @@ pub struct CheckpointInfo {
     pub applied_index: LogIndex,
     /// Raft term of the entry at `applied_index`.
     pub applied_term: Term,
-    /// As given in [`CheckpointJob::meta`].
+    /// The encoded state other than key-value records, exactly as given in [`CheckpointJob::meta`].
     pub meta: Bytes,
 }
 
-/// Receives one loaded block.
+/// A callback that [`CheckpointStore::load`] calls with each block of records.
 pub type LoadVisitor<'a> = &'a mut dyn FnMut(LogBlock) -> Result<(), StoreError>;
 
 /// Keeps exactly one durable checkpoint.
 pub trait CheckpointStore: Send {
-    /// The current checkpoint without its blocks; `None` before the first one.
+    /// Describes the current checkpoint, without loading its blocks. `None` if no checkpoint has
+    /// been written yet.
     fn current(&self) -> Option<CheckpointInfo>;
 
     /// Passes the blocks of the current checkpoint to `visit`, in order. Reads everything except
@@ -125,8 +127,8 @@ pub trait CheckpointStore: Send {
     /// their space only when they are closed.
     fn close_removed_files(&mut self) {}
 
-    /// The block files of this checkpoint store, if it has any. While a snapshot is received, its
-    /// values may be written to new files there.
+    /// Returns the handle for this store's block files, or `None` if the store uses no block files.
+    /// A snapshot that is being received can write its values to new files through this handle.
     fn block_files(&self) -> Option<Arc<BlockFiles>> {
         None
     }

@@ -109,7 +109,7 @@ fn load(checkpoints: &mut dyn CheckpointStore) -> Result<Option<(u64, Store)>, S
     Ok(Some((info.applied_index.get(), store)))
 }
 
-/// Reads all values.
+/// Computes the store's `HashKV`, which reads all its values.
 fn hash(store: &Store) -> HashKv {
     let view = store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default()));
     view.hash_kv(0, MayWait::writer()).unwrap()
@@ -209,9 +209,9 @@ fn replacing_the_state_is_atomic() {
     }
 }
 
-/// A member that is stopping may request a checkpoint before its `Store` has learned the result of
-/// the previous checkpoint. The request then refers to block files that the previous checkpoint has
-/// removed.
+/// A member that is stopping may request a checkpoint before its `Store` has learned where the
+/// previous checkpoint moved the blocks. The request then still refers to the old block files,
+/// which have been removed.
 #[test]
 fn checkpoint_of_blocks_in_removed_files_is_complete() {
     let dir = tempfile::tempdir().unwrap();
@@ -294,8 +294,9 @@ fn block_files_in(dir: &Path) -> Vec<PathBuf> {
     files_in(dir).into_keys().filter(is_block_file).collect()
 }
 
-/// Opens and loads the checkpoint, and reads all values. The result must be a store with the
-/// expected hash, or an error that names a path in `dir` and says how to recover.
+/// Opens and loads a checkpoint that may be damaged, and reads all values. Asserts that this either
+/// gives a store with the `expected` hash, or fails with a helpful error. The error must name a
+/// path in `dir`, and say how to recover.
 fn check_damaged(dir: &Path, expected: HashKv) -> Result<(), String> {
     let loaded = try_open(dir).and_then(|mut checkpoints| load(&mut checkpoints));
     let checked = match loaded {
@@ -341,9 +342,9 @@ fn damage_to_any_file_is_detected() {
     }
 }
 
-/// The test corrects the file's checksum after damaging the file, so sled gets to read the damaged
-/// database. sled may fail or panic. Any damage that sled does not notice must be caught by the
-/// checksums of the pieces.
+/// The test damages the database file, and then updates the file's checksum to match, so sled gets
+/// to read the damaged database. sled may fail or panic. Any damage that sled does not notice must
+/// be caught by the CRC inside each stored value.
 #[test]
 fn damage_with_valid_file_checksum_is_detected() {
     let dir = tempfile::tempdir().unwrap();
@@ -397,7 +398,8 @@ fn any_event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A store and its checkpoint store, with the states that loading the checkpoint may return.
+/// The state of the model test: a key-value store, its checkpoint store, and the results that
+/// loading the checkpoint is allowed to give.
 struct Model {
     dir: tempfile::TempDir,
     checkpoints: SledStore,
@@ -462,8 +464,8 @@ impl Model {
         }
     }
 
-    /// Loads the checkpoint, checks that it is among the possible checkpoints, and continues with
-    /// its state.
+    /// Loads the checkpoint, and checks that it matches an entry of `self.possible`. The test then
+    /// continues from the loaded state.
     fn check(&mut self) {
         let loaded = load(&mut self.checkpoints).unwrap();
         let found = loaded.as_ref().map(|(index, store)| (*index, hash(store)));
@@ -493,8 +495,8 @@ proptest! {
     }
 }
 
-/// The simulated disk does not report its free space, so it gets full unexpectedly, as if another
-/// process filled it.
+/// The simulated disk does not report its free space. So the checkpoint runs into a full disk
+/// without warning, as if another process had filled the disk.
 #[test]
 fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
     let mut abandoned = 0;

@@ -16,12 +16,12 @@ use crate::Revision;
 
 const PREFIX: &str = "vol-";
 
-/// Stores volumes in one directory of the file system.
+/// Stores volumes, the write-once databases of checkpoints, in one directory of the file system.
 pub(crate) trait Volumes: Debug + Send {
     /// Starts writing a volume.
     fn create(&self, number: u64, layout: &VolumeLayout) -> Result<Box<dyn NewVolume>, StoreError>;
-    /// Passes the blocks of a volume to `f`, in order. Verifies the checksums of the volume's
-    /// files, and then the checksum of each piece.
+    /// Passes the blocks of a volume to `f`, in order. Verifies the checksums of the volume's files
+    /// first, and then the checksum of each stored value.
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError>;
     /// Removes a volume. The removal need not be durable, because startup removes all volumes that
     /// the manifest does not list.
@@ -33,15 +33,17 @@ pub(crate) trait Volumes: Debug + Send {
 /// A callback that is called with each block of a volume.
 pub(crate) type VolumeVisitor<'a> = &'a mut dyn FnMut(Block) -> Result<(), StoreError>;
 
-/// A volume that is being written. It may be dropped unfinished.
+/// A volume (a checkpoint's database) that is being written. Dropping it without calling `finish`
+/// is allowed.
 pub(crate) trait NewVolume {
-    /// Adds the next piece.
+    /// Stores the next piece of a block. `index` counts the pieces of the whole volume.
     fn put(&mut self, index: u32, piece: Vec<u8>) -> Result<(), StoreError>;
-    /// Writes and syncs the volume. The caller syncs the directory of volumes.
+    /// Writes and syncs the volume's files. The caller must sync the parent directory.
     fn finish(self: Box<Self>) -> Result<VolumeFiles, StoreError>;
 }
 
-/// Describes the two files of a finished volume. The fields are the same as in [`VolumeEntry`].
+/// The properties of a finished volume's two files: sled's data file and its configuration file.
+/// They are copied into the volume's [`VolumeEntry`].
 pub(crate) struct VolumeFiles {
     pub(crate) segment_bytes: u32,
     pub(crate) db: Checksum,
@@ -55,7 +57,7 @@ pub(crate) struct Checksum {
     pub(crate) crc: u32,
 }
 
-/// A volume's entry in the manifest.
+/// The manifest's description of one volume (a sled database of the checkpoint).
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(crate) struct VolumeEntry {
     /// The volume's number, from which its directory or file name is derived. Never reused.
@@ -64,8 +66,8 @@ pub(crate) struct VolumeEntry {
     /// compacted when the volume was written.
     pub(crate) from: Revision,
     pub(crate) to: Revision,
-    /// The store's compact revision when the volume was written. A record is missing from the
-    /// volume if its key was changed again at or before this revision.
+    /// The store's compact revision when the volume was written. The volume omits each record that
+    /// a newer change of the same key had replaced by that revision.
     pub(crate) compact_revision: i64,
     /// Number of pieces in the volume. Each block is stored as one or more pieces.
     pub(crate) pieces: u32,
@@ -83,8 +85,8 @@ impl VolumeEntry {
     /// Checks that the segment size and the length of the configuration file are plausible.
     pub(super) fn check(&self) -> Result<(), String> {
         let segment = self.segment_bytes;
-        if !segment.is_power_of_two() || !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment)
-        {
+        let is_in_range = (SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment);
+        if !segment.is_power_of_two() || !is_in_range {
             return Err(format!("volume {:016x} has segments of {segment} bytes", self.number));
         }
         if self.conf.length > CONF_BYTES_MAX {
@@ -112,8 +114,8 @@ pub(super) fn number_of(name: &str) -> Option<u64> {
     if digits.len() == 16 { u64::from_str_radix(digits, 16).ok() } else { None }
 }
 
-/// The revision range and the size of a volume that is about to be written. They are computed in a
-/// first pass over the blocks, and a second pass writes the blocks.
+/// The revision range and the size of a volume that is about to be written. Writing takes two
+/// passes over the blocks: the first computes this layout, and the second writes the blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeLayout {
     pub(crate) from: Revision,
@@ -121,7 +123,7 @@ pub(crate) struct VolumeLayout {
     pub(crate) pieces: u32,
     pub(crate) block_bytes: u64,
     pub(crate) piece_bytes_max: usize,
-    /// As [`VolumeEntry::compact_revision`].
+    /// The store's compact revision at the time when the volume is written.
     pub(crate) compact_revision: i64,
 }
 
@@ -130,7 +132,7 @@ impl VolumeLayout {
         Self { from, to: from, compact_revision, pieces: 0, block_bytes: 0, piece_bytes_max: 0 }
     }
 
-    /// Accounts for the next block, whose last revision is `last`.
+    /// Extends the layout by one block of `block_bytes`, whose last revision is `last`.
     pub(super) fn add(&mut self, last: Revision, block_bytes: usize) {
         self.to = last;
         self.pieces += block::piece_count(block_bytes) as u32;
@@ -163,26 +165,29 @@ impl VolumeWriter {
         Ok(Self { number, layout, pieces: 0, volume })
     }
 
-    /// Adds the next block.
+    /// Splits a block into pieces, and appends them to the volume. The block has the revisions
+    /// `first..=last`.
     pub(super) fn add(
         &mut self,
         first: Revision,
         last: Revision,
         bytes: &[u8],
     ) -> Result<(), StoreError> {
-        let pieces = block::encode(self.number, self.pieces, first, last, bytes);
-        for piece in pieces.map_err(StoreError::Caller)? {
+        let encoded = block::encode(self.number, self.pieces, first, last, bytes);
+        let new_pieces = encoded.map_err(StoreError::Caller)?;
+        for piece in new_pieces {
             self.volume.put(self.pieces, piece)?;
             self.pieces += 1;
         }
         Ok(())
     }
 
-    /// Writes and syncs the volume. The caller syncs the directory of volumes.
+    /// Writes and syncs the volume's files, and returns its entry for the manifest. The caller must
+    /// sync the parent directory.
     pub(super) fn finish(self) -> Result<VolumeEntry, StoreError> {
         let Self { number, layout, pieces, volume } = self;
         if pieces != layout.pieces {
-            return Err(view_changed(&layout, pieces));
+            return Err(piece_count_error(&layout, pieces));
         }
         let VolumeFiles { segment_bytes, db, conf } = volume.finish()?;
         Ok(VolumeEntry {
@@ -201,15 +206,15 @@ impl VolumeWriter {
 
 /// Builds the error for a volume whose number of pieces differs from its `layout`. This means that
 /// the blocks changed between computing the layout and writing them.
-pub(super) fn view_changed(layout: &VolumeLayout, pieces: u32) -> StoreError {
+pub(super) fn piece_count_error(layout: &VolumeLayout, pieces: u32) -> StoreError {
     StoreError::Caller(format!(
         "the view of {}..={} changed while it was written: {} pieces, then {pieces}",
         layout.from, layout.to, layout.pieces
     ))
 }
 
-/// Returns an error if the checksum `found` for the file at `path` differs from the checksum
-/// `expected` by the manifest.
+/// Returns an error if the file at `path` is damaged, that is, if its actual checksum (`found`)
+/// differs from the checksum in the manifest (`expected`).
 pub(crate) fn check_file(
     path: &Path,
     expected: Checksum,
@@ -225,9 +230,9 @@ pub(crate) fn check_file(
     Err(StoreError::damaged(path, None, reason))
 }
 
-/// Joins the pieces of a volume into blocks, and passes the blocks to `f` in order. `piece_at`
-/// returns the piece with the given index, or `None` if that piece is missing. `path` is used only
-/// in error messages.
+/// Reassembles the blocks of a volume from the pieces in which they are stored, and passes the
+/// blocks to `f` in order. `piece_at` returns the piece with the given index, or `None` if that
+/// piece is missing. `path` is used only in error messages.
 pub(crate) fn read_pieces(
     entry: &VolumeEntry,
     path: &Path,

@@ -1,6 +1,8 @@
-//! Writes and loads checkpoints. A checkpoint consists of block files with the records, a volume
-//! with the [`Directory`] that locates each block in those files, and a manifest that names the
-//! volume.
+//! Writes and loads checkpoints. A checkpoint has three parts:
+//!
+//! - Block files, which hold the records.
+//! - A volume (a small database), whose [`Directory`] tells where each block is in those files.
+//! - A manifest, which names the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,11 +26,12 @@ use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
 use crate::{LogIndex, Revision, Term};
 
 /// If the values that are not on disk yet exceed this size, a checkpoint is written at full speed
-/// instead of pausing between writes. These values stay in memory until the checkpoint is done.
+/// instead of pausing between writes. The reason is that these values occupy memory until the
+/// checkpoint is done.
 const UNSAVED_BYTES_MAX: u64 = 40 << 20;
 
-/// A [`CheckpointStore`] that works with any implementation of [`Volumes`]. Only one process at a
-/// time may open the store's directory.
+/// The implementation of [`CheckpointStore`]. It works with any [`Volumes`] backend: sled, or plain
+/// files on a simulated disk. Only one process at a time may open the store's directory.
 #[derive(Debug)]
 pub(crate) struct VolumeStore {
     dir: CheckpointDir,
@@ -38,12 +41,13 @@ pub(crate) struct VolumeStore {
     /// The current manifest.
     manifest: Option<Manifest>,
     manifest_bytes: u64,
-    /// The state of the current checkpoint that is not in records; see [`CheckpointJob::meta`].
+    /// The current checkpoint's encoded state other than key-value records, such as leases and
+    /// members.
     meta: Bytes,
     /// The locations of the current checkpoint's blocks. `load` empties this list.
     blocks: Vec<BlockEntry>,
-    /// Set only for a checkpoint in the older format, which stored the blocks inside its volumes
-    /// instead of in block files. `load` empties this list.
+    /// The sled databases that `load` must read blocks from. Only a checkpoint in the older format
+    /// has blocks there instead of in block files. `load` empties this list.
     volumes_with_blocks: Vec<VolumeEntry>,
     /// The block files of the current checkpoint, by file number.
     listed: BTreeMap<u64, Arc<BlockFile>>,
@@ -51,7 +55,7 @@ pub(crate) struct VolumeStore {
     /// frees its disk space, which can take long. Keeping a reference here ensures that the last
     /// close does not happen on a thread that runs async tasks.
     removed: Vec<Arc<BlockFile>>,
-    /// Number of the next volume.
+    /// The number that the next new volume gets in its name.
     next_number: u64,
     /// If set, this many calls of `crash_point` succeed, and the next call simulates a crash.
     #[cfg(test)]
@@ -129,7 +133,9 @@ impl VolumeStore {
                     self.meta = directory.meta;
                     self.blocks = directory.blocks;
                 }
-                for number in self.blocks.iter().map(|block| block.file).collect::<BTreeSet<_>>() {
+                let file_numbers: BTreeSet<u64> =
+                    self.blocks.iter().map(|block| block.file).collect();
+                for number in file_numbers {
                     self.listed.insert(number, self.open_file(number)?);
                 }
                 manifest
@@ -147,7 +153,7 @@ impl VolumeStore {
         })
     }
 
-    /// The volumes in the manifest.
+    /// The volumes (sled databases) that the current manifest lists.
     fn listed_volumes(&self) -> impl Iterator<Item = &VolumeEntry> {
         self.manifest.iter().flat_map(|manifest| &manifest.volumes)
     }
@@ -210,8 +216,8 @@ impl VolumeStore {
         }
     }
 
-    /// Returns the numbers of the block files to rewrite. Only files that contain blocks of the
-    /// job's view are considered. `room_bytes` limits how much is rewritten to reclaim space.
+    /// Returns the numbers of the block files to rewrite. Only files that contain blocks of
+    /// `job.view` are considered. `room_bytes` limits how much is rewritten to reclaim space.
     fn plan(&self, job: &CheckpointJob, room_bytes: u64) -> Result<BTreeSet<u64>, StoreError> {
         let mut files: BTreeMap<u64, FileUse> = BTreeMap::new();
         for (entry, place) in placed_blocks(&job.view) {
@@ -240,7 +246,11 @@ impl VolumeStore {
         let is_urgent = job.is_urgent || job.view.unsaved_bytes() > UNSAVED_BYTES_MAX;
         let to_write = job.view.blocks().filter(|entry| {
             let place = entry.block.place();
-            entry.live_bytes() > 0 && place.is_none_or(|place| rewrite.contains(&place.file.number))
+            if entry.live_bytes() == 0 {
+                return false;
+            }
+            // A block without a place is not on disk yet.
+            place.is_none_or(|place| rewrite.contains(&place.file.number))
         });
         let saved = SavedBlocks::write(&self.files, to_write, is_urgent);
         let saved = saved.map_err(self.io("write blocks in"))?;
@@ -248,7 +258,8 @@ impl VolumeStore {
         Ok(saved)
     }
 
-    /// Returns a closure for `map_err` that wraps an I/O error in the checkpoint's directory.
+    /// Returns a closure for `map_err` that adds `action` and the path of the checkpoint's
+    /// directory to an I/O error.
     fn io(&self, action: &'static str) -> impl FnOnce(std::io::Error) -> StoreError {
         StoreError::io(action, self.dir.root())
     }
@@ -272,15 +283,16 @@ impl VolumeStore {
         Ok(entry)
     }
 
-    /// Calls [`Self::write_files`], and handles a full disk. In that case an optional job is
-    /// abandoned, and the result is `None`. Any other job is tried again without rewriting old
-    /// block files.
+    /// Writes the files of a checkpoint. If the disk is full, an optional job is abandoned and the
+    /// result is `None`. Any other job is tried again without rewriting old block files.
     fn write_what_fits(&mut self, job: &CheckpointJob) -> Result<Option<NewFiles>, StoreError> {
         let error = match self.write_files(job, self.room_bytes(job)) {
             Err(error) if error.is_disk_full() && job.reclaim != Reclaim::All => error,
             written => return written.map(Some),
         };
-        let can_skip_rewrites = self.plan(job, u64::MAX)? != self.plan(job, 0)?;
+        let plan_with_room = self.plan(job, u64::MAX)?;
+        let plan_without_room = self.plan(job, 0)?;
+        let can_skip_rewrites = plan_with_room != plan_without_room;
         let can_write_less = job.is_optional || can_skip_rewrites;
         // The files of the failed attempt are removed below. Without a manifest, no file may be
         // removed, because the manifest may have been lost.
@@ -292,7 +304,11 @@ impl VolumeStore {
         self.remove_unlisted(&BTreeMap::new())?;
         // Some file systems free the space of removed files only after a sync.
         self.dir.sync()?;
-        if job.is_optional { Ok(None) } else { self.write_files(job, 0).map(Some) }
+        if job.is_optional {
+            return Ok(None);
+        }
+        // Try again, with no room for rewrites.
+        self.write_files(job, 0).map(Some)
     }
 
     /// Writes all files of a checkpoint. The manifest gets a temporary name, so the checkpoint has
@@ -308,11 +324,12 @@ impl VolumeStore {
         let mut blocks = Vec::new();
         let mut files = BTreeMap::new();
         for entry in job.view.blocks().filter(|entry| entry.live_bytes() > 0) {
-            // `written` is in the order of the view. A block that was not just written keeps its
-            // old place.
+            // `written` lists the blocks in the same order as this loop visits them. A block that
+            // was not just written keeps its old location on disk.
             let just_written = written.next_if(|(block, _)| Arc::ptr_eq(block, &entry.block));
-            let place = just_written.map(|(_, place)| place).or(entry.block.place());
-            let place = place.ok_or_else(|| {
+            let new_place = just_written.map(|(_, place)| place);
+            let old_place = entry.block.place();
+            let place = new_place.or(old_place).ok_or_else(|| {
                 StoreError::Caller(format!("block {} was not written", entry.block.first()))
             })?;
             blocks.push(BlockEntry::new(entry, place));
@@ -331,8 +348,9 @@ impl VolumeStore {
         Ok(NewFiles { saved, files, manifest, manifest_bytes })
     }
 
-    /// Returns a report that describes the current checkpoint, with zero bytes and files written.
-    fn unchanged(&self, started: Instant) -> CheckpointWritten {
+    /// Returns a [`CheckpointWritten`] for the current checkpoint, in which the counts of written
+    /// bytes and files are zero.
+    fn report_current(&self, started: Instant) -> CheckpointWritten {
         let manifest = self.manifest.as_ref();
         CheckpointWritten {
             applied_index: manifest.map_or(LogIndex::ZERO, |manifest| manifest.applied_index),
@@ -382,7 +400,10 @@ impl VolumeStore {
 
 /// The blocks of `view` that are on disk, each with its location.
 fn placed_blocks(view: &View) -> impl Iterator<Item = (&LogBlock, &Place)> {
-    view.blocks().filter_map(|entry| Some((entry, entry.block.place()?)))
+    view.blocks().filter_map(|entry| {
+        let place = entry.block.place()?;
+        Some((entry, place))
+    })
 }
 
 impl CheckpointStore for VolumeStore {
@@ -395,15 +416,17 @@ impl CheckpointStore for VolumeStore {
     }
 
     fn load(&mut self, visit: LoadVisitor<'_>) -> Result<(), StoreError> {
+        // In the older format, the blocks are stored in the sled databases.
         for entry in std::mem::take(&mut self.volumes_with_blocks) {
             let path = self.dir.path(&volume::name_of(entry.number));
             self.volumes.read(&entry, &mut |found| {
-                let block = Block::from_bytes(&found.bytes);
                 let damaged =
                     |error: CodecError| StoreError::damaged(&path, None, error.to_string());
-                visit(LogBlock::new(block.map_err(damaged)?))
+                let block = Block::from_bytes(&found.bytes).map_err(damaged)?;
+                visit(LogBlock::new(block))
             })?;
         }
+        // In the current format, the blocks are in block files. Their values are not loaded.
         for entry in std::mem::take(&mut self.blocks) {
             let file = Arc::clone(&self.listed[&entry.file]);
             let damaged = |reason: String| StoreError::damaged(&file.path, None, reason);
@@ -422,7 +445,7 @@ impl CheckpointStore for VolumeStore {
         let Some(NewFiles { saved, files, manifest, manifest_bytes }) =
             self.write_what_fits(job)?
         else {
-            return Ok(CheckpointWritten { is_abandoned: true, ..self.unchanged(started) });
+            return Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) });
         };
         let is_new = |file: &&Arc<BlockFile>| !self.listed.contains_key(&file.number);
         let new_files: Vec<&Arc<BlockFile>> = files.values().filter(is_new).collect();
@@ -435,6 +458,7 @@ impl CheckpointStore for VolumeStore {
         self.meta = job.meta.clone();
         let took = started.elapsed();
         self.remove_unlisted(&previous_files)?;
+        // Keep the removed files open until their last reader is done.
         for file in previous_files.into_values() {
             if !self.listed.contains_key(&file.number) {
                 self.removed.push(file);
@@ -447,7 +471,7 @@ impl CheckpointStore for VolumeStore {
             took,
             files_written,
             saved,
-            ..self.unchanged(started)
+            ..self.report_current(started)
         })
     }
 
@@ -461,8 +485,8 @@ impl CheckpointStore for VolumeStore {
     }
 
     fn disk_bytes(&self) -> u64 {
-        let volumes = self.listed_volumes().map(VolumeEntry::disk_bytes);
-        let files = self.listed.values().map(|file| file.bytes);
-        volumes.chain(files).sum::<u64>() + self.manifest_bytes
+        let volume_bytes: u64 = self.listed_volumes().map(VolumeEntry::disk_bytes).sum();
+        let file_bytes: u64 = self.listed.values().map(|file| file.bytes).sum();
+        volume_bytes + file_bytes + self.manifest_bytes
     }
 }

@@ -19,17 +19,16 @@ use crate::mvcc::{LeaseMeta, StoreMeta, View};
 use crate::snapshot::Export;
 use crate::{EtcdVersion, MemberId};
 
-/// Returns the remaining TTL that etcd's files should record for a lease. This is the full TTL if a
-/// lease checkpoint has stored a remaining time (`remaining_s` is above 0). Otherwise it is 0,
-/// which means no checkpoint.
+/// Returns the value for a lease's field `remaining_ttl` in etcd's files. This is the full TTL if
+/// the lease has a lease checkpoint (`remaining_s` is above 0). Otherwise it is 0, which means no
+/// checkpoint.
 ///
-/// This result is correct whether or not etcd runs with the feature gate `LeaseCheckpoint`.
+/// The value must work with and without etcd's feature gate `LeaseCheckpoint`:
 ///
-/// Without the gate, etcd never clears a checkpoint, and each renewal grants only the recorded TTL.
-/// So the result must not be the shorter `remaining_s`.
-///
-/// With the gate, the leader clears the checkpoint on all members before a renewal, but only if the
-/// leader has a checkpoint itself. So a lease with a checkpoint must not get 0.
+/// - Without the gate, etcd never clears a checkpoint, and each renewal grants only
+///   `remaining_ttl`. Writing the shorter `remaining_s` would shorten every renewal.
+/// - With the gate, the leader clears the checkpoint on all members before a renewal, but only if
+///   the leader has a checkpoint itself. Writing 0 could leave a checkpoint on other members.
 pub(super) fn checkpoint_for_etcd(ttl_s: i64, remaining_s: i64) -> i64 {
     if remaining_s > 0 { ttl_s } else { 0 }
 }
@@ -42,7 +41,7 @@ pub struct EtcdDatabase {
     version: EtcdVersion,
 }
 
-/// Keys and values of a small bucket, in order.
+/// The key-value pairs of a bbolt bucket that is small enough to build in memory.
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 impl EtcdDatabase {
@@ -52,15 +51,15 @@ impl EtcdDatabase {
         Writer::new(Self { meta, view, version })
     }
 
-    /// Like [`Self::writer`], but for a database on which etcd will run. Leaves out castd's bucket
-    /// with the keys of the v2 API, because etcd would never update that bucket.
+    /// Returns a writer for the database of a member that will run etcd `version`. Unlike a backup,
+    /// this database omits castd's bucket with the v2 keys, because etcd would never update it.
     pub(super) fn member_writer(export: Export, version: EtcdVersion) -> Writer<Self> {
         let (mut meta, view) = export.into_parts();
         meta.cluster.v2 = SeparatelyEncoded::default();
         Writer::new(Self { meta, view, version })
     }
 
-    /// The content of the bucket `meta`.
+    /// Builds the content of etcd's bucket `meta`.
     fn meta(&self) -> Pairs {
         let mut pairs = Pairs::new();
         let mut put = |name: &str, value: Vec<u8>| pairs.push((name.as_bytes().to_vec(), value));
@@ -69,9 +68,11 @@ impl EtcdDatabase {
         if has_raft_state {
             put("confState", self.conf_state_json().into_bytes());
         }
-        put("consistent_index", self.view.applied_index().get().to_be_bytes().to_vec());
+        let applied_index = self.view.applied_index().get();
+        put("consistent_index", applied_index.to_be_bytes().to_vec());
         let compact_revision = self.view.compact_revision();
         if compact_revision >= 0 {
+            // Record the revision as both the scheduled and the finished compaction.
             for name in COMPACTIONS {
                 put(name, RecordKey::first_of(compact_revision).encode::<Vec<u8>>());
             }
@@ -80,7 +81,8 @@ impl EtcdDatabase {
             put("storageVersion", self.version.to_string().into_bytes());
         }
         if has_raft_state {
-            put("term", self.view.applied_term().get().to_be_bytes().to_vec());
+            let applied_term = self.view.applied_term().get();
+            put("term", applied_term.to_be_bytes().to_vec());
         }
         pairs
     }
@@ -94,16 +96,19 @@ impl EtcdDatabase {
         json.to_string()
     }
 
+    /// Builds the content of etcd's lease bucket, whose keys are the lease ids.
     fn leases(&self) -> Pairs {
-        let pair = |&LeaseMeta { id, ttl_s, remaining_s }: &LeaseMeta| {
+        let mut pairs = Pairs::with_capacity(self.meta.leases.len());
+        for &LeaseMeta { id, ttl_s, remaining_s } in &self.meta.leases {
             let remaining_ttl = checkpoint_for_etcd(ttl_s, remaining_s);
-            (id.to_be_bytes().to_vec(), Lease { id, ttl: ttl_s, remaining_ttl }.encode_to_vec())
-        };
-        self.meta.leases.iter().map(pair).collect()
+            let lease = Lease { id, ttl: ttl_s, remaining_ttl };
+            pairs.push((id.to_be_bytes().to_vec(), lease.encode_to_vec()));
+        }
+        pairs
     }
 
-    /// The sorted content of a bucket that is small enough to build in memory: any bucket except
-    /// the two with the v3 and v2 keys.
+    /// Builds the content of `bucket` in memory, sorted by key. Handles all buckets except the two
+    /// large ones, which hold the v3 keys and the v2 keys.
     fn small_bucket(&self, bucket: &str) -> Pairs {
         let cluster = &self.meta.cluster;
         let hex = |id: MemberId| id.to_string().into_bytes();
@@ -111,15 +116,16 @@ impl EtcdDatabase {
             META => self.meta(),
             LEASES => self.leases(),
             ALARMS => {
-                let member = |alarm: &Alarm| AlarmMember {
-                    member_id: alarm.member_id.get(),
-                    alarm: alarm.kind,
+                // etcd encodes each alarm in the key, and leaves the value empty.
+                let key = |alarm: &Alarm| {
+                    let member_id = alarm.member_id.get();
+                    AlarmMember { member_id, alarm: alarm.kind }.encode_to_vec()
                 };
-                cluster.alarms.iter().map(|alarm| (member(alarm).encode_to_vec(), vec![])).collect()
+                cluster.alarms.iter().map(|alarm| (key(alarm), Vec::new())).collect()
             }
             "cluster" => {
-                let mut pairs =
-                    vec![(b"clusterVersion".to_vec(), self.version.to_string().into_bytes())];
+                let version = self.version.to_string().into_bytes();
+                let mut pairs = vec![(b"clusterVersion".to_vec(), version)];
                 if let Some(target) = cluster.downgrade.0
                     && target <= self.version
                 {
@@ -149,8 +155,8 @@ impl EtcdDatabase {
             }
             _ => Vec::new(),
         };
-        // bbolt needs the keys in byte order. For leases this differs from the order of their ids:
-        // negative ids come last.
+        // bbolt needs the keys in byte order. Even the leases, which are sorted by id, must be
+        // sorted again, because negative ids come last in byte order.
         pairs.sort_unstable();
         pairs
     }
@@ -170,7 +176,9 @@ impl Buckets for EtcdDatabase {
             "members_removed",
             META,
         ];
-        names.into_iter().chain(self.meta.cluster.v2.0.is_used().then_some(v2_bucket::BUCKET))
+        let uses_v2_api = self.meta.cluster.v2.0.is_used();
+        let v2_name = uses_v2_api.then_some(v2_bucket::BUCKET);
+        names.into_iter().chain(v2_name)
     }
 
     fn visit<E>(

@@ -1,9 +1,9 @@
-//! Why a file of etcd cannot be read or written.
+//! The error type for reading and writing etcd's files.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a file of etcd cannot be read or written.
+/// An error while reading or writing one of etcd's files.
 #[derive(Debug, thiserror::Error)]
 pub enum EtcdError {
     /// The database cannot be read.
@@ -20,7 +20,7 @@ pub enum EtcdError {
     /// A file operation failed.
     #[error("cannot {action} {path}: {source}")]
     Io {
-        /// The operation.
+        /// The failed operation as a verb, such as "read" or "create".
         action: &'static str,
         /// The file or directory.
         path: PathBuf,

@@ -14,7 +14,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 /// Maximum size of a message, as in etcd.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
-/// Maximum number of entries in a frame. etcd sends a megabyte of entries at a time.
+/// Maximum number of entries in a frame. etcd stays below this limit, because it sends only a
+/// megabyte of entry data at a time.
 const ENTRIES_MAX: u64 = 1 << 20;
 
 // The first byte of a frame on the `msgapp` stream.
@@ -62,7 +63,7 @@ impl StreamKind {
 /// Why a stream cannot be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The first byte of a frame is unknown.
+    /// The first byte of a frame is not a known frame type.
     #[error("a frame has the unknown type {0}")]
     UnknownType(u8),
     /// A frame announces too many bytes or entries.
@@ -91,7 +92,7 @@ enum Expect {
         append: Box<Message>,
         /// Number of entries that are not decoded yet.
         missing: u64,
-        /// The most bytes that the missing entries may take.
+        /// Maximum total size of the entries that are not decoded yet.
         bytes_left: u64,
     },
 }
@@ -102,8 +103,8 @@ pub struct FrameDecoder {
     kind: StreamKind,
     buffer: BytesMut,
     expect: Expect,
-    /// The message that a continuation frame would fill with entries. Such a frame omits sender,
-    /// receiver, term and index, so they are taken from the previous message.
+    /// The template for the message of the next continuation frame. Such a frame has only entries
+    /// and a commit index. Sender, receiver, term and index come from the previous message.
     next_append: Option<Message>,
 }
 
@@ -144,7 +145,7 @@ impl FrameDecoder {
                         return Ok(None);
                     };
                     let message = self.end_frame(Message::decode(bytes)?);
-                    // The stream's own heartbeats have no sender and receiver, unlike raft's.
+                    // A stream heartbeat has no sender and no receiver, unlike a raft heartbeat.
                     let is_heartbeat = message.from == 0 && message.to == 0;
                     if !is_heartbeat {
                         return Ok(Some(message));
@@ -155,15 +156,17 @@ impl FrameDecoder {
                     if missing > ENTRIES_MAX {
                         return Err(FrameError::TooLarge);
                     }
-                    let append =
-                        self.next_append.take().ok_or(FrameError::NothingToContinue)?.into();
+                    let template = self.next_append.take().ok_or(FrameError::NothingToContinue)?;
+                    let append = Box::new(template);
                     self.expect =
                         Expect::Entries { append, missing, bytes_left: MESSAGE_BYTES_MAX };
                 }
                 Expect::Entries { append, missing: 0, .. } => {
+                    // All entries are decoded. The commit index ends the frame.
                     let Ok(commit) = self.buffer.try_get_u64() else { return Ok(None) };
-                    let append = Message { commit, ..std::mem::take(&mut **append) };
-                    return Ok(Some(self.end_frame(append)));
+                    let mut message: Message = std::mem::take(&mut **append);
+                    message.commit = commit;
+                    return Ok(Some(self.end_frame(message)));
                 }
                 Expect::Entries { append, missing, bytes_left } => {
                     let Some(bytes) = take_sized(&mut self.buffer, *bytes_left)? else {
@@ -180,6 +183,7 @@ impl FrameDecoder {
     /// Prepares the decoder for the frame after `message`, and returns `message` unchanged.
     fn end_frame(&mut self, message: Message) -> Message {
         let Message { from, to, term, .. } = message;
+        // A continuation frame would append its entries after the last entry of `message`.
         let index = message.entries.last().map_or(message.index, |entry| entry.index);
         let msg_type = MessageType::MsgAppend.into();
         self.next_append =
@@ -189,7 +193,8 @@ impl FrameDecoder {
     }
 }
 
-/// Removes a length-prefixed field from the buffer, once the whole field has arrived.
+/// Removes a length-prefixed field from the front of `buffer`, and returns the field's content.
+/// Returns `None`, and removes nothing, if the field has not arrived completely.
 fn take_sized(buffer: &mut BytesMut, bytes_max: u64) -> Result<Option<Bytes>, FrameError> {
     let Some((length, rest)) = buffer.split_first_chunk() else { return Ok(None) };
     let length = u64::from_be_bytes(*length);
@@ -203,7 +208,8 @@ fn take_sized(buffer: &mut BytesMut, bytes_max: u64) -> Result<Option<Bytes>, Fr
     Ok(Some(buffer.split_to(length as usize).freeze()))
 }
 
-/// Fuzz target: any bytes decode to the same result, however they are divided into pieces.
+/// Fuzz target: checks that decoding a stream in pieces gives the same result as decoding it at
+/// once. The first byte of `data` selects the size of the pieces.
 pub fn fuzz_frames(data: &[u8]) {
     let Some((&piece_bytes, stream)) = data.split_first() else { return };
     for kind in [StreamKind::Message, StreamKind::MsgApp] {
@@ -212,6 +218,7 @@ pub fn fuzz_frames(data: &[u8]) {
     }
 }
 
+/// Decodes all messages in `stream`, feeding the decoder `piece_bytes` bytes at a time.
 fn decode_all(
     kind: StreamKind,
     stream: &[u8],

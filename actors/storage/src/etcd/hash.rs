@@ -12,7 +12,7 @@ use super::import::DatabaseFile;
 use crate::Revision;
 use crate::mvcc::Record;
 
-/// The history in the database of a stopped etcd.
+/// The key-value history in the database file of a stopped etcd member.
 pub struct StoredHistory {
     file: DatabaseFile,
     revision: i64,
@@ -63,7 +63,8 @@ impl StoredHistory {
         !self.live.is_empty()
     }
 
-    /// The hash up to the newest revision, as it would be after a compaction at `compact_revision`.
+    /// Computes the `HashKV` hash at the newest revision, as if the history had been compacted at
+    /// `compact_revision`.
     ///
     /// # Errors
     /// When the file is damaged.
@@ -74,7 +75,8 @@ impl StoredHistory {
                 revision.main > compact_revision || self.live.binary_search(&revision).is_ok()
             });
             if is_hashed {
-                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
+                hash = crc32c::crc32c_append(hash, key);
+                hash = crc32c::crc32c_append(hash, value);
             }
             Ok(())
         })?;

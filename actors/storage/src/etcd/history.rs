@@ -24,25 +24,27 @@ pub(super) fn read(
     wal_dir: &Path,
     database_index: LogIndex,
 ) -> Result<(V2Store, EtcdLog), EtcdError> {
-    let (base, mut log) = newest_snapshot(snap_dir, wal_dir, database_index)?;
-    let EntryId { index, term } = base.snapshot;
+    let (v2_store, mut log) = newest_snapshot(snap_dir, wal_dir, database_index)?;
+    let snapshot = v2_store.snapshot;
     let commit = LogIndex::new(log.hard_state.commit).max(database_index);
-    log.entries.retain(|entry| entry.index > index.get());
-    if log.entries.first().is_some_and(|entry| entry.term < term.get()) {
+    log.entries.retain(|entry| entry.index > snapshot.index.get());
+    if log.entries.first().is_some_and(|entry| entry.term < snapshot.term.get()) {
         // These entries follow the snapshot but have an older term. So they were never committed,
         // and a snapshot from the leader has replaced them.
         log.entries.clear();
     }
-    let first = log.entries.first().map_or(index + 1, |entry| LogIndex::new(entry.index));
-    let last = log.entries.last().map_or(index, |entry| LogIndex::new(entry.index));
-    let has_gap = first != index + 1;
+    let expected_first = snapshot.index + 1;
+    let first = log.entries.first().map_or(expected_first, |entry| LogIndex::new(entry.index));
+    let last = log.entries.last().map_or(snapshot.index, |entry| LogIndex::new(entry.index));
+    let has_gap = first != expected_first;
     for &later in log.snapshots.iter().rev() {
-        if !(index + 1..=commit).contains(&later.index) {
+        let is_newer_and_committed = (expected_first..=commit).contains(&later.index);
+        if !is_newer_and_committed {
             continue;
         }
-        // The log records a newer committed snapshot, whose `.snap` file is not usable. The entries
-        // can stand in for that file only if they include one with the snapshot's index and term.
-        // By Raft's log matching property, the entries before it are then right too.
+        // The `.snap` file of this newer snapshot is not usable. The log can replace that file only
+        // if it has an entry with the snapshot's index and term. Raft's log matching property then
+        // guarantees that the earlier entries are correct too.
         if has_gap || log.term(later.index) != Some(later.term) {
             let path = snapshot_path(snap_dir, later);
             let reason = "it is missing or damaged, and the log cannot replace it";
@@ -52,11 +54,11 @@ pub(super) fn read(
     if has_gap || last < commit {
         let reason = format!(
             "the log should have the entries from {} to {commit}, but has {first} to {last}",
-            index + 1
+            snapshot.index + 1
         );
         return Err(EtcdError::invalid(wal_dir, reason));
     }
-    Ok((base, log))
+    Ok((v2_store, log))
 }
 
 /// Finds the newest `.snap` file whose snapshot is committed and appears in the log. Returns its v2
@@ -69,8 +71,8 @@ fn newest_snapshot(
     wal_dir: &Path,
     database_index: LogIndex,
 ) -> Result<(V2Store, EtcdLog), EtcdError> {
-    // The error of the newest damaged `.snap` file. If the log for an older snapshot is missing,
-    // this error is reported instead, because it is the cause.
+    // The error from the newest damaged `.snap` file. That damage forces a fallback to an older
+    // snapshot, whose log may be gone. So if reading the log fails, the damage is reported instead.
     let mut damage = None;
     for path in snapshot_files(snap_dir)? {
         let store = match V2Store::read_file(&path) {

@@ -33,14 +33,14 @@ const PROGRESS_STEP_BYTES: u64 = 1 << 20;
 pub struct ImportedStore {
     /// Keys, history and leases.
     pub store: Store,
-    /// The rest of the state. Its cluster id and member id are 0, because a database does not
-    /// contain them.
+    /// The store's metadata and the cluster state. The cluster id and the member id are 0, because
+    /// etcd's database does not contain them.
     pub meta: StoreMeta,
-    /// Raft index of the last entry in the state.
+    /// Index of the last raft entry that was applied to this state.
     pub index: LogIndex,
     /// The term of the entry at `index`; `None` for a database from before etcd 3.5.
     pub term: Option<Term>,
-    /// The version of the format, such as `3.7.0`; `None` before etcd 3.6.
+    /// The version of the database format, such as `3.7.0`; `None` before etcd 3.6.
     pub storage_version: Option<String>,
 }
 
@@ -49,9 +49,9 @@ pub struct ImportedStore {
 pub struct ImportedMember {
     /// Keys, history and leases.
     pub store: Store,
-    /// The rest of the state.
+    /// The store's metadata and the cluster state.
     pub meta: StoreMeta,
-    /// Index and term of the last entry in the state.
+    /// Index and term of the last raft entry that was applied to this state.
     pub applied: EntryId,
     /// Raft's hard state.
     pub hard_state: HardState,
@@ -60,12 +60,12 @@ pub struct ImportedMember {
 }
 
 impl ImportedStore {
-    /// Turns the state into the initial state of a member of the new cluster `cluster`. Keeps
-    /// users, alarms and the keys of the v2 API.
+    /// Turns a restored backup into the initial state of a member of a new cluster. The members
+    /// come from `cluster`. Users, alarms and the keys of the v2 API come from the backup.
     ///
-    /// The raft index is set to the number of members, as in a restore by etcdutl, which writes one
-    /// entry for each member. So some members of a cluster can be restored by castutl and the
-    /// others by etcdutl, unless the backup has keys of the v2 API.
+    /// The raft index is set to the number of members, because a restore by etcdutl writes one
+    /// entry per member. Matching etcdutl allows a cluster in which some members are restored by
+    /// castutl and the others by etcdutl. Such a mix requires a backup without v2 keys.
     pub fn into_new_member(self, identity: Identity, cluster: ClusterState) -> ImportedMember {
         let Self { store, mut meta, .. } = self;
         let ClusterState { alarms, auth, v2, .. } = meta.cluster;
@@ -79,16 +79,17 @@ impl ImportedStore {
         ImportedMember { store, meta, applied, hard_state, entries: Vec::new() }
     }
 
-    /// Increases the revision and the index of the v2 API by `by`, and marks all earlier history as
-    /// compacted. After a restore, clients may have seen changes that the backup lacks. The
-    /// compaction forces these clients to read everything again.
+    /// Adds `by` to the revision and to the v2 API's index, and marks all earlier history as
+    /// compacted. This is for restores: clients may have seen changes that the backup lacks, and
+    /// the compaction forces these clients to read everything again.
     pub fn bump_revision(&mut self, by: i64) {
         self.store.bump_revision(by);
         let revision = self.store.revision();
         self.meta.revision = revision;
         self.meta.compact_revision = revision;
         if self.meta.cluster.v2.0.is_used() {
-            Arc::make_mut(&mut self.meta.cluster.v2.0).skip(by.unsigned_abs());
+            let v2_store = Arc::make_mut(&mut self.meta.cluster.v2.0);
+            v2_store.skip(by.unsigned_abs());
         }
     }
 }
@@ -122,7 +123,7 @@ pub fn estimate_key_memory(path: &Path) -> Result<KeyMemory, EtcdError> {
     Ok(estimate.finish())
 }
 
-/// An open database.
+/// An etcd database file that is open for reading.
 pub(super) struct DatabaseFile {
     database: Database,
     path: PathBuf,
@@ -151,23 +152,26 @@ impl DatabaseFile {
         Ok(!has_keys && self.index()? == LogIndex::ZERO)
     }
 
-    /// Raft index of the last entry in the database.
+    /// Index of the last raft entry that etcd applied to the database (its consistent index).
     pub(super) fn index(&self) -> Result<LogIndex, EtcdError> {
         let index = self.number(&self.meta, "consistent_index")?;
         Ok(index.map_or(LogIndex::ZERO, LogIndex::new))
     }
 
-    /// Raft's configuration after the last entry in the database. `None` for etcd 3.4, which does
-    /// not store the configuration.
+    /// Raft's voters and learners as of the last applied entry. `None` for etcd 3.4, which does not
+    /// store them in the database.
     pub(super) fn conf_state(&self) -> Option<ConfState> {
-        let json: serde_json::Value =
-            serde_json::from_slice(self.meta.get(&b"confState"[..])?).ok()?;
+        let encoded = self.meta.get(&b"confState"[..])?;
+        let json: serde_json::Value = serde_json::from_slice(encoded).ok()?;
         let ids = |name: &str| -> Vec<u64> {
-            json[name].as_array().into_iter().flatten().filter_map(|id| id.as_u64()).collect()
+            let Some(array) = json[name].as_array() else { return Vec::new() };
+            array.iter().filter_map(|id| id.as_u64()).collect()
         };
         Some((ids("voters"), ids("learners")).into())
     }
 
+    /// Reads the whole database. If `files` is given, the values are written to these block files.
+    /// Calls `progress` periodically with the number of bytes read since the previous call.
     pub(super) fn read_store(
         &self,
         files: Option<Arc<BlockFiles>>,
@@ -197,10 +201,10 @@ impl DatabaseFile {
             origin: Origin::Log,
         };
         let storage_version = self.meta.get(&b"storageVersion"[..]);
+        let store =
+            builder.finish(&meta).map_err(EtcdError::io("write the values of", &self.path))?;
         Ok(ImportedStore {
-            store: builder
-                .finish(&meta)
-                .map_err(EtcdError::io("write the values of", &self.path))?,
+            store,
             meta,
             index: self.index()?,
             term: self.number(&self.meta, "term")?.map(Term::new),
@@ -208,7 +212,8 @@ impl DatabaseFile {
         })
     }
 
-    /// Validates one record of the bucket `key`, and adds it to `builder`.
+    /// Validates one record of etcd's key-value history, and adds it to `builder`. `key` is the
+    /// record's encoded revision, and `value` is its encoded key-value pair.
     fn read_record(
         &self,
         key: &[u8],
@@ -257,8 +262,8 @@ impl DatabaseFile {
     }
 
     /// The compact revision; -1 if there was no compaction. A compaction that etcd has scheduled
-    /// but not finished counts as finished, because loading drops the records that it would have
-    /// removed.
+    /// but not finished counts too, because the import drops the records that this compaction would
+    /// have removed.
     pub(super) fn compact_revision(&self) -> Result<i64, EtcdError> {
         let mut newest = -1;
         for name in COMPACTIONS {
@@ -303,12 +308,11 @@ impl DatabaseFile {
         // etcd encodes each alarm in the key, and leaves the value empty.
         for (key, _) in self.bucket(ALARMS)? {
             let alarm = self.decode::<AlarmMember>("alarm", &key, &key)?;
-            cluster
-                .alarms
-                .insert(Alarm { kind: alarm.alarm, member_id: MemberId::new(alarm.member_id) });
+            let member_id = MemberId::new(alarm.member_id);
+            cluster.alarms.insert(Alarm { kind: alarm.alarm, member_id });
         }
-        let mut versions = self.bucket("cluster")?;
-        if let Some(json) = versions.get(&b"downgrade"[..]) {
+        let mut cluster_bucket = self.bucket("cluster")?;
+        if let Some(json) = cluster_bucket.get(&b"downgrade"[..]) {
             let json: serde_json::Value = serde_json::from_slice(json)
                 .map_err(|error| self.invalid(format!("downgrade: {error}")))?;
             if json["enabled"] == true
@@ -317,10 +321,11 @@ impl DatabaseFile {
                 cluster.downgrade.0 = target.parse().ok();
             }
         }
-        let version = versions.remove(&b"clusterVersion"[..]);
+        let version = cluster_bucket.remove(&b"clusterVersion"[..]);
         cluster.version = version.map(|text| String::from_utf8_lossy(&text).into_owned());
         cluster.auth = self.auth()?;
-        let v2 = v2_bucket::read(self.bucket(v2_bucket::BUCKET)?, self.index()?);
+        let v2_records = self.bucket(v2_bucket::BUCKET)?;
+        let v2 = v2_bucket::read(v2_records, self.index()?);
         if let Some(store) = v2.map_err(|reason| self.invalid(reason))? {
             cluster.v2 = SeparatelyEncoded(Arc::new(store));
         }
@@ -343,7 +348,7 @@ impl DatabaseFile {
             .map_err(|reason| self.invalid(reason))
     }
 
-    /// The keys and values of a small bucket; empty when it does not exist.
+    /// Reads a whole bucket into memory. Returns an empty map if the bucket does not exist.
     fn bucket(&self, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, EtcdError> {
         let mut pairs = BTreeMap::new();
         self.database.visit(name.as_bytes(), |key, value| {

@@ -1,8 +1,8 @@
 //! The parts of the files that etcd 3.4 and 3.5 write differently from later versions.
 //!
-//! These versions keep the members in the store of the v2 API, which they save in `.snap` files.
-//! etcd 3.4 also updates members through v2 requests in the log. The copy of the members in their
-//! bbolt database can be wrong.
+//! etcd 3.4 and 3.5 keep the membership in the store of the v2 API, which they save in `.snap`
+//! files. Their bbolt database has a copy of the membership, but that copy can be wrong. etcd 3.4
+//! also updates members through v2 requests in the log.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -57,7 +57,7 @@ pub(super) struct V2Store {
 }
 
 impl V2Store {
-    /// The store before the first entry.
+    /// An empty store, to which no log entry has been applied yet.
     pub(super) fn initial() -> Self {
         let v2 = SeparatelyEncoded(Arc::new(keys::V2Store::new(0, 0, false)));
         Self {
@@ -79,7 +79,8 @@ impl V2Store {
         if crc32c::crc32c(&data) != file.crc() {
             return Err("its checksum is wrong".to_owned());
         }
-        Self::from_snapshot(&Snapshot::decode(data).map_err(|error| error.to_string())?)
+        let snapshot = Snapshot::decode(data).map_err(|error| error.to_string())?;
+        Self::from_snapshot(&snapshot)
     }
 
     /// Overwrites the members and the v2 keys in `cluster` with the content of this store.
@@ -100,7 +101,7 @@ impl V2Store {
         cluster.v2 = if is_dropped { SeparatelyEncoded::default() } else { v2 };
     }
 
-    /// Parses the v2 store in the data of a raft snapshot, which is JSON.
+    /// Parses the v2 store from a raft snapshot. The snapshot's `data` holds the store as JSON.
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, String> {
         let metadata = snapshot.metadata.as_ref().ok_or("it is empty")?;
         let last_entry =
@@ -120,19 +121,22 @@ impl V2Store {
 
     /// Imports the members and the removed members. `json` has the children of the directory `/0`.
     fn import_members(&mut self, json: &Value) -> Result<(), String> {
+        // Iterates over the children of the subdirectory `name`, which may be missing.
         let children = |name: &str| json[name]["Children"].as_object().into_iter().flatten();
         let parse_id = |id: &str| {
             u64::from_str_radix(id, 16).map(MemberId::new).map_err(|error| error.to_string())
         };
         for (id, member) in children("members") {
-            let part = |name: &str| match member["Children"][name]["Value"].as_str() {
+            // Each member is a directory with two JSON files. Each file has some of its fields.
+            let parse_file = |name: &str| match member["Children"][name]["Value"].as_str() {
                 Some(json) => MemberJson::parse(json.as_bytes()).map_err(|error| error.to_string()),
                 None => Ok(MemberInfo::default()),
             };
             let id = parse_id(id)?;
-            let raft = part("raftAttributes")?;
-            let MemberInfo { name, client_urls, .. } = part("attributes")?;
-            self.cluster.members.insert(id, MemberInfo { id, name, client_urls, ..raft });
+            let raft_attributes = parse_file("raftAttributes")?;
+            let MemberInfo { name, client_urls, .. } = parse_file("attributes")?;
+            let info = MemberInfo { id, name, client_urls, ..raft_attributes };
+            self.cluster.members.insert(id, info);
         }
         for (id, _) in children("removed_members") {
             self.cluster.removed.insert(parse_id(id)?);
@@ -160,22 +164,23 @@ impl V2Store {
         Ok(())
     }
 
-    /// Sets the cluster version. Also sets the peer rules, so that later entries are applied as an
-    /// etcd of that version applied them.
+    /// Sets the cluster version, and the matching [`PeerRules`]. These rules make castd apply the
+    /// following entries in the same way as etcd of that version did.
     fn set_version(&mut self, version: &str) {
         self.cluster.version = Some(version.to_owned());
         self.cluster.set_peer_rules(PeerRules::of_etcd(self.cluster.minor_version()));
     }
 
-    /// Advances the index of the v2 API by `changes`, after the members or the cluster version have
-    /// changed.
+    /// Adds `changes` to the v2 store's index (`X-Etcd-Index`). In etcd, changes of the members and
+    /// of the cluster version are writes to the v2 store, so they advance that index.
     fn advance_index(&mut self, changes: u32) {
         for _ in 0..changes {
-            Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change();
+            let store = Arc::make_mut(&mut self.cluster.v2.0);
+            store.record_cluster_change();
         }
     }
 
-    /// Applies an entry of the log.
+    /// Applies a log entry to the v2 store. Ignores entries that do not affect this store.
     pub(super) fn apply(&mut self, entry: &Entry) {
         if entry.entry_type() != EntryType::EntryNormal {
             // A change that etcd refused is refused here too, and has no effect.
@@ -183,9 +188,9 @@ impl V2Store {
                 && self.cluster.change(&change).is_ok()
             {
                 self.advance_index(change.v2_changes());
-                // In etcd 3.4, an update of a learner clears its `is_learner` flag. For later
-                // versions, `read_member` finds such learners in the database instead, which has
-                // both the flag and raft's configuration.
+                // In etcd 3.4, updating a learner clears its `is_learner` flag, so do the same.
+                // Some later releases clear the flag too. For these releases, `read_member` takes
+                // the flag from the database instead.
                 if let MemberChange::Update { id, .. } = change
                     && !self.cluster.is_at_least(EtcdVersion::V3_5)
                 {
@@ -230,7 +235,10 @@ fn import_node(json: &Value) -> Result<Node, String> {
             }
             directory
         }
-        None => Node::file(json["Value"].as_str().unwrap_or_default().as_bytes()),
+        None => {
+            let value = json["Value"].as_str().unwrap_or_default();
+            Node::file(value.as_bytes())
+        }
     };
     node.created = number("CreatedIndex")?;
     node.modified = number("ModifiedIndex")?;
@@ -259,20 +267,21 @@ pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
     Ok(files)
 }
 
-/// If `entry` adds a learner, records etcd's default limit of learners in the entry, so that castd
-/// refuses the addition where etcd would.
+/// If `entry` adds a learner, writes etcd's default for `--max-learners` into the entry. castd then
+/// refuses the addition in the same cases as etcd.
 ///
-/// The entry stays unchanged if the learner is in `members`. etcd has then accepted the addition,
-/// perhaps because it ran with a higher limit.
+/// The entry stays unchanged if the learner is already in `members`. In that case etcd has accepted
+/// the addition, perhaps because it ran with a higher limit.
 pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<MemberId, MemberInfo>) {
-    let change = ConfChange::decode(entry.data.clone());
-    if change.is_ok_and(|change| !members.contains_key(&MemberId::new(change.node_id))) {
+    let Ok(change) = ConfChange::decode(entry.data.clone()) else { return };
+    let is_member = members.contains_key(&MemberId::new(change.node_id));
+    if !is_member {
         record_max_learners(entry, MAX_LEARNERS);
     }
 }
 
-/// If `entry` has a plain password, replaces the password by its hash. etcd 3.4 logged plain
-/// passwords, and hashed them only when it applied the entry.
+/// If `entry` has a plaintext password, replaces the password by its hash. etcd 3.4 wrote plaintext
+/// passwords to its WAL, and hashed them only when it applied the entry.
 ///
 /// # Errors
 /// When the password cannot be hashed.
@@ -294,8 +303,8 @@ pub(super) fn hash_password(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// Rewrites an entry so that etcd `version` can apply it. `leases` are the leases that exist before
-/// the entry is applied, sorted by id.
+/// Rewrites an entry so that etcd `version` can apply it. `leases` are the leases of the exported
+/// state, sorted by id.
 ///
 /// # Errors
 /// When that version of etcd cannot apply the entry.
@@ -309,8 +318,8 @@ pub(super) fn downgrade(
     }
     let Ok((header, op)) = decode_request(entry.data.clone()) else { return Ok(()) };
     let is_3_4 = version < EtcdVersion::V3_5;
-    // etcd 3.4 expects the cluster version and a member's attributes as v2 requests. These two
-    // operations yield the path and the value of that request. All other operations return early.
+    // etcd 3.4 expects a v2 request for setting the cluster version or a member's attributes. The
+    // first two arms compute the path and the value for that request. The other arms return early.
     let (path, value) = match op {
         // Lower the cluster version to `version`, because etcd exits if the cluster version is
         // newer than its own.
@@ -329,8 +338,8 @@ pub(super) fn downgrade(
         }
         Op::LeaseCheckpoint(mut request) => {
             for checkpoint in &mut request.checkpoints {
-                let found = leases.binary_search_by_key(&checkpoint.id, |lease| lease.id);
-                let ttl_s = found.map_or(0, |at| leases[at].ttl_s);
+                let position = leases.binary_search_by_key(&checkpoint.id, |lease| lease.id);
+                let ttl_s = position.map_or(0, |position| leases[position].ttl_s);
                 checkpoint.remaining_ttl = checkpoint_for_etcd(ttl_s, checkpoint.remaining_ttl);
             }
             entry.data = encode_request(&header, Op::LeaseCheckpoint(request));
@@ -375,10 +384,11 @@ pub(super) fn write_snapshot(
         index: applied.index.get(),
         term: applied.term.get(),
     };
-    let file = encode_snapshot(v2_store(cluster, version).to_string().into(), metadata);
-    let mut out = File::create_new(&path).map_err(EtcdError::io("create", &path))?;
-    out.write_all(&file).map_err(EtcdError::io("write", &path))?;
-    out.sync_all().map_err(EtcdError::io("sync", &path))
+    let store_json = v2_store(cluster, version).to_string();
+    let content = encode_snapshot(store_json.into(), metadata);
+    let mut file = File::create_new(&path).map_err(EtcdError::io("create", &path))?;
+    file.write_all(&content).map_err(EtcdError::io("write", &path))?;
+    file.sync_all().map_err(EtcdError::io("sync", &path))
 }
 
 /// Encodes a `.snap` file: a raft snapshot with `data` and `metadata`, and its checksum.
@@ -403,14 +413,15 @@ pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
     for id in &cluster.removed {
         removed.insert(&id.to_string(), Node::file(b"removed"));
     }
-    let mut directory = Node::default();
-    directory.insert("members", members);
-    directory.insert("removed_members", removed);
-    directory.insert("version", Node::file(version.to_string().as_bytes()));
+    let mut cluster_dir = Node::default();
+    cluster_dir.insert("members", members);
+    cluster_dir.insert("removed_members", removed);
+    cluster_dir.insert("version", Node::file(version.to_string().as_bytes()));
 
     let keys = cluster.v2_store();
     let mut root = Node::default();
-    root.insert("0", directory);
+    // etcd keeps the members and the cluster version in the directory `/0`.
+    root.insert("0", cluster_dir);
     for (name, directory) in keys.root().children() {
         root.insert(&String::from_utf8_lossy(name), directory.clone());
     }
@@ -447,6 +458,7 @@ fn export_node(path: &str, node: &Node) -> Value {
     })
 }
 
+/// Converts the children of the directory at `path` to a JSON object, keyed by their names.
 fn export_children(path: &str, directory: &Node) -> Value {
     let mut children = serde_json::Map::new();
     for (name, child) in directory.children() {

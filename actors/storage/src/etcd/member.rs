@@ -34,9 +34,8 @@ pub fn has_unused_database(snap_dir: &Path) -> Result<bool, EtcdError> {
 /// # Errors
 /// When a file cannot be read, or the database has data although the log is missing.
 pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdError> {
-    if wal_dir.try_exists().map_err(EtcdError::io("read", wal_dir))?
-        && !wal::files(wal_dir)?.is_empty()
-    {
+    let has_wal_dir = wal_dir.try_exists().map_err(EtcdError::io("read", wal_dir))?;
+    if has_wal_dir && !wal::files(wal_dir)?.is_empty() {
         return Ok(false);
     }
     let path = snap_dir.join("db");
@@ -49,14 +48,14 @@ pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdEr
     Err(EtcdError::invalid(&path, reason))
 }
 
-/// Reads the cluster id and the member id from a member's log. etcd may be running.
+/// Reads the cluster id and the member id from a member's WAL. This is safe while etcd is running.
 ///
 /// # Errors
 /// When the log is missing or damaged.
 pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
-    let wal::LogFile { path, .. } = wal::files(wal_dir)?
-        .pop()
-        .ok_or_else(|| EtcdError::invalid(wal_dir, "it has no log of etcd"))?;
+    let Some(wal::LogFile { path, .. }) = wal::files(wal_dir)?.pop() else {
+        return Err(EtcdError::invalid(wal_dir, "it has no log of etcd"));
+    };
     let mut head = Vec::new();
     let mut log = wal::EtcdLog::default();
     File::open(&path)
@@ -64,7 +63,8 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
         .map_err(EtcdError::io("read", &path))?;
     // Every WAL file begins with the ids. `head` may end in the middle of a later record, which
     // causes an error that does not matter here.
-    let _ = wal::read_file(&path, &head.into(), false, &mut None, &mut log);
+    let is_last_file = false;
+    let _ = wal::read_file(&path, &head.into(), is_last_file, &mut None, &mut log);
     match log.member_id {
         MemberId::NONE => Err(EtcdError::invalid(&path, "it is empty or cut short")),
         member_id => Ok(Identity { cluster_id: log.cluster_id, member_id }),
@@ -94,8 +94,8 @@ pub fn read_term(snap_dir: &Path, wal_dir: &Path) -> Result<Term, EtcdError> {
     Ok(Term::new(log.hard_state.term))
 }
 
-/// Reads a member's data directory. etcd must not be running. The values are written to the block
-/// files `files`, as in [`read_store`](super::read_store).
+/// Reads a member's data directory. etcd must not be running. The values of all keys are written to
+/// the block files in `files`, so they do not stay in memory.
 ///
 /// # Errors
 /// When a file is damaged or missing, or was written by an etcd version newer than `newest`.
@@ -121,7 +121,7 @@ pub fn read_member(
         check_version(&path, version, newest)?;
     }
     // etcd 3.4 saves its consistent index only when keys change or it takes a snapshot, so `index`
-    // may be too low. Count at least the first entries as applied, which add the initial members.
+    // may be too low. Raise it at least past the entries that add the initial members.
     let adds_initial_member =
         |entry: &&Entry| entry.term == 1 && entry.entry_type() == EntryType::EntryConfChange;
     for entry in log.entries.iter().take_while(adds_initial_member) {
@@ -138,9 +138,10 @@ pub fn read_member(
     meta.member_id = log.member_id;
     for entry in &mut log.entries {
         let at = LogIndex::new(entry.index);
+        let is_applied = at <= index;
         let invalid = |reason: String| EtcdError::invalid(wal_dir, format!("entry {at}: {reason}"));
         legacy::limit_learners(entry, &meta.cluster.members);
-        if at <= index {
+        if is_applied {
             v2_store.apply(entry);
         } else {
             check_entry(entry).map_err(|error| invalid(error.to_string()))?;
@@ -149,10 +150,11 @@ pub fn read_member(
     }
     log.entries.retain(|entry| entry.index > index.get());
     let members = &v2_store.cluster.members;
-    // The members in the database must match the members in the v2 store, with two exceptions.
-    // In both, a restore has left the members of the backup's cluster in the database: any restore
-    // before etcd 3.6, and a restore of a newer backup by etcdctl 3.4. Restores write a snapshot
-    // of term 1.
+    // The database and the v2 store must have the same members, except after two kinds of restore:
+    // - any restore before etcd 3.6
+    // - a restore of a newer backup by etcdctl 3.4, which writes a snapshot of term 1, as all
+    //   restores do
+    // Both kinds leave the members of the backup's cluster in the database.
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
     let may_be_restored = snapshot.term == Term::new(1);
     if is_since_3_6 && !may_be_restored && !members.keys().eq(meta.cluster.members.keys()) {
@@ -177,6 +179,7 @@ pub fn read_member(
         }
     }
     let HardState { term: current_term, vote, commit } = log.hard_state;
+    // The hard state must not be behind the last applied entry.
     let hard_state =
         HardState { term: current_term.max(term.get()), vote, commit: commit.max(index.get()) };
     let applied = EntryId { index, term };
@@ -195,9 +198,11 @@ fn check_entry(entry: &Entry) -> Result<(), EntryError> {
     }
 }
 
-/// Checks that `version`, which the database at `path` states, is between 3.4 and `newest`.
+/// Checks that `version` is between 3.4 and `newest`. The version was read from the database at
+/// `path`, which the error message names.
 fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), EtcdError> {
-    // The cluster version is 3.0 until all members have started.
+    // Also accept 3.0, which is the cluster version until all members have started. It does not
+    // parse as an `EtcdVersion`.
     let is_initial = version.starts_with("3.0.");
     match version.parse::<EtcdVersion>() {
         Ok(version) if version <= newest => Ok(()),
@@ -216,7 +221,7 @@ fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), 
 /// and directories are synced.
 ///
 /// # Errors
-/// When a file exists or cannot be written.
+/// When a file already exists or cannot be written, or when etcd `version` cannot apply an entry.
 pub fn write_member(
     (snap_dir, wal_dir): (&Path, &Path),
     identity: Identity,
@@ -251,12 +256,14 @@ pub fn write_member(
 }
 
 fn write_database(path: &Path, export: Export, version: EtcdVersion) -> Result<(), EtcdError> {
+    const BUFFER_BYTES: usize = 1 << 20;
     let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(0o600).open(path);
-    let mut file = BufWriter::with_capacity(1 << 20, file.map_err(EtcdError::io("create", path))?);
-    let failed = EtcdError::io("write", path);
+    options.write(true).create_new(true).mode(0o600);
+    let file = options.open(path).map_err(EtcdError::io("create", path))?;
+    let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
+    let write_error = EtcdError::io("write", path);
     let database = EtcdDatabase::member_writer(export, version);
-    database.write(|bytes| file.write_all(bytes)).map_err(&failed)?;
-    file.flush().map_err(&failed)?;
-    file.get_ref().sync_all().map_err(failed)
+    database.write(|bytes| file.write_all(bytes)).map_err(&write_error)?;
+    file.flush().map_err(&write_error)?;
+    file.get_ref().sync_all().map_err(write_error)
 }

@@ -177,8 +177,8 @@ proptest! {
         let mut entries = entries();
         let lowered = ClusterVersionSetRequest { ver: version.to_string() };
         entries[3] = entry(81, Some(Op::ClusterVersionSet(lowered)));
-        // Compare the decoded entries, because the import keeps the encoding that was written for
-        // etcd.
+        // Compare the entries after decoding them. Their bytes may differ, because the export
+        // re-encodes some entries for etcd, and the import does not undo that.
         let decoded = |entries: Vec<Entry>| -> Vec<_> {
             entries.into_iter().map(|it| (it.index, it.term, decode_request(it.data).ok())).collect()
         };

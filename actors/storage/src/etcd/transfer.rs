@@ -1,6 +1,8 @@
-//! Sends and receives raft snapshots in etcd's format. The stream begins with one frame, which
-//! holds raft's snapshot message. The rest of the stream is a bbolt database. The data of the
-//! snapshot message is etcd's v2 store, with the members and the keys of the v2 API.
+//! Sends and receives raft snapshots in etcd's format. The stream has two parts:
+//!
+//! 1. One frame with raft's snapshot message. The snapshot's `data` is etcd's v2 store, which has
+//!    the members and the keys of the v2 API.
+//! 2. A bbolt database.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -31,7 +33,8 @@ pub fn write_snapshot<E>(
     version: EtcdVersion,
     mut write: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    message.mut_snapshot().data = v2_store(&export.meta().cluster, version).to_string().into();
+    let v2_store_json = v2_store(&export.meta().cluster, version).to_string();
+    message.mut_snapshot().data = v2_store_json.into();
     let database = EtcdDatabase::member_writer(export, version);
     let mut frame = BytesMut::new();
     StreamKind::Message.encode(&message, &mut frame);
@@ -71,8 +74,7 @@ impl DatabaseReceiver {
         self.file.write_all(piece).map_err(EtcdError::io("write", &self.path))
     }
 
-    /// Reads the received database, and combines it with the v2 store in `snapshot` into a member's
-    /// state.
+    /// Builds a member's state from the received database and from the v2 store in `snapshot`.
     ///
     /// # Errors
     /// When the database is damaged, or does not belong to `snapshot`.
@@ -93,8 +95,10 @@ impl DatabaseReceiver {
         }
         let mut cluster = database.cluster()?;
         if !snapshot.data.is_empty() {
-            V2Store::from_snapshot(snapshot).map_err(invalid)?.merge_into(&mut cluster);
+            let received_v2_store = V2Store::from_snapshot(snapshot).map_err(invalid)?;
+            received_v2_store.merge_into(&mut cluster);
         }
+        // Check that the received members are the voters and learners in the snapshot's metadata.
         let mut expected = metadata.get_conf_state().clone();
         expected.voters.sort_unstable();
         expected.learners.sort_unstable();

@@ -18,7 +18,7 @@ struct Header {
     /// etcd has run on the database since then, and the keys in this bucket are outdated.
     #[prost(uint64, tag = "1")]
     applied: u64,
-    /// The index of the v2 API.
+    /// The v2 store's current index, which the v2 API reports as `X-Etcd-Index`.
     #[prost(uint64, tag = "2")]
     index: u64,
 }
@@ -29,7 +29,7 @@ struct Header {
 struct Key {
     #[prost(bytes = "bytes", tag = "1")]
     path: Bytes,
-    /// None for a directory.
+    /// The key's value; `None` for a directory.
     #[prost(bytes = "bytes", optional, tag = "2")]
     value: Option<Bytes>,
     #[prost(uint64, tag = "3")]
@@ -52,7 +52,8 @@ pub(super) fn write<E>(
         number += 1;
         visit(&number.to_be_bytes(), &record)
     };
-    let mut result = push(Header { applied: applied.get(), index: store.index() }.encode_to_vec());
+    let header = Header { applied: applied.get(), index: store.index() };
+    let mut result = push(header.encode_to_vec());
     store.root().visit(b"", &mut |path, node| {
         // The traversal cannot be stopped, so skip all nodes after an error. Also skip the root,
         // whose path is empty.
@@ -60,14 +61,15 @@ pub(super) fn write<E>(
             let path = Bytes::copy_from_slice(path);
             let value = node.value().map(Bytes::copy_from_slice);
             let Node { created, modified, expiration, .. } = *node;
-            result = push(Key { path, value, created, modified, expiration }.encode_to_vec());
+            let key = Key { path, value, created, modified, expiration };
+            result = push(key.encode_to_vec());
         }
     });
     result
 }
 
-/// Reads the records of the bucket. Returns `None` if the bucket is empty, or was written at
-/// another raft index than `applied`.
+/// Builds the v2 store from the records of the bucket. Returns `None` if the bucket is empty or
+/// outdated. It is outdated if it was not written at the raft index `applied`.
 pub(super) fn read(
     records: BTreeMap<Vec<u8>, Vec<u8>>,
     applied: LogIndex,
@@ -81,7 +83,11 @@ pub(super) fn read(
     let mut root = Node::default();
     for record in records {
         let key = Key::decode(&record[..]).map_err(|error| error.to_string())?;
-        let mut node = key.value.map_or_else(Node::default, |value| Node::file(&value));
+        let mut node = match key.value {
+            Some(value) => Node::file(&value),
+            // The default node is an empty directory.
+            None => Node::default(),
+        };
         node.created = key.created;
         node.modified = key.modified;
         node.expiration = key.expiration;

@@ -19,16 +19,21 @@ use super::error::EtcdError;
 use crate::wal::Identity;
 use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
 
-/// Kinds of records.
+// The values of a WAL record's field `kind`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
 const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-/// The unit that a disk writes atomically. A write that a power loss interrupts is *torn*: some of
-/// its sectors are written, and others still hold zeros.
+/// Size of a disk sector, the unit that a disk writes atomically. A power loss can *tear* a larger
+/// write: some of its sectors are written, and others still hold zeros.
 const SECTOR_BYTES: usize = 512;
+
+/// Size of the length field that precedes each record.
+const LENGTH_FIELD_BYTES: usize = 8;
+/// Each record is padded to a multiple of this size.
+const RECORD_ALIGN_BYTES: usize = 8;
 
 // etcd encodes fields even if their value is 0, and some versions depend on that. prost encodes a 0
 // only in an optional field, so all fields are optional here.
@@ -89,11 +94,11 @@ pub(super) struct EtcdLog {
     pub(super) member_id: MemberId,
     pub(super) cluster_id: ClusterId,
     pub(super) hard_state: HardState,
-    /// Entries before this index are not kept.
+    /// Entries before this index are not needed, and are dropped while the WAL is read.
     first_needed: LogIndex,
     /// Log entries with consecutive indexes.
     pub(super) entries: Vec<Entry>,
-    /// Index and term of each snapshot that the log mentions.
+    /// Index and term of each snapshot record in the WAL.
     pub(super) snapshots: Vec<EntryId>,
 }
 
@@ -136,20 +141,21 @@ impl EtcdLog {
         let entry_type = record.entry_type();
         let index = record.index();
         let term = record.term();
-        if entry_type != EntryType::EntryNormal as i32
-            && entry_type != EntryType::EntryConfChange as i32
-        {
+        let is_known_type = entry_type == EntryType::EntryNormal as i32
+            || entry_type == EntryType::EntryConfChange as i32;
+        if !is_known_type {
             return Err(format!(
                 "entry {index} has the kind {entry_type}, which castd does not know"
             ));
         }
-        let next = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
-        if index > next || index <= self.first_needed.get() {
+        let next_index = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
+        let has_gap = index > next_index;
+        if has_gap || index <= self.first_needed.get() {
             // Either there is a gap before this entry, or the earlier entries are not needed. In
             // both cases a snapshot covers the earlier entries.
             self.entries.clear();
         } else {
-            let replaced = (next - index) as usize;
+            let replaced = (next_index - index) as usize;
             let kept = self.entries.len().saturating_sub(replaced);
             self.entries.truncate(kept);
         }
@@ -168,7 +174,8 @@ pub(super) struct LogFile {
     pub(super) path: PathBuf,
 }
 
-/// The log's files, in order.
+/// Lists the WAL files in `dir`, the oldest first. Their names are `<sequence>-<index>.wal`, with
+/// both numbers in hexadecimal.
 pub(super) fn files(dir: &Path) -> Result<Vec<LogFile>, EtcdError> {
     let mut files = Vec::new();
     for file in fs::read_dir(dir).map_err(EtcdError::io("read", dir))? {
@@ -196,9 +203,11 @@ pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError>
     let Some(first) = files.iter().rposition(|file| file.first_index <= from) else {
         return Err(EtcdError::invalid(dir, format!("the log with entry {from} is missing")));
     };
-    for pair in files[first..].windows(2) {
-        if pair[1].sequence - pair[0].sequence != 1 {
-            return Err(EtcdError::invalid(&pair[1].path, "the file before it is missing"));
+    for adjacent in files[first..].windows(2) {
+        let previous = &adjacent[0];
+        let file = &adjacent[1];
+        if file.sequence - previous.sequence != 1 {
+            return Err(EtcdError::invalid(&file.path, "the file before it is missing"));
         }
     }
     let mut log = EtcdLog { first_needed: from, ..EtcdLog::default() };
@@ -217,15 +226,18 @@ pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError>
     Ok(log)
 }
 
-/// Maps a WAL file into memory. The file has 64 MB or more, and the decoded entries keep pointing
-/// into it. Unlike a copy on the heap, mapped pages can be evicted by the kernel.
+/// Maps a WAL file into memory, instead of copying it to the heap. The file has 64 MB or more, and
+/// the decoded entries keep it alive. With a mapping, the kernel can evict the file's pages.
 fn map_file(path: &Path) -> io::Result<Bytes> {
+    let file = File::open(path)?;
     // SAFETY: only etcd changes its log, and etcd is not running.
-    unsafe { memmap2::Mmap::map(&File::open(path)?) }.map(Bytes::from_owner)
+    let mapping = unsafe { memmap2::Mmap::map(&file) }?;
+    Ok(Bytes::from_owner(mapping))
 }
 
 /// Adds the records of one WAL file to `log`. `crc` is the running checksum, which is `None` before
-/// the first file. A torn write is accepted only if the file `is_last`.
+/// the first file. `is_last` is true for the newest file, the only one that may end in a torn
+/// write.
 pub(super) fn read_file(
     path: &Path,
     file: &Bytes,
@@ -256,8 +268,8 @@ pub(super) fn read_file(
         }
         at = next;
     }
-    // Zeros normally mark the end of the log. If etcd has synced a record after the zeros, they are
-    // damage instead.
+    // Zeros normally mark the end of the log. But if synced records follow the zeros, the file is
+    // damaged.
     if has_records_after(file, at, has_sync_between) {
         return Err(EtcdError::invalid(
             path,
@@ -275,10 +287,10 @@ fn decode_record(bytes: Bytes, crc: &mut Option<u32>) -> Option<Record> {
         // Each file begins with a `CRC` record, which repeats the checksum of the earlier files. In
         // the first file that is read, there is nothing to compare it with.
         (CRC, None) => record.crc(),
-        (CRC, Some(crc)) => crc,
-        (_, crc) => {
+        (CRC, Some(running)) => running,
+        (_, running) => {
             let data = record.data.as_deref().unwrap_or_default();
-            crc32c::crc32c_append(crc.unwrap_or_default(), data)
+            crc32c::crc32c_append(running.unwrap_or_default(), data)
         }
     };
     *crc = Some(expected);
@@ -297,19 +309,20 @@ enum Frame {
 
 /// Reads the frame whose length field is at offset `at`.
 fn frame_at(file: &Bytes, at: usize) -> Frame {
-    let Some(length) = file.get(at..).and_then(|rest| rest.first_chunk()) else {
+    let Some(field_bytes) = file.get(at..).and_then(|rest| rest.first_chunk()) else {
         return Frame::End;
     };
-    let length = u64::from_le_bytes(*length);
-    if length == 0 {
+    let length_field = u64::from_le_bytes(*field_bytes);
+    if length_field == 0 {
         return Frame::End;
     }
-    // The low 56 bits are the record's length. If the highest bit is set, the low three bits of the
-    // top byte are the number of padding bytes.
-    let record_bytes = (length & ((1 << 56) - 1)) as usize;
-    let has_padding = length >> 63 == 1;
-    let padding = if has_padding { ((length >> 56) & 0b111) as usize } else { 0 };
-    let start = at + 8;
+    // The low 56 bits are the record's length.
+    let record_bytes = (length_field & ((1 << 56) - 1)) as usize;
+    // If the top byte has its highest bit set, its low three bits are the number of padding bytes.
+    let top_byte = length_field >> 56;
+    let has_padding = (top_byte & 0x80) != 0;
+    let padding = if has_padding { (top_byte & 0b111) as usize } else { 0 };
+    let start = at + LENGTH_FIELD_BYTES;
     match start.checked_add(record_bytes) {
         Some(end) if end + padding <= file.len() => {
             Frame::Record { bytes: file.slice(start..end), next: end + padding }
@@ -325,26 +338,30 @@ fn has_sync_between(first_kind: i64, second_kind: i64) -> bool {
     first_kind == HARD_STATE && second_kind == ENTRY
 }
 
-/// Whether the invalid record at offset `at` comes from a write that a crash interrupted. The signs
-/// of that are a sector of zeros in the record, or a file that ends within the record. But if later
-/// records show that the record was synced, it was damaged afterwards, and is not torn.
+/// Whether the invalid record at offset `at` is *torn*: only partly written because of a crash.
+///
+/// A torn record contains a sector of zeros, or the file ends within it. But if later records show
+/// that the record was synced, it is not torn: it was written completely, and damaged afterwards.
 fn is_torn(file: &Bytes, at: usize) -> bool {
     let Frame::Record { next: end, .. } = frame_at(file, at) else {
         // The record seems to extend beyond the file. If valid records follow, the file was not cut
         // off, and the record's length field is damaged instead.
         return !has_records_after(file, at, |_, _| true);
     };
-    has_zero_sector(file, at + 8, end) && !has_records_after(file, at, has_sync_between)
+    let start = at + LENGTH_FIELD_BYTES;
+    has_zero_sector(file, start, end) && !has_records_after(file, at, has_sync_between)
 }
 
-/// Whether any sector is all zeros within the range from `from` to `end`.
+/// Splits the range `from..end` of `file` at the sector boundaries, and returns whether any of the
+/// pieces is all zeros.
 fn has_zero_sector(file: &[u8], mut from: usize, end: usize) -> bool {
     while from < end {
-        let next = ((from / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
-        if file[from..next].iter().all(|byte| *byte == 0) {
+        let sector_end = (from / SECTOR_BYTES + 1) * SECTOR_BYTES;
+        let piece_end = sector_end.min(end);
+        if file[from..piece_end].iter().all(|byte| *byte == 0) {
             return true;
         }
-        from = next;
+        from = piece_end;
     }
     false
 }
@@ -356,7 +373,9 @@ fn has_records_after(file: &Bytes, at: usize, kinds_match: impl Fn(i64, i64) -> 
     // Stop at the last sector that has data, because most of the newest WAL file is zeros.
     let last_sector = file.chunks(SECTOR_BYTES).rposition(|sector| sector != [0; SECTOR_BYTES]);
     let end = last_sector.map_or(0, |last| (last + 1) * SECTOR_BYTES);
-    for offset in (at + 8..end).step_by(8) {
+    // Try every aligned offset, because the length field at `at` cannot be trusted.
+    let start = at + LENGTH_FIELD_BYTES;
+    for offset in (start..end).step_by(RECORD_ALIGN_BYTES) {
         if let Frame::Record { bytes, next } = frame_at(file, offset)
             && let Ok(first) = Record::decode(bytes)
             && let Frame::Record { bytes, .. } = frame_at(file, next)
@@ -369,7 +388,8 @@ fn has_records_after(file: &Bytes, at: usize, kinds_match: impl Fn(i64, i64) -> 
     false
 }
 
-/// Writes a log that begins after the entry `snapshot`, and syncs it.
+/// Writes and syncs a new WAL in `dir`. `snapshot` is the last entry that the snapshot covers, and
+/// `entries` are the entries after it.
 pub(super) fn write_log(
     dir: &Path,
     identity: Identity,
@@ -380,6 +400,7 @@ pub(super) fn write_log(
 ) -> Result<(), EtcdError> {
     let path = dir.join(format!("{:016x}-{:016x}.wal", 0, 0));
     let mut log = LogWriter { data: Vec::new(), crc: 0 };
+    // A `CRC` record has no data. `push` needs some message type anyway.
     log.push(CRC, None::<&SnapshotRecord>);
     let member_id = Some(identity.member_id.get());
     let cluster_id = Some(identity.cluster_id.get());
@@ -420,10 +441,12 @@ impl LogWriter {
         let data = message.map(|message| Bytes::from(message.encode_to_vec()));
         self.crc = crc32c::crc32c_append(self.crc, data.as_deref().unwrap_or_default());
         let record = Record { kind: Some(kind), crc: Some(self.crc), data }.encode_to_vec();
-        let padding = record.len().next_multiple_of(8) - record.len();
-        // The top byte of the length field: a flag bit, and the number of padding bytes.
-        let padding_bits = if padding == 0 { 0 } else { (0x80 | padding as u64) << 56 };
-        self.data.extend_from_slice(&(record.len() as u64 | padding_bits).to_le_bytes());
+        let padding = record.len().next_multiple_of(RECORD_ALIGN_BYTES) - record.len();
+        // If there is padding, the top byte of the length field has its highest bit set, and holds
+        // the number of padding bytes.
+        let top_byte = if padding == 0 { 0 } else { 0x80 | padding as u64 };
+        let length_field: u64 = (top_byte << 56) | record.len() as u64;
+        self.data.extend_from_slice(&length_field.to_le_bytes());
         self.data.extend_from_slice(&record);
         self.data.resize(self.data.len() + padding, 0);
     }

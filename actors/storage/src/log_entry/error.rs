@@ -1,4 +1,4 @@
-//! The error of the decoders of log entries.
+//! The error type for decoding log entries.
 
 use std::num::ParseIntError;
 
@@ -12,7 +12,7 @@ pub enum EntryError {
     /// The data is not a valid protobuf message.
     #[error(transparent)]
     Protobuf(#[from] prost::DecodeError),
-    /// The request has no operation, or an operation of a newer version.
+    /// The request has no operation, or has an operation that only a newer version knows.
     #[error("it has no operation that this version knows")]
     UnknownOperation,
     /// A v2 request that sets a member's attributes has an invalid member id in its path.
@@ -21,7 +21,7 @@ pub enum EntryError {
     /// A v2 request that sets a member's attributes has invalid JSON. Holds the parser's message.
     #[error("{0}")]
     InvalidAttributes(String),
-    /// A membership change adds or promotes member 0.
+    /// A membership change adds or promotes a member with the invalid id 0.
     #[error("it is a membership change without a member")]
     NoMember,
     /// The context of a membership change is invalid JSON. Holds the parser's message.
@@ -30,9 +30,9 @@ pub enum EntryError {
     /// A membership change and its context name different members.
     #[error("it is a change of member {changed}, but describes {described}")]
     MemberMismatch {
-        /// The member in the `ConfChange`.
+        /// The member id in the field `node_id` of the `ConfChange`.
         changed: MemberId,
-        /// The member in the context.
+        /// The member id in the JSON context of the `ConfChange`.
         described: MemberId,
     },
     /// A membership change has a type that castd does not know.

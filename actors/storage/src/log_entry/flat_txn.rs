@@ -14,11 +14,12 @@
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
-/// Transactions that are nested deeper than this are flattened.
+/// Maximum nesting depth of decoded transactions. A deeper transaction is *flattened*: its
+/// operations are inlined into the branch that contains it.
 pub(super) const NESTING_MAX: usize = 256;
 
-/// Marks the end of a branch of a flattened transaction. It is an empty operation, which cannot
-/// occur otherwise, because members refuse requests that contain one.
+/// Marks the end of the success branch or the failure branch of a flattened transaction. The marker
+/// is an empty operation. No real request contains an empty operation, because members refuse it.
 pub(super) const ELSE_OR_END: RequestOp = RequestOp { request: None };
 
 /// Replaces each flattened transaction by the operations of the branch that its comparisons select.

@@ -20,7 +20,7 @@ use prost::{DecodeError, Message};
 use super::flat_txn::{ELSE_OR_END, NESTING_MAX};
 use crate::auth::name_from_bytes;
 
-// Fields of `InternalRaftRequest`.
+// Protobuf field numbers in `InternalRaftRequest`.
 const TXN: u32 = 6;
 const HEADER: u32 = 100;
 const USER_ADD: u32 = 1100;
@@ -31,7 +31,7 @@ const MEMBER_ATTRIBUTES: u32 = 1301;
 /// range request.
 const DOWNGRADE_TEST: u32 = 9900;
 
-// Fields of `TxnRequest` and `RequestOp`.
+// Protobuf field numbers in `TxnRequest` and `RequestOp`.
 const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
@@ -40,7 +40,7 @@ const NESTED_TXN: u32 = 4;
 /// One field of an encoded message.
 struct Field {
     number: u32,
-    /// The content of a string or message; `None` for a number.
+    /// The payload of a length-delimited field (a string or a message); `None` for other fields.
     content: Option<Bytes>,
     /// The whole encoded field, including its protobuf tag.
     encoded: Bytes,
@@ -53,15 +53,17 @@ fn next_field(message: &mut Bytes) -> Result<Option<Field>, DecodeError> {
     }
     let mut rest = message.clone();
     let (number, wire_type) = encoding::decode_key(&mut rest)?;
-    let mut content = None;
     let context = DecodeContext::default();
-    match wire_type {
-        WireType::LengthDelimited => {
-            encoding::bytes::merge(wire_type, content.insert(Bytes::new()), &mut rest, context)?;
-        }
-        _ => encoding::skip_field(wire_type, number, &mut rest, context)?,
-    }
-    let encoded = message.split_to(message.len() - rest.remaining());
+    let content = if wire_type == WireType::LengthDelimited {
+        let mut content = Bytes::new();
+        encoding::bytes::merge(wire_type, &mut content, &mut rest, context)?;
+        Some(content)
+    } else {
+        encoding::skip_field(wire_type, number, &mut rest, context)?;
+        None
+    };
+    let field_bytes = message.len() - rest.remaining();
+    let encoded = message.split_to(field_bytes);
     Ok(Some(Field { number, content, encoded }))
 }
 
@@ -86,7 +88,10 @@ pub(super) fn decode(mut data: Bytes) -> Result<InternalRaftRequest, DecodeError
         match (field.number, &field.content) {
             (TXN, Some(txn)) => request.op = Some(Op::Txn(decode_txn(txn.clone(), NESTING_MAX))),
             (DOWNGRADE_TEST, _) => request.op = Some(Op::Range(RangeRequest::default())),
-            _ => request.merge(&repair(field, &[])[..])?,
+            _ => {
+                let repaired = repair(field, &[]);
+                request.merge(&repaired[..])?;
+            }
         }
     }
     Ok(request)
@@ -108,9 +113,12 @@ fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
     };
     let content: Vec<u8> = match (&path[..], field.content) {
         // The field is a message: repair its fields, and stop at the first that is still invalid.
-        // The paths are, in order: the header or any operation, the options of a new user, a
-        // permission or a member's attributes, a part of a transaction, and the request in a
-        // transaction's operation.
+        // The patterns match these messages:
+        // - `[_]`: the header or any operation
+        // - `[USER_ADD, 3]`: the options of a new user
+        // - `[GRANT_PERMISSION | MEMBER_ATTRIBUTES, 2]`: a permission or a member's attributes
+        // - `[TXN, _]`: a comparison or an operation of a transaction
+        // - `[TXN, SUCCESS | FAILURE, _]`: the request in such an operation
         (
             [_]
             | [USER_ADD, 3]
@@ -135,7 +143,8 @@ fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
     encode_field(field.number, &content)
 }
 
-/// An operation of a transaction. A nested transaction is not decoded yet.
+/// An operation in a transaction's branch: either a decoded plain operation, or a nested
+/// transaction that is still encoded.
 enum Part {
     Plain(RequestOp),
     Nested(Bytes),
@@ -146,7 +155,11 @@ enum Part {
 fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
     let mut compare = Vec::new();
     let mut branches = [Vec::new(), Vec::new()];
-    for field in fields(data).take_while(|field| (COMPARE..=FAILURE).contains(&field.number)) {
+    for field in fields(data) {
+        let is_known_field = matches!(field.number, COMPARE | SUCCESS | FAILURE);
+        if !is_known_field {
+            break;
+        }
         let [success, failure] = &mut branches;
         let branch = if field.number == FAILURE { failure } else { success };
         if field.number != COMPARE
@@ -159,25 +172,30 @@ fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
         }
         // The field is one comparison or one plain operation. Decode it as a transaction that has
         // only this field, and repair the field if that fails.
-        let decoded = TxnRequest::decode(field.encoded.clone());
-        let Ok(part) = decoded.or_else(|_| TxnRequest::decode(&repair(field, &[TXN])[..])) else {
-            break;
-        };
-        compare.extend(part.compare);
-        branch.extend(part.success.into_iter().chain(part.failure).map(Part::Plain));
+        let decoded = TxnRequest::decode(field.encoded.clone()).or_else(|_| {
+            let repaired = repair(field, &[TXN]);
+            TxnRequest::decode(&repaired[..])
+        });
+        let Ok(txn) = decoded else { break };
+        compare.extend(txn.compare);
+        let ops = txn.success.into_iter().chain(txn.failure);
+        branch.extend(ops.map(Part::Plain));
     }
     (compare, branches)
 }
 
-/// Decodes a transaction. Transactions that are nested more than `levels` deep are flattened, as
-/// the module `flat_txn` describes.
+/// Decodes a transaction, keeping at most `levels` levels of nested transactions. The operations of
+/// deeper transactions are inlined into the branch that contains them; see the module `flat_txn`.
 pub(super) fn decode_txn(data: Bytes, levels: usize) -> TxnRequest {
     let (compare, branches) = decode_level(data);
     let mut txn = TxnRequest { compare, ..TxnRequest::default() };
     for (ops, parts) in [&mut txn.success, &mut txn.failure].into_iter().zip(branches) {
         for part in parts {
             match part {
-                Part::Nested(data) if levels > 0 => ops.push(nested(decode_txn(data, levels - 1))),
+                Part::Nested(data) if levels > 0 => {
+                    let inner = decode_txn(data, levels - 1);
+                    ops.push(nested(inner));
+                }
                 part => flatten(part, ops),
             }
         }
@@ -185,7 +203,9 @@ pub(super) fn decode_txn(data: Bytes, levels: usize) -> TxnRequest {
     txn
 }
 
-/// Appends `part` to `ops`. A nested transaction is flattened, as the module `flat_txn` describes.
+/// Appends `part` to `ops`. A nested transaction is appended as a flat sequence: its comparisons,
+/// its success branch, [`ELSE_OR_END`], its failure branch, and `ELSE_OR_END` again.
+///
 /// Uses an explicit stack instead of recursion, because the depth is not limited.
 fn flatten(part: Part, ops: &mut Vec<RequestOp>) {
     let mut stack = vec![part];

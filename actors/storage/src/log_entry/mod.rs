@@ -60,9 +60,10 @@ pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
     Ok((request.header.unwrap_or_default(), op))
 }
 
-/// The cluster version that is required before `op` may be proposed. `None` means that `op` may
-/// always be proposed: either every castd release knows it, or members need it to agree on the
-/// cluster version in the first place.
+/// The lowest cluster version at which `op` may be proposed; `None` if there is no such limit.
+///
+/// An operation has no limit if every castd release knows it, or if the members use it to agree on
+/// the cluster version.
 pub fn introduced_in(op: &Op) -> Option<EtcdVersion> {
     match op {
         Op::V2(_)
@@ -105,6 +106,7 @@ pub fn proposal_id(entry: &Entry, proposer: MemberId) -> Option<u64> {
         // the proposer's member id.
         return ConfChange::decode(&entry.data[..]).ok().map(|change| change.id);
     }
+    // castd encodes the request's header first, so only the start of the data is decoded.
     let mut rest = entry.data.strip_prefix(&HEADER_KEY)?;
     let length = prost::decode_length_delimiter(&mut rest).ok()?;
     let origin = Origin::decode(rest.get(..length)?).ok()?;
@@ -121,12 +123,12 @@ struct Origin {
     proposer: u64,
 }
 
-/// The first proposal id for a process of the member `member_id` that started at the time
-/// `started_ms`.
+/// The first proposal id that a member uses after it starts. `started_ms` is the start time of its
+/// process.
 ///
 /// As in etcd, the id consists of the low 16 bits of the member id, the low 40 bits of the start
-/// time, and 8 zero bits. So a restarted process reuses no ids, unless its predecessor averaged
-/// more than 256 proposals per millisecond.
+/// time, and 8 zero bits. So a member reuses no ids after a restart, unless it averaged more than
+/// 256 proposals per millisecond before the restart.
 pub fn first_proposal_id(member_id: MemberId, started_ms: u64) -> u64 {
     let member_bits = member_id.get() << 48;
     let time_bits = (started_ms & ((1 << 40) - 1)) << 8;
@@ -149,8 +151,8 @@ pub(crate) struct MemberJson {
     /// Whether the change promotes a learner. Set only in the context of a `ConfChange`.
     #[serde(rename = "isPromote", skip_serializing_if = "is_default")]
     is_promote: bool,
-    /// The limit of learners; see [`MemberChange::Add`]. Only castd sets this field, and only in
-    /// the context of a `ConfChange`.
+    /// Maximum number of learners; see [`MemberChange::Add`]. Only castd sets this field, and only
+    /// in the context of a `ConfChange`.
     #[serde(rename = "maxLearners", skip_serializing_if = "is_default")]
     max_learners: u32,
 }
@@ -212,13 +214,16 @@ pub fn conf_change(id: u64, change: &MemberChange) -> ConfChange {
             (UPDATE_NODE, Some(MemberJson { id: id.get(), peer_urls, ..MemberJson::default() }))
         }
     };
-    let context = context.map(|context| context.to_vec()).unwrap_or_default().into();
+    let context_json: Vec<u8> = context.map(|member| member.to_vec()).unwrap_or_default();
+    let context = context_json.into();
     ConfChange { id, change_type, node_id: change.member_id().get(), context }
 }
 
-/// If `entry` adds a learner and has no limit of learners, writes `max_learners` into the entry.
-/// etcd's entries have no limit, because etcd takes it from its flags. castd keeps the limit in the
-/// entry, so that the log replays to the same state whatever the flags are.
+/// If `entry` adds a learner, writes the limit `max_learners` into the entry, unless the entry
+/// already has a limit.
+///
+/// etcd's entries have no limit, because etcd takes it from `--max-learners`. castd keeps the limit
+/// in the entry, so that replaying the log gives the same state with any value of that flag.
 pub fn record_max_learners(entry: &mut Entry, max_learners: u32) {
     if entry.entry_type() == EntryType::EntryConfChange
         && let Ok(MemberChange::Add { member, max_learners: 0 }) = decode_member_change(&entry.data)
@@ -242,7 +247,7 @@ pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, EntryError> {
         // of any id, even of the invalid id 0.
         return Ok(MemberChange::Remove { id });
     }
-    // etcd logs an update of member 0 too. For all other changes, the id 0 is invalid.
+    // The id 0 is invalid, except in an update: etcd writes an update to the log even with that id.
     if id == MemberId::NONE && change.change_type != UPDATE_NODE {
         return Err(EntryError::NoMember);
     }
@@ -252,20 +257,17 @@ pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, EntryError> {
     if described != id {
         return Err(EntryError::MemberMismatch { changed: id, described });
     }
+    let adds_voter = change.change_type == ConfChangeType::AddNode as i32;
+    let adds_learner = change.change_type == ConfChangeType::AddLearnerNode as i32;
     match change.change_type {
         UPDATE_NODE => {
             let peer_urls = context.peer_urls.unwrap_or_default();
             Ok(MemberChange::Update { id, peer_urls })
         }
-        kind if kind == ConfChangeType::AddNode as i32 && context.is_promote => {
-            Ok(MemberChange::Promote { id })
-        }
-        kind if kind == ConfChangeType::AddNode as i32
-            || kind == ConfChangeType::AddLearnerNode as i32 =>
-        {
-            let is_learner = kind == ConfChangeType::AddLearnerNode as i32;
+        _ if adds_voter && context.is_promote => Ok(MemberChange::Promote { id }),
+        _ if adds_voter || adds_learner => {
             let max_learners = context.max_learners;
-            let member = MemberInfo { is_learner, ..context.into() };
+            let member = MemberInfo { is_learner: adds_learner, ..context.into() };
             Ok(MemberChange::Add { member, max_learners })
         }
         kind => Err(EntryError::UnknownChangeType(kind)),
@@ -322,8 +324,8 @@ mod tests {
         MemberInfo { id: id(number), peer_urls, is_learner, ..MemberInfo::default() }
     }
 
-    /// The expected JSON contexts are the same as etcd 3.7 writes, except for fields whose value is
-    /// false.
+    /// The expected JSON is what etcd 3.7 writes as the context of a `ConfChange`, except that
+    /// castd omits fields whose value is false.
     #[test]
     fn member_changes_are_encoded_like_in_etcd() {
         let urls = vec!["http://9".to_owned()];

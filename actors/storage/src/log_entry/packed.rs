@@ -10,25 +10,25 @@ use prost::Message;
 use super::flat_txn::NESTING_MAX;
 use super::lenient::decode_txn;
 
-/// A transaction is packed if it has more comparisons and operations than this. The limit equals
-/// `NESTING_MAX`, so every transaction that is deep enough to have flattened parts is packed too.
+/// A transaction with more parts (comparisons and operations) than this stays encoded until it is
+/// applied. The limit equals [`NESTING_MAX`], so a transaction that exceeds the nesting limit
+/// always stays encoded too.
 const PARTS_MAX: usize = NESTING_MAX;
 
-/// An encoded transaction.
+/// A long transaction that is kept in its protobuf encoding to save memory.
 #[derive(Debug)]
 pub struct PackedTxn(Bytes);
 
 impl PackedTxn {
-    /// Encodes `txn` if it has more than `PARTS_MAX` parts. Returns `None` for a shorter
-    /// transaction.
+    /// Encodes `txn` if it has more than `PARTS_MAX` comparisons and operations in total. Returns
+    /// `None` for a shorter transaction.
     pub(crate) fn pack_if_long(txn: &TxnRequest) -> Option<Self> {
         (count_parts(txn) > PARTS_MAX).then(|| Self(txn.encode_to_vec().into()))
     }
 
     /// Decodes the transaction.
     pub fn unpack(&self) -> TxnRequest {
-        // No depth limit is needed here, because deeper levels were already flattened when the log
-        // entry was decoded.
+        // Pass no depth limit. The depth was already limited when the log entry was first decoded.
         decode_txn(self.0.clone(), usize::MAX)
     }
 }
@@ -39,5 +39,7 @@ fn count_parts(txn: &TxnRequest) -> usize {
         Some(Request::RequestTxn(nested)) => 1 + count_parts(nested),
         _ => 1,
     };
-    txn.compare.len() + txn.success.iter().chain(&txn.failure).map(count).sum::<usize>()
+    let ops = txn.success.iter().chain(&txn.failure);
+    let parts_in_ops: usize = ops.map(count).sum();
+    txn.compare.len() + parts_in_ops
 }

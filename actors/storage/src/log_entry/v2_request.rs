@@ -1,5 +1,5 @@
-//! Decodes the log entries of etcd 3.4 and 3.5 that hold a v2 request directly, instead of an
-//! `InternalRaftRequest`. Besides the requests of v2 clients, such entries also set a member's
+//! Decodes log entries that hold a bare v2 request instead of an `InternalRaftRequest`. etcd 3.4
+//! and 3.5 write such entries for the requests of v2 clients. They also use them to set a member's
 //! attributes and the cluster version.
 //!
 //! Such an entry is translated only when it is decoded. It stays unchanged in the log, because the
@@ -42,6 +42,7 @@ pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), EntryError> {
     let request = Request::decode(data.clone())?;
     let path = String::from_utf8_lossy(request.path());
     let value = String::from_utf8_lossy(request.value());
+    // The member id in hexadecimal, if `path` refers to a member's attributes.
     let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_suffix(ATTRIBUTES));
     let op = match (request.method(), member) {
         ("PUT", _) if path == VERSION_PATH => {

@@ -35,7 +35,8 @@ use crate::mvcc::check_txn_access;
 use crate::rules::{has_put, puts_deleted_key};
 use crate::{Error, EtcdVersion, MemberId};
 
-/// The number of learners that version `etcd` allows if `--max-learners` is set to `configured`.
+/// Maximum number of learners in the given etcd version. `configured` is the value of
+/// `--max-learners`, which applies only from 3.6 on.
 pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
     if etcd < EtcdVersion::V3_6 { 1 } else { configured }
 }
@@ -59,15 +60,16 @@ pub fn check_proposal(
     let Some(etcd) = etcd else { return Ok(()) };
     let is_3_4 = |version: &str| version.parse() == Ok(EtcdVersion::V3_4);
     match op {
-        // etcd has no v2 API from 3.6 on. But if the cluster has v2 keys, such an etcd cannot be a
-        // member, so an unknown peer must then have the v2 API.
+        // etcd has no v2 API from 3.6 on, so refuse v2 requests. The exception is an unknown peer
+        // in a cluster that has v2 keys: etcd 3.6 and later cannot be members of such a cluster.
         Op::V2(_) if etcd >= EtcdVersion::V3_6 && (peer.is_some() || !cluster.v2.0.has_keys()) => {
             Err(Error::NotCapable)
         }
         // An etcd member cannot take part in a downgrade of a mixed cluster to 3.4.
         Op::DowngradeInfoSet(downgrade) if is_3_4(&downgrade.ver) => Err(Error::NotCapable),
         Op::ClusterVersionSet(version) if is_3_4(&version.ver) => Err(Error::NotCapable),
-        // A branch deletes all keys from some key on, and then puts one of these keys.
+        // A branch deletes an open-ended key range, and then puts a key in that range. etcd's own
+        // check for duplicate keys misses this case.
         Op::Txn(txn)
             if [&txn.success, &txn.failure].iter().any(|ops| puts_deleted_key(ops, |_| true)) =>
         {
@@ -124,8 +126,8 @@ pub fn check_update(id: MemberId, cluster: &ClusterState, peer: Program) -> Resu
 /// Checks the permissions for a transaction before it is proposed. This is needed if a peer has
 /// [`Difference::TxnPermissions`], and so would skip some checks when it applies the transaction.
 ///
-/// Returns the leases that the transaction's puts name. The check for these leases remains to be
-/// done: the user must be allowed to write all keys attached to them.
+/// Returns the ids of the leases that the transaction's puts use. The caller must still check that
+/// the user may write all keys that are attached to these leases.
 ///
 /// # Errors
 /// When `access` does not permit a part of the transaction.
@@ -144,7 +146,7 @@ pub fn check_permissions(txn: &TxnRequest, access: &Access) -> Result<Vec<i64>, 
 /// Why an etcd peer cannot install a snapshot of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Incompatible {
-    /// The peer's etcd version is older than this cluster version.
+    /// The peer's etcd version is older than the cluster version. Holds the cluster version.
     #[error("the peer is older than the cluster version {0}: downgrade the cluster first")]
     ClusterVersion(EtcdVersion),
     /// The cluster has keys of the v2 API, and the peer's etcd version lacks that API.
@@ -171,21 +173,25 @@ pub fn check_snapshot(
     Ok(version)
 }
 
-/// Whether the cluster may have an etcd from before 3.7. Such an etcd skips a transaction's outer
-/// ranges (the range requests directly in its branches), unless it has proposed the transaction.
+/// Whether the cluster may have an etcd member older than 3.7. When such a member applies another
+/// member's transaction, it skips the *outer ranges*: the range requests that are not in a nested
+/// transaction.
 fn skips_outer_ranges(cluster: &ClusterState) -> bool {
     cluster.minor_version().is_some_and(|version| version < EtcdVersion::V3_7)
 }
 
-/// Whether castd runs the outer ranges (the range requests directly in a branch) when it applies a
-/// transaction that an etcd member has proposed. If so, a failing range makes the transaction fail.
+/// Whether castd checks the *outer ranges* of a transaction that an etcd member has proposed. These
+/// are the range requests that are not in a nested transaction. If castd checks them, a failing
+/// range request makes the whole transaction fail.
 pub fn checks_outer_ranges(cluster: &ClusterState) -> bool {
     !skips_outer_ranges(cluster) || cluster.peer_rules.0.checks_outer_ranges
 }
 
-/// Removes the outer ranges (the range requests directly in a branch) from a transaction that an
-/// etcd member has proposed. Does so only if the other etcd members skip these ranges, so that
-/// castd gets the same result as they do.
+/// Removes the *outer ranges* from a transaction that an etcd member has proposed. These are the
+/// range requests that are not in a nested transaction.
+///
+/// They are removed only if the other etcd members skip them, so that castd gets the same result as
+/// these members.
 pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
     if !checks_outer_ranges(cluster) {
         for ops in [&mut txn.success, &mut txn.failure] {
@@ -207,8 +213,10 @@ pub fn add_range_guards(txn: &mut TxnRequest, cluster: &ClusterState) -> bool {
     if !skips_outer_ranges(cluster) {
         return false;
     }
-    let guards = [&txn.success, &txn.failure].map(|ops| guard(ops, cluster.auth.is_enabled()));
-    if guards.iter().all(|guard| *guard == TxnRequest::default()) {
+    let has_auth = cluster.auth.is_enabled();
+    let guards = [guard(&txn.success, has_auth), guard(&txn.failure, has_auth)];
+    let are_guards_empty = guards.iter().all(|guard| *guard == TxnRequest::default());
+    if are_guards_empty {
         return false;
     }
     for (ops, guard) in [&mut txn.success, &mut txn.failure].into_iter().zip(guards) {
@@ -223,7 +231,8 @@ fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
     let mut guard = TxnRequest::default();
     for op in ops {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
-        // A count of one key at the same revision fails if that revision is not readable.
+        // Check the revision with a cheap request that only counts one key. Like `range`, it fails
+        // if the revision is compacted or in the future.
         if range.revision != 0 {
             let count = RangeRequest {
                 key: range.key.clone(),
@@ -234,8 +243,8 @@ fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
             guard.success.push(RequestOp { request: Some(Request::RequestRange(count)) });
         }
         if has_auth {
-            // The guard has no comparisons, so its failure branch never runs. The permissions for
-            // that branch are checked anyway.
+            // Check the permission by putting the request into the failure branch. That branch
+            // never runs, because the guard has no comparisons, but its permissions are checked.
             guard.failure.push(op.clone());
         }
     }

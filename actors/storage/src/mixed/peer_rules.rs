@@ -12,23 +12,27 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use super::Program;
 use crate::EtcdVersion;
 
-/// The key that marks a range request as a change of the rules. The request's field `limit` holds
-/// the rules, as the bits below.
+/// A change of the [`PeerRules`] is logged as a range request for this key. The request's field
+/// `limit` holds the new rules, as the bit flags below.
 const KEY: &[u8] = b"castd: peer rules";
 const CHECKS_OUTER_RANGES: i64 = 1;
 const BESIDE_3_5: i64 = 2;
 
-/// How entries are applied, so that the results match the current etcd peers.
+/// Switches that make castd apply log entries with the same results as its current etcd peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerRules {
-    /// Whether castd refuses a transaction that an etcd member has proposed, if a range request
-    /// directly in one of its branches fails. This rule matters only below cluster version 3.7. An
-    /// etcd 3.7 always refuses such a transaction. An older etcd refuses it only if it is the
-    /// proposer.
+    /// Whether a failing *outer range* (a range request that is not in a nested transaction) makes
+    /// castd refuse a transaction that an etcd member has proposed.
+    ///
+    /// etcd 3.7 always refuses such a transaction. An older etcd refuses it only if it has proposed
+    /// the transaction itself. So this rule matters only below cluster version 3.7.
     pub checks_outer_ranges: bool,
-    /// Whether castd imitates two quirks of etcd 3.5. First, the update of a v2 directory is
-    /// refused. Second, raising the first alarm of a type, or disarming the last alarm of a type,
-    /// *lifts* the alarms of the other type. Lifted alarms stay listed, but no longer block writes.
+    /// Whether castd imitates two quirks of etcd 3.5:
+    ///
+    /// - An update of a v2 directory is refused.
+    /// - Alarms of one type (NOSPACE or CORRUPT) can *lift* the alarms of the other type. Lifted
+    ///   alarms stay listed, but no longer block writes. This happens when the first alarm of a
+    ///   type is raised, or the last alarm of a type is disarmed.
     pub is_beside_3_5: bool,
 }
 
@@ -38,9 +42,9 @@ impl PeerRules {
         Self { checks_outer_ranges: false, is_beside_3_5: version == Some(EtcdVersion::V3_5) }
     }
 
-    /// Returns the rules that match the programs in `peers`, given the current rules `self`. An
-    /// element of `peers` is `None` if that peer is not connected. A rule that would depend on such
-    /// a peer keeps its current value.
+    /// Computes new rules from the programs (castd or an etcd release) that the peers run. `None`
+    /// in `peers` stands for a peer that is not connected. If a rule would depend on such a peer,
+    /// it keeps its value from `self`.
     pub fn for_peers(self, peers: &[Option<Program>]) -> Self {
         let etcds: Vec<EtcdVersion> =
             peers.iter().flatten().filter_map(|peer| peer.etcd_version()).collect();
@@ -48,8 +52,8 @@ impl PeerRules {
         let checks_outer_ranges = if etcds.contains(&EtcdVersion::V3_7) {
             true
         } else if are_all_known && !etcds.is_empty() {
-            // An older etcd checks the ranges only in its own proposals. A single etcd is the
-            // proposer of all transactions from etcd, so it always checks them.
+            // An older etcd checks outer ranges only in its own proposals. If there is only one
+            // etcd member, all transactions from etcd are its own, so it checks all of them.
             etcds.len() == 1
         } else {
             self.checks_outer_ranges
@@ -61,14 +65,21 @@ impl PeerRules {
         Self { checks_outer_ranges, is_beside_3_5 }
     }
 
-    /// The operation that sets these rules.
+    /// Encodes these rules as an operation for the raft log: a range request for a reserved key,
+    /// with the rules as bit flags in `limit`.
     pub fn to_op(self) -> Op {
-        let limit = i64::from(self.checks_outer_ranges) * CHECKS_OUTER_RANGES
-            + i64::from(self.is_beside_3_5) * BESIDE_3_5;
+        let mut limit = 0;
+        if self.checks_outer_ranges {
+            limit |= CHECKS_OUTER_RANGES;
+        }
+        if self.is_beside_3_5 {
+            limit |= BESIDE_3_5;
+        }
         Op::Range(RangeRequest { key: KEY.into(), limit, ..RangeRequest::default() })
     }
 
-    /// The rules that `op` sets; `None` if `op` is not a change of the rules.
+    /// Decodes the rules from an operation in the raft log. Returns `None` unless `op` is the
+    /// special range request that [`Self::to_op`] builds, with the rules as bit flags in `limit`.
     pub fn from_op(op: &Op) -> Option<Self> {
         let Op::Range(range) = op else { return None };
         (range.key == KEY).then_some(Self {

@@ -7,8 +7,8 @@ use crate::EtcdVersion;
 /// Three etcd releases, given by their patch numbers: `[x, y, z]` means 3.5.x, 3.6.y and 3.7.z.
 type Patches = [u32; 3];
 
-/// The oldest etcd releases that castd supports as peers. From these releases on, all differences
-/// from the newest releases are known.
+/// The oldest patch releases of etcd 3.5, 3.6 and 3.7 that castd supports as peers. For these and
+/// all later releases, [`Difference`] lists every difference from the newest releases.
 const FIRST_SUPPORTED: Patches = [15, 4, 0];
 
 /// A case in which older patch releases of etcd behave differently from castd and from the newest
@@ -29,7 +29,7 @@ pub enum Difference {
 }
 
 impl Difference {
-    /// The first releases that no longer have this difference.
+    /// The first patch releases of etcd 3.5, 3.6 and 3.7 that no longer have this difference.
     fn fixed_in(self) -> Patches {
         match self {
             Self::TxnPermissions | Self::AdditionNeedsAllVoters => [30, 11, 0],
@@ -42,7 +42,7 @@ impl Difference {
 /// A release of etcd that can be in one cluster with castd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EtcdRelease {
-    /// The minor version.
+    /// The version without the patch number, such as 3.6.
     pub version: EtcdVersion,
     patch: u32,
 }
@@ -55,16 +55,20 @@ impl EtcdRelease {
         if version < EtcdVersion::V3_5 {
             return None;
         }
-        let patch = text.split(['.', '-', '+']).nth(2)?.parse().ok()?;
+        // The patch number is the third part, and may be followed by a suffix such as `-rc.1`.
+        let patch_text = text.split(['.', '-', '+']).nth(2)?;
+        let patch = patch_text.parse().ok()?;
         Some(Self { version, patch })
     }
 
-    /// The release to update to, if castd does not support this release.
+    /// If this release is too old for castd, returns the oldest supported release of the same minor
+    /// version. Otherwise returns `None`.
     pub fn required_update(self) -> Option<Self> {
         self.newer_release_in(FIRST_SUPPORTED)
     }
 
-    /// The release to update to, if this release has the difference.
+    /// Returns the first release of the same minor version that fixes `difference`. Returns `None`
+    /// if this release already has the fix.
     pub fn fix_for(self, difference: Difference) -> Option<Self> {
         self.newer_release_in(difference.fixed_in())
     }
@@ -72,7 +76,8 @@ impl EtcdRelease {
     /// Picks from `patches` the release with the same minor version as `self`. Returns that release
     /// if it is newer than `self`, and otherwise `None`.
     fn newer_release_in(self, patches: Patches) -> Option<Self> {
-        let patch = patches[(self.version.minor() - EtcdVersion::V3_5.minor()) as usize];
+        let minors_since_3_5 = self.version.minor() - EtcdVersion::V3_5.minor();
+        let patch = patches[minors_since_3_5 as usize];
         (self.patch < patch).then_some(Self { patch, ..self })
     }
 }
@@ -88,7 +93,7 @@ impl fmt::Display for EtcdRelease {
 pub enum Program {
     /// Any version of castd.
     Castd,
-    /// This release of etcd.
+    /// etcd, in the given release.
     Etcd(EtcdRelease),
 }
 
@@ -101,7 +106,7 @@ impl Program {
         }
     }
 
-    /// Whether the program is an etcd with this difference.
+    /// Whether the program is an etcd release that lacks the fix for `difference`.
     pub fn has(self, difference: Difference) -> bool {
         matches!(self, Self::Etcd(release) if release.fix_for(difference).is_some())
     }

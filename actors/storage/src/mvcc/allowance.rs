@@ -13,13 +13,13 @@ use super::reader::{ReadError, Reader};
 use crate::Revision;
 use crate::block_file::WaitPolicy;
 
-/// A range request, pinned to a point in the history so that it can be run later. The point may lie
-/// between two operations of a transaction. The request selects the same pairs in every view that
-/// contains this point.
+/// A range request together with the point in the history at which it reads. The point may lie
+/// between two operations of a transaction. The request can therefore run later, and still return
+/// the same key-value pairs, as long as the store's history includes that point.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Selection {
     pub(super) request: RangeRequest,
-    /// The last change that the request sees.
+    /// The revision of the newest change that is visible to the request.
     pub(super) upto: Revision,
 }
 
@@ -33,28 +33,30 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Creates an allowance for key-value pairs with a total size of `bytes`.
+    /// Creates a budget that lets a response hold up to `bytes` bytes of key-value pairs.
     pub fn new(bytes: usize) -> Self {
         Self { left_bytes: bytes, results: 0, deferred: DeferredRanges::default() }
     }
 
-    /// The unused part of the allowance.
+    /// Number of bytes that are left in the response's memory budget.
     pub fn left_bytes(&self) -> usize {
         self.left_bytes
     }
 
-    /// The ranges whose pairs are missing in the response.
+    /// Returns the range requests whose key-value pairs did not fit into the response.
     pub fn into_deferred(self) -> DeferredRanges {
         self.deferred
     }
 
-    /// Counts a result without reading pairs for it, so that later results get the right position.
+    /// Counts a result that needs no key-value pairs, such as a put without `prev_kv`. Every result
+    /// must be counted, because deferred ranges are identified by their position in the response.
     pub(super) fn skip(&mut self) {
         self.results += 1;
     }
 
-    /// Runs `request` as the response's next result. If the pairs do not fit into the allowance,
-    /// records the request as deferred and returns an empty response.
+    /// Runs `request`, which produces the next result in the response. If its key-value pairs
+    /// exceed the remaining budget, returns an empty result, and records the request to be run
+    /// later.
     pub(super) fn read<W: WaitPolicy>(
         &mut self,
         reader: &Reader<'_>,
@@ -76,27 +78,27 @@ impl Allowance {
 /// [`Allowance`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DeferredRanges {
-    /// Each range with the position of its result in the response, in order.
+    /// The deferred requests, in order. Each comes with the position of its result in the response.
     ranges: VecDeque<(usize, Selection)>,
     /// The position of the result that [`Self::next_result`] handles next.
     taken: usize,
 }
 
 impl DeferredRanges {
-    /// Whether the response is complete.
+    /// Whether no range is deferred, which means that the response lacks no key-value pairs.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The requests of the ranges.
+    /// Iterates over the deferred range requests.
     pub fn requests(&self) -> impl Iterator<Item = &RangeRequest> {
         self.ranges.iter().map(|(_, selection)| &selection.request)
     }
 
-    /// Advances to the response's next result. Returns the request that selects the missing pairs
-    /// of that result, or `None` if the result is complete.
+    /// Advances to the response's next result. If that result's key-value pairs were left out,
+    /// returns the request that reads them. Returns `None` if the result is complete.
     pub(super) fn next_result(&mut self) -> Option<Selection> {
-        let deferred = self.ranges.pop_front_if(|(result, _)| *result == self.taken);
+        let deferred = self.ranges.pop_front_if(|(position, _)| *position == self.taken);
         self.taken += 1;
         deferred.map(|(_, selection)| selection)
     }

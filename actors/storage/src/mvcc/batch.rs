@@ -20,32 +20,34 @@ use crate::block_file::BlockFiles;
 const DERIVED_BYTES_MAX: u64 = 16 << 20;
 
 impl Store {
-    /// Sets the block files to which a batch's records are written if they take too much memory.
+    /// Sets the store's block files. A batch that takes too much memory writes its records there.
     pub fn set_block_files(&mut self, files: Option<Arc<BlockFiles>>) {
         self.batch.files = files;
     }
 
-    /// The maximum total size of the values that are kept in memory until a checkpoint saves them.
+    /// Memory limit for the values that no checkpoint has saved to disk yet.
     pub(super) fn unsaved_bytes_max(&self) -> u64 {
         self.batch.files.as_ref().map_or(u64::MAX, |files| files.unsaved_bytes_max())
     }
 
-    /// Replaces the state by the state of `other`. This store keeps its own [`BlockFiles`].
+    /// Replaces this store by `other`, but keeps this store's [`BlockFiles`].
     pub fn replace(&mut self, mut other: Self) {
         other.batch.files = self.batch.files.take();
         *self = other;
     }
 
-    /// Ends a batch: moves its records into the revision log and returns them. If the batch was so
-    /// large that a part of it was already written out, returns no records. The caller must then
-    /// read them from a view.
+    /// Ends a batch: moves its records into the revision log, and returns them.
+    ///
+    /// Returns an empty vector if the batch was so large that some of its records were moved out
+    /// earlier. The caller must then read the records from a [`View`](super::View) of the store.
     pub fn finish_batch(&mut self) -> Vec<Record> {
         let records = self.move_pending_to_log();
         let has_spilled = std::mem::take(&mut self.batch.has_spilled);
         if has_spilled { Vec::new() } else { records }
     }
 
-    /// Adds a record. `derived_bytes` is the part of its memory that was not in the raft entry.
+    /// Adds a record to the current batch. `derived_bytes` is the number of the record's bytes that
+    /// were copied from the store, and not from the raft entry.
     pub(super) fn push_record(&mut self, derived_bytes: usize, mut record: Record) {
         debug_assert_eq!(record.revision.main, self.revision + 1, "revisions have no gaps");
         debug_assert!(record.previous < record.revision, "the history of a key is in order");
@@ -53,26 +55,28 @@ impl Store {
             self.batch.pending.last().is_none_or(|last| last.revision < record.revision),
             "the revision log is in order"
         );
+        // Reuse the index's allocation of the key, to save memory.
         if let Some(shared) = self.index.shared_key(&record.key) {
             record.key = shared.to_bytes();
         }
         self.shortcuts.add(&record);
         self.batch.pending.push(record);
         self.batch.derived_bytes += derived_bytes;
-        if self.batch.derived_bytes as u64 > DERIVED_BYTES_MAX.min(self.unsaved_bytes_max()) {
+        let limit_bytes = DERIVED_BYTES_MAX.min(self.unsaved_bytes_max());
+        if self.batch.derived_bytes as u64 > limit_bytes {
             self.spill();
         }
     }
 
-    /// Frees the memory of the batch's records so far: moves them into the revision log, and writes
-    /// their blocks to a block file if the store has block files.
+    /// Frees memory in the middle of a large batch. Moves the pending records into the revision
+    /// log. If the store has block files, also writes these records to disk.
     fn spill(&mut self) {
         self.batch.has_spilled = true;
-        let first = self.move_pending_to_log()[0].revision;
+        let first_revision = self.move_pending_to_log()[0].revision;
         let Some(files) = &self.batch.files else { return };
         self.log.seal_tail();
         let is_urgent = true;
-        match SavedBlocks::write(files, self.log.blocks_from(first), is_urgent) {
+        match SavedBlocks::write(files, self.log.blocks_from(first_revision), is_urgent) {
             Ok(saved) => self.blocks_saved(&saved),
             Err(error) => files.fail_write(&error),
         }

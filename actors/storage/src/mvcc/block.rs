@@ -24,13 +24,13 @@ pub struct Block {
     values: Values,
 }
 
-/// A record's block, and the record's *slot*: its index in that block.
+/// The location of a record: its block, and its *slot* (its index in that block).
 pub(super) type Slot<'a> = (&'a Block, usize);
 
-/// The value part of a block.
+/// Where a block's values are: in memory or in a block file.
 #[derive(Clone, Debug)]
 enum Values {
-    /// Not on disk yet.
+    /// In memory, and not on disk yet.
     Unsaved(Bytes),
     /// In a block file that a [`Loader`](super::Loader) is still writing. The values are never read
     /// in this state, because a store is read only after it is loaded.
@@ -39,7 +39,8 @@ enum Values {
     Saved(Place),
 }
 
-/// A block of at least this size is full. Its value part then usually fits into 64 KiB.
+/// A block takes no more records once it has reached this size. The values of a full block thus
+/// usually fit into 64 KiB.
 pub const BLOCK_BYTES: usize = 60 * 1024;
 
 /// Memory of a block in addition to its records: the block itself, its entry in the revision log,
@@ -105,10 +106,10 @@ impl Block {
         self.keys.may_have_keys_in(range)
     }
 
-    /// The record at `slot`.
+    /// The record at index `slot` of this block, including its value.
     ///
     /// # Errors
-    /// As [`Self::value`].
+    /// When the value must be read from the disk and `wait` does not permit that.
     pub fn record<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Record, W::Miss> {
         Ok(Record { value: self.value(slot, wait)?, ..self.record_keys(slot) })
     }
@@ -118,18 +119,18 @@ impl Block {
     /// # Errors
     /// When the value must be read from the disk and `wait` does not permit that.
     pub(super) fn value<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Bytes, W::Miss> {
-        let at = self.value_range(slot);
-        let is_empty_value = at.len() == CHECKSUM_LEN;
+        let range = self.value_range(slot);
+        let is_empty_value = range.len() == CHECKSUM_LEN;
         if is_empty_value {
             return Ok(Bytes::new());
         }
         match &self.values {
-            Values::Unsaved(all) => Ok(all.slice(without_checksum(at))),
+            Values::Unsaved(all) => Ok(all.slice(without_checksum(range))),
             Values::Loading => unreachable!("a store is read only after it is loaded"),
             Values::Saved(place) => {
                 let is_valid =
                     |value: &[u8]| record::checked_value(self.revision(slot), value).is_some();
-                let value = place.read_value(at, wait, is_valid)?;
+                let value = place.read_value(range, wait, is_valid)?;
                 Ok(value.slice(without_checksum(0..value.len())))
             }
         }
@@ -139,14 +140,16 @@ impl Block {
     /// its values are fetched with one read.
     ///
     /// # Errors
-    /// As [`Self::record`].
+    /// When a value must be read from the disk and `wait` does not permit that.
     pub fn values_at<W: WaitPolicy>(
         &self,
         slots: &[usize],
         wait: W,
     ) -> Result<Vec<Bytes>, W::Miss> {
         let wanted_bytes: usize = slots.iter().map(|slot| self.value_range(*slot).len()).sum();
-        if slots.len() < 2 || wanted_bytes * WHOLE_READ_DIVISOR < self.values_bytes() {
+        let reads_separately =
+            slots.len() < 2 || wanted_bytes * WHOLE_READ_DIVISOR < self.values_bytes();
+        if reads_separately {
             return slots.iter().map(|slot| self.value(*slot, wait)).collect();
         }
         let values = self.values(wait)?;
@@ -155,56 +158,61 @@ impl Block {
         // unless they fill at least three quarters of the buffer.
         let must_copy = values.is_unique() && wanted_bytes * 4 < values.len() * 3;
         let value = |slot: &usize| {
-            let at = without_checksum(self.value_range(*slot));
-            if must_copy { Bytes::copy_from_slice(&values[at]) } else { values.slice(at) }
+            let range = without_checksum(self.value_range(*slot));
+            if must_copy { Bytes::copy_from_slice(&values[range]) } else { values.slice(range) }
         };
         Ok(slots.iter().map(value).collect())
     }
 
-    /// Returns the block's whole value part, from which [`Self::record_in`] takes single values.
+    /// Returns one buffer with all of the block's values and their checksums. Use
+    /// [`Self::record_in`] to take single values from the buffer.
     ///
     /// # Errors
-    /// As [`Self::record`].
+    /// When the values must be read from the disk and `wait` does not permit that.
     pub fn values<W: WaitPolicy>(&self, wait: W) -> Result<Bytes, W::Miss> {
         match &self.values {
             Values::Unsaved(all) => Ok(all.clone()),
             Values::Loading => unreachable!("a store is read only after it is loaded"),
-            Values::Saved(place) => place.read_values(self.values_bytes(), wait, |all| {
-                (0..self.len()).all(|slot| {
-                    let value = &all[self.value_range(slot)];
-                    record::checked_value(self.revision(slot), value).is_some()
-                })
-            }),
+            Values::Saved(place) => {
+                let has_valid_checksums = |buffer: &[u8]| {
+                    (0..self.len()).all(|slot| {
+                        let value = &buffer[self.value_range(slot)];
+                        record::checked_value(self.revision(slot), value).is_some()
+                    })
+                };
+                place.read_values(self.values_bytes(), wait, has_valid_checksums)
+            }
         }
     }
 
-    /// The record at `slot`. `values` is this block's value part, from [`Self::values`].
+    /// The record at index `slot`, with its value taken from `values`. `values` must be the buffer
+    /// that [`Self::values`] returned for this block.
     pub fn record_in(&self, slot: usize, values: &Bytes) -> Record {
         let value = values.slice(without_checksum(self.value_range(slot)));
         Record { value, ..self.record_keys(slot) }
     }
 
-    /// Starts to read the values into the page cache, if they are on disk only.
+    /// Prefetches the block's values into the page cache. Does nothing if they are in memory.
     pub fn read_ahead(&self) {
         if let Values::Saved(place) = &self.values {
             place.read_ahead(self.values_bytes());
         }
     }
 
-    /// Starts to read the region of the block file around this block's values into the page cache.
-    /// The region includes the values of neighbouring blocks. Each region is prefetched only once.
+    /// Prefetches this block's values and the values of neighbouring blocks into the page cache.
+    /// Each region of a block file is prefetched only once.
     pub(super) fn read_surroundings(&self) {
         if let Values::Saved(place) = &self.values {
             place.read_surroundings(self.values_bytes());
         }
     }
 
-    /// The slot of the record at `revision`.
+    /// The slot (index in this block) of the record with `revision`; `None` if there is none.
     pub fn find(&self, revision: Revision) -> Option<usize> {
         self.keys.find(revision)
     }
 
-    /// The first slot whose revision is not below `revision`.
+    /// The slot (index in this block) of the first record whose revision is at least `revision`.
     pub fn lower_bound(&self, revision: Revision) -> usize {
         self.keys.lower_bound(revision)
     }
@@ -228,7 +236,8 @@ impl Block {
         Self { values: Values::Loading, ..self }
     }
 
-    /// Memory of the block without its values and its shared keys.
+    /// Memory of the block in bytes. Does not count the values, or the bytes of the keys, which are
+    /// in shared allocations.
     pub(super) fn memory_bytes(&self) -> usize {
         BLOCK_OVERHEAD_BYTES + self.keys.memory_bytes()
     }
@@ -256,8 +265,8 @@ impl Block {
         if self.place().is_some() { self.values_bytes() } else { 0 }
     }
 
-    /// Puts the values into the cache, after they were written to `place`. Does nothing unless this
-    /// block holds its values in memory.
+    /// Adds the block's values to the value cache. `place` is the location on disk to which they
+    /// were written. Does nothing unless this block holds its values in memory.
     pub(super) fn cache_at(&self, place: &Place) {
         if let Values::Unsaved(all) = &self.values {
             place.cache_values(all.clone());
@@ -269,7 +278,8 @@ impl Block {
         Self { keys: self.keys.clone(), values: Values::Saved(place), ..*self }
     }
 
-    /// Builds a block from its encoded key part `keys`. Its values stay on disk at `place`.
+    /// Builds a block whose values stay on disk at `place`. `keys` is the encoded key part: the
+    /// records without their values.
     ///
     /// # Errors
     /// When the key part is damaged.
@@ -289,20 +299,22 @@ impl Block {
         out.push(BLOCK_VERSION);
         out.extend_from_slice(&to_u32(slots.len()).to_le_bytes());
         out.resize(records_start, 0);
-        for (at, slot) in slots.iter().enumerate() {
+        for (position, slot) in slots.iter().enumerate() {
             let value = &values[without_checksum(self.value_range(*slot))];
             self.keys.append_record(*slot, &mut out);
             record::join(value, &mut out);
             let end = to_u32(out.len() - records_start);
-            out[table_start + at * 4..][..4].copy_from_slice(&end.to_le_bytes());
+            let entry_start = table_start + position * 4;
+            out[entry_start..entry_start + 4].copy_from_slice(&end.to_le_bytes());
         }
         out
     }
 
-    /// Decodes what [`Block::to_bytes`] returned, and checks every record.
+    /// Decodes a block from a snapshot, and checks every record. The encoding is a version byte,
+    /// the number of records, a table with the end offset of each record, and then the records.
     ///
     /// # Errors
-    /// When the bytes are damaged, empty, or the records are not in revision order.
+    /// When the bytes are damaged, there are no records, or the records are not in revision order.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
         let (&version, rest) = bytes.split_first().ok_or(CodecError::Truncated)?;
         if version != BLOCK_VERSION {
@@ -314,10 +326,12 @@ impl Block {
             rest.split_at_checked(count.saturating_mul(4)).ok_or(CodecError::Truncated)?;
         let mut builder = BlockBuilder::default();
         let mut start = 0;
-        for end in table.as_chunks::<4>().0 {
+        let (end_offsets, _) = table.as_chunks::<4>();
+        for end in end_offsets {
             let end = u32::from_le_bytes(*end) as usize;
-            let (keys, value) = record::split(data.get(start..end).ok_or(CodecError::OutOfRange)?)?;
-            builder.push_encoded(keys, value)?;
+            let encoded = data.get(start..end).ok_or(CodecError::OutOfRange)?;
+            let (without_value, value) = record::split(encoded)?;
+            builder.push_encoded(without_value, value)?;
             start = end;
         }
         if start != data.len() {
@@ -334,7 +348,7 @@ impl Block {
         self.keys.values_bytes()
     }
 
-    /// Range of a value and its checksum in the value part.
+    /// Byte range of the value at `slot`, including its checksum, in the block's buffer of values.
     fn value_range(&self, slot: usize) -> Range<usize> {
         self.keys.values_range(slot..slot + 1)
     }
@@ -369,10 +383,10 @@ pub struct BlockBuilder {
 impl BlockBuilder {
     /// A builder with exactly the capacity for all records of `blocks`.
     pub fn with_capacity_of<'a>(blocks: &(impl Iterator<Item = &'a Block> + Clone)) -> Self {
-        Self {
-            keys: KeyPartBuilder::with_capacity(blocks.clone().map(Block::len).sum()),
-            values: Vec::with_capacity(blocks.clone().map(Block::values_bytes).sum()),
-        }
+        let record_count: usize = blocks.clone().map(Block::len).sum();
+        let keys = KeyPartBuilder::with_capacity(record_count);
+        let values_bytes: usize = blocks.clone().map(Block::values_bytes).sum();
+        Self { keys, values: Vec::with_capacity(values_bytes) }
     }
 
     /// Builds a block from the first records of `records`, and advances the slice past them. Takes
@@ -398,12 +412,13 @@ impl BlockBuilder {
         let values = Vec::with_capacity(values_bytes);
         let mut builder = Self { keys, values };
         for record in records.split_off(..count)? {
-            builder.push_with_key(record, find(&record.key, record.previous));
+            let shared_key = find(&record.key, record.previous);
+            builder.push_with_key(record, shared_key);
         }
         builder.finish()
     }
 
-    /// Bytes added so far.
+    /// Size of the records added so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.keys.records_bytes() + self.values.len()
     }
@@ -413,27 +428,31 @@ impl BlockBuilder {
         self.push_with_key(record, None);
     }
 
-    fn push_with_key(&mut self, record: &Record, known: Option<SharedKey>) {
+    /// Adds a record. `shared_key` is an existing allocation of its key, if the caller has one.
+    fn push_with_key(&mut self, record: &Record, shared_key: Option<SharedKey>) {
         record::encode_value(record.revision, &record.value, &mut self.values);
-        self.keys.push(record, known, self.values.len());
+        self.keys.push(record, shared_key, self.values.len());
     }
 
-    fn push_encoded(&mut self, keys: &[u8], value: &[u8]) -> Result<(), CodecError> {
-        let (fields, key) = Fields::decode(keys)?;
+    /// Adds a record that is given in two parts: the encoded record without its value, and the
+    /// value.
+    fn push_encoded(&mut self, without_value: &[u8], value: &[u8]) -> Result<(), CodecError> {
+        let (fields, key) = Fields::decode(without_value)?;
         record::encode_value(fields.revision, value, &mut self.values);
         self.keys.push_decoded(&fields, key, self.values.len())
     }
 
-    /// Adds the records at `slots` of `block`. `values` is the value part of `block`.
+    /// Adds copies of the records at the indexes `slots` of `block`. `values` must be the buffer
+    /// that [`Block::values`] returned for `block`.
     pub fn copy(&mut self, block: &Block, values: &[u8], slots: Range<usize>) {
         self.keys.copy(&block.keys, slots.clone(), self.values.len());
         self.values.extend_from_slice(&values[block.keys.values_range(slots)]);
     }
 
-    /// The block, or `None` when it would be empty.
+    /// Builds the block. Returns `None` if no record was added.
     pub fn finish(self) -> Option<Block> {
         let Self { keys, values } = self;
-        // Even an empty value has a checksum, so an empty value part means no records.
+        // Even an empty value has a checksum, so an empty buffer means that there are no records.
         if values.is_empty() {
             return None;
         }

@@ -25,8 +25,9 @@ impl Store {
         // Like etcdutl, add `amount` to the revision of the last record. That revision can be lower
         // than the store's revision. If the sum would not advance the store, add `amount` to the
         // store's revision instead.
-        let last = self.log.blocks_from(Revision::ZERO).last().map(|entry| entry.block.last().main);
-        let from_last_record = last.unwrap_or(0).saturating_add(amount);
+        let last_block = self.log.blocks_from(Revision::ZERO).last();
+        let last_record_revision = last_block.map_or(0, |entry| entry.block.last().main);
+        let from_last_record = last_record_revision.saturating_add(amount);
         let revision = if from_last_record > self.revision {
             from_last_record
         } else {
@@ -35,7 +36,8 @@ impl Store {
         let mut block = BlockBuilder::default();
         // The marker record has the empty key. Link it to the marker of an earlier restore, if any.
         let previous = self.index.get(b"").map(|entry| entry.revision);
-        block.push(&linked(Revision::new(revision, 0), previous, Record::bump_pair(revision)));
+        let marker = to_record(Revision::new(revision, 0), previous, Record::bump_pair(revision));
+        block.push(&marker);
         if let Some(block) = block.finish() {
             self.load(&LogBlock::new(block), self.compact_revision);
         }
@@ -45,7 +47,7 @@ impl Store {
 
 /// Converts `pair` into the record at `revision`. `previous` is the revision of the key's previous
 /// change, if there was one.
-fn linked(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> Record {
+fn to_record(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> Record {
     let KeyValue { key, create_revision, version, value, lease, .. } = pair;
     let previous = previous.unwrap_or(Revision::ZERO);
     Record { revision, previous, create_revision, version, lease, key, value }
@@ -85,10 +87,14 @@ impl StoreBuilder {
     /// # Errors
     /// When records cannot be written.
     pub fn push(&mut self, revision: Revision, pair: KeyValue) -> io::Result<()> {
-        let in_index = || self.loader.store().index.get(&pair.key).map(|entry| entry.revision);
-        let previous = self.in_block.insert(pair.key.clone(), revision).or_else(in_index);
+        // The key's previous change is in the current block, or else in the index.
+        let previous_in_block = self.in_block.insert(pair.key.clone(), revision);
+        let previous = previous_in_block.or_else(|| {
+            let entry = self.loader.store().index.get(&pair.key)?;
+            Some(entry.revision)
+        });
         self.revision = self.revision.max(revision.main);
-        self.block.push(&linked(revision, previous, pair));
+        self.block.push(&to_record(revision, previous, pair));
         if self.block.bytes() >= BLOCK_BYTES {
             self.end_block()?;
         }

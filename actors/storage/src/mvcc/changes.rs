@@ -16,51 +16,53 @@ use super::view::View;
 use crate::block_file::WaitPolicy;
 use crate::{KeyRange, Revision};
 
-/// The backward search gives up if the range has more changes than this.
+/// The backward search, which follows the history of each changed key, gives up if the range has
+/// more changes than this.
 const BACKWARD_MAX: usize = 1024;
 
-/// The backward search may read this many changes even if few records have been written since the
-/// start revision.
+/// The backward search may read this many changes even if the history to search is very short. The
+/// limit grows with the length of that history.
 const BACKWARD_MIN: usize = 8;
 
-/// The forward scan skips blocks that have no key in the range. For the scan limit, this many
-/// skipped records count as one scanned record.
+/// A scan of the log skips blocks that have no key in the range. Skipping is cheap, so this many
+/// skipped records count as one record against the limit of scanned records.
 const SKIPPED_RECORDS_PER_SCAN: usize = 16;
 
 /// Reading one change backward costs about as much as scanning this many records forward.
 const BACKWARD_COST: usize = 8;
 
-/// Each time the backward search has read this many changes, it estimates their total number, so
-/// that it can give up early.
+/// Number of changes that the backward search reads between two estimates of the total number of
+/// changes. The estimates let it give up early.
 const ESTIMATE_INTERVAL: usize = 64;
 
-/// One piece of the changes of a key range, as [`View::changes`] returns it.
+/// The result of one call of [`View::changes`]: a *piece* (a size-limited part) of the history of a
+/// key range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// The changes of the range, in order. A revision is never split between pieces.
+    /// The changes of the range, in order. All changes of one revision are returned together.
     pub records: Vec<Record>,
-    /// The revision at which the next piece begins. In the last piece, this is the store's newest
-    /// revision plus one.
+    /// The revision from which to continue reading. If all changes have been read, this is the
+    /// store's newest revision plus one.
     pub next: i64,
 }
 
-/// Limits of one piece. A piece holds at least one whole revision, unless that revision exceeds
-/// `revision_bytes`.
+/// Limits for the result of one call of [`View::changes`], which is called a *piece*. A piece holds
+/// at least one whole revision, unless that revision exceeds `revision_bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PieceLimits {
     /// Maximum number of records to scan, whether or not their keys are in the range. This limits
-    /// the time that one piece takes.
+    /// the duration of one read.
     pub records: usize,
-    /// Maximum total size of the returned keys and values. This limits the memory of one piece.
+    /// Maximum total size of the returned keys and values. This limits the memory of one read.
     pub bytes: usize,
-    /// Maximum memory for the changes of a single revision. If a revision needs more, the piece
-    /// ends before that revision, even if the piece is then empty.
+    /// Maximum memory for the changes of a single revision. If a revision needs more, the read
+    /// stops before that revision, even if it then returns no changes.
     pub revision_bytes: usize,
 }
 
 impl View {
-    /// Returns the first piece of the changes in `range` at or after revision `from`. `from` must
-    /// not be below the compact revision.
+    /// Returns the oldest changes in `range` at or after revision `from`, as many as fit into
+    /// `limits`. `from` must not be below the compact revision.
     ///
     /// # Errors
     /// When a value must be read from the disk and `wait` does not permit that.
@@ -75,8 +77,8 @@ impl View {
             return Ok(Changes { records: Vec::new(), next: from });
         }
         let records_to_scan = self.count_records(from, BACKWARD_MAX * BACKWARD_COST);
-        // Limit the backward search, so that giving up wastes little time compared to the forward
-        // scan that follows.
+        // Try the backward search first, and scan forward if it gives up. Limit the backward
+        // search, so that giving up wastes little time compared to the forward scan.
         let worthwhile_changes = records_to_scan / BACKWARD_COST + BACKWARD_MIN;
         let changes_max = BACKWARD_MAX.min(worthwhile_changes).min(limits.records / 4);
         match self.backward(range, from, changes_max) {
@@ -90,6 +92,7 @@ impl View {
         let from = Revision::start_of(from);
         let mut count = 0;
         for LogBlock { block, .. } in self.log.blocks_from(from) {
+            // Only the first block can have records before `from`.
             let first_slot = if count == 0 { block.lower_bound(from) } else { 0 };
             count += block.len() - first_slot;
             if count >= enough {
@@ -113,11 +116,11 @@ impl View {
     ) -> i64 {
         let end = from.max(self.revision + 1);
 
-        // Shortcut: ask the index whether any key in the range has changed. This does not work for
-        // `from` at the compact revision, because the index lacks the keys that were deleted at
+        // Fast path: ask the index whether any key in the range has changed. This does not work if
+        // `from` is the compact revision, because the index lacks the keys that were deleted at
         // that revision.
         if from > self.compact_revision
-            && self.index.changed_since(range, from, 0).is_some_and(|heads| heads.is_empty())
+            && self.index.changed_since(range, from, 0).is_some_and(|changed| changed.is_empty())
         {
             return end;
         }
@@ -143,22 +146,23 @@ impl View {
         end
     }
 
-    /// The backward search. Returns all changes in `range` at or after `from`, without their
-    /// values. Returns `None` if it finds more than `max` changes, or estimates that it would.
+    /// Finds all changes in `range` at or after `from`, by following the history of each changed
+    /// key backward. Returns the records without their values. Returns `None` if it finds more than
+    /// `max` changes, or estimates that it would.
     pub(super) fn backward(&self, range: &KeyRange, from: i64, max: usize) -> Option<Vec<Record>> {
         let first = from.max(self.compact_revision + 1);
         // For each changed key, the heap has the newest revision that is not read yet. Deleted keys
         // are included, because a key stays in the index until its deletion is compacted.
         let mut heads = BinaryHeap::from(self.index.changed_since(range, first, max)?);
         let mut records = Vec::new();
-        // Each key in `heads` has one change for certain. Only the number of further changes of
-        // these keys, the repeats, has to be estimated.
+        // `repeats` counts the changes of these keys other than each key's newest change. Only
+        // their number has to be estimated, because the number of changed keys is known.
         let mut repeats = 0;
         let repeats_max = max.checked_sub(heads.len())?;
         while let Some(mut head) = heads.peek_mut() {
             let is_estimate_due = records.len() % ESTIMATE_INTERVAL == ESTIMATE_INTERVAL - 1;
             if records.len() >= max
-                || is_estimate_due && self.will_exceed(repeats_max, repeats, *head, from)
+                || (is_estimate_due && self.will_exceed(repeats_max, repeats, *head, from))
             {
                 return None;
             }
@@ -176,13 +180,14 @@ impl View {
         Some(records)
     }
 
-    /// Estimates whether more than `max` changes have happened since revision `from`. The search
-    /// has seen `found` changes between `head` and the newest revision. The estimate assumes the
-    /// same rate for the earlier revisions.
+    /// Estimates whether more than `max` changes have happened since revision `from`. `found` is
+    /// the number of changes between `head` and the newest revision. The estimate assumes the same
+    /// rate of changes between `from` and `head`.
     fn will_exceed(&self, max: usize, found: usize, head: Revision, from: i64) -> bool {
         let revisions_read = self.revision - head.main + 1;
         let revisions_total = self.revision - from + 1;
-        // `found / revisions_read > max / revisions_total`, without division.
+        // Computes `found / revisions_read > max / revisions_total`, cross-multiplied to avoid the
+        // divisions.
         found as i128 * i128::from(revisions_total) > max as i128 * i128::from(revisions_read)
     }
 
@@ -213,8 +218,8 @@ impl View {
         records
     }
 
-    /// Builds a piece from as many of `records` as fit into `limits`, and reads their values.
-    /// `records` is the result of the backward search: all changes of a range, without values.
+    /// Takes as many of `records` as fit into `limits`, and reads their values. `records` must be
+    /// all changes of a range, without values, as [`Self::backward`] returns them.
     fn first_piece<W: WaitPolicy>(
         &self,
         records: Vec<Record>,
@@ -224,18 +229,20 @@ impl View {
         let mut piece = PieceBuilder::new(limits);
         for record in records {
             let main = record.revision.main;
-            if !piece.scan(main) {
+            if !piece.count_scanned(main) {
                 return Ok(piece.finish(main));
             }
             let value = self.log.get(record.revision, wait)?.map(|found| found.value);
-            if !piece.add(Record { value: value.unwrap_or_default(), ..record }) {
+            let value = value.unwrap_or_default();
+            if !piece.add(Record { value, ..record }) {
                 return Ok(piece.finish(main));
             }
         }
         Ok(piece.finish(self.revision + 1))
     }
 
-    /// Builds a piece by scanning the log from revision `from` on.
+    /// Collects the changes in `range` by scanning the log from revision `from` on, until one of
+    /// the `limits` is reached.
     pub(super) fn forward<W: WaitPolicy>(
         &self,
         range: &KeyRange,
@@ -245,13 +252,14 @@ impl View {
     ) -> Result<Changes, W::Miss> {
         let from = Revision::start_of(from);
         let mut piece = PieceBuilder::new(limits);
-        // Runs `BLOCKS_AHEAD` blocks ahead of the scan, and yields the blocks to prefetch.
+        // A second iterator, which stays `BLOCKS_AHEAD` blocks ahead of the scan. It yields the
+        // blocks to prefetch.
         let mut later_blocks = self.log.blocks_from(from).skip(BLOCKS_AHEAD);
         for LogBlock { block, .. } in self.log.blocks_from(from) {
             let later = later_blocks.next();
             if !block.may_have_keys_in(range) {
                 let main = block.first().max(from).main;
-                if !piece.scan(main) {
+                if !piece.count_scanned(main) {
                     return Ok(piece.finish(main));
                 }
                 piece.scanned += block.len() / SKIPPED_RECORDS_PER_SCAN;
@@ -272,9 +280,10 @@ impl View {
             let mut wanted = wanted.into_iter().peekable();
             for slot in slots {
                 let main = block.revision(slot).main;
-                if !piece.scan(main) {
+                if !piece.count_scanned(main) {
                     return Ok(piece.finish(main));
                 }
+                // If this record is in the range, add it with its value. Stop if it does not fit.
                 if wanted.next_if_eq(&slot).is_some()
                     && let Some(value) = values.next()
                     && !piece.add(Record { value, ..block.record_keys(slot) })
@@ -287,7 +296,7 @@ impl View {
     }
 }
 
-/// Collects the records of one piece, and decides where the piece ends.
+/// Collects the records for one [`Changes`] result (a *piece*), and decides when the piece is full.
 struct PieceBuilder {
     limits: PieceLimits,
     records: Vec<Record>,
@@ -295,9 +304,9 @@ struct PieceBuilder {
     scanned: usize,
     /// Total size of the keys and values added so far.
     bytes: usize,
-    /// The revision whose records are being scanned.
+    /// The main revision of the records that are being scanned.
     main: i64,
-    /// Number of `records` from revisions before `main`. These revisions are complete.
+    /// Number of elements at the start of `records` that belong to completely scanned revisions.
     complete: usize,
 }
 
@@ -308,10 +317,10 @@ impl PieceBuilder {
 
     /// Counts a scanned record of revision `main`. Returns false if `main` starts a new revision
     /// and the piece is full. That revision then belongs to the next piece.
-    fn scan(&mut self, main: i64) -> bool {
+    fn count_scanned(&mut self, main: i64) -> bool {
         if main != self.main {
-            let full = self.scanned >= self.limits.records || self.bytes >= self.limits.bytes;
-            if full && self.scanned > 0 {
+            let is_full = self.scanned >= self.limits.records || self.bytes >= self.limits.bytes;
+            if is_full && self.scanned > 0 {
                 return false;
             }
             self.main = main;
@@ -328,7 +337,8 @@ impl PieceBuilder {
         self.bytes += record.key.len() + record.value.len();
         let records_of_revision = self.records.len() - self.complete;
         let memory_bytes = self.bytes + records_of_revision * size_of::<Record>();
-        // The first revision in a piece may exceed `limits.bytes`, so that the reader advances.
+        // The first revision of a result may exceed `limits.bytes`. Otherwise the caller could
+        // never get past a large revision.
         let is_piece_too_large = self.bytes > self.limits.bytes && self.complete > 0;
         if is_piece_too_large || memory_bytes > self.limits.revision_bytes {
             self.records.truncate(self.complete);

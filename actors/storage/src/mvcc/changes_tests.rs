@@ -28,8 +28,7 @@ enum Step {
     /// history.
     Puts(u8, u8),
     Finish,
-    /// Compacts at a revision within the history: 0 is the start of the history, and 255 is its
-    /// end.
+    /// Compacts at a fraction of the history: 0 stands for its start, and 255 for its end.
     Compact(u8),
     Scrub(usize),
     Defragment,
@@ -146,7 +145,7 @@ fn scan(view: &View, range: &KeyRange, from: i64) -> Vec<Record> {
     records.filter(|record| range.contains(&record.key)).collect()
 }
 
-/// Reads all pieces with `read` and checks each of them.
+/// Calls `read` repeatedly to get all changes from revision `from` on, and checks each result.
 fn read_all(
     view: &View,
     from: i64,

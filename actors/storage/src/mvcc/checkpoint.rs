@@ -33,7 +33,7 @@ pub struct StoreMeta {
     pub compact_revision: i64,
     /// The leases.
     pub leases: Vec<LeaseMeta>,
-    /// Members, alarms, version and users.
+    /// The members, the alarms, the cluster version and the users.
     pub cluster: ClusterState,
     /// Where the state comes from.
     pub origin: Origin,
@@ -67,16 +67,18 @@ pub enum Origin {
 
 /// The first byte of an encoded [`StoreMeta`] if the v2 API is unused.
 const META_VERSION: u8 = 3;
-/// The first byte of an encoded [`StoreMeta`] that is followed by the store of the v2 API.
+/// The first byte of an encoded [`StoreMeta`] if the v2 API is used. The v2 store then follows the
+/// other fields.
 const META_VERSION_WITH_V2: u8 = 4;
 
 impl StoreMeta {
     /// Encodes the state.
     pub fn to_bytes(&self) -> Bytes {
         // Some parts of the cluster state have no field in the encoding. If any of them is set,
-        // encode a copy in which `marks` has stored them in other fields.
+        // `marks::encode` returns a copy of the cluster state that stores them in other fields.
         let Some(cluster) = marks::encode(&self.cluster) else { return self.encode_fields() };
-        Self { cluster, leases: self.leases.clone(), ..*self }.encode_fields()
+        let copy = Self { cluster, leases: self.leases.clone(), ..*self };
+        copy.encode_fields()
     }
 
     /// Encodes the version byte, the fields, and the v2 store if it is used.
@@ -103,6 +105,7 @@ impl StoreMeta {
         Ok(meta)
     }
 
+    /// Decodes the fields in the format that the first byte specifies.
     fn decode_fields(bytes: &[u8]) -> Result<Self, CodecError> {
         match bytes.split_first() {
             Some((&format1::META_VERSION, rest)) => format1::convert_meta(rest),
@@ -127,14 +130,18 @@ impl Store {
         self.load_block(entry, compact_revision);
     }
 
-    /// As [`Self::load`]. Returns the block that was added to the log.
+    /// Adds the next block of a checkpoint or snapshot to the store. Returns the copy of the block
+    /// that is now in the log.
     pub(super) fn load_block(&mut self, entry: &LogBlock, compact_revision: i64) -> Arc<Block> {
         let mut superseded = Vec::new();
         for slot in entry.live_slots() {
-            superseded.extend(self.load_record(&entry.block.record_keys(slot), compact_revision));
+            let record = entry.block.record_keys(slot);
+            if let Some(previous) = self.load_record(&record, compact_revision) {
+                superseded.push(previous);
+            }
         }
-        let block =
-            Arc::new(entry.block.with_shared_keys(|key, previous| self.shared_key(key, previous)));
+        let block = entry.block.with_shared_keys(|key, previous| self.shared_key(key, previous));
+        let block = Arc::new(block);
         self.log.push_sealed(LogBlock::with_dead(Arc::clone(&block), entry.dead.clone()));
         self.compaction.add_loaded(entry);
         for revision in superseded {
@@ -198,10 +205,11 @@ impl Store {
         self.log.unsaved_bytes()
     }
 
-    /// The numbers of the files that have blocks of this store.
+    /// The file numbers of all block files that this store uses.
     pub(crate) fn file_numbers(&self) -> BTreeSet<u64> {
         let blocks = self.log.blocks_from(Revision::ZERO);
-        blocks.filter_map(|entry| Some(entry.block.place()?.file.number)).collect()
+        let places = blocks.filter_map(|entry| entry.block.place());
+        places.map(|place| place.file.number).collect()
     }
 
     /// Seals the newest blocks, so that they are no longer merged with other blocks. A checkpoint
@@ -210,9 +218,9 @@ impl Store {
         self.log.seal_tail();
     }
 
-    /// Records that blocks are now on disk, so that the store no longer holds their values in
-    /// memory. A block's values move to the cache, unless its keys have been overwritten since,
-    /// because old revisions are rarely read.
+    /// Notes that the `saved` blocks are now on disk, so that the store no longer holds their
+    /// values in memory. The values of a block move to the cache if they are still current.
+    /// Overwritten values are not cached, because old revisions are rarely read.
     pub fn blocks_saved(&mut self, saved: &SavedBlocks) {
         for (block, place) in &saved.0 {
             self.log.saved(block, place);
@@ -237,8 +245,8 @@ impl SavedBlocks {
         self.0.iter().any(|(block, _)| block.place().is_some())
     }
 
-    /// Writes `blocks` to new block files. If `is_urgent`, writes at full speed instead of pausing
-    /// to leave the disk to the WAL; see [`BlockFileWriter::create`].
+    /// Writes `blocks` to new block files. Normally it pauses between writes, so that the WAL is
+    /// not slowed down. If `is_urgent`, it writes at full speed; see [`BlockFileWriter::create`].
     pub(crate) fn write<'a>(
         files: &Arc<BlockFiles>,
         blocks: impl Iterator<Item = &'a LogBlock>,
@@ -268,8 +276,8 @@ impl SavedBlocks {
     }
 }
 
-/// Finishes a block file by writing the key parts of its `blocks`. Returns each block with its
-/// place in the file.
+/// Finishes a block file by writing the key part (the records without their values) of each of its
+/// `blocks`. Returns each block with its place in the file.
 pub(super) fn finish_file(
     writer: BlockFileWriter,
     blocks: Vec<Arc<Block>>,
@@ -284,13 +292,13 @@ impl View {
         self.log.blocks_from(Revision::ZERO)
     }
 
-    /// The records that etcd keeps after a compaction to the compact revision: all later records,
-    /// the records that are visible at that revision, and the deletions at that revision.
+    /// The records that etcd would keep after compacting to this view's compact revision: all later
+    /// records, the records that are visible at that revision, and the deletions at that revision.
     pub(crate) fn compacted_records(&self, wait: MayWait) -> impl Iterator<Item = Record> {
         let compacted = self.compact_revision;
         self.records_from(Revision::ZERO, wait).filter(move |record| {
             record.revision.main > compacted
-                || record.is_tombstone() && record.revision.main == compacted
+                || (record.is_tombstone() && record.revision.main == compacted)
                 || self.is_found_at(record, compacted)
         })
     }

@@ -22,11 +22,12 @@ use super::shortcuts::Shortcuts;
 use crate::block_file::MayWait;
 use crate::{InjectedFault, Revision, is_injected};
 
-/// Maximum number of blocks that one step reads from disk. It is small, because client writes wait
-/// until the step ends.
+/// Maximum number of blocks that one step of background compaction reads from disk. It is small,
+/// because client writes wait until the step ends.
 const READS_PER_STEP: usize = 16;
 
-/// The disk space and the memory that one step may use for rewritten blocks.
+/// The disk space and the memory that one step of background compaction may use for rewritten
+/// blocks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
     /// Free disk space that rewritten blocks may take.
@@ -36,16 +37,17 @@ pub(super) struct Room {
     pub(super) unsaved_bytes_max: u64,
 }
 
-/// The state of scrubbing.
+/// The state of the background work that frees compacted records. That work first marks the records
+/// as dead, and then rewrites their blocks without them.
 #[derive(Debug)]
 pub(super) struct Compaction {
-    /// The revision from which the next marking step walks the records.
+    /// The revision at which the search for dead records continues.
     cursor: Revision,
-    /// Marking is complete up to this compact revision.
+    /// The highest compact revision for which all unreadable records are marked dead.
     marked: i64,
     /// Number of records marked dead since this store was created.
     dead_records_total: u64,
-    /// Tombstones that marking has passed but not yet marked dead, in revision order.
+    /// The revisions of tombstones that wait to be marked dead, in ascending order.
     tombstones: VecDeque<Revision>,
     /// The blocks that wait for a rewrite, each identified by the revision of its first record.
     rewrites: BTreeSet<Revision>,
@@ -58,6 +60,7 @@ impl Default for Compaction {
     fn default() -> Self {
         Self {
             cursor: Revision::ZERO,
+            // The compact revision of a store that was never compacted.
             marked: -1,
             dead_records_total: 0,
             tombstones: VecDeque::new(),
@@ -67,11 +70,10 @@ impl Default for Compaction {
     }
 }
 
-/// Progress of scrubbing.
+/// Progress of *scrubbing*, the background work that frees compacted records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// The compact revision up to which marking is complete: all records that a compaction to this
-    /// revision makes unreadable are marked dead.
+    /// The highest compact revision for which all unreadable records are marked dead.
     pub marked: i64,
     /// Whether no work is left.
     pub done: bool,
@@ -85,12 +87,12 @@ impl Compaction {
         self.dead_records_total
     }
 
-    /// Whether records up to `compact_revision` remain to be marked.
+    /// Whether the compaction to `compact_revision` still has records to mark as dead.
     pub(super) fn must_mark(&self, compact_revision: i64) -> bool {
         self.marked < compact_revision
     }
 
-    /// Whether records remain to be marked, or blocks to be rewritten.
+    /// Whether any records still have to be marked dead, or any blocks still have to be rewritten.
     pub(super) fn has_work(&self, compact_revision: i64) -> bool {
         self.must_mark(compact_revision) || !self.rewrites.is_empty()
     }
@@ -102,53 +104,55 @@ impl Compaction {
         self.has_lacked_room = false;
     }
 
-    /// Schedules a block that was just loaded for a rewrite, if at least half of the block is dead.
+    /// Schedules a rewrite of a newly loaded block, if at least half of the block is dead.
     pub(super) fn add_loaded(&mut self, entry: &LogBlock) {
         if entry.is_mostly_dead() {
             self.rewrites.insert(entry.block.first());
         }
     }
 
-    /// Notes that everything up to `compact_revision` is marked. Marking continues after that
-    /// revision.
+    /// Notes that all dead records up to `compact_revision` are marked. The next search for dead
+    /// records starts after that revision.
     pub(super) fn start_after(&mut self, compact_revision: i64) {
         self.marked = compact_revision;
         self.cursor = Revision::start_of(compact_revision + 1);
     }
 
-    /// Runs one step of about `records` records. The step marks dead records or, once marking is
-    /// complete, rewrites blocks within the limits of `room`.
+    /// Runs one step of background compaction, which processes about `records_max` records. The
+    /// step marks dead records. If all of them are marked, it rewrites blocks instead, within the
+    /// limits of `room`.
     pub(super) fn scrub(
         &mut self,
         log: &mut RevisionLog,
         index: &mut Index,
         shortcuts: &mut Shortcuts,
         compact_revision: i64,
-        records: usize,
+        records_max: usize,
         room: Room,
     ) -> ScrubProgress {
         if self.must_mark(compact_revision) {
-            self.mark(log, index, shortcuts, compact_revision, records);
+            self.mark(log, index, shortcuts, compact_revision, records_max);
         } else {
-            self.rewrite(log, records, room);
+            self.rewrite(log, records_max, room);
         }
         let done = !self.has_work(compact_revision);
         ScrubProgress { marked: self.marked, done, has_lacked_room: self.has_lacked_room }
     }
 
-    /// Walks the next `records` records up to the compact revision, and marks the records that they
-    /// supersede as dead.
+    /// Visits the next `records_max` records at or before the compact revision. For each of them,
+    /// marks the previous record of the same key as dead.
     fn mark(
         &mut self,
         log: &mut RevisionLog,
         index: &mut Index,
         shortcuts: &mut Shortcuts,
         compact_revision: i64,
-        records: usize,
+        records_max: usize,
     ) {
+        // The `is_injected` checks in this function add deliberate bugs for tests.
         let injected_offset = i64::from(is_injected(InjectedFault::CompactionOffByOne));
         let limit = Revision::end_of(compact_revision + injected_offset);
-        // No rewrites of an earlier compaction are left, so its lack of disk space is forgotten.
+        // If earlier compactions have no rewrites left, their lack of disk space no longer matters.
         if self.rewrites.is_empty() {
             self.has_lacked_room = false;
         }
@@ -158,7 +162,7 @@ impl Compaction {
         let batch: Vec<Record> = log
             .keys_from(self.cursor)
             .take_while(|record| record.revision <= limit)
-            .take(records)
+            .take(records_max)
             .collect();
         for record in &batch {
             shortcuts.remove(record);
@@ -183,7 +187,7 @@ impl Compaction {
         self.mark_tombstones(log, compact_revision);
         match batch.last() {
             // The batch is full, so more records may follow.
-            Some(last) if batch.len() == records => {
+            Some(last) if batch.len() == records_max => {
                 self.cursor = Revision::new(last.revision.main, last.revision.sub + 1);
             }
             _ => self.start_after(compact_revision),
@@ -228,12 +232,13 @@ impl Compaction {
         }
     }
 
-    /// Rewrites scheduled blocks until about `records` records were processed. Stops early if too
-    /// many bytes wait for a checkpoint. Skips blocks for which the disk has no room.
-    fn rewrite(&mut self, log: &mut RevisionLog, records: usize, room: Room) {
+    /// Rewrites the scheduled blocks without their dead records, until about `records_max` records
+    /// are processed. Stops early if too many bytes wait for a checkpoint. Skips blocks for which
+    /// the disk has no room.
+    fn rewrite(&mut self, log: &mut RevisionLog, records_max: usize, room: Room) {
         let Room { disk_bytes: mut room_bytes, unsaved_bytes_max } = room;
         let mut processed = 0;
-        while processed < records {
+        while processed < records_max {
             // On a full disk, do not wait for a checkpoint, because it may never come. Only blocks
             // without live records are processed then, and they add no unsaved bytes.
             let must_wait_for_checkpoint =
@@ -243,19 +248,19 @@ impl Compaction {
             }
             let Some(first) = self.rewrites.pop_first() else { break };
             let run = self.blocks_to_merge(log, first);
-            let live_bytes =
-                |run: &[LogBlock]| -> u64 { run.iter().map(|it| it.live_bytes() as u64).sum() };
-            // If the disk has no room for the whole run, try its first block alone. That block
+            // If the disk has no room for all these blocks, try the first block alone. That block
             // needs no room at all if it has no live records.
             let first_block_only = &run[..run.len().min(1)];
             let candidates = [&run[..], first_block_only];
-            let Some(run) = candidates.into_iter().find(|run| room_bytes >= live_bytes(run)) else {
+            let Some(run) = candidates.into_iter().find(|run| room_bytes >= live_size(run)) else {
                 self.has_lacked_room = true;
                 processed += 1;
                 continue;
             };
-            room_bytes -= live_bytes(run);
-            let cost = self.rewrite_run(log, first, run, records.div_ceil(READS_PER_STEP));
+            room_bytes -= live_size(run);
+            // With this cost, `READS_PER_STEP` disk reads use up the whole step.
+            let read_cost = records_max.div_ceil(READS_PER_STEP);
+            let cost = self.rewrite_run(log, first, run, read_cost);
             processed += cost.max(1);
         }
         // Prefetch the blocks that the next step rewrites.
@@ -269,8 +274,8 @@ impl Compaction {
     }
 
     /// Replaces the consecutive blocks in `run` by one block with their live records. `first` is
-    /// the first revision of the run. Returns the cost as a number of records. A block that must be
-    /// read from disk costs at least `read_cost`.
+    /// the revision of their first record. Returns the cost of this work: each record costs 1, but
+    /// a block that must be read from disk costs at least `read_cost`.
     fn rewrite_run(
         &mut self,
         log: &mut RevisionLog,
@@ -282,7 +287,8 @@ impl Compaction {
         let mut cost = 0;
         for entry in run {
             let is_read_from_disk = entry.live_bytes() > 0 && entry.block.place().is_some();
-            cost += entry.block.len().max(if is_read_from_disk { read_cost } else { 0 });
+            let cost_min = if is_read_from_disk { read_cost } else { 0 };
+            cost += entry.block.len().max(cost_min);
             self.rewrites.remove(&entry.block.first());
             if entry.live_bytes() > 0 {
                 let Ok(values) = entry.block.values(MayWait::writer());
@@ -297,8 +303,8 @@ impl Compaction {
     }
 
     /// Returns the block that begins at `first`, followed by the next blocks that are worth merging
-    /// with it: small blocks, and blocks that wait for a rewrite anyway. Takes only as many blocks
-    /// as fit into one block without their dead records.
+    /// with it: small blocks, and blocks that wait for a rewrite anyway. Stops before their live
+    /// records would exceed the size of one block.
     fn blocks_to_merge(&self, log: &RevisionLog, first: Revision) -> Vec<LogBlock> {
         let [block, rest @ ..] = log.sealed_from(first) else { return Vec::new() };
         let mut run = vec![block.clone()];
@@ -314,4 +320,9 @@ impl Compaction {
         }
         run
     }
+}
+
+/// Total size of the live records of `blocks`, in bytes.
+fn live_size(blocks: &[LogBlock]) -> u64 {
+    blocks.iter().map(|entry| entry.live_bytes() as u64).sum()
 }

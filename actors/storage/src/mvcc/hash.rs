@@ -26,18 +26,19 @@ pub struct HashKv {
     pub hash_revision: i64,
     /// The store's newest revision when the hash was computed.
     pub revision: i64,
-    /// Whether a member that runs castd 0.1 computes the same hash for the same history. If false,
-    /// this hash must not be compared with the hashes of other members.
+    /// Whether this hash may be compared with the hashes of other members. False if a member that
+    /// runs castd 0.1 would compute a different hash for the same history.
     pub is_comparable: bool,
-    /// Whether a key exists at `hash_revision`.
+    /// Whether the store has at least one key at `hash_revision`.
     pub has_keys: bool,
 }
 
 impl HashKv {
-    /// Whether another member's hash at the same revision proves that the stores differ.
+    /// Whether another member's `hash` proves that its store differs from this store. That hash
+    /// must be for the same revision. `compact_revision` is the other member's compact revision.
     pub fn contradicts(&self, hash: u32, compact_revision: i64) -> bool {
-        // If no key exists, etcd's hash includes compacted records that etcd has not deleted yet.
-        // After a compaction, two healthy members may then have different hashes.
+        // If the store has no keys, etcd's hash includes compacted records that etcd has not
+        // deleted yet. After a compaction, two healthy members may then have different hashes.
         let is_stable = self.has_keys || self.compact_revision <= 0;
         is_stable && compact_revision == self.compact_revision && hash != self.hash
     }
@@ -54,14 +55,15 @@ impl View {
     pub fn hash_kv(&self, revision: i64, wait: MayWait) -> Result<HashKv, Error> {
         self.reader().check_revision(revision)?;
         let upto = if revision == 0 { self.revision } else { revision };
-        Ok(self.hash_history(self.compact_revision, upto, false, wait))
+        let keeps_deletion = false;
+        Ok(self.hash_history(self.compact_revision, upto, keeps_deletion, wait))
     }
 
-    /// Computes the hash that etcd records for the last compaction. It covers the history up to the
-    /// current compact revision, as that history was before the compaction. `previous` is the
-    /// compact revision of the compaction before the last.
+    /// Computes the hash that etcd records for the latest compaction. The hash covers the records
+    /// up to the current compact revision, including the records that this compaction removes.
+    /// `previous` is the compact revision before this compaction.
     ///
-    /// Call this on a view in which the last compaction has not freed any records yet.
+    /// Call this on a view in which the latest compaction has not freed any records yet.
     pub fn hash_compaction(&self, previous: i64, wait: MayWait) -> HashKv {
         let upto = self.compact_revision;
         let records = self.log.keys_from(Revision::start_of(upto));
@@ -71,8 +73,8 @@ impl View {
     }
 
     /// Hashes the history up to revision `upto`, as if the store were compacted at
-    /// `compact_revision`. `keeps_deletion` is true for the hash of a compaction at a revision that
-    /// has a deletion.
+    /// `compact_revision`. Set `keeps_deletion` if the hash is for a compaction to `upto`, and a
+    /// key was deleted at `upto`.
     fn hash_history(
         &self,
         compact_revision: i64,
@@ -80,11 +82,12 @@ impl View {
         keeps_deletion: bool,
         wait: MayWait,
     ) -> HashKv {
+        let all_keys = KeyRange::From(Bytes::new());
+        let has_keys = self.reader().count(&all_keys, upto) > 0;
         // A record at or below `compact_revision` is hashed only if it is visible at revision
         // `visible_at`. Normally that is `upto`. But if no key exists at `upto`, etcd hashes the
         // records that were visible at `compact_revision`. In the hash of a compaction, etcd treats
         // a deletion at `upto` like an existing key.
-        let has_keys = self.reader().count(&KeyRange::From(Bytes::new()), upto) > 0;
         let visible_at = if has_keys || keeps_deletion { upto } else { compact_revision };
         let mut hash = crc32c::crc32c(BUCKET);
         for record in self.records_from(Revision::ZERO, wait) {

@@ -24,7 +24,8 @@ use crate::{KeyRange, Revision};
 
 /// Size of the record count in a block file.
 const COUNT_LEN: usize = 4;
-/// Size of the two end offsets of one record in a block file.
+/// Size of one record's entry in the offset table of a block file. The entry has two `u32` offsets:
+/// the end of the record, and the end of its value.
 const ENDS_LEN: usize = 8;
 
 /// Indexes of the columns that are read without decoding the whole row; see [`to_row`].
@@ -54,6 +55,8 @@ fn to_revision(base: i64, main: u64, sub: u64) -> Revision {
     Revision::new(base.wrapping_add_unsigned(main), sub as u32)
 }
 
+/// Converts a row back to the fields of its record. `base` is the main revision of the block's
+/// first record.
 fn to_fields(row: Row, base: i64) -> Fields {
     let [main, sub, previous_distance, previous_sub, create_distance, version, lease, _] = row;
     Fields {
@@ -73,7 +76,7 @@ pub(crate) struct KeyPart {
     base: i64,
     rows: NumberTable<8>,
     keys: Arc<[SharedKey]>,
-    /// Size of the records in a block file.
+    /// Total encoded size of the records without their values.
     records_bytes: usize,
     values_bytes: usize,
     /// The lowest and the highest key. Computed on first use, because only watchers that catch up
@@ -100,8 +103,10 @@ impl KeyPart {
         let mut builder = KeyPartBuilder::with_capacity(table_len / ENDS_LEN);
         let mut start = 0;
         let mut values_start = 0;
-        // Each record has two offsets of 4 bytes in the table.
-        for ends in table.as_chunks::<4>().0.as_chunks::<2>().0 {
+        // The table has two 4-byte offsets per record: the end of the record, and of its value.
+        let (offsets, _) = table.as_chunks::<4>();
+        let (offset_pairs, _) = offsets.as_chunks::<2>();
+        for ends in offset_pairs {
             let [end, values_end] = ends.map(|end| u32::from_le_bytes(end) as usize);
             if values_end < values_start + CHECKSUM_LEN {
                 return Err(CodecError::OutOfRange);
@@ -123,35 +128,38 @@ impl KeyPart {
         let table_end = COUNT_LEN + self.len() * ENDS_LEN;
         let mut bytes = Vec::with_capacity(self.file_bytes());
         bytes.extend_from_slice(&to_u32(self.len()).to_le_bytes());
+        // Leave room for the offset table, which the loop fills in.
         bytes.resize(table_end, 0);
         for slot in 0..self.len() {
             self.append_record(slot, &mut bytes);
-            let ends = [bytes.len() - table_end, self.values_end(slot + 1)];
-            let ends = ends.map(|end| to_u32(end).to_le_bytes());
-            bytes[COUNT_LEN + slot * ENDS_LEN..][..ENDS_LEN].copy_from_slice(ends.as_flattened());
+            let record_end = bytes.len() - table_end;
+            let value_end = self.values_end(slot + 1);
+            let ends = [record_end, value_end].map(|end| to_u32(end).to_le_bytes());
+            let in_table = COUNT_LEN + slot * ENDS_LEN;
+            bytes[in_table..in_table + ENDS_LEN].copy_from_slice(ends.as_flattened());
         }
         bytes.into()
     }
 
-    /// Appends the record at `slot` with its key to `out`.
+    /// Encodes the record at `slot`, with its key but without its value, and appends it to `out`.
     pub(super) fn append_record(&self, slot: usize, out: &mut Vec<u8>) {
         self.fields(slot).encode(self.key(slot), out);
     }
 
-    /// Returns a copy whose keys reuse existing allocations where possible, to save memory. `find`
-    /// looks for an allocation outside this block. Its arguments are a key and the revision of that
-    /// key's previous change.
+    /// Returns a copy whose keys reuse existing allocations where possible, to save memory.
+    /// `find_outside` looks for an allocation outside this block. Its arguments are a key and the
+    /// revision of that key's previous change.
     pub(super) fn with_shared_keys(
         &self,
-        find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
+        find_outside: impl Fn(&[u8], Revision) -> Option<SharedKey>,
     ) -> Self {
         let mut keys: Vec<SharedKey> = Vec::with_capacity(self.len());
-        for (slot, own) in self.keys.iter().enumerate() {
+        for (slot, own_key) in self.keys.iter().enumerate() {
             let previous = self.fields(slot).previous();
             let previous_key = self.find(previous).and_then(|earlier| keys.get(earlier));
             let shared = match previous_key {
-                Some(key) if key[..] == own[..] => key.clone(),
-                _ => find(own, previous).unwrap_or_else(|| own.clone()),
+                Some(key) if key[..] == own_key[..] => key.clone(),
+                _ => find_outside(own_key, previous).unwrap_or_else(|| own_key.clone()),
             };
             keys.push(shared);
         }
@@ -163,22 +171,22 @@ impl KeyPart {
         self.keys.len()
     }
 
-    /// Size in a block file.
+    /// Size of this key part in a block file: the record count, the offset table and the records.
     pub(crate) fn file_bytes(&self) -> usize {
         COUNT_LEN + self.len() * ENDS_LEN + self.records_bytes
     }
 
-    /// Size of the records in a block file.
+    /// Total encoded size of the records without their values.
     pub(super) fn records_bytes(&self) -> usize {
         self.records_bytes
     }
 
-    /// Size of the record at `slot` in a block file.
+    /// Encoded size of the record at `slot`, without its value.
     pub(super) fn record_bytes(&self, slot: usize) -> usize {
         self.fields(slot).encoded_bytes(self.key(slot))
     }
 
-    /// Memory of the records, without the shared keys.
+    /// Memory of the records. Counts the pointers to the keys, but not the keys themselves.
     pub(super) fn memory_bytes(&self) -> usize {
         self.rows.memory_bytes() + size_of_val(&*self.keys)
     }
@@ -233,6 +241,7 @@ impl KeyPart {
         highest >= range.start() && !range.is_past(lowest)
     }
 
+    /// Finds the slots of the lowest and the highest key.
     fn find_bounds(&self) -> KeyBounds {
         let key = |slot: &usize| &self.keys[*slot][..];
         let lowest = (0..self.len()).min_by_key(key).unwrap_or(0);
@@ -240,19 +249,21 @@ impl KeyPart {
         KeyBounds { lowest: to_u32(lowest), highest: to_u32(highest) }
     }
 
-    /// Size of the value part.
+    /// Total size of the block's values, including their checksums.
     pub(super) fn values_bytes(&self) -> usize {
         self.values_bytes
     }
 
-    /// Range of the values of `slots`, with their checksums, in the value part.
+    /// The byte range that the values of the records at `slots` take within the block's values,
+    /// including their checksums.
     pub(super) fn values_range(&self, slots: Range<usize>) -> Range<usize> {
         self.values_end(slots.start)..self.values_end(slots.end)
     }
 
-    /// The offset in the value part at which the values of the first `records` records end.
-    fn values_end(&self, records: usize) -> usize {
-        records.checked_sub(1).map_or(0, |slot| self.rows.get(slot, VALUES_END) as usize)
+    /// Total size of the values of the first `count` records, including their checksums. This is
+    /// also the offset at which the next value begins.
+    fn values_end(&self, count: usize) -> usize {
+        if count == 0 { 0 } else { self.rows.get(count - 1, VALUES_END) as usize }
     }
 
     fn fields(&self, slot: usize) -> Fields {
@@ -267,8 +278,8 @@ pub(super) fn to_u32(count: usize) -> u32 {
     u32::try_from(count).expect("a block stays below 4 GiB")
 }
 
-/// Builds a [`KeyPart`]. In its methods, `values_end` is the offset in the value part at which the
-/// added record's value and checksum end.
+/// Builds a [`KeyPart`]. Several methods take `values_end`: the total size of the block's values
+/// and checksums, up to and including the added record.
 #[derive(Debug, Default)]
 pub(super) struct KeyPartBuilder {
     base: i64,
@@ -284,20 +295,22 @@ impl KeyPartBuilder {
         Self { rows, keys, ..Self::default() }
     }
 
-    /// Size of the records so far, as in a block file.
+    /// Total encoded size of the records added so far, without their values.
     pub(super) fn records_bytes(&self) -> usize {
         self.records_bytes
     }
 
-    /// Adds a record. `known` is an existing allocation of the record's key, if the caller has one.
-    /// Otherwise the key is shared with the key's previous record in this part, or else copied.
+    /// Adds a record. To save memory, the record reuses an existing allocation of its key: `known`
+    /// if given, or else the key of its previous record in this block. If there is neither, the key
+    /// is copied.
     pub(super) fn push(&mut self, record: &Record, known: Option<SharedKey>, values_end: usize) {
         let shared = known.or_else(|| self.key_of_previous(record));
         let key = shared.unwrap_or_else(|| SharedKey::new(&record.key));
         self.push_row(&Fields::of(record), key, values_end);
     }
 
-    /// The allocation of the record's key, if the key's previous record is in this part.
+    /// Returns the shared key of the previous record of `record`'s key, if that previous record is
+    /// in this builder.
     fn key_of_previous(&self, record: &Record) -> Option<SharedKey> {
         let slot =
             self.rows.binary_search_by_key(&record.previous, |row| self.revision(row)).ok()?;
@@ -323,8 +336,8 @@ impl KeyPartBuilder {
         Ok(())
     }
 
-    /// Adds the records at `slots` of another `part`. `values_start` is the offset at which their
-    /// values begin in the new block's value part.
+    /// Copies the records at `slots` from `part`. `values_start` is the offset at which their
+    /// values begin within the values of the new block.
     pub(super) fn copy(&mut self, part: &KeyPart, slots: Range<usize>, values_start: usize) {
         let old_values_start = part.values_end(slots.start);
         for slot in slots {

@@ -18,7 +18,8 @@ pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 pub struct Lease {
     /// Granted time to live in seconds.
     pub ttl_s: i64,
-    /// Seconds left at the lease's last checkpoint, 0 when there was none.
+    /// The remaining TTL in seconds, as the last `LeaseCheckpoint` request recorded it; 0 if there
+    /// was no such request.
     pub remaining_s: i64,
 }
 
@@ -87,12 +88,13 @@ impl LeaseTable {
         Some(LeaseKeys { granted_ttl_s: lease.ttl_s, keys })
     }
 
-    /// All leases by id.
+    /// Iterates over all leases with their ids.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Sets a lease's remaining time, as the leader checkpointed it.
+    /// Stores the remaining TTL that the leader reported for a lease in a `LeaseCheckpoint`
+    /// request.
     pub fn checkpoint(&mut self, id: i64, remaining_s: i64) {
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.remaining_s = remaining_s;
@@ -113,11 +115,13 @@ impl LeaseTable {
     }
 }
 
-/// The keys of all leases. Each view has a clone, so that the permission check of a keep-alive does
-/// not wait for writes. Cloning copies one pointer.
+/// The keys of all leases. Each view (an immutable snapshot of the store) has a clone of them. So a
+/// keep-alive request can check its permissions without waiting for writes. Cloning copies one
+/// pointer.
 #[derive(Clone, Debug, Default)]
 pub struct LeasedKeys {
-    /// Used as a set. Each index key is a lease id followed by a key; see `entry_name`.
+    /// A set of (lease id, key) pairs. `entry_name` encodes each pair as one index key. The index's
+    /// values are unused.
     index: Index,
 }
 
@@ -135,6 +139,7 @@ impl LeasedKeys {
     /// The keys of lease `id`, in order.
     pub fn of(&self, id: i64) -> impl Iterator<Item = &[u8]> {
         let prefix = id.to_be_bytes();
+        // Each index key is a lease id followed by a key. Stop at the first key of another lease.
         self.index.iter_from(&prefix).map_while(move |(name, _)| name.strip_prefix(&prefix))
     }
 
@@ -161,7 +166,8 @@ impl LeasedKeys {
             return Ok(());
         }
         for (name, _) in self.index.iter_from(b"") {
-            access.check_read(&name[ID_LEN..], b"")?;
+            let key = &name[ID_LEN..];
+            access.check_read(key, b"")?;
         }
         Ok(())
     }

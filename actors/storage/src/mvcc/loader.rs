@@ -10,8 +10,8 @@ use super::log::LogBlock;
 use super::store::Store;
 use crate::block_file::{BlockFileWriter, BlockFiles, NoWait, ReceivedFiles};
 
-/// The first values, up to this many bytes, stay in memory until the next checkpoint. So loading a
-/// small store writes no block file.
+/// The loader keeps this many bytes of values in memory before it starts to write block files. So
+/// loading a small store writes no file. The next checkpoint saves the kept values.
 const KEPT_BYTES: u64 = 1 << 20;
 
 /// Loads a store block by block. Only the keys and a few buffers stay in memory. Dropping the
@@ -42,7 +42,8 @@ impl Loader {
         &self.store
     }
 
-    /// Adds the next block of a state that was compacted at `compact_revision`.
+    /// Adds the next block to the store. `compact_revision` is the compact revision of the snapshot
+    /// or import that is being loaded.
     ///
     /// # Errors
     /// When the block's values cannot be written to a file.

@@ -19,18 +19,19 @@ use super::record::Record;
 use crate::Revision;
 use crate::block_file::{MayWait, NoWait, Place, WaitPolicy};
 
-/// Maximum number of blocks in a chunk. Changing a block copies its chunk if a view shares the
-/// chunk, so this limits the cost of a change.
+/// Maximum number of blocks in a *chunk*, the group of blocks that is copied on write. Changing a
+/// block copies its chunk if a reader shares that chunk, so this limits the cost of a change.
 const CHUNK_BLOCKS: usize = 128;
 
-/// Number of tail blocks of similar size that are merged at a time. A higher number makes the tail
-/// longer, and each view copies the tail. A lower number copies each record more often.
+/// Number of similarly sized blocks that are merged at a time in the *tail* (the newest, small
+/// blocks). A higher number makes the tail longer, and each clone of the log copies the tail. A
+/// lower number makes merges copy each record more often.
 const MERGED_BLOCKS: usize = 8;
 
 /// Number of blocks that a scan prefetches into the page cache.
 pub(super) const BLOCKS_AHEAD: usize = 16;
 
-/// A block of the log, and which of its records are dead.
+/// A block of the log, together with the set of its dead (compacted) records.
 #[derive(Clone, Debug)]
 pub struct LogBlock {
     /// The revision of the block's first record. It is duplicated here, so that a binary search
@@ -40,7 +41,7 @@ pub struct LogBlock {
     pub(crate) dead: Option<Arc<DeadRecords>>,
 }
 
-/// The records of a block that a compaction has superseded.
+/// The *dead* records of a block: the records that a compaction has made unreadable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct DeadRecords {
     /// A bitmap with one bit for each record of the block. The bit is set if the record is dead.
@@ -51,7 +52,8 @@ pub struct DeadRecords {
 
 impl DeadRecords {
     fn contains(&self, slot: usize) -> bool {
-        self.slots.get(slot / 64).is_some_and(|word| (word >> (slot % 64)) & 1 == 1)
+        let bit = 1u64 << (slot % 64);
+        self.slots.get(slot / 64).is_some_and(|word| word & bit != 0)
     }
 
     /// Marks the record at `slot`, which takes `bytes` bytes, as dead. Returns false if it was dead
@@ -60,8 +62,12 @@ impl DeadRecords {
         if self.contains(slot) {
             return false;
         }
-        self.slots.resize(self.slots.len().max(slot / 64 + 1), 0);
-        self.slots[slot / 64] |= 1 << (slot % 64);
+        // `slots` is a bitmap of 64-bit words.
+        let word = slot / 64;
+        if word >= self.slots.len() {
+            self.slots.resize(word + 1, 0);
+        }
+        self.slots[word] |= 1 << (slot % 64);
         self.count += 1;
         self.bytes += bytes as u64;
         true
@@ -115,10 +121,11 @@ pub struct DbSizes {
 
 type Chunk = Vec<LogBlock>;
 
-/// The position of a sealed block.
+/// The position of a block in [`RevisionLog::sealed`], which is a list of chunks (groups of
+/// blocks).
 #[derive(Clone, Copy, Debug)]
 struct SealedPosition {
-    /// Index of the chunk.
+    /// Index of the chunk (group of blocks) that has the block.
     chunk: usize,
     /// Index of the block in its chunk.
     at: usize,
@@ -191,13 +198,15 @@ impl RevisionLog {
         found.block.find(revision).map(|slot| (found, slot))
     }
 
-    /// The only block that can contain `revision`.
+    /// The last block that starts at or before `revision`. No other block can contain that
+    /// revision.
     fn block_of(&self, revision: Revision) -> Option<&LogBlock> {
         let starts_at_or_before = |entry: &LogBlock| entry.first <= revision;
         if let Some(first) = self.tail.first()
             && starts_at_or_before(first)
         {
-            return Some(&self.tail[self.tail.partition_point(starts_at_or_before) - 1]);
+            let next_block = self.tail.partition_point(starts_at_or_before);
+            return Some(&self.tail[next_block - 1]);
         }
         let SealedPosition { chunk, at } = self.position_of(revision)?;
         Some(&self.sealed[chunk][at])
@@ -205,23 +214,28 @@ impl RevisionLog {
 
     /// The position of the only sealed block that can contain `revision`.
     fn position_of(&self, revision: Revision) -> Option<SealedPosition> {
-        let next = self.sealed.partition_point(|chunk| chunk_first(chunk) <= revision);
-        let chunk = next.checked_sub(1)?;
-        let next = self.sealed[chunk].partition_point(|entry| entry.first <= revision);
-        Some(SealedPosition { chunk, at: next.checked_sub(1)? })
+        // Find the last chunk, and in it the last block, that starts at or before `revision`.
+        let next_chunk = self.sealed.partition_point(|chunk| chunk_first(chunk) <= revision);
+        let chunk = next_chunk.checked_sub(1)?;
+        let next_block = self.sealed[chunk].partition_point(|entry| entry.first <= revision);
+        let at = next_block.checked_sub(1)?;
+        Some(SealedPosition { chunk, at })
     }
 
     /// The blocks that may contain revisions from `from` on, in order.
     pub fn blocks_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> + Clone {
+        // Skip the chunks, and then the blocks, that end before `from`.
         let older_chunks = self.sealed.partition_point(|chunk| chunk_last(chunk) < from);
         let chunks = &self.sealed[older_chunks..];
         let count_older = |blocks: &[LogBlock]| blocks.partition_point(|b| b.block.last() < from);
         let older_blocks = chunks.first().map_or(0, |chunk| count_older(chunk));
         let sealed = chunks.iter().flat_map(|chunk| chunk.iter()).skip(older_blocks);
-        sealed.chain(&self.tail[count_older(&self.tail)..])
+        let older_in_tail = count_older(&self.tail);
+        sealed.chain(&self.tail[older_in_tail..])
     }
 
-    /// As [`Self::blocks_from`], and prefetches the values of the next blocks.
+    /// Iterates over the blocks that may contain revisions from `from` on. Prefetches the values of
+    /// the next [`BLOCKS_AHEAD`] blocks as it advances.
     fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
         let mut blocks = self.blocks_from(from).enumerate();
         let mut ahead = self.blocks_from(from);
@@ -238,7 +252,8 @@ impl RevisionLog {
         })
     }
 
-    /// The records from revision `from` on without their values, in order.
+    /// Iterates over the records at or after revision `from`, in order. Their values are left
+    /// empty.
     pub fn keys_from(&self, from: Revision) -> impl Iterator<Item = Record> {
         self.blocks_from(from).flat_map(move |LogBlock { block, .. }| {
             (block.lower_bound(from)..block.len()).map(|slot| block.record_keys(slot))
@@ -270,8 +285,8 @@ impl RevisionLog {
         }
     }
 
-    /// Merges the tail into one block and seals that block, so that later appends do not affect the
-    /// current records.
+    /// Merges the *tail* (the newest, small blocks) into one block, and *seals* that block: later
+    /// appends no longer affect it.
     pub fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
             self.merge_tail_from(0);
@@ -281,7 +296,8 @@ impl RevisionLog {
         }
     }
 
-    /// Seals the tail, and then appends `entry` as a sealed block.
+    /// Appends `entry` as a *sealed* block, which later appends do not affect. Seals all earlier
+    /// blocks first.
     pub fn push_sealed(&mut self, entry: LogBlock) {
         self.seal_tail();
         self.add_to_counters(&entry);
@@ -303,10 +319,13 @@ impl RevisionLog {
             return None;
         }
         let bytes = block.record_bytes(slot);
-        let entry = &mut Arc::make_mut(&mut Arc::make_mut(&mut self.sealed)[chunk])[at];
+        let chunks = Arc::make_mut(&mut self.sealed);
+        let blocks = Arc::make_mut(&mut chunks[chunk]);
+        let entry = &mut blocks[at];
+        // Recount the block's unsaved bytes. They drop to 0 if this was its last live record.
         self.unsaved_bytes -= entry.unsaved_bytes();
-        // If this was the block's last live record, the block no longer counts as unsaved.
-        let is_new = Arc::make_mut(entry.dead.get_or_insert_default()).add(slot, bytes);
+        let dead = entry.dead.get_or_insert_default();
+        let is_new = Arc::make_mut(dead).add(slot, bytes);
         self.unsaved_bytes += entry.unsaved_bytes();
         if !is_new {
             return None;
@@ -346,13 +365,15 @@ impl RevisionLog {
         true
     }
 
-    /// Records that `block` was written to `place` on disk. Does nothing if the log has replaced
-    /// the block in the meantime.
+    /// Notes that `block` was written to `place` on disk. Does nothing if the log has replaced the
+    /// block in the meantime.
     pub fn saved(&mut self, block: &Arc<Block>, place: &Place) {
         if let Some(SealedPosition { chunk, at }) = self.position_of(block.first())
             && Arc::ptr_eq(&self.sealed[chunk][at].block, block)
         {
-            let entry = &mut Arc::make_mut(&mut Arc::make_mut(&mut self.sealed)[chunk])[at];
+            let chunks = Arc::make_mut(&mut self.sealed);
+            let blocks = Arc::make_mut(&mut chunks[chunk]);
+            let entry = &mut blocks[at];
             self.unsaved_bytes -= entry.unsaved_bytes();
             self.saved_bytes -= block.saved_bytes() as u64;
             entry.block = Arc::new(block.saved_at(place.clone()));
@@ -360,7 +381,8 @@ impl RevisionLog {
         }
     }
 
-    /// The sealed block that begins at `first`, and the following blocks of the same chunk.
+    /// Returns the sealed block that begins at `first`, and the blocks that follow it in the same
+    /// chunk (group of blocks). Returns an empty slice if no sealed block begins at `first`.
     pub fn sealed_from(&self, first: Revision) -> &[LogBlock] {
         let Some(SealedPosition { chunk, at }) = self.position_of(first) else { return &[] };
         let blocks = &self.sealed[chunk][at..];
@@ -376,8 +398,9 @@ impl RevisionLog {
         self.key_parts_bytes += entry.block.memory_bytes() as u64;
     }
 
-    /// Repeatedly merges the last [`MERGED_BLOCKS`] blocks of the tail, as long as they are of
-    /// similar size: the oldest of them must not be larger than the others together.
+    /// Merges the newest [`MERGED_BLOCKS`] blocks into one, and repeats this as long as the newest
+    /// blocks are of similar size. *Similar* means that the oldest of them is not larger than the
+    /// others together.
     fn merge_tail(&mut self) {
         while let Some(start) = self.tail.len().checked_sub(MERGED_BLOCKS) {
             let newer_bytes: usize = self.tail[start + 1..].iter().map(|b| b.block.bytes()).sum();
@@ -387,7 +410,8 @@ impl RevisionLog {
             self.merge_tail_from(start);
         }
         // If the whole tail is enough for a full block, merge it, so that the caller can seal it.
-        if self.tail.iter().map(|entry| entry.block.bytes()).sum::<usize>() >= BLOCK_BYTES {
+        let tail_bytes: usize = self.tail.iter().map(|entry| entry.block.bytes()).sum();
+        if tail_bytes >= BLOCK_BYTES {
             self.merge_tail_from(0);
         }
     }
@@ -431,8 +455,8 @@ fn merge(tail: &[LogBlock]) -> LogBlock {
     LogBlock::new(builder.finish().expect("the tail has records"))
 }
 
-/// The revision of the chunk's first record. The fallback is never used, because empty chunks are
-/// removed.
+/// The revision of the first record in `chunk`. `Revision::MAX` is never returned, because the log
+/// has no empty chunks.
 fn chunk_first(chunk: &Chunk) -> Revision {
     chunk.first().map_or(Revision::MAX, |entry| entry.first)
 }

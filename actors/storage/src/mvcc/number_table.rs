@@ -8,7 +8,7 @@ const NUMBER_LEN: usize = size_of::<u64>();
 #[derive(Clone, Debug)]
 pub(super) struct NumberTable<const N: usize> {
     /// The rows, with little-endian numbers. [`NUMBER_LEN`] zero bytes of padding follow the last
-    /// row, so that reading 8 bytes at any number stays in bounds.
+    /// row, because each number is read as 8 bytes, even if its column is narrower.
     bytes: Arc<[u8]>,
     columns: [Column; N],
     row_len: u8,
@@ -24,6 +24,7 @@ struct Column {
 }
 
 impl<const N: usize> NumberTable<N> {
+    /// Packs `rows` into a table. Each column gets as many bytes as its largest number needs.
     pub(super) fn new(rows: &[[u64; N]]) -> Self {
         const { assert!(N * NUMBER_LEN <= u8::MAX as usize, "the offsets fit into a byte") };
         // For each column, the bitwise OR of its numbers. The highest set bit gives the width.
@@ -36,7 +37,8 @@ impl<const N: usize> NumberTable<N> {
         let mut row_len = 0;
         let mut columns = [Column::default(); N];
         for (column, bits) in columns.iter_mut().zip(used_bits) {
-            let width = (u64::BITS - bits.leading_zeros()).div_ceil(8) as u8;
+            let width_bits = u64::BITS - bits.leading_zeros();
+            let width = width_bits.div_ceil(8) as u8;
             *column = Column { offset: row_len, width };
             row_len += width;
         }
@@ -57,8 +59,8 @@ impl<const N: usize> NumberTable<N> {
         let start = row * usize::from(self.row_len) + usize::from(offset);
         let word = self.bytes[start..].first_chunk().expect("the row exists");
         // Keep only the low `width` bytes. The other bytes belong to the following numbers.
-        let mask = !u64::MAX.unbounded_shl(8 * u32::from(width));
-        u64::from_le_bytes(*word) & mask
+        let excess_bits = u64::MAX.unbounded_shl(8 * u32::from(width));
+        u64::from_le_bytes(*word) & !excess_bits
     }
 
     pub(super) fn row(&self, row: usize) -> [u64; N] {

@@ -85,8 +85,9 @@ pub enum OperationKind {
     LeaseGrant(LeaseGrantRequest),
     LeaseRevoke(LeaseRevokeRequest),
     LeaseCheckpoint(LeaseCheckpointRequest),
-    /// The result of an operation that the ApplyLoop actor has applied itself. The store returns
-    /// the result unchanged. It takes this path only so that replies stay in log order.
+    /// The result of an operation that the ApplyLoop actor has already applied. The store returns
+    /// the result unchanged. The result passes through the store only so that replies stay in log
+    /// order.
     Decided(Result<Outcome, Error>),
 }
 
@@ -100,13 +101,13 @@ impl OperationKind {
     }
 }
 
-/// The key-value pairs that were too large for the response to a write. They are read from `view`
-/// while the response is sent.
+/// The key-value pairs that were left out of the response to a write, because they exceeded its
+/// memory limit. They are read from `view` while the response is sent.
 #[derive(Clone, Debug)]
 pub struct DeferredPairs {
     /// The key ranges from which the missing pairs are read.
     pub ranges: DeferredRanges,
-    /// The first view after the write.
+    /// The first snapshot of the store that includes the write.
     pub view: Arc<View>,
 }
 
@@ -121,12 +122,12 @@ impl PartialEq for DeferredPairs {
 pub struct Applied {
     /// The store's revision after the operation.
     pub revision: i64,
-    /// The raft term for the response header: the applied term of the first view that includes the
-    /// operation.
+    /// The raft term for the response header. It is the `applied_term` of the first [`View`] that
+    /// includes the operation.
     pub term: Term,
-    /// The response, without the outer header.
+    /// The response. Its top-level `header` field is not set yet.
     pub outcome: Outcome,
-    /// The pairs that are too large for `outcome`.
+    /// The key-value pairs that were left out of `outcome`, because they exceeded its memory limit.
     pub deferred: Option<Box<DeferredPairs>>,
 }
 
@@ -141,9 +142,9 @@ pub enum Outcome {
     LeaseGrant(LeaseGrantResponse),
     LeaseRevoke(LeaseRevokeResponse),
     Alarm(AlarmResponse),
-    /// The result of a request of the v2 API, which may be an error of that API.
+    /// The result of a v2 API request: either success or a v2 error.
     V2(Result<Option<Arc<Event>>, V2Error>),
-    /// The new auth token, of etcd's token type `simple`.
+    /// The new auth token. Its type is `simple`, in etcd's terms.
     Authenticate(Secret),
     /// Success without a response.
     Done,
@@ -163,7 +164,7 @@ pub enum LeaseChange {
     Revoked {
         /// The lease's id.
         id: i64,
-        /// Number of keys that were deleted with it.
+        /// Number of keys that were deleted with the lease.
         keys: usize,
     },
     /// The leader checkpointed a lease's remaining time.

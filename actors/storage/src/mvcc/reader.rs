@@ -15,10 +15,11 @@ use super::shortcuts::Shortcuts;
 use crate::block_file::WaitPolicy;
 use crate::{Error, KeyRange, Revision};
 
-/// Why a read has no result. `M` is the [`WaitPolicy::Miss`] of the read.
+/// The error of a read. `M` is the error type for a read that needs the disk but must not wait; see
+/// [`WaitPolicy::Miss`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError<M> {
-    /// The client gets this error.
+    /// The request is refused, and the client gets this error.
     Refused(Error),
     /// The read would block its thread, because a value must be read from the disk, or because many
     /// values must be copied from the page cache. Repeat the read on a thread that may block.
@@ -48,20 +49,21 @@ const COPIED_BYTES_MAX: usize = 1 << 20;
 /// usually needs the neighbouring values, so they are prefetched.
 const LIST_BLOCKS_MIN: usize = 4;
 
-/// A read with a memory limit gives up when it has collected this many pairs, counted before
-/// filtering and sorting. The pairs are then read while the response is sent.
+/// Maximum number of key-value pairs that a read with a memory limit collects, before filtering and
+/// sorting. At this number, the read gives up, and the pairs are instead read while the response is
+/// sent.
 const CANDIDATES_MAX: usize = 1 << 14;
 
 /// Looking up one key at an old revision costs about as much as scanning this many records of the
 /// log.
 const CHANGES_PER_LOOKUP: usize = 8;
 
-/// To count a range of up to this many keys at an old revision, each key is looked up. That is
-/// cheaper than scanning all changes since that revision.
+/// If a range has at most this many keys, counting them at an old revision looks up each key. That
+/// is cheaper than scanning all changes since that revision.
 const FEW_KEYS: usize = if cfg!(test) { 2 } else { 64 };
 
-/// The data that a read needs. A transaction reads its own changes from `pending`, which is empty
-/// for a published view.
+/// The parts of the store that a read needs. A transaction reads its own changes from `pending`.
+/// For a read of a `View`, `pending` is empty.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a> {
     pub(super) index: &'a Index,
@@ -96,7 +98,8 @@ impl Found<'_> {
         const NUMBERS_BYTES: usize = 32;
         let value_bytes =
             self.at.map_or(self.record.value.len(), |(block, slot)| block.value_bytes(slot));
-        NUMBERS_BYTES + self.record.key.len() + if has_value { value_bytes } else { 0 }
+        let bytes_without_value = NUMBERS_BYTES + self.record.key.len();
+        if has_value { bytes_without_value + value_bytes } else { bytes_without_value }
     }
 }
 
@@ -117,12 +120,13 @@ impl<'a> Reader<'a> {
     /// Looks up the record at `revision` in the current batch or in the log. Reads no value from
     /// the disk.
     fn find(&self, revision: Revision) -> Option<Found<'a>> {
-        if self.pending.first().is_some_and(|first| first.revision <= revision) {
+        let is_pending = self.pending.first().is_some_and(|first| first.revision <= revision);
+        if is_pending {
             let at = self.pending.binary_search_by_key(&revision, |record| record.revision).ok()?;
             return Some(Found { record: self.pending[at].clone(), at: None });
         }
-        let (found, slot) = self.log.find(revision)?;
-        Some((&*found.block, slot).into())
+        let (entry, slot) = self.log.find(revision)?;
+        Some(Found::from((&*entry.block, slot)))
     }
 
     /// Given a key's `newest` index entry, returns the revision of the record that was current at
@@ -131,8 +135,9 @@ impl<'a> Reader<'a> {
         self.find_upto(newest, Revision::end_of(revision))
     }
 
-    /// As [`Self::find_at`], for a read just after the change `upto`, which may be inside a
-    /// transaction.
+    /// Given a key's `newest` index entry, returns the revision of the key's last record at or
+    /// before `upto`. Returns `None` if the key did not exist then. Unlike in [`Self::find_at`],
+    /// this point can be in the middle of a transaction.
     pub(super) fn find_upto(&self, newest: Entry, upto: Revision) -> Option<Revision> {
         if newest.revision <= upto {
             return newest.is_live().then_some(newest.revision);
@@ -141,30 +146,31 @@ impl<'a> Reader<'a> {
         (record.revision <= upto && !record.is_tombstone()).then_some(record.revision)
     }
 
-    /// Walks a key's history backward. Starts at the change `newest`, and ends with the first
-    /// change that is at or before `upto`, or with the oldest change that is left. The walk may
-    /// skip changes in between by taking a shortcut.
+    /// Iterates over a key's records from newer to older, starting at revision `newest`. The last
+    /// item is the first record found at or before `upto`, or else the oldest record that still
+    /// exists. Records in between may be skipped with the help of [`Shortcuts`].
     pub(super) fn walk_back(
         &self,
         newest: Revision,
         upto: Revision,
     ) -> impl Iterator<Item = Record> {
-        let record = |revision: Revision| self.find(revision).map(|found| found.record);
-        std::iter::successors(record(newest), move |later| {
-            if later.revision <= upto || later.previous == Revision::ZERO {
+        let record_at = |revision: Revision| self.find(revision).map(|found| found.record);
+        std::iter::successors(record_at(newest), move |current| {
+            if current.revision <= upto || current.previous == Revision::ZERO {
                 return None;
             }
             // In the first step, try to jump to the key's earliest shortcut after `upto`.
-            let is_first_step = later.revision == newest;
-            if is_first_step && later.previous > upto {
-                let listed = self.shortcuts.after(&later.key, upto).take_while(|it| *it < newest);
+            let is_first_step = current.revision == newest;
+            if is_first_step && current.previous > upto {
+                let shortcuts = self.shortcuts.after(&current.key, upto);
+                let older = shortcuts.take_while(|revision| *revision < newest);
                 // Shortcuts are stored by the hash of the key, so some may belong to other keys.
-                let shortcut = listed.filter_map(record).find(|found| found.key == later.key);
+                let shortcut = older.filter_map(record_at).find(|found| found.key == current.key);
                 if shortcut.is_some() {
                     return shortcut;
                 }
             }
-            record(later.previous)
+            record_at(current.previous)
         })
     }
 
@@ -182,8 +188,9 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// As [`Self::check_revision`], for a range inside a transaction. There, etcd also refuses a
-    /// negative revision that is below the compact revision.
+    /// Checks that a range request inside a transaction can read `revision`. Unlike
+    /// [`Self::check_revision`], this also refuses a negative revision that is below the compact
+    /// revision, as etcd does.
     pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), Error> {
         if revision != 0 && revision < self.compact_revision {
             return Err(Error::Compacted);
@@ -226,7 +233,8 @@ impl<'a> Reader<'a> {
         Ok(Some(response))
     }
 
-    /// As [`Self::range_within`], but leaves the response's `count` at 0.
+    /// Reads the key-value pairs of a range request, and subtracts their size from `left_bytes`.
+    /// Returns `None` if they do not fit. Leaves the response's `count` at 0.
     fn page<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
@@ -242,8 +250,8 @@ impl<'a> Reader<'a> {
         // `left_bytes` pairs cannot fit.
         let too_many = if is_limited { CANDIDATES_MAX.min(*left_bytes + 1) } else { usize::MAX };
         let range = KeyRange::new(&request.key, &request.range_end);
-        let mut found =
-            self.find_all(&range, request.revision, candidates_max(request).min(too_many));
+        let pairs_max = candidates_max(request).min(too_many);
+        let mut found = self.find_all(&range, request.revision, pairs_max);
         if found.len() == too_many {
             return Ok(None);
         }
@@ -265,13 +273,13 @@ impl<'a> Reader<'a> {
             found.truncate(limit);
         }
         if is_limited {
-            let Some(left) = left_bytes.checked_sub(size_bytes(&found, !request.keys_only)) else {
-                return Ok(None);
-            };
+            let response_bytes = size_bytes(&found, !request.keys_only);
+            let Some(left) = left_bytes.checked_sub(response_bytes) else { return Ok(None) };
             *left_bytes = left;
         }
         if request.keys_only {
-            // Pending records, and records that were sorted by value, already have their values.
+            // Clear the values that are already present: in records of the current batch, and in
+            // records that were sorted by value.
             for found in &mut found {
                 found.record.value = Bytes::new();
             }
@@ -286,19 +294,19 @@ impl<'a> Reader<'a> {
     /// revision, it either scans the changes since that revision or looks up each key of the range,
     /// whichever is cheaper.
     pub(super) fn count(&self, range: &KeyRange, revision: i64) -> i64 {
-        let newest = to_i64_saturating(self.index.count(range));
+        let current_count = to_i64_saturating(self.index.count(range));
         if self.is_newest(revision) {
-            return newest;
+            return current_count;
         }
         let has_more_keys_than = |max: usize| self.index.iter_range(range).nth(max).is_some();
-        let changes = || {
+        let count_changes = || {
             let blocks = self.log.blocks_from(Revision::start_of(revision + 1));
             self.pending.len() + blocks.map(|entry| entry.block.len()).sum::<usize>()
         };
-        let is_scan_cheaper =
-            has_more_keys_than(FEW_KEYS) && has_more_keys_than(changes() / CHANGES_PER_LOOKUP);
+        let is_scan_cheaper = has_more_keys_than(FEW_KEYS)
+            && has_more_keys_than(count_changes() / CHANGES_PER_LOOKUP);
         if is_scan_cheaper {
-            return newest - self.growth_since(range, revision);
+            return current_count - self.growth_since(range, revision);
         }
         let entries = self.index.iter_range(range);
         let existing = entries.filter(|(_, entry)| self.has_existed(*entry, revision)).count();
@@ -311,13 +319,14 @@ impl<'a> Reader<'a> {
         if newest.revision <= upto {
             return newest.is_live();
         }
-        // The key existed at `revision` if the walk meets a put whose create revision is not above
-        // `revision`. A newer put often shows this, which ends the walk early.
-        let proves_existence = |it: Record| !it.is_tombstone() && it.create_revision <= revision;
+        // The key existed at `revision` if any visited put has a create revision at or before
+        // `revision`. Often one of the newest puts shows this, which ends the search early.
+        let proves_existence =
+            |record: Record| !record.is_tombstone() && record.create_revision <= revision;
         self.walk_back(newest.revision, upto).any(proves_existence)
     }
 
-    /// By how many keys `range` has grown since `revision`: creations minus deletions.
+    /// Number of keys created in `range` after `revision`, minus the number of keys deleted.
     fn growth_since(&self, range: &KeyRange, revision: i64) -> i64 {
         let from = Revision::start_of(revision + 1);
         let pending = self.pending.iter().filter(|record| record.revision >= from).cloned();
@@ -325,7 +334,10 @@ impl<'a> Reader<'a> {
             .keys_from(from)
             .chain(pending)
             .filter(|record| range.contains(&record.key))
-            .map(|record| i64::from(record.version == 1) - i64::from(record.is_tombstone()))
+            .map(|record| {
+                let is_creation = record.version == 1;
+                i64::from(is_creation) - i64::from(record.is_tombstone())
+            })
             .sum()
     }
 
@@ -333,13 +345,15 @@ impl<'a> Reader<'a> {
     fn find_all(&self, range: &KeyRange, revision: i64, max: usize) -> Vec<Found<'a>> {
         if let KeyRange::Single(key) = range {
             let entry = self.index.get(key);
-            return entry.and_then(|entry| self.find_pair(entry, revision)).into_iter().collect();
+            let found = entry.and_then(|entry| self.find_pair(entry, revision));
+            return found.into_iter().collect();
         }
         if self.is_newest(revision) {
             let live = self.index.iter_live(range).take(max);
-            return live.filter_map(|(_, entry)| self.find_pair(entry, 0)).collect();
+            return live.filter_map(|(_, entry)| self.find_pair(entry, revision)).collect();
         }
-        let found = self.index.iter_range(range).filter_map(|(_, e)| self.find_pair(e, revision));
+        let entries = self.index.iter_range(range);
+        let found = entries.filter_map(|(_, entry)| self.find_pair(entry, revision));
         found.take(max).collect()
     }
 
@@ -347,13 +361,14 @@ impl<'a> Reader<'a> {
     /// did not exist then.
     fn find_pair(&self, entry: Entry, revision: i64) -> Option<Found<'a>> {
         if !self.is_newest(revision) {
-            return self.find(self.find_at(entry, revision)?);
+            let record_revision = self.find_at(entry, revision)?;
+            return self.find(record_revision);
         }
         if entry.is_live() { self.find(entry.revision) } else { None }
     }
 
-    /// Whether a request's `revision` means the newest revision. As in etcd, 0 and negative numbers
-    /// do.
+    /// Whether a request's `revision` refers to the newest revision. As in etcd, 0 and negative
+    /// numbers stand for the newest revision.
     fn is_newest(&self, revision: i64) -> bool {
         revision <= 0 || revision == self.revision
     }
@@ -361,6 +376,7 @@ impl<'a> Reader<'a> {
 
 /// Reads the values of the found records, block by block.
 pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Result<(), W::Miss> {
+    // A read that must not block refuses to copy many bytes from block files.
     if let Err(miss) = wait.permission()
         && saved_bytes(found) > COPIED_BYTES_MAX
     {
@@ -371,36 +387,39 @@ pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Re
         record.value = block.value(*slot, wait)?;
         return Ok(());
     }
-    // Sort the indexes into `found` by revision, so that the records of each block are adjacent.
+    // `order` lists the positions in `found` that still lack their value. Sorting them by revision
+    // makes the records of each block adjacent.
     let mut order: Vec<usize> = (0..found.len()).filter(|n| found[*n].at.is_some()).collect();
     order.sort_by_key(|n| found[*n].record.revision);
     let block_of = |n: usize| found[n].at.map(|(block, _)| std::ptr::from_ref(block));
-    let blocks: Vec<&[usize]> = order.chunk_by(|a, b| block_of(*a) == block_of(*b)).collect();
+    // Each group has the positions of the records of one block.
+    let groups: Vec<&[usize]> = order.chunk_by(|a, b| block_of(*a) == block_of(*b)).collect();
     let mut slots = Vec::new();
-    for (number, in_block) in blocks.iter().enumerate() {
-        let Some((block, _)) = found[in_block[0]].at else { continue };
+    for (number, group) in groups.iter().enumerate() {
+        let Some((block, _)) = found[group[0]].at else { continue };
         // Prefetch a later block, if more than one of its values is needed.
         if wait.may_wait()
-            && let Some(later) = blocks.get(number + BLOCKS_AHEAD)
-            && let Some((block, _)) = found[later[0]].at
-            && later.len() > 1
+            && let Some(later_group) = groups.get(number + BLOCKS_AHEAD)
+            && let Some((later_block, _)) = found[later_group[0]].at
+            && later_group.len() > 1
         {
-            block.read_ahead();
+            later_block.read_ahead();
         }
-        if wait.may_wait() && blocks.len() >= LIST_BLOCKS_MIN {
+        // This is probably one page of a list, so prefetch the values for the next page.
+        if wait.may_wait() && groups.len() >= LIST_BLOCKS_MIN {
             block.read_surroundings();
         }
         // Read all wanted values of this block with one call.
         slots.clear();
-        slots.extend(in_block.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));
-        for (n, value) in in_block.iter().zip(block.values_at(&slots, wait)?) {
+        slots.extend(group.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));
+        for (n, value) in group.iter().zip(block.values_at(&slots, wait)?) {
             found[*n].record.value = value;
         }
     }
     Ok(())
 }
 
-/// Size of the found records that are in block files.
+/// Total size of the records in `found` whose values are stored in block files.
 fn saved_bytes(found: &[Found<'_>]) -> usize {
     let slots = found.iter().filter_map(|found| found.at);
     let saved = slots.filter(|(block, _)| block.place().is_some());
@@ -434,13 +453,14 @@ pub(super) fn passes_filters<R: Borrow<Record>>(
     if !has_filters(request) {
         return true;
     }
-    let keep_at_most = |bound: i64, value: i64| bound == 0 || value <= bound;
-    let keep_at_least = |bound: i64, value: i64| bound == 0 || value >= bound;
+    // A bound of 0 means that the filter is not set.
+    let is_at_most = |bound: i64, value: i64| bound == 0 || value <= bound;
+    let is_at_least = |bound: i64, value: i64| bound == 0 || value >= bound;
     let &Record { revision, create_revision, .. } = record().borrow();
-    keep_at_most(request.max_mod_revision, revision.main)
-        && keep_at_least(request.min_mod_revision, revision.main)
-        && keep_at_most(request.max_create_revision, create_revision)
-        && keep_at_least(request.min_create_revision, create_revision)
+    is_at_most(request.max_mod_revision, revision.main)
+        && is_at_least(request.min_mod_revision, revision.main)
+        && is_at_most(request.max_create_revision, create_revision)
+        && is_at_least(request.min_create_revision, create_revision)
 }
 
 /// Sorts as the request asks. Ties stay in key order.

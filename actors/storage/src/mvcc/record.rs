@@ -10,7 +10,7 @@ use crate::codec;
 /// A put or a deletion of one key. Cloning a record copies no data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The change's revision; `main` is the key's mod revision.
+    /// The revision of the change. `revision.main` is the key's mod revision.
     pub revision: Revision,
     /// The revision of the previous change of the same key; zero when there was none. Reads of old
     /// revisions follow these links backward.
@@ -33,10 +33,10 @@ impl Record {
         self.version == 0
     }
 
-    /// The placeholder that a restore with `--bump-revision` writes at the new revision. In etcd's
-    /// database, the placeholder is an entry with an empty value, so etcd indexes it under the
-    /// empty key. Clients cannot write or delete the empty key. So the placeholder counts in
-    /// hashes, and survives compactions until the next such restore supersedes it.
+    /// The placeholder that a restore with `--bump-revision` writes at the new revision. etcd
+    /// writes a database entry with an empty value, which it then reads as a put of the empty key.
+    /// Clients cannot write or delete the empty key. So the placeholder is included in hashes, and
+    /// survives compactions until another such restore replaces it.
     pub(crate) fn bump_pair(revision: i64) -> castd_proto::mvccpb::KeyValue {
         castd_proto::mvccpb::KeyValue {
             create_revision: revision,
@@ -57,7 +57,7 @@ impl Record {
         }
     }
 
-    /// As [`Self::into_key_value`], without consuming the record.
+    /// Returns the record as clients see it, without consuming the record.
     pub fn to_key_value(&self) -> castd_proto::mvccpb::KeyValue {
         self.clone().into_key_value()
     }
@@ -79,8 +79,8 @@ impl Record {
 
     /// The value of the record in etcd's database.
     pub(crate) fn database_value(&self) -> castd_proto::mvccpb::KeyValue {
-        // For a deletion, etcd stores only the key. The empty key is the placeholder of
-        // `bump_pair`, for which etcd stores an empty value.
+        // For a deletion, etcd stores only the key. A record with the empty key is the placeholder
+        // from `--bump-revision` (see `bump_pair`), for which etcd stores an empty value.
         if self.is_tombstone() || self.key.is_empty() {
             castd_proto::mvccpb::KeyValue { key: self.key.clone(), ..Default::default() }
         } else {
@@ -113,8 +113,8 @@ pub(super) const FIELDS_BYTES_MIN: usize = REVISION_LEN + 6;
 /// Bytes of the checksum after each value.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
-/// The numeric fields of a record, as they are stored. See [`distance`] for the encoding of the two
-/// distances.
+/// The numeric fields of a record, as they are stored. The previous revision and the create
+/// revision are stored relative to the record's own revision; see [`distance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fields {
     pub(super) revision: Revision,
@@ -126,6 +126,7 @@ pub(super) struct Fields {
 }
 
 impl Fields {
+    /// Extracts the numeric fields of `record`.
     pub(super) fn of(record: &Record) -> Self {
         Self {
             revision: record.revision,
@@ -143,7 +144,7 @@ impl Fields {
         Revision::new(main, self.previous_sub)
     }
 
-    /// The record without its value.
+    /// Builds a record from these fields and `key`, with an empty value.
     pub(super) fn into_record(self, key: Bytes) -> Record {
         Record {
             revision: self.revision,
@@ -198,6 +199,7 @@ impl Fields {
         let revision = revision_of(bytes).ok_or(codec::CodecError::Truncated)?;
         let RecordKeys { previous_distance, previous_sub, create_distance, version, lease, key } =
             codec::read_borrowed(&bytes[REVISION_LEN..])?;
+        // `Record::version` is an `i64`, so reject larger numbers.
         i64::try_from(version).map_err(|_| codec::CodecError::OutOfRange)?;
         Ok((
             Self { revision, previous_distance, previous_sub, create_distance, version, lease },
@@ -216,12 +218,14 @@ pub(super) fn encode_value(revision: Revision, value: &[u8], out: &mut Vec<u8>) 
 /// Verifies bytes that [`encode_value`] has appended, and returns the value; `None` when they are
 /// damaged.
 pub(super) fn checked_value(revision: Revision, bytes: &[u8]) -> Option<&[u8]> {
-    let (value, found) = bytes.split_last_chunk::<CHECKSUM_LEN>()?;
-    (u32::from_le_bytes(*found) == checksum(revision, value)).then_some(value)
+    let (value, stored_checksum) = bytes.split_last_chunk::<CHECKSUM_LEN>()?;
+    let is_intact = u32::from_le_bytes(*stored_checksum) == checksum(revision, value);
+    is_intact.then_some(value)
 }
 
 /// The CRC-32C of `value`, seeded with a hash of the record's revision.
 fn checksum(revision: Revision, value: &[u8]) -> u32 {
+    // The constant only serves to mix the bits.
     let seed = (revision.main as u32).wrapping_mul(0x9e37_79b9) ^ revision.sub;
     crc32c::crc32c_append(seed, value)
 }
@@ -238,17 +242,21 @@ fn revision_of(bytes: &[u8]) -> Option<Revision> {
 fn key_of(bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = bytes.get(REVISION_LEN..)?;
     for _ in 0..NUMBERS_BEFORE_KEY {
-        rest = rest.get(number_len(*rest.first()?)..)?;
+        let skipped_len = number_len(*rest.first()?);
+        rest = rest.get(skipped_len..)?;
     }
-    let len_end = number_len(*rest.first()?);
-    let (len, rest) = rest.split_at_checked(len_end)?;
-    let len = match len {
+    // The key is prefixed with its length.
+    let prefix_len = number_len(*rest.first()?);
+    let (prefix, rest) = rest.split_at_checked(prefix_len)?;
+    let key_len = match prefix {
         [len] => usize::from(*len),
         // A width marker, followed by the length in little-endian order.
-        [_, wide @ ..] => wide.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
+        [_, digits @ ..] => {
+            digits.iter().rev().fold(0, |len, byte| (len << 8) | usize::from(*byte))
+        }
         [] => return None,
     };
-    rest.get(..len)
+    rest.get(..key_len)
 }
 
 /// Number of fields of [`RecordKeys`] before the key.
@@ -266,20 +274,22 @@ fn number_len(first: u8) -> usize {
     }
 }
 
-/// Appends `value` with its length to `out`, which must end with the rest of the same record, as
-/// [`Fields::encode`] writes it. Snapshots contain records in this joined form.
+/// Completes an encoded record by appending the length and the bytes of its `value`. `out` must end
+/// with the record's other fields, as [`Fields::encode`] writes them. Snapshots contain records in
+/// this form.
 pub(super) fn join(value: &[u8], out: &mut Vec<u8>) {
     codec::append(&value, out);
 }
 
-/// Reverses [`join`]: returns the encoded record without its value, and the value.
+/// Splits a record that [`join`] has completed into two parts: the encoded fields with the key, and
+/// the value.
 pub(super) fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), codec::CodecError> {
     let key = key_of(bytes).ok_or(codec::CodecError::Truncated)?;
     // `key` is a slice of `bytes`, so the difference of the addresses is the offset at which the
     // key ends.
-    let keys_len = key.as_ptr_range().end as usize - bytes.as_ptr() as usize;
-    let (keys, value) = bytes.split_at(keys_len);
-    Ok((keys, codec::read_borrowed(value)?))
+    let key_end = key.as_ptr_range().end as usize - bytes.as_ptr() as usize;
+    let (fields_and_key, value) = bytes.split_at(key_end);
+    Ok((fields_and_key, codec::read_borrowed(value)?))
 }
 
 /// Encodes the revision `earlier` relative to `main`, as `main - earlier + 1`. If there is no

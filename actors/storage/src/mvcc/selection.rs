@@ -35,6 +35,7 @@ impl Selection {
     /// Number of keys in the range, ignoring the request's filters and limit.
     pub(super) fn count(&self, view: &View) -> i64 {
         let range = self.range_from(&self.request.key);
+        // `Reader::count` works only for whole revisions, not for a point inside a transaction.
         let sees_whole_transaction = self.required_revision() == self.upto.main;
         if sees_whole_transaction {
             view.reader().count(&range, self.upto.main)
@@ -43,8 +44,8 @@ impl Selection {
         }
     }
 
-    /// For each key of `range` that exists at `self.upto`, the revision of the key's record at that
-    /// point.
+    /// Looks at the store as it was just after the change `self.upto`. Yields the revision of the
+    /// current record of each key in `range`.
     fn revisions<'a>(&self, view: &'a View, range: &'a KeyRange) -> impl Iterator<Item = Revision> {
         let reader = view.reader();
         let upto = self.upto;
@@ -63,7 +64,8 @@ impl Selection {
             .filter(|(block, slot)| passes_filters(&self.request, || block.record_keys(*slot)))
     }
 
-    /// As [`Self::candidates`], in the order of the request. Ties stay in the order of their keys.
+    /// The key-value pairs of `range` that pass the filters, sorted as the request asks. Ties stay
+    /// in the order of their keys.
     pub(super) fn sorted<'a>(
         &'a self,
         view: &'a View,

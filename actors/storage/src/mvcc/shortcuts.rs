@@ -9,7 +9,7 @@ use super::index::{Entry, Index};
 use super::record::Record;
 use crate::Revision;
 
-/// The average number of changes of a key between two shortcuts.
+/// On average, one in this many changes of a key gets an entry in [`Shortcuts`].
 const SPACING: u64 = 8;
 
 /// Length of the hash of a record's key, in bytes.
@@ -19,7 +19,8 @@ const HASH_LEN: usize = 4;
 /// main revision and the sub revision.
 const NAME_LEN: usize = HASH_LEN + 8 + 4;
 
-/// The shortcuts to records after the compact revision. Cloning copies one pointer.
+/// An index of some of each key's records after the compact revision. A read of an old revision
+/// uses these *shortcuts* to skip most of the key's history. Cloning copies one pointer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shortcuts {
     index: Index,
@@ -30,6 +31,7 @@ impl Shortcuts {
         self.index.memory().own_bytes()
     }
 
+    /// Adds a shortcut to `record`, if [`has_shortcut`] selects that record.
     pub(super) fn add(&mut self, record: &Record) {
         if has_shortcut(record) {
             let entry = Entry { revision: record.revision, ..Entry::default() };
@@ -37,6 +39,7 @@ impl Shortcuts {
         }
     }
 
+    /// Removes the shortcut to `record`, if there is one.
     pub(super) fn remove(&mut self, record: &Record) {
         if has_shortcut(record) {
             self.index.remove(&name(&record.key, record.revision));
@@ -58,15 +61,18 @@ impl Shortcuts {
 /// Whether a record gets a shortcut. About one in [`SPACING`] records does, chosen by a hash of its
 /// revision. A key's first record never does.
 ///
-/// Simpler rules would leave some keys without shortcuts. Every n-th version fails, because the
-/// version restarts after each deletion. Every n-th revision fails, because a key that is written
-/// round-robin with other keys may never get such a revision.
+/// Simpler rules would leave some keys without shortcuts. Choosing every n-th version would not
+/// work, because the version restarts after each deletion. Choosing every n-th revision would not
+/// work either, because a key that is written in turn with other keys may never get such a
+/// revision.
 fn has_shortcut(record: &Record) -> bool {
     let Revision { main, sub } = record.revision;
+    let combined = main.cast_unsigned() ^ (u64::from(sub) << 40);
     // A multiplicative hash. The two constants only serve to mix the bits.
-    let mixed = (main.cast_unsigned() ^ (u64::from(sub) << 40)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mixed = (mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
-    record.previous != Revision::ZERO && mixed < u64::MAX / SPACING
+    let mixed = combined.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let hash = (mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
+    let is_first_record = record.previous == Revision::ZERO;
+    !is_first_record && hash < u64::MAX / SPACING
 }
 
 /// The index key of a shortcut. Big-endian numbers make the shortcuts of a key sort by revision.

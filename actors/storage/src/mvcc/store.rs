@@ -38,7 +38,7 @@ const FIRST_REVISION: i64 = 1;
 /// A range deletion collects and deletes this many keys at a time, to bound its memory.
 const DELETED_KEYS_PER_STEP: usize = 1024;
 
-/// The state machine.
+/// The key-value state machine: the keys, their history, and the leases.
 #[derive(Debug)]
 pub struct Store {
     pub(super) index: Index,
@@ -49,17 +49,17 @@ pub struct Store {
     pub(super) compact_revision: i64,
     pub(super) compaction: Compaction,
     pub(super) batch: Batch,
-    /// Writes of the current batch.
+    /// Counters of the writes in the current batch, for the metrics.
     pub(super) writes: Writes,
 }
 
-/// The batch that is being applied; see `batch.rs`.
+/// The state of the batch of operations that is being applied; see `batch.rs`.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     /// Records that are not in the log yet.
     pub(super) pending: Vec<Record>,
-    /// The memory of `pending` that does not come from raft entries, such as the tombstones of a
-    /// range deletion.
+    /// Memory of the data in `pending` that the store has generated itself, instead of taking it
+    /// from raft entries. An example is the tombstones of a range deletion.
     pub(super) derived_bytes: usize,
     /// Whether records were moved to the log before the end of the batch, because `derived_bytes`
     /// exceeded its limit.
@@ -72,7 +72,7 @@ pub(super) struct Batch {
 /// Counters of writes for the metrics. They include the writes inside transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
-    /// Puts.
+    /// Number of puts.
     pub puts: u64,
     /// Deletions: one for each range, however many keys it has, and one for each key of a
     /// revoked lease.
@@ -81,10 +81,11 @@ pub struct Writes {
     pub bytes: u64,
     /// Size of the keys and values of puts only.
     pub put_bytes: u64,
-    /// Reads that the writes needed: comparisons, ranges and previous pairs.
+    /// Number of reads done while applying writes: comparisons, range requests inside transactions,
+    /// and lookups of previous key-value pairs.
     pub ranges: u64,
-    /// Transactions, counted as in etcd's metrics: one for a request that evaluates more than one
-    /// comparison, and one for a request that performs more than one read or write.
+    /// Number of transactions, counted as in etcd's metrics. A request adds 1 if it evaluates more
+    /// than one comparison. It also adds 1 if it performs more than one read or write.
     pub txns: u64,
 }
 
@@ -153,7 +154,7 @@ impl Store {
         self.log.bytes()
     }
 
-    /// As [`View::db_sizes`].
+    /// The size of all records, with and without the dead (compacted) records.
     pub fn db_sizes(&self) -> DbSizes {
         self.log.sizes()
     }
@@ -169,11 +170,14 @@ impl Store {
         if shared[..] == *key { Some(shared.clone()) } else { None }
     }
 
+    /// Starts a transaction at the next revision. `allowance` limits the memory of its response.
     pub(super) fn begin<'a>(&self, allowance: Option<&'a mut Allowance>) -> Transaction<'a> {
         let operations_before = self.writes.operations();
         Transaction { main: self.revision + 1, changes: 0, operations_before, allowance }
     }
 
+    /// Ends a transaction: counts it for the metrics, and advances the revision if it changed a
+    /// key.
     pub(super) fn commit(&mut self, transaction: &Transaction) {
         let has_several_operations = self.writes.operations() > transaction.operations_before + 1;
         self.writes.txns += u64::from(has_several_operations);
@@ -210,6 +214,7 @@ impl Store {
         self.apply_put(request, access, Some(&mut Allowance::new(usize::MAX)))
     }
 
+    /// Checks and applies a single put. `allowance` limits the memory of the response.
     pub(super) fn apply_put(
         &mut self,
         request: PutRequest,
@@ -236,6 +241,7 @@ impl Store {
         self.apply_delete(request, access, Some(&mut Allowance::new(usize::MAX)))
     }
 
+    /// Checks and applies a single range deletion. `allowance` limits the memory of the response.
     pub(super) fn apply_delete(
         &mut self,
         request: &DeleteRangeRequest,
@@ -269,8 +275,8 @@ impl Store {
             return Err(Error::LeaseNotFound);
         }
         if request.ignore_value || request.ignore_lease {
-            let live = self.index.get(&request.key).is_some_and(|entry| entry.is_live());
-            if !live {
+            let key_exists = self.index.get(&request.key).is_some_and(|entry| entry.is_live());
+            if !key_exists {
                 return Err(Error::KeyNotFound);
             }
         }
@@ -284,8 +290,8 @@ impl Store {
         request: PutRequest,
     ) -> PutResponse {
         self.writes.puts += 1;
-        self.writes.ranges +=
-            u64::from(request.prev_kv || request.ignore_value || request.ignore_lease);
+        let reads_previous = request.prev_kv || request.ignore_value || request.ignore_lease;
+        self.writes.ranges += u64::from(reads_previous);
         let prev_kv =
             self.previous_pairs(transaction, request.prev_kv, &request.key, &Bytes::new()).pop();
         let revision = transaction.next();
@@ -300,11 +306,12 @@ impl Store {
             }
         });
         let live = previous.filter(Entry::is_live);
-        self.leases.attach(&request.key, live.map_or(0, |entry| entry.lease), entry.lease);
+        let old_lease = live.map_or(0, |old| old.lease);
+        self.leases.attach(&request.key, old_lease, entry.lease);
         let value = match live {
             Some(old) if request.ignore_value => {
-                let Ok(old) = self.reader(None).record(old.revision, MayWait::writer());
-                old.map(|record| record.value).unwrap_or_default()
+                let Ok(old_record) = self.reader(None).record(old.revision, MayWait::writer());
+                old_record.map(|record| record.value).unwrap_or_default()
             }
             _ => request.value,
         };
@@ -344,14 +351,15 @@ impl Store {
         loop {
             let live = self.index.iter_live(&range).take(DELETED_KEYS_PER_STEP);
             let keys: Vec<Bytes> = live.map(|(key, _)| Bytes::copy_from_slice(key)).collect();
-            // `None` if this step found fewer keys than it could take, so that no keys remain.
-            let last = keys.get(DELETED_KEYS_PER_STEP - 1).cloned();
+            // The key at which the next step continues. `None` if this step is not full, which
+            // means that it deletes the last keys.
+            let resume_key = keys.get(DELETED_KEYS_PER_STEP - 1).cloned();
             response.deleted += keys.len() as i64;
             for key in keys {
                 self.delete_key(transaction, key);
             }
-            let Some(last) = last else { return response };
-            range = KeyRange::new(&last, &request.range_end);
+            let Some(resume_key) = resume_key else { return response };
+            range = KeyRange::new(&resume_key, &request.range_end);
         }
     }
 
@@ -360,10 +368,14 @@ impl Store {
         let revision = transaction.next();
         let tombstone = Entry { revision, create_revision: 0, version: 0, lease: 0 };
         let previous = self.index.set(&key, tombstone);
-        self.leases.attach(&key, previous.map_or(0, |entry| entry.lease), 0);
+        // Detach the key from its lease, by moving it to no lease (0).
+        let old_lease = previous.map_or(0, |entry| entry.lease);
+        self.leases.attach(&key, old_lease, 0);
         self.writes.bytes += key.len() as u64;
+        // The tombstone was not in the raft entry, so it counts against the batch's memory limit.
+        let derived_bytes = size_of::<Record>() + key.len();
         self.push_record(
-            size_of::<Record>() + key.len(),
+            derived_bytes,
             Record {
                 revision,
                 previous: previous.map_or(Revision::ZERO, |entry| entry.revision),
@@ -404,6 +416,7 @@ impl Store {
         access: &Access,
     ) -> Result<LeaseRevokeResponse, Error> {
         self.leases.keys().check_write_access(request.id, access)?;
+        // Keep a cheap clone of the leased keys, because `revoke` detaches them.
         let keys = self.leases.keys().clone();
         self.leases.revoke(request.id)?;
         let mut transaction = self.begin(None);
@@ -415,7 +428,8 @@ impl Store {
         Ok(LeaseRevokeResponse::default())
     }
 
-    /// Sets a lease's remaining time to live, as the leader checkpointed it.
+    /// Stores the remaining TTL that the leader reported for a lease in a `LeaseCheckpoint`
+    /// request.
     pub fn lease_checkpoint(&mut self, id: i64, remaining_s: i64) {
         self.leases.checkpoint(id, remaining_s);
     }
@@ -436,16 +450,17 @@ impl Store {
         Ok(CompactionResponse::default())
     }
 
-    /// Runs one step of scrubbing, which frees records that compactions superseded. Processes
-    /// about `records` records.
-    pub fn scrub(&mut self, records: usize) -> ScrubProgress {
-        // A marking step writes nothing, so it need not query the free disk space.
+    /// Runs one step of *scrubbing*, the background work that frees compacted records. The step
+    /// processes about `records_max` records.
+    pub fn scrub(&mut self, records_max: usize) -> ScrubProgress {
+        // A step that only marks records as dead writes nothing, so it need not query the free disk
+        // space.
         let disk_bytes = if self.is_marking() { 0 } else { self.room_to_rewrite() };
         // Rewriting pauses when the unsaved bytes reach half of their limit. By then a checkpoint
         // has been triggered, which will save them.
         let room = Room { disk_bytes, unsaved_bytes_max: self.unsaved_bytes_max() / 2 };
         let Self { log, index, shortcuts, compact_revision, compaction, .. } = self;
-        compaction.scrub(log, index, shortcuts, *compact_revision, records, room)
+        compaction.scrub(log, index, shortcuts, *compact_revision, records_max, room)
     }
 
     /// The free disk space that rewritten blocks may take, in bytes. Excludes a reserve, and the
@@ -473,7 +488,8 @@ impl Store {
         self.compaction.dead_records_total()
     }
 
-    /// Makes the next scrub steps rewrite every block that has dead records.
+    /// Schedules a rewrite of every block that has dead records. Later calls of [`Store::scrub`] do
+    /// the rewriting.
     pub fn defragment(&mut self) {
         self.compaction.rewrite_all(&self.log);
     }
@@ -506,7 +522,8 @@ impl Store {
         }
     }
 
-    /// A new view after a scrub step, with the applied index of the `last` view.
+    /// Creates a view after a call of [`Store::scrub`]. That call applies no raft entries, so the
+    /// applied index, the term and the cluster state are taken from the `last` view.
     pub fn view_after_scrub(&self, last: &View) -> View {
         self.view(last.applied_index, last.applied_term, Arc::clone(&last.cluster))
     }
@@ -523,7 +540,8 @@ impl Store {
         let reader = self.reader(Some(transaction));
         let Some(allowance) = &mut transaction.allowance else { return Vec::new() };
         if !is_wanted {
-            // The allowance numbers the results of a response, so it must count this one too.
+            // `allowance` identifies results by their position in the response, so it must count
+            // this result too.
             allowance.skip();
             return Vec::new();
         }

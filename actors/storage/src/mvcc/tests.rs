@@ -35,16 +35,17 @@ enum Step {
     },
     Grant(u8),
     Revoke(u8),
-    /// Ends a batch: its records become a block.
+    /// Ends the current batch of writes, so that the store puts the batch's records into a block.
     Finish,
-    /// Compacts to the newest revision multiplied by this number and divided by 255.
+    /// Compacts the store at revision `newest * n / 255`, where `n` is this field.
     Compact(u8),
     Scrub,
     /// Writes a checkpoint, after which most values are on disk only.
     Save,
     /// Writes a checkpoint and loads it again.
     Restart,
-    /// Replaces the store by a copy, made in the same way as from a snapshot.
+    /// Replaces the store with a copy that is built from its encoded records, like a received
+    /// snapshot.
     Copy,
 }
 
@@ -74,7 +75,7 @@ struct Pair {
     lease: i64,
 }
 
-/// The store's state at every revision.
+/// The expected state of the store at every revision.
 #[derive(Clone, Debug)]
 struct Model {
     states: BTreeMap<i64, BTreeMap<Bytes, Pair>>,
@@ -215,7 +216,7 @@ pub(super) fn save(store: &mut Store, disk: &SimDisk) {
     store.blocks_saved(&written.unwrap().saved);
 }
 
-/// Writes a checkpoint and loads it.
+/// Simulates a restart: writes a checkpoint of `store`, and loads it into a new store.
 pub(super) fn restart(store: &mut Store, disk: &SimDisk) -> Store {
     save(store, disk);
     let mut checkpoints = open(disk);
@@ -290,7 +291,7 @@ proptest! {
         }
         store.finish_batch();
         check(&store, &model);
-        // Freeing dead records and a restart must not change the result.
+        // The hash must stay the same after freeing compacted records, and after a restart.
         let hash = view(&store).hash_kv(0, WAIT).unwrap();
         while !store.scrub(100).done {}
         defragment(&mut store);
@@ -365,7 +366,7 @@ fn deletion_at_the_compact_revision_stays_until_the_next_compaction() {
     assert_eq!(left, [key(2)]);
 }
 
-/// The value of the first pair that `request` finds.
+/// Runs the range request, and returns the value of the first key in the response.
 fn read_value<W: WaitPolicy>(
     store: &Store,
     request: &RangeRequest,

@@ -1,4 +1,5 @@
-//! Transactions: comparisons, then one of two lists of operations.
+//! Transactions. A transaction evaluates its comparisons, and then runs either its `success` or its
+//! `failure` operations.
 
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
@@ -26,7 +27,7 @@ struct Branch {
     succeeded: bool,
     /// Number of comparisons that were evaluated, including the comparisons of nested transactions.
     compared: u64,
-    /// One element for each transaction nested in the taken branch, in order.
+    /// The branches taken by the transactions that are nested in this branch, in request order.
     nested: Vec<Branch>,
 }
 
@@ -44,8 +45,9 @@ impl Store {
     /// `needs_response` is false, the response's list of results stays empty.
     ///
     /// # Errors
-    /// The errors of `access`, or the first error of an operation: [`Error::KeyNotFound`],
-    /// [`Error::LeaseNotFound`], [`Error::Compacted`], [`Error::FutureRevision`].
+    /// A permission error from `access`, or the error of the first operation that fails:
+    /// [`Error::KeyNotFound`], [`Error::LeaseNotFound`], [`Error::Compacted`] or
+    /// [`Error::FutureRevision`].
     pub fn txn(
         &mut self,
         request: TxnRequest,
@@ -55,6 +57,8 @@ impl Store {
         self.apply_txn(request, access, needs_response.then_some(&mut Allowance::new(usize::MAX)))
     }
 
+    /// Applies a transaction completely, or returns an error and changes nothing. `allowance` is
+    /// the memory budget of the response, or `None` if no client needs the response.
     pub(super) fn apply_txn(
         &mut self,
         request: TxnRequest,
@@ -63,10 +67,12 @@ impl Store {
     ) -> Result<TxnResponse, Error> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let branch = self.choose(&request);
-        // etcd's metrics count each comparison as a range, and several comparisons as a
-        // transaction.
+        // Update the metrics as etcd does: each evaluated comparison counts as a range request. If
+        // more than one comparison was evaluated, the transaction counter also grows by one.
         self.writes.ranges += branch.compared;
-        self.writes.txns += u64::from(branch.compared > 1);
+        if branch.compared > 1 {
+            self.writes.txns += 1;
+        }
         self.check_branch(&request, &branch)?;
         let mut transaction = self.begin(allowance);
         let response = self.run_branch(&mut transaction, request, &branch)?;
@@ -74,6 +80,8 @@ impl Store {
         Ok(response)
     }
 
+    /// Unpacks a transaction and applies it. Nested transactions that were flattened into their
+    /// parent's operations are first replaced with the operations of their taken branch.
     pub(super) fn apply_packed_txn(
         &mut self,
         packed: &PackedTxn,
@@ -89,6 +97,7 @@ impl Store {
             evaluation.succeeded
         };
         choose_flat_branches(&mut request, &comparisons_hold);
+        // The permissions were checked above.
         self.apply_txn(request, &Access::unrestricted(), allowance)
     }
 
@@ -118,7 +127,8 @@ impl Store {
                 }
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
                 Some(Request::RequestTxn(inner)) => {
-                    self.check_branch(inner, nested.next().expect("choose() added one for each"))?;
+                    let inner_branch = nested.next().expect("choose() added one for each");
+                    self.check_branch(inner, inner_branch)?;
                 }
                 Some(Request::RequestDeleteRange(_)) | None => {}
             }
@@ -135,6 +145,8 @@ impl Store {
     ) -> Result<TxnResponse, Error> {
         let ops = if branch.succeeded { request.success } else { request.failure };
         let mut nested = branch.nested.iter();
+        // The allowance is the memory budget of the response. There is none if no client waits for
+        // the response.
         let needs_response = transaction.allowance.is_some();
         let mut responses = Vec::with_capacity(if needs_response { ops.len() } else { 0 });
         for op in ops {
@@ -142,7 +154,7 @@ impl Store {
                 Some(Request::RequestRange(range)) => {
                     self.writes.ranges += u64::from(needs_response);
                     let reader = self.reader(Some(transaction));
-                    // Without an allowance, no client waits for the result, so skip the read.
+                    // Skip the read if no client waits for the result.
                     let Some(allowance) = &mut transaction.allowance else { continue };
                     let mut response = allowance.read(&reader, &range, MayWait::writer())?;
                     response.header = self.header(transaction);
@@ -159,8 +171,8 @@ impl Store {
                     Some(Response::ResponseDeleteRange(response))
                 }
                 Some(Request::RequestTxn(inner)) => {
-                    let branch = nested.next().expect("choose() added one for each");
-                    let mut response = self.run_branch(transaction, inner, branch)?;
+                    let inner_branch = nested.next().expect("choose() added one for each");
+                    let mut response = self.run_branch(transaction, inner, inner_branch)?;
                     // As in etcd, a nested transaction has an empty header.
                     response.header.get_or_insert_default();
                     Some(Response::ResponseTxn(response))
@@ -174,8 +186,8 @@ impl Store {
         Ok(TxnResponse { header: None, succeeded: branch.succeeded, responses })
     }
 
-    /// The header for the result of one operation, with the revision that `transaction` has reached
-    /// so far.
+    /// The response header for one operation. Its revision includes the changes that `transaction`
+    /// has made so far.
     fn header(&self, transaction: &Transaction) -> Option<ResponseHeader> {
         header_in_txn(self.reader(Some(transaction)).revision)
     }
@@ -186,9 +198,10 @@ impl View {
     /// the number of ranges that were read. Each evaluated comparison counts as one range.
     ///
     /// # Errors
-    /// The errors of `access`, [`Error::Compacted`], [`Error::FutureRevision`], and
-    /// [`Error::KeyNotFound`] for an operation that is not a range. [`ReadError::NotInMemory`] if
-    /// `wait` does not permit a read from the disk.
+    /// - A permission error from `access`.
+    /// - [`Error::Compacted`] or [`Error::FutureRevision`] if a range's revision is not available.
+    /// - [`Error::KeyNotFound`] if an operation is not a range.
+    /// - [`ReadError::NotInMemory`] if `wait` does not permit a read from the disk.
     pub fn read_txn<W: WaitPolicy>(
         &self,
         request: &TxnRequest,
@@ -196,7 +209,8 @@ impl View {
         wait: W,
         allowance: &mut Allowance,
     ) -> Result<(TxnResponse, u64), ReadError<W::Miss>> {
-        check_access(request, access, &|_| Err(Error::KeyNotFound))?;
+        let reject_put = |_: &PutRequest| Err(Error::KeyNotFound);
+        check_access(request, access, &reject_put)?;
         let reader = self.reader();
         let Evaluation { succeeded, compared } =
             reader.evaluate(&request.compare, wait).map_err(ReadError::NotInMemory)?;
@@ -222,15 +236,16 @@ impl Reader<'_> {
         comparisons: &[Compare],
         wait: W,
     ) -> Result<Evaluation, W::Miss> {
-        for (compare, compared) in comparisons.iter().zip(1..) {
+        for (position, compare) in comparisons.iter().enumerate() {
             if !self.holds(compare, wait)? {
-                return Ok(Evaluation { succeeded: false, compared });
+                return Ok(Evaluation { succeeded: false, compared: position as u64 + 1 });
             }
         }
         Ok(Evaluation { succeeded: true, compared: comparisons.len() as u64 })
     }
 
-    /// Whether the comparison holds for every key of its range.
+    /// Whether the comparison holds for every existing key in its range. A range without keys is
+    /// treated like one key that does not exist.
     fn holds<W: WaitPolicy>(&self, compare: &Compare, wait: W) -> Result<bool, W::Miss> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         if let KeyRange::Single(key) = &range {
@@ -263,6 +278,8 @@ impl Reader<'_> {
         let Ok(target) = CompareTarget::try_from(compare.target) else {
             return Ok(result_holds(compare, Ordering::Equal));
         };
+        // `target_union` holds the value to compare with. If it is missing, or is of another kind
+        // than `target`, that value is empty or 0.
         let ordering = match (target, &compare.target_union) {
             (CompareTarget::Value, union) => {
                 let Some(entry) = entry else { return Ok(false) };
@@ -330,13 +347,13 @@ pub(crate) fn check_access(
     Ok(())
 }
 
-/// The header of an operation's result inside a transaction. As in etcd, only its revision is set.
+/// The response header for one operation in a transaction. As in etcd, only the revision is set.
 fn header_in_txn(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
-/// Whether `ordering`, the result of comparing the actual with the wanted value, satisfies the
-/// comparison's operator.
+/// Whether `ordering` satisfies the comparison's operator. `ordering` is the result of
+/// `actual.cmp(wanted)`.
 fn result_holds(compare: &Compare, ordering: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => ordering == Ordering::Equal,

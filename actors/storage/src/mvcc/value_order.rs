@@ -11,21 +11,21 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-/// Maximum number of a value's bytes that its rank stores.
+/// Maximum number of bytes in a [`Head`].
 const HEAD_LEN: usize = 24;
 
 /// The first bytes of a value after the prefix that it shares with the pivot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Head {
-    /// Padded with zeros.
+    /// The value's bytes, padded with zeros to `HEAD_LEN`.
     bytes: [u8; HEAD_LEN],
-    /// Distinguishes a short value from a value that continues with zeros.
+    /// Number of bytes before the padding. It distinguishes the padding from real zero bytes.
     len: u8,
 }
 
-/// The position of a value relative to the pivot. The `u32` is the length of the prefix that the
-/// value shares with the pivot. A longer prefix means closer to the pivot, so `Above` reverses the
-/// order of that length.
+/// A short sort key that places a value relative to the pivot. The `u32` is the length of the
+/// prefix that the value shares with the pivot. A longer shared prefix sorts closer to the pivot,
+/// so `Above` wraps the length in `Reverse`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Below(u32, Head),
@@ -36,9 +36,11 @@ enum Rank {
 impl Rank {
     fn new(value: &[u8], pivot: &[u8]) -> Self {
         let shared = common_prefix_len(value, pivot);
-        let rest = &value[shared..value.len().min(shared + HEAD_LEN)];
-        let mut head = Head { bytes: [0; HEAD_LEN], len: rest.len() as u8 };
-        head.bytes[..rest.len()].copy_from_slice(rest);
+        let head_end = value.len().min(shared + HEAD_LEN);
+        let head_bytes = &value[shared..head_end];
+        let mut head = Head { bytes: [0; HEAD_LEN], len: head_bytes.len() as u8 };
+        head.bytes[..head_bytes.len()].copy_from_slice(head_bytes);
+        // The first byte after the shared prefix decides. A missing byte (`None`) sorts first.
         match value.get(shared).cmp(&pivot.get(shared)) {
             Ordering::Less => Self::Below(shared as u32, head),
             Ordering::Equal => Self::Equal,
@@ -46,8 +48,8 @@ impl Rank {
         }
     }
 
-    /// Whether the rank determines the whole value, so that values with this rank are equal and
-    /// need no further pass.
+    /// Whether the rank describes the value up to its last byte. If so, all values with this rank
+    /// are equal, and need no further sorting.
     fn is_exact(self) -> bool {
         match self {
             Self::Below(_, head) | Self::Above(_, head) => usize::from(head.len) < HEAD_LEN,
@@ -58,14 +60,17 @@ impl Rank {
 
 fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     // For speed, compare whole chunks first, and only the rest byte by byte.
-    const STEP: usize = 64;
-    let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP)).take_while(|(a, b)| a == b).count();
-    let rest = a[steps * STEP..].iter().zip(&b[steps * STEP..]);
-    steps * STEP + rest.take_while(|(a, b)| a == b).count()
+    const CHUNK_LEN: usize = 64;
+    let chunk_pairs = a.chunks_exact(CHUNK_LEN).zip(b.chunks_exact(CHUNK_LEN));
+    let equal_chunks = chunk_pairs.take_while(|(a, b)| a == b).count();
+    let rest_start = equal_chunks * CHUNK_LEN;
+    let byte_pairs = a[rest_start..].iter().zip(&b[rest_start..]);
+    rest_start + byte_pairs.take_while(|(a, b)| a == b).count()
 }
 
 /// Sorts `items` by the values that `read` returns. The sort is stable.
 pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) -> Bytes) {
+    // The ranges of `items` that still need sorting.
     let mut unsorted: Vec<Range<usize>> = Vec::new();
     if items.len() > 1 {
         unsorted.push(0..items.len());
@@ -73,6 +78,7 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
     while let Some(range) = unsorted.pop() {
         let mut start = range.start;
         let group = &mut items[range];
+        // Sort the group by rank: a short sort key that places each value relative to the pivot.
         let pivot = read(group[group.len() / 2]);
         let mut ranked: Vec<(Rank, T)> =
             group.iter().map(|item| (Rank::new(&read(*item), &pivot), *item)).collect();
@@ -80,8 +86,10 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
         for (place, (_, item)) in group.iter_mut().zip(&ranked) {
             *place = *item;
         }
-        for ties in ranked.chunk_by(|a, b| a.0 == b.0) {
-            if ties.len() > 1 && !ties[0].0.is_exact() {
+        // Items of equal rank may still have different values, so they need another pass.
+        for ties in ranked.chunk_by(|(a, _), (b, _)| a == b) {
+            let (rank, _) = ties[0];
+            if ties.len() > 1 && !rank.is_exact() {
                 unsorted.push(start..start + ties.len());
             }
             start += ties.len();

@@ -17,8 +17,8 @@ use crate::block_file::{MayWait, WaitPolicy};
 use crate::cluster::ClusterState;
 use crate::{KeyRange, LogIndex, Revision, Term};
 
-/// The state after one batch of operations. It never changes, so readers need no lock and long
-/// scans do not block writes.
+/// An immutable snapshot of the store, taken after a batch of operations. Readers need no lock, and
+/// long scans do not block writes.
 #[derive(Clone, Debug)]
 pub struct View {
     pub(super) index: Index,
@@ -56,8 +56,8 @@ impl View {
         self.compact_revision
     }
 
-    /// Whether the background work of compactions and defragmentations, which frees dead records,
-    /// was complete when this view was made.
+    /// Whether all background cleanup had finished when this view was created. This cleanup (the
+    /// *scrub*) frees dead records after a compaction or a defragmentation.
     pub fn is_scrubbed(&self) -> bool {
         self.is_scrubbed
     }
@@ -72,7 +72,7 @@ impl View {
         self.applied_term
     }
 
-    /// Members, alarms, the cluster's version and users.
+    /// The cluster's state: members, alarms, users and the cluster version.
     pub fn cluster(&self) -> &ClusterState {
         &self.cluster
     }
@@ -80,8 +80,8 @@ impl View {
     /// Serves a range request. The caller must have validated the request.
     ///
     /// # Errors
-    /// The errors of `access`, `FutureRevision` or `Compacted`. [`ReadError::NotInMemory`] if
-    /// `wait` does not permit a read from the disk.
+    /// A permission error from `access`. `FutureRevision` or `Compacted` if the requested revision
+    /// is not available. [`ReadError::NotInMemory`] if `wait` does not permit a read from the disk.
     pub fn range<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
@@ -91,12 +91,12 @@ impl View {
         self.range_within(request, access, wait, &mut Allowance::new(usize::MAX))
     }
 
-    /// As [`Self::range`], with a memory limit. If the pairs exceed `allowance`, the response is
-    /// empty, and `allowance` records the range so that the pairs can be read while the response is
-    /// sent.
+    /// Serves a range request within the memory budget `allowance`. If the key-value pairs exceed
+    /// the budget, returns an empty response and saves the request in `allowance`. The pairs can
+    /// then be read later, while the response is being sent.
     ///
     /// # Errors
-    /// As [`Self::range`].
+    /// The same errors as [`Self::range`].
     pub fn range_within<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
@@ -110,27 +110,27 @@ impl View {
 
     /// Number of keys from `key` to `range_end` at the newest revision.
     pub fn count(&self, key: &Bytes, range_end: &Bytes) -> i64 {
-        self.reader().count(&KeyRange::new(key, range_end), 0)
+        const NEWEST_REVISION: i64 = 0;
+        self.reader().count(&KeyRange::new(key, range_end), NEWEST_REVISION)
     }
 
-    /// Bytes of all records, including dead records that are not freed yet.
+    /// Size in bytes of all records, including compacted records that are not freed yet.
     pub fn db_size(&self) -> u64 {
         self.log.bytes()
     }
 
-    /// Bytes of all live records.
+    /// Size in bytes of all records that no compaction has discarded.
     pub fn db_size_in_use(&self) -> u64 {
         self.log.bytes() - self.log.dead_bytes()
     }
 
-    /// [`Self::db_size`] and [`Self::db_size_in_use`].
+    /// Returns both database sizes: [`Self::db_size`] and [`Self::db_size_in_use`].
     pub fn db_sizes(&self) -> DbSizes {
         self.log.sizes()
     }
 
-    /// [`Self::db_size`] and [`Self::db_size_in_use`] as the status and the metrics report them. As
-    /// in etcd, each size is at least one page. A size of 0 would break tools and alerts that
-    /// divide one size by the other.
+    /// The database sizes for the `Status` RPC and the metrics. As in etcd, each size is at least
+    /// one page. A size of 0 would break tools and alerts that divide one size by the other.
     pub fn reported_db_sizes(&self) -> DbSizes {
         const PAGE_BYTES: u64 = 4096;
         DbSizes {
@@ -171,12 +171,12 @@ impl View {
         self.log.get(revision, wait)
     }
 
-    /// All records from revision `from` on, in order.
+    /// All records at or after revision `from`, in revision order.
     pub fn records_from(&self, from: Revision, wait: MayWait) -> impl Iterator<Item = Record> {
         self.log.records_from(from, wait)
     }
 
-    /// All records from revision `from` on without their values, in order.
+    /// All records at or after revision `from`, in revision order. Their values are left out.
     pub fn keys_from(&self, from: Revision) -> impl Iterator<Item = Record> {
         self.log.keys_from(from)
     }
@@ -184,13 +184,14 @@ impl View {
     /// The key and the size of each record that counts towards [`Self::db_size_in_use`]. Reads
     /// nothing from the disk.
     pub fn record_sizes(&self) -> impl Iterator<Item = RecordSize<'_>> {
-        self.log.blocks_from(Revision::ZERO).flat_map(move |entry| {
-            entry.live_slots().map(move |slot| {
-                let key = entry.block.key(slot);
-                let revision = entry.block.revision(slot);
+        self.log.blocks_from(Revision::ZERO).flat_map(move |log_block| {
+            // A slot is the position of a record in its block.
+            log_block.live_slots().map(move |slot| {
+                let key = log_block.block.key(slot);
+                let revision = log_block.block.revision(slot);
                 let newest = self.index.get(key).filter(Entry::is_live);
                 let is_current = newest.is_some_and(|newest| newest.revision == revision);
-                RecordSize { key, bytes: entry.block.record_bytes(slot) as u64, is_current }
+                RecordSize { key, bytes: log_block.block.record_bytes(slot) as u64, is_current }
             })
         })
     }

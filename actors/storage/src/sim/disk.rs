@@ -16,12 +16,13 @@ use crate::disk::{Disk, DiskFile};
 /// Names of the files in a directory, and their inode numbers.
 type Names = BTreeMap<String, u64>;
 
-/// The names in one directory. The directory itself is durable as soon as it is created.
+/// A simulated directory. Its entries need a sync to become durable, but the directory itself is
+/// durable as soon as it is created.
 #[derive(Clone, Default)]
 struct Directory {
     current: Names,
     durable: Names,
-    /// A copy of `current` after each change since the last sync, oldest first.
+    /// The states that `current` has had since the last sync: one copy per change, oldest first.
     unsynced: Vec<Names>,
 }
 
@@ -30,6 +31,7 @@ impl Directory {
         self.unsynced.push(self.current.clone());
     }
 
+    /// Makes the newest state in `unsynced` durable.
     fn sync(&mut self) {
         if let Some(last) = self.unsynced.pop() {
             self.durable = last;
@@ -37,8 +39,8 @@ impl Directory {
         }
     }
 
-    /// Simulates a power failure: a random number of the oldest unsynced changes survives, and the
-    /// later changes are lost.
+    /// Simulates a power failure: keeps the first `n` unsynced changes, for a random `n`, and loses
+    /// the rest.
     fn crash(&mut self, rng: &mut StdRng) {
         let kept = rng.random_range(0..=self.unsynced.len());
         self.unsynced.truncate(kept);
@@ -46,7 +48,8 @@ impl Directory {
         self.current = self.durable.clone();
     }
 
-    /// All inodes that have a name here, or may have one after a power failure.
+    /// The inode numbers of all files that this directory lists now, or may list after a power
+    /// failure.
     fn inodes(&self) -> impl Iterator<Item = u64> {
         let all = self.unsynced.iter().chain([&self.current, &self.durable]);
         all.flat_map(|names| names.values().copied())
@@ -70,7 +73,7 @@ struct State {
 }
 
 impl State {
-    /// Counts down `operations_left`. Returns a simulated failure if it is 0 already.
+    /// Decrements `operations_left`, or returns a simulated I/O error if it is already 0.
     fn begin_operation(&mut self) -> io::Result<()> {
         match &mut self.operations_left {
             Some(0) => Err(io::Error::other("simulated failure")),
@@ -115,14 +118,15 @@ impl State {
         }
     }
 
-    /// Frees each inode that is not open, has no name, and cannot get a name back through a power
-    /// failure. Then recomputes `used`.
+    /// Frees each inode that is not open and that no directory lists, either now or after a
+    /// possible power failure. Then recomputes `used`.
     fn free_unreachable(&mut self) {
         let named: BTreeSet<u64> = self.directories.values().flat_map(Directory::inodes).collect();
         self.inodes.retain(|number, inode| inode.is_open() || named.contains(number));
         self.used = self.inodes.values().map(|inode| inode.len() as u64).sum();
     }
 
+    /// The path and the inode number of every file.
     fn files(&self) -> impl Iterator<Item = (PathBuf, u64)> {
         self.directories.iter().flat_map(|(dir, directory)| {
             directory.current.iter().map(|(name, number)| (dir.join(name), *number))
@@ -130,18 +134,19 @@ impl State {
     }
 }
 
+/// Splits a path into its parent directory and its file name.
 fn split(path: &Path) -> io::Result<(&Path, String)> {
-    let name = path.file_name().and_then(|name| name.to_str());
-    let (parent, name) = path.parent().zip(name).ok_or(ErrorKind::InvalidInput)?;
+    let parent = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    let name = path.file_name().and_then(|name| name.to_str()).ok_or(ErrorKind::InvalidInput)?;
     Ok((parent, name.to_owned()))
 }
 
 /// Numbers of operations on the files of a [`SimDisk`], including failed operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IoCounts {
-    /// Syncs of files.
+    /// Number of file syncs.
     pub syncs: u64,
-    /// Writes to files.
+    /// Number of file writes.
     pub writes: u64,
 }
 
@@ -150,8 +155,9 @@ pub struct IoCounts {
 /// The content of a file is durable after a sync of the file. A created, renamed or removed name is
 /// durable after a sync of its directory.
 ///
-/// In a power failure, each unsynced sector keeps a random one of the contents that it has had
-/// since the last sync. Each directory keeps a random number of its oldest unsynced changes.
+/// After a power failure, each unsynced sector holds one of the versions that it has had since the
+/// last sync, chosen at random. Each directory keeps its first `n` unsynced changes, for a random
+/// `n`.
 #[derive(Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -198,14 +204,15 @@ impl SimDisk {
         self.state.lock().operations_left = Some(operations);
     }
 
-    /// Whether operations fail now or will fail later.
+    /// Whether [`fail_after`](Self::fail_after) has scheduled a failure, which may already have
+    /// begun.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.state.lock().operations_left.is_some()
     }
 
-    /// Limits the free space to `bytes`. The space of removed files is free after a sync of their
-    /// directory.
+    /// Limits the free space to `bytes`. Removing a file frees its space only once its directory is
+    /// synced.
     pub fn limit_bytes(&self, bytes: u64) {
         let mut state = self.state.lock();
         state.capacity = Some(state.used.saturating_add(bytes));
@@ -229,9 +236,13 @@ impl SimDisk {
     pub fn flip_bit(&self, seed: u64) -> Option<String> {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut state = self.state.lock();
-        let has_content =
-            |(_, number): &(PathBuf, u64)| state.inodes.get(number).is_some_and(|i| i.len() > 0);
-        let mut files: Vec<_> = state.files().filter(has_content).collect();
+        let mut files = Vec::new();
+        for (path, number) in state.files() {
+            let has_content = state.inodes.get(&number).is_some_and(|inode| inode.len() > 0);
+            if has_content {
+                files.push((path, number));
+            }
+        }
         if files.is_empty() {
             return None;
         }
@@ -327,18 +338,18 @@ impl Disk for SimDisk {
         Ok(self.open_inode(&mut state, number))
     }
 
-    /// Supports renames within one directory only. Other renames would have to be atomic over two
-    /// directories.
+    /// Renames a file within its directory. A move to another directory is not supported, because
+    /// it would have to change two directories atomically.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin_operation()?;
         if from.parent() != to.parent() {
             return Err(ErrorKind::CrossesDevices.into());
         }
-        let (_, new) = split(to)?;
-        let (directory, old) = state.directory(from)?;
-        let number = directory.current.remove(&old).ok_or(ErrorKind::NotFound)?;
-        directory.current.insert(new, number);
+        let (_, new_name) = split(to)?;
+        let (directory, old_name) = state.directory(from)?;
+        let number = directory.current.remove(&old_name).ok_or(ErrorKind::NotFound)?;
+        directory.current.insert(new_name, number);
         directory.record_change();
         Ok(())
     }

@@ -13,7 +13,8 @@ const SECTOR: usize = 512;
 pub(super) struct Inode {
     current: Vec<u8>,
     durable: Vec<u8>,
-    /// For each sector that was written since the last sync: its content after each write.
+    /// The sectors written since the last sync, by sector number. Each has a list of versions: its
+    /// content after each write, oldest first.
     dirty: BTreeMap<usize, Vec<Box<[u8]>>>,
     /// Number of open handles.
     handles: u32,
@@ -72,22 +73,25 @@ impl Inode {
         self.dirty.clear();
     }
 
-    /// Writes, and returns the growth of the file in bytes.
+    /// Writes `bytes` at `offset`. Returns the number of bytes by which the file has grown.
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) -> u64 {
-        let before = self.current.len();
+        let old_len = self.current.len();
         let end = offset + bytes.len();
-        if before < end {
+        if old_len < end {
             self.current.resize(end, 0);
         }
         self.current[offset..end].copy_from_slice(bytes);
-        for number in offset / SECTOR..end.div_ceil(SECTOR) {
+        // Remember the new version of each written sector, because a crash may keep any version.
+        let written_sectors = offset / SECTOR..end.div_ceil(SECTOR);
+        for number in written_sectors {
             let content = sector(&self.current, number);
             let versions = self.dirty.entry(number).or_default();
-            if versions.last().is_none_or(|last| **last != *content) {
+            let is_new_version = versions.last().is_none_or(|last| **last != *content);
+            if is_new_version {
                 versions.push(content.into());
             }
         }
-        (self.current.len() - before) as u64
+        (self.current.len() - old_len) as u64
     }
 
     /// Makes the content durable. Copies dirty sectors only.
@@ -133,6 +137,7 @@ impl Inode {
         let from = rng.random_range(0..self.current.len());
         let bit = rng.random_range(0..8);
         let is_not_zero = |offset: &usize| self.current[*offset] != 0;
+        // Search forward from `from`, and wrap around at the end of the file.
         let next_non_zero = (from..self.current.len()).chain(0..from).find(is_not_zero);
         let offset = if rng.random_ratio(3, 4) { next_non_zero.unwrap_or(from) } else { from };
         for content in [&mut self.current, &mut self.durable] {

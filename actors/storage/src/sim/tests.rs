@@ -29,7 +29,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The content at the last sync and after each later write.
+/// The versions of one file: first its content at the last sync, then its content after each later
+/// write.
 struct Model(Vec<Vec<u8>>);
 
 impl Model {
@@ -49,10 +50,10 @@ impl Model {
         self.0.drain(..self.0.len() - 1);
     }
 
-    /// Whether `left` is a possible content of the file after a power failure. Each sector must
-    /// equal a content that the sector has had since the last sync. Bytes beyond the end of the
-    /// file count as zeros.
-    fn allows(&self, left: &[u8]) -> bool {
+    /// Whether the file may contain `survived` after a power failure. Each sector must equal one of
+    /// the versions that it has had since the last sync. Bytes beyond the end of the file count as
+    /// zeros.
+    fn allows(&self, survived: &[u8]) -> bool {
         let padded = |content: &[u8], start: usize| {
             let end = (start + SECTOR).min(content.len()).max(start);
             let mut sector = content.get(start..end).unwrap_or_default().to_vec();
@@ -60,9 +61,9 @@ impl Model {
             sector
         };
         let lengths = self.0[0].len()..=self.current().len();
-        lengths.contains(&left.len())
-            && (0..left.len()).step_by(SECTOR).all(|start| {
-                let found = padded(left, start);
+        lengths.contains(&survived.len())
+            && (0..survived.len()).step_by(SECTOR).all(|start| {
+                let found = padded(survived, start);
                 self.0.iter().any(|content| padded(content, start) == found)
             })
     }

@@ -1,5 +1,6 @@
-//! Checkpoints on a simulated disk. On a real disk, a checkpoint's volume is a sled database. Here
-//! a volume is a plain file of length-prefixed pieces.
+//! Checkpoints on a simulated disk. A checkpoint stores its records in *volumes*. On a real disk,
+//! each volume is a sled database. Here it is a plain file: a sequence of byte strings (*pieces*),
+//! each preceded by its length.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,13 +18,14 @@ use crate::checkpoint::volume::{
 use crate::checkpoint::volume_store::VolumeStore;
 use crate::checkpoint::{CheckpointStore, StoreError};
 
-/// The limits are small, so that even a few hundred keys need several files.
+/// Size limits for a checkpoint's files. They are small, so that even a few hundred keys need
+/// several files.
 const LIMITS: Limits = Limits { file_bytes: 16 << 10, rewrite_bytes: 64 << 10, files_max: 16 };
 
 /// Size of the value cache. It holds only a few blocks, so that most reads go to the disk.
 const VALUES_BYTES_MAX: u64 = 16 << 10;
 
-/// Bytes of the length before each piece.
+/// Size of the `u32` length prefix that precedes each piece of data in a file.
 const LENGTH_BYTES: usize = 4;
 
 /// Opens the checkpoint in a directory of a simulated disk, as
@@ -38,14 +40,15 @@ pub fn open_checkpoints(
     let disk = Arc::new(disk.clone());
     let options = BlockFilesOptions { file_bytes: LIMITS.file_bytes, is_paced: false };
     let cache = Arc::new(ValueCache::without_metrics(VALUES_BYTES_MAX));
-    let checkpoints = CheckpointDir::new(Arc::clone(&disk) as Arc<_>, dir);
-    checkpoints.create()?;
+    let checkpoint_dir = CheckpointDir::new(Arc::clone(&disk) as Arc<_>, dir);
+    checkpoint_dir.create()?;
     let files = BlockFiles::new(disk, dir, cache, options).map_err(StoreError::io("list", dir))?;
-    let volumes = Box::new(PlainVolumes { dir: checkpoints.clone() });
-    Ok(Box::new(VolumeStore::open(checkpoints, volumes, Arc::new(files), LIMITS)?))
+    let volumes = Box::new(PlainVolumes { dir: checkpoint_dir.clone() });
+    let store = VolumeStore::open(checkpoint_dir, volumes, Arc::new(files), LIMITS)?;
+    Ok(Box::new(store))
 }
 
-/// Stores each volume as one file in `dir`.
+/// Stores each volume of a checkpoint as one plain file in `dir`, instead of as a sled database.
 #[derive(Debug)]
 struct PlainVolumes {
     dir: CheckpointDir,
@@ -57,14 +60,16 @@ impl Volumes for PlainVolumes {
         Ok(Box::new(NewFile { dir: self.dir.clone(), name, content: Vec::new() }))
     }
 
-    fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError> {
+    fn read(&self, entry: &VolumeEntry, visitor: VolumeVisitor<'_>) -> Result<(), StoreError> {
         let name = name_of(entry.number);
         let path = self.dir.path(&name);
         let content = self.dir.read(&name)?;
         let missing = || StoreError::damaged(&path, None, "it is missing");
-        let mut rest = Bytes::from(content.ok_or_else(missing)?);
-        check_file(&path, entry.db, checksum_of(&rest))?;
-        read_pieces(entry, &path, |_| Ok(next_piece(&mut rest)), f)
+        let mut unread = Bytes::from(content.ok_or_else(missing)?);
+        let expected_checksum = entry.db;
+        check_file(&path, expected_checksum, checksum_of(&unread))?;
+        // The pieces are requested in order, so their index is not needed.
+        read_pieces(entry, &path, |_index| Ok(next_piece(&mut unread)), visitor)
     }
 
     fn remove(&self, number: u64) -> Result<(), StoreError> {
@@ -72,7 +77,7 @@ impl Volumes for PlainVolumes {
     }
 
     fn remove_temporary(&self) -> Result<(), StoreError> {
-        // Unfinished volumes are in memory only.
+        // There are no temporary files to remove: a volume stays in memory until it is complete.
         Ok(())
     }
 }
@@ -84,11 +89,12 @@ fn checksum_of(content: &[u8]) -> Checksum {
 /// Removes the next length-prefixed piece from `rest`, and returns it without its length. Returns
 /// `None` if `rest` has no complete piece.
 fn next_piece(rest: &mut Bytes) -> Option<Bytes> {
-    let length = u32::from_le_bytes(*rest.first_chunk::<LENGTH_BYTES>()?) as usize;
+    let prefix = *rest.first_chunk::<LENGTH_BYTES>()?;
+    let length = u32::from_le_bytes(prefix) as usize;
     if rest.len() - LENGTH_BYTES < length {
         return None;
     }
-    let _ = rest.split_to(LENGTH_BYTES);
+    let _skipped_prefix = rest.split_to(LENGTH_BYTES);
     Some(rest.split_to(length))
 }
 

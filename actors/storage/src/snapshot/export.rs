@@ -1,4 +1,4 @@
-//! The sending side: encodes a view as a stream.
+//! Sends snapshots: encodes an immutable view of the store as a byte stream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +39,8 @@ impl Export {
         Self { meta, view }
     }
 
-    /// The state apart from the keys and their history, such as leases and members.
+    /// The store's metadata, such as leases and members. It does not include the keys or their
+    /// history.
     pub fn meta(&self) -> &StoreMeta {
         &self.meta
     }
@@ -53,12 +54,12 @@ impl Export {
         (self.meta, self.view)
     }
 
-    /// Raft index of the last entry in the state.
+    /// Raft index of the last entry that the snapshot includes.
     pub fn index(&self) -> LogIndex {
         self.view.applied_index()
     }
 
-    /// Raft term of the last entry in the state.
+    /// Raft term of the last entry that the snapshot includes.
     pub fn term(&self) -> Term {
         self.view.applied_term()
     }
@@ -91,8 +92,8 @@ impl Export {
         self.view.db_size()
     }
 
-    /// The stream, in pieces of `piece_bytes` bytes. The last piece may be shorter. Encoding takes
-    /// time, so iterate on a thread that may block.
+    /// Encodes the snapshot as a byte stream, in pieces of `piece_bytes` bytes. The last piece may
+    /// be shorter. Encoding takes time, so iterate on a thread that may block.
     pub fn into_pieces(self, piece_bytes: usize) -> impl Iterator<Item = Bytes> + Send {
         let Self { meta, view } = self;
         let header = Header { index: view.applied_index(), term: view.applied_term(), meta };
@@ -115,9 +116,11 @@ struct Pieces {
 }
 
 impl Pieces {
+    /// Appends the next block of records to `buffer`, or the end frame if no block is left.
     fn encode_next_frame(&mut self) {
         match self.blocks.pop_front() {
             Some(block) => {
+                // Prefetch a later block into the page cache.
                 if let Some(later) = self.blocks.get(BLOCKS_AHEAD) {
                     later.block.read_ahead();
                 }

@@ -1,4 +1,4 @@
-//! The receiving side: decodes a stream to a state.
+//! Receives snapshots: decodes a byte stream into a new store.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use crate::block_file::{BlockFiles, ReceivedFiles};
 use crate::mvcc::{Loader, Store, StoreMeta};
 use crate::{EntryId, LogIndex, Term};
 
-/// Receives a snapshot and checks all of it. The state has no effect until it is installed.
+/// Decodes and verifies an incoming snapshot. The member's own state does not change until the
+/// snapshot is installed.
 #[derive(Debug, Default)]
 pub struct SnapshotReceiver {
     decoder: Decoder,
@@ -19,8 +20,8 @@ pub struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// A receiver that writes the values to block files in `dir`. Without `dir`, all values stay in
-    /// memory.
+    /// Creates a receiver that writes the received values to files in `dir`. If `dir` is `None`,
+    /// all values stay in memory.
     pub fn with_files(dir: Option<Arc<BlockFiles>>) -> Self {
         Self { loader: Loader::new(dir), ..Self::default() }
     }
@@ -34,10 +35,14 @@ impl SnapshotReceiver {
         self.bytes += piece.len() as u64;
         let mut blocks = Vec::new();
         self.decoder.push(piece, &mut |item| match item {
-            Item::Header(new) => self.header = Some(new),
+            Item::Header(header) => self.header = Some(header),
             Item::Block(block) => blocks.push(block),
         })?;
-        let compact_revision = self.header.as_ref().map_or(-1, |it| it.meta.compact_revision);
+        let compact_revision = match &self.header {
+            Some(header) => header.meta.compact_revision,
+            // The header precedes all blocks, so `blocks` is empty and this value is not used.
+            None => -1,
+        };
         for block in blocks {
             self.loader.add(block, compact_revision)?;
         }
@@ -52,7 +57,8 @@ impl SnapshotReceiver {
     pub fn finish(self) -> Result<ReceivedSnapshot, SnapshotError> {
         let Self { decoder, header, loader, bytes } = self;
         decoder.finish()?;
-        let Header { index, term, meta } = *header.ok_or(SnapshotError::CutShort { bytes })?;
+        let header = header.ok_or(SnapshotError::CutShort { bytes })?;
+        let Header { index, term, meta } = *header;
         let (store, files) = loader.finish(&meta)?;
         Ok(ReceivedSnapshot {
             applied: EntryId { index, term },
@@ -62,18 +68,18 @@ impl SnapshotReceiver {
     }
 }
 
-/// The complete state of another member, which can be installed.
+/// A complete snapshot that was received from another member, and is ready to be installed.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
-    /// The last entry in the state.
+    /// Raft index and term of the last entry that the snapshot includes.
     applied: EntryId,
     state: Box<(Store, StoreMeta)>,
     files: ReceivedFiles,
 }
 
 impl ReceivedSnapshot {
-    /// Wraps a `store` that has applied all entries up to `applied`. `dir` has the store's block
-    /// files.
+    /// Creates a snapshot from a `store` that has applied all entries up to `applied`. `dir` is the
+    /// directory of the files that hold the store's values.
     pub(crate) fn new(
         applied: EntryId,
         store: Store,
@@ -84,26 +90,26 @@ impl ReceivedSnapshot {
         Self { applied, state: Box::new((store, meta)), files }
     }
 
-    /// Raft index of the last entry in the state.
+    /// Raft index of the last entry that the snapshot includes.
     pub fn index(&self) -> LogIndex {
         self.applied.index
     }
 
-    /// Raft term of the last entry in the state.
+    /// Raft term of the last entry that the snapshot includes.
     pub fn term(&self) -> Term {
         self.applied.term
     }
 
-    /// The state apart from the keys and their history, such as leases and members. Its `member_id`
-    /// is the id of the sender.
+    /// The store's metadata, such as leases and members. Its `member_id` is the sender's id.
     pub fn meta(&self) -> &StoreMeta {
         let (_store, meta) = &*self.state;
         meta
     }
 
-    /// Returns the state for installation. Dropping a snapshot normally removes its block files.
-    /// After this call the files stay, because the next checkpoint refers to them.
+    /// Returns the store and its metadata, for installation. The received files stay on disk,
+    /// because the next checkpoint refers to them. (Dropping the snapshot would remove them.)
     pub fn into_state(mut self) -> (Store, StoreMeta) {
+        // `files` removes the listed files when it is dropped, so empty the list.
         self.files.numbers.clear();
         *self.state
     }
@@ -120,8 +126,10 @@ pub fn fuzz_stream(data: &[u8]) {
     let mut stream = BytesMut::new();
     Encoder::preamble(&mut stream);
     let mut rest = rest;
-    while let Some(([kind, low, high], more)) = rest.split_first_chunk() {
-        let length = usize::from(u16::from_le_bytes([*low, *high])).min(more.len());
+    // Each frame is built from one byte for its kind, two bytes for its length, and a payload.
+    while let Some(([kind, length_low, length_high], more)) = rest.split_first_chunk() {
+        let wanted_length = u16::from_le_bytes([*length_low, *length_high]);
+        let length = usize::from(wanted_length).min(more.len());
         // Kinds 1 to 3 are valid, and 0 and 4 are unknown.
         encoder.frame(kind % 5, &more[..length], &mut stream);
         rest = &more[length..];
@@ -129,6 +137,7 @@ pub fn fuzz_stream(data: &[u8]) {
     let _ = receive(&stream, piece_bytes);
 }
 
+/// Feeds `stream` to a new receiver in pieces of `piece_bytes` bytes, and discards the snapshot.
 fn receive(stream: &[u8], piece_bytes: usize) -> Result<(), SnapshotError> {
     let mut receiver = SnapshotReceiver::default();
     for piece in stream.chunks(piece_bytes) {

@@ -20,14 +20,14 @@ use crate::mvcc::{Block, LogBlock, StoreMeta};
 use crate::{LogIndex, Revision, Term};
 
 const MAGIC: &[u8; 8] = b"castsnap";
-/// The format version that this program writes. It cannot read newer versions.
+/// The version of the stream format that castd writes. Streams of a newer version are rejected.
 const VERSION: u8 = 1;
 const PREAMBLE_BYTES: usize = MAGIC.len() + 1;
 
 const FRAME_META: u8 = 1;
 const FRAME_BLOCK: u8 = 2;
 const FRAME_END: u8 = 3;
-/// Size of the fields that a head's checksum covers: kind, length, and the payload's checksum.
+/// Size of the checksummed fields at the start of a frame: kind, length and payload checksum.
 const HEAD_CHECKED_BYTES: usize = 9;
 const HEAD_BYTES: usize = HEAD_CHECKED_BYTES + 4;
 /// Maximum size of a payload. It equals the limit for a block in a checkpoint.
@@ -37,7 +37,7 @@ const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 const PAYLOAD_BYTES_RESERVED: usize = 1 << 20;
 /// Size of two `u64`s: the index and the term at the start of the header, or the two counts in the
 /// last frame.
-const POSITION_BYTES: usize = 16;
+const TWO_U64_BYTES: usize = 16;
 
 /// Why a received snapshot cannot be installed.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub enum SnapshotError {
     Damaged {
         /// Offset of the damage in bytes.
         offset: u64,
-        /// The damage.
+        /// Describes what is wrong with the stream.
         reason: String,
     },
     /// The stream ends too early.
@@ -64,20 +64,19 @@ pub enum SnapshotError {
         "snapshot has format {found}, this castd supports up to {VERSION}: upgrade this member first"
     )]
     NewerFormat {
-        /// The stream's format.
+        /// The stream's format version.
         found: u8,
     },
 }
 
-/// The state in a stream, except its records.
+/// The content of a stream's first frame: everything in the snapshot except the key-value records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    /// Raft index of the last entry in the state.
+    /// Raft index of the last entry that the snapshot includes.
     pub(super) index: LogIndex,
-    /// Raft term of the last entry in the state.
+    /// Raft term of the last entry that the snapshot includes.
     pub(super) term: Term,
-    /// Leases, members and the other state apart from the records. Its `member_id` is the id of the
-    /// sender.
+    /// The store's metadata, such as leases and members. Its `member_id` is the sender's id.
     pub(super) meta: StoreMeta,
 }
 
@@ -91,10 +90,11 @@ impl Header {
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
-        let (position, meta) =
-            bytes.split_first_chunk::<POSITION_BYTES>().ok_or(CodecError::Truncated)?;
-        let [index, term] = numbers(position);
-        let meta = StoreMeta::from_bytes(meta)?;
+        let (index_and_term, meta_bytes) =
+            bytes.split_first_chunk::<TWO_U64_BYTES>().ok_or(CodecError::Truncated)?;
+        let [index, term] = decode_two_u64(index_and_term);
+        let meta = StoreMeta::from_bytes(meta_bytes)?;
+        // A compact revision of -1 means that the store was never compacted.
         let has_valid_revisions = meta.compact_revision >= -1
             && meta.compact_revision <= meta.revision
             && (1..i64::MAX).contains(&meta.revision);
@@ -105,8 +105,8 @@ impl Header {
     }
 }
 
-/// Decodes two little-endian numbers of 8 bytes.
-fn numbers(bytes: &[u8; POSITION_BYTES]) -> [u64; 2] {
+/// Decodes two consecutive little-endian `u64`s.
+fn decode_two_u64(bytes: &[u8; TWO_U64_BYTES]) -> [u64; 2] {
     let (numbers, _) = bytes.as_chunks::<8>();
     [u64::from_le_bytes(numbers[0]), u64::from_le_bytes(numbers[1])]
 }
@@ -114,7 +114,8 @@ fn numbers(bytes: &[u8; POSITION_BYTES]) -> [u64; 2] {
 /// Encodes a stream, frame by frame.
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
-    /// The checksum of the previous frame's head, from which the next head's checksum continues.
+    /// Running checksum over the heads of all frames so far. A head is the part of a frame before
+    /// its payload.
     chain: u32,
     blocks: u64,
     records: u64,
@@ -133,13 +134,15 @@ impl Encoder {
         self.frame(FRAME_META, &header.to_bytes(), out);
     }
 
-    /// Encodes the live records of the next block, if there are any.
-    pub(super) fn block(&mut self, entry: &LogBlock, out: &mut BytesMut) {
-        let live: Vec<usize> = entry.live_slots().collect();
-        if !live.is_empty() {
+    /// Encodes the block's live (not compacted) records as one frame. Writes nothing if there are
+    /// none.
+    pub(super) fn block(&mut self, log_block: &LogBlock, out: &mut BytesMut) {
+        let live_slots: Vec<usize> = log_block.live_slots().collect();
+        if !live_slots.is_empty() {
             self.blocks += 1;
-            self.records += live.len() as u64;
-            self.frame(FRAME_BLOCK, &entry.block.to_bytes(&live, MayWait::writer()), out);
+            self.records += live_slots.len() as u64;
+            let payload = log_block.block.to_bytes(&live_slots, MayWait::writer());
+            self.frame(FRAME_BLOCK, &payload, out);
         }
     }
 
@@ -166,7 +169,7 @@ impl Encoder {
 #[derive(Debug)]
 pub(super) enum Item {
     Header(Box<Header>),
-    /// Live records. The blocks are in revision order.
+    /// A block of key-value records. Blocks arrive in revision order.
     Block(Block),
 }
 
@@ -183,13 +186,14 @@ enum Expect {
 #[derive(Debug)]
 pub(super) struct Decoder {
     expect: Expect,
-    /// The received bytes of the expected part.
+    /// The bytes received so far of the part that is being decoded (see `expect`).
     pending: Vec<u8>,
-    /// Offset of the expected part in the stream.
+    /// Stream offset of the first byte in `pending`.
     offset: u64,
-    /// The checksum of the previous frame's head, from which the next head's checksum continues.
+    /// Running checksum over the heads of all frames so far. A head is the part of a frame before
+    /// its payload.
     chain: u32,
-    /// The newest revision in the state; `None` before the header.
+    /// The snapshot's newest revision; `None` until the header has been decoded.
     revision: Option<i64>,
     /// The revision of the last record received so far.
     last: Revision,
@@ -213,16 +217,18 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Decodes the next bytes, and passes all completed items to `take`.
+    /// Decodes the next `bytes` of the stream. Calls `on_item` for the header and for each block,
+    /// as soon as the item is complete.
     ///
     /// # Errors
     /// When the stream is damaged. After an error, the decoder must be dropped.
     pub(super) fn push(
         &mut self,
         mut bytes: &[u8],
-        take: &mut impl FnMut(Item),
+        on_item: &mut impl FnMut(Item),
     ) -> Result<(), SnapshotError> {
         loop {
+            // Move bytes to `pending` until it holds the whole next part of the stream.
             let missing = self.expected_bytes() - self.pending.len();
             let (taken, rest) = bytes.split_at(missing.min(bytes.len()));
             self.pending.extend_from_slice(taken);
@@ -231,13 +237,13 @@ impl Decoder {
                 return Ok(());
             }
             if matches!(self.expect, Expect::Nothing) {
-                return match bytes.len() {
-                    0 => Ok(()),
-                    more => Err(self.damaged(format!("{more} bytes follow the end"))),
-                };
+                if bytes.is_empty() {
+                    return Ok(());
+                }
+                return Err(self.damaged(format!("{} bytes follow the end", bytes.len())));
             }
             if let Some(item) = self.decode_pending()? {
-                take(item);
+                on_item(item);
             }
         }
     }
@@ -253,7 +259,7 @@ impl Decoder {
         }
     }
 
-    /// Length of the expected part.
+    /// Length in bytes of the part of the stream that the decoder expects next.
     fn expected_bytes(&self) -> usize {
         match self.expect {
             Expect::Preamble => PREAMBLE_BYTES,
@@ -263,7 +269,8 @@ impl Decoder {
         }
     }
 
-    /// Decodes the expected part once `pending` has all its bytes, and advances to the next part.
+    /// Decodes the bytes in `pending`, which must be one complete part of the stream. Then advances
+    /// to the next part.
     fn decode_pending(&mut self) -> Result<Option<Item>, SnapshotError> {
         let bytes = std::mem::take(&mut self.pending);
         let (next, item) = match self.expect {
@@ -291,16 +298,17 @@ impl Decoder {
 
     /// Verifies and decodes a frame's head. Returns the payload to expect next.
     fn frame_head(&mut self, head: &[u8]) -> Result<Expect, SnapshotError> {
-        let (checked, crc) = head.split_at(HEAD_CHECKED_BYTES);
-        let little_endian =
-            |bytes: &[u8]| bytes.iter().rev().fold(0, |n, b| (n << 8) | u32::from(*b));
-        self.chain = crc32c::crc32c_append(self.chain, checked);
-        if self.chain != little_endian(crc) {
+        // The head is: kind (1 byte), length (4), payload checksum (4), head checksum (4).
+        let u32_at =
+            |i: usize| u32::from_le_bytes([head[i], head[i + 1], head[i + 2], head[i + 3]]);
+        self.chain = crc32c::crc32c_append(self.chain, &head[..HEAD_CHECKED_BYTES]);
+        let head_crc = u32_at(HEAD_CHECKED_BYTES);
+        if self.chain != head_crc {
             return Err(self.damaged("the checksum of a frame's head does not match".to_owned()));
         }
-        let kind = checked[0];
-        let length = little_endian(&checked[1..5]) as usize;
-        let crc = little_endian(&checked[5..]);
+        let kind = head[0];
+        let length = u32_at(1) as usize;
+        let crc = u32_at(5);
         if length > PAYLOAD_BYTES_MAX {
             return Err(self.damaged(format!("a frame of {length} bytes is too long")));
         }
@@ -329,6 +337,8 @@ impl Decoder {
             }
             (FRAME_BLOCK, Some(revision)) => {
                 let block = Block::from_bytes(payload).map_err(|e| self.damaged(e.to_string()))?;
+                // A block must start after the previous block, and must not end after the
+                // snapshot's revision.
                 if block.first() <= self.last || block.last().main > revision {
                     return Err(self.damaged("a block is out of order".to_owned()));
                 }
@@ -338,8 +348,8 @@ impl Decoder {
                 Ok((Expect::FrameHead, Some(Item::Block(block))))
             }
             (FRAME_END, Some(_)) => {
-                let counts = payload.first_chunk().map(numbers);
-                if payload.len() != POSITION_BYTES || counts != Some([self.blocks, self.records]) {
+                let counts = payload.first_chunk().map(decode_two_u64);
+                if payload.len() != TWO_U64_BYTES || counts != Some([self.blocks, self.records]) {
                     return Err(self.damaged("blocks or records are missing".to_owned()));
                 }
                 Ok((Expect::Nothing, None))

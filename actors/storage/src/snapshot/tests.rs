@@ -67,7 +67,7 @@ pub(crate) fn filled(steps: &[Step]) -> Store {
             Step::Compact(share) => {
                 store.finish_batch();
                 let revision = store.revision() * i64::from(share) / 255;
-                // Fails when the revision is compacted already.
+                // Ignore the error: the revision may already be compacted.
                 let _ = store.compact(&CompactionRequest { revision, physical: false });
             }
             Step::Scrub => {
@@ -161,12 +161,13 @@ proptest! {
                     "pass {} at revision {}", pass, revision
                 );
             }
-            // The second pass checks the state after freeing all dead records.
+            // Free all dead records, so that the second pass of this loop checks the store without
+            // them.
             loaded.defragment();
             while !loaded.scrub(50).done {}
         }
-        // The snapshot has no records from before a compacted deletion, so no tombstone below the
-        // compact revision may remain.
+        // No tombstone below the compact revision may remain: the snapshot omits the older records
+        // that such a tombstone would hide.
         let compacted = loaded.compact_revision();
         let deletions = view(&loaded).records_from(Revision::ZERO, WAIT)
             .filter(Record::is_tombstone)
@@ -183,7 +184,8 @@ proptest! {
     fn decoding_changed_payloads_never_panics(
         at: prop::sample::Index, byte: u8, kind in 1u8..4,
     ) {
-        // The payloads of a header, a block and the end, with one byte changed.
+        // Turn the frames of a valid stream (header, block, end) into input for `fuzz_stream`. Then
+        // change single bytes of that input.
         let store = filled(&[Step::Put(1, 3, true), Step::Batch, Step::Delete(1)]);
         let stream = stream(&store);
         let mut data = vec![7];
@@ -202,7 +204,7 @@ proptest! {
     }
 }
 
-/// The ranges of the frames in a stream.
+/// The byte range of each frame in `stream`.
 fn frames(stream: &[u8]) -> Vec<Range<usize>> {
     let mut frames = Vec::new();
     let mut start = 9;

@@ -37,39 +37,42 @@ impl Event {
         Self { action, node, previous, is_refresh: false, removed: Vec::new() }
     }
 
-    /// The index of the change.
+    /// The v2 store's index at which the change happened.
     pub fn index(&self) -> u64 {
         self.node.modified
     }
 
     /// Size of the event's values and removed paths, in bytes.
     pub fn bytes(&self) -> usize {
-        let values = [Some(&self.node), self.previous.as_ref()].into_iter().flatten();
-        let values = values.filter_map(|node| node.value.as_ref()).map(|value| value.len());
-        values.chain(self.removed.iter().map(|path| path.len())).sum()
+        let value_bytes = |node: &NodeInfo| node.value.as_ref().map_or(0, |value| value.len());
+        let previous_bytes = self.previous.as_ref().map_or(0, value_bytes);
+        let removed_bytes: usize = self.removed.iter().map(|path| path.len()).sum();
+        value_bytes(&self.node) + previous_bytes + removed_bytes
     }
 
-    /// How many notifications this event sends to a watch on `path` that was waiting when the event
-    /// happened. As in etcd, a deletion notifies a watch on the deleted path twice.
+    /// Number of notifications (0, 1 or 2) that this event sends to an already waiting watch on
+    /// `path`. As in etcd, a deletion notifies a watch on the deleted path twice.
     pub fn notifications(&self, path: &[u8], is_recursive: bool) -> usize {
         if self.is_refresh {
             return 0;
         }
         let key = &*self.node.path;
+        // A path is hidden if one of its components starts with `_`.
         let is_hidden = |rest: &[u8]| rest.windows(2).any(|pair| pair == b"/_");
         let is_notified = match key.strip_prefix(path) {
             Some(b"") => true,
             Some(rest) => is_recursive && rest.starts_with(b"/") && !is_hidden(rest),
             None => false,
         };
+        // A deletion also notifies the watch on each node that it has removed.
         let is_removed = self.removed.binary_search_by(|removed| (**removed).cmp(path)).is_ok();
         usize::from(is_notified) + usize::from(is_removed)
     }
 
-    /// Whether this event from the history matches a watch on `path` that starts at a past index.
-    /// As in etcd, such a watch matches more events than a waiting watch. It also gets the events
-    /// of hidden keys, and the deletion of any directory whose path is a string prefix of the
-    /// watched path.
+    /// Whether this past event matches a watch on `path` that starts at a past index. As in etcd,
+    /// such a watch matches more events than a watch that waits for new events. It also matches
+    /// events of hidden keys, and the deletion of any directory whose path is a string prefix of
+    /// the watched path.
     pub(super) fn matches_past_watch(&self, path: &[u8], is_recursive: bool) -> bool {
         if self.is_refresh {
             return false;
@@ -78,8 +81,13 @@ impl Event {
         let watched = if is_recursive { &directory[..] } else { path };
         let is_deleted_directory = matches!(self.action, Action::Delete | Action::Expire)
             && self.previous.as_ref().is_some_and(|previous| previous.is_directory);
-        *self.node.path == *path
-            || (is_recursive && self.node.path.starts_with(&directory))
-            || (is_deleted_directory && watched.starts_with(&self.node.path))
+        if *self.node.path == *path {
+            return true;
+        }
+        let is_watched_descendant = is_recursive && self.node.path.starts_with(&directory);
+        if is_watched_descendant {
+            return true;
+        }
+        is_deleted_directory && watched.starts_with(&self.node.path)
     }
 }

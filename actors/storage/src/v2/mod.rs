@@ -23,7 +23,7 @@ use shared_map::SharedMap;
 pub use time::format_time;
 pub(crate) use time::parse_time;
 
-/// The directory of clients' keys.
+/// The top-level directory that holds the keys of clients.
 pub const KEYS: &str = "/1";
 
 /// The parent of the directories for users and for roles.
@@ -33,14 +33,19 @@ const AUTH: &str = "/2";
 /// index.
 const CLUSTER: &str = "/0";
 
-/// Maximum number of events that are kept for watches from a past index.
+/// Maximum number of events in the history, which serves watches that start at a past index.
 pub(crate) const HISTORY_EVENTS: usize = 1000;
-/// Maximum size of the kept events' values and paths.
+/// Maximum total size of the values and paths in the event history.
 const HISTORY_BYTES: usize = 64 << 20;
 
 /// The start of the year 2000, in Unix nanoseconds. As in etcd, an earlier expiration means that
 /// the node does not expire.
 const EXPIRATION_MIN: i64 = 946_684_800_000_000_000;
+/// The expiration time of a node that never expires.
+const NO_EXPIRATION: i64 = 0;
+
+/// The depth for [`Node::info`] that describes a node without its children.
+const WITHOUT_CHILDREN: usize = 0;
 
 /// Why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +87,7 @@ pub struct Counters {
     pub expired: u64,
 }
 
-/// The counters of one action.
+/// Numbers of successes and failures for one kind of change, such as `set` or `delete`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Counter {
     /// Number of changes that succeeded.
@@ -111,7 +116,7 @@ pub struct V2Store {
     expirations: SharedMap<(i64, Arc<[u8]>), ()>,
     history: VecDeque<Arc<Event>>,
     history_bytes: usize,
-    /// Events up to this index are not in the history.
+    /// The highest index whose event is no longer in the history.
     forgotten: u64,
     /// Size of all paths and values.
     bytes: usize,
@@ -119,10 +124,11 @@ pub struct V2Store {
 }
 
 impl V2Store {
-    /// A store without keys. etcd records changes of the cluster in its v2 store, so the index does
-    /// not start at 0. It starts with one change for each of the `members` that were added, one for
-    /// each of the `starts` at which a member published its attributes, and one if the cluster
-    /// version is set.
+    /// Creates a store without keys. Its index is the number of cluster changes so far, because
+    /// etcd records those changes in its v2 store. The changes are:
+    /// - `members`: one for each added member.
+    /// - `starts`: one for each time that a member started and published its attributes.
+    /// - `has_version`: one if the cluster version is set.
     pub(crate) fn new(members: u64, starts: u64, has_version: bool) -> Self {
         let index = members + starts + u64::from(has_version);
         let mut store = Self { index, ..Self::default() };
@@ -130,7 +136,8 @@ impl V2Store {
         store.counters.set.succeeded = starts + u64::from(has_version);
         // As in etcd, the directory of the keys exists from the start, so it has index 0. Its name
         // is `KEYS` without the leading slash.
-        Arc::make_mut(&mut store.root).insert(&KEYS[1..], Node::default());
+        let root = Arc::make_mut(&mut store.root);
+        root.insert(&KEYS[1..], Node::default());
         store.bytes = KEYS.len();
         store
     }
@@ -161,21 +168,23 @@ impl V2Store {
         self.top_level_names().next().is_some()
     }
 
-    /// As [`Self::has_keys`], but ignores hidden keys, whose names start with `_`. etcd 3.6 refuses
-    /// a store for which this is true.
+    /// Whether there are keys, users or roles that are not hidden. A hidden name starts with `_`.
+    /// etcd 3.6 refuses a store for which this is true.
     pub fn has_visible_keys(&self) -> bool {
         self.top_level_names().any(|name| !name.starts_with(b"_"))
     }
 
     /// The names of users, of roles, and of the clients' top-level keys.
     fn top_level_names(&self) -> impl Iterator<Item = &[u8]> {
-        let keys = self.get(KEYS.as_bytes()).ok();
-        let auth = self.get(AUTH.as_bytes()).into_iter().flat_map(Node::children);
-        let directories = keys.into_iter().chain(auth.map(|(_, directory)| directory));
+        let keys_directory = self.get(KEYS.as_bytes()).ok();
+        // The children of `AUTH` are the directory of users and the directory of roles.
+        let auth_children = self.get(AUTH.as_bytes()).into_iter().flat_map(Node::children);
+        let auth_directories = auth_children.map(|(_name, directory)| directory);
+        let directories = keys_directory.into_iter().chain(auth_directories);
         directories.flat_map(Node::children).map(|(name, _)| name)
     }
 
-    /// Whether the store is in use: it has served a v2 request, or has taken over its index from
+    /// Whether the store is in use: it has served a v2 request, or its index was imported from
     /// etcd.
     pub fn is_used(&self) -> bool {
         self.index > 0
@@ -203,10 +212,13 @@ impl V2Store {
 
     /// Whether any key expires at or before `time`, in Unix nanoseconds.
     pub fn has_expired(&self, time: i64) -> bool {
-        self.expirations.first().is_some_and(|((expiration, _), ())| *expiration <= time)
+        let Some(((earliest_expiration, _path), ())) = self.expirations.first() else {
+            return false;
+        };
+        *earliest_expiration <= time
     }
 
-    /// The directory with all keys.
+    /// The root directory of the tree.
     pub(crate) fn root(&self) -> &Node {
         &self.root
     }
@@ -214,7 +226,8 @@ impl V2Store {
     /// The node at a path.
     ///
     /// # Errors
-    /// `KeyNotFound`, `NotDirectory`.
+    /// `KeyNotFound` if a component of the path is missing. `NotDirectory` if a parent in the path
+    /// is a file.
     pub fn get(&self, path: &[u8]) -> Result<&Node, V2Error> {
         let mut node = &*self.root;
         // `path[..end]` is the part of the path that was walked so far.
@@ -223,7 +236,7 @@ impl V2Store {
             let Content::Directory(children) = &node.content else {
                 return Err(self.error(ErrorCode::NotDirectory, &path[..end]));
             };
-            end += 1 + name.len();
+            end += "/".len() + name.len();
             node = match children.get(name) {
                 Some(child) => child,
                 None => return Err(self.error(ErrorCode::KeyNotFound, &path[..end])),
@@ -243,10 +256,11 @@ impl V2Store {
         path: &[u8],
         is_recursive: bool,
     ) -> Result<Option<&Arc<Event>>, V2Error> {
-        // etcd keeps the events of the last `HISTORY_EVENTS` indexes. The changes that set up the
-        // cluster have indexes but no events here, so compute that limit from the store's index.
-        let oldest =
-            (self.forgotten + 1).max((self.index + 1).saturating_sub(HISTORY_EVENTS as u64));
+        // etcd keeps the events of the last `HISTORY_EVENTS` indexes. Compute etcd's limit from the
+        // store's index, because this history has no events for the initial cluster changes.
+        let oldest_in_etcd = (self.index + 1).saturating_sub(HISTORY_EVENTS as u64);
+        let oldest_kept = self.forgotten + 1;
+        let oldest = oldest_kept.max(oldest_in_etcd);
         if index < oldest {
             let cause = format!("the requested history has been cleared [{oldest}/{index}]");
             return Err(self.error(ErrorCode::EventCleared, cause.as_bytes()));
@@ -266,8 +280,8 @@ impl V2Store {
     /// # Errors
     /// When the request was refused.
     pub fn apply(&mut self, request: &V2Request) -> Result<Option<Arc<Event>>, V2Error> {
-        // Remove trailing slashes. etcd's requests for the directories of users and roles have
-        // them.
+        // Remove trailing slashes from the path. etcd adds them when it requests the directory of
+        // users or of roles.
         let end = request.path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
         let request = &V2Request { path: request.path.slice(..end), ..request.clone() };
         let is_conditional = request.prev_index > 0 || !request.prev_value.is_empty();
@@ -290,7 +304,10 @@ impl V2Store {
                 self.counters.delete.count(result.is_err());
                 result?
             }
-            "POST" => self.create(request, true)?,
+            "POST" => {
+                let is_in_order = true;
+                self.create(request, is_in_order)?
+            }
             _ => self.apply_put_method(request, is_conditional)?,
         };
         Ok(Some(self.record(event)))
@@ -304,7 +321,8 @@ impl V2Store {
         is_conditional: bool,
     ) -> Result<Event, V2Error> {
         if request.prev_exist == Some(false) {
-            return self.create(request, false);
+            let is_in_order = false;
+            return self.create(request, is_in_order);
         }
         if is_conditional {
             let result = self.compare_and_swap(request);
@@ -365,6 +383,7 @@ impl V2Store {
         V2Error { code, cause: cause.to_owned(), index: self.index }
     }
 
+    /// Refuses a change of the directory `KEYS`, which clients see as the root `/`.
     fn check_not_root(&self, path: &[u8]) -> Result<(), V2Error> {
         if path == KEYS.as_bytes() {
             Err(self.error(ErrorCode::RootReadOnly, b"/"))
@@ -373,9 +392,9 @@ impl V2Store {
         }
     }
 
-    /// Creates a node that must not exist yet. With `is_in_order`, the request's path is a
-    /// directory, and the new node in it is named after the next index, as for etcd's in-order
-    /// keys.
+    /// Creates a node that must not exist yet. If `is_in_order` is true, creates one of etcd's
+    /// in-order keys: the request's path is the parent directory, and the node's name is the
+    /// store's next index.
     fn create(&mut self, request: &V2Request, is_in_order: bool) -> Result<Event, V2Error> {
         let mut path = request.path.to_vec();
         if is_in_order {
@@ -393,15 +412,15 @@ impl V2Store {
         let previous = match self.get(&request.path) {
             Ok(node) => Some(node.clone()),
             Err(error) if is_refresh => return Err(error),
-            // A missing key is created below. For any other error, `put` fails in the same way and
-            // counts the failure.
+            // Ignore the error here. If the key is missing, `put` creates it. Otherwise `put`
+            // returns the same error, and counts the failure.
             Err(_) => None,
         };
         let value = match &previous {
             Some(Node { content: Content::File(value), .. }) if is_refresh => Arc::clone(value),
             _ => Arc::from(&request.value[..]),
         };
-        let previous = previous.map(|node| node.info(&request.path, 0));
+        let previous = previous.map(|node| node.info(&request.path, WITHOUT_CHILDREN));
         let event = self.put(&request.path, request, value, Action::Set)?;
         Ok(Event { previous, is_refresh, ..event })
     }
@@ -418,14 +437,16 @@ impl V2Store {
         match self.get(path) {
             Ok(_) if action == Action::Create => return Err(self.error(ErrorCode::KeyExists, path)),
             Ok(node) if node.is_directory() => return Err(self.error(ErrorCode::NotFile, path)),
-            Ok(node) => {
-                let expiration = node.expiration;
-                let bytes = size(path, node);
-                self.bytes -= bytes;
-                self.set_expiration(path, expiration, 0);
+            Ok(old_file) => {
+                // The file will be replaced, so remove its size and its expiration.
+                let old_expiration = old_file.expiration;
+                let old_bytes = size(path, old_file);
+                self.bytes -= old_bytes;
+                self.set_expiration(path, old_expiration, NO_EXPIRATION);
             }
             Err(error) if error.code == ErrorCode::NotDirectory => {
-                // As in etcd, this counts as a failed set, in addition to the caller's own count.
+                // As in etcd, this failure is counted twice: here as a failed set, and again by the
+                // caller.
                 self.counters.set.failed += 1;
                 return Err(error);
             }
@@ -440,11 +461,11 @@ impl V2Store {
             Content::File(value)
         };
         let node = Node { created: index, modified: index, expiration, content };
-        let info = node.info(path, 0);
+        let info = node.info(path, WITHOUT_CHILDREN);
         self.bytes += size(path, &node);
         let (parent, name) = split(path);
         self.children_mut(parent).insert_mut(name.into(), Arc::new(node));
-        self.set_expiration(path, 0, expiration);
+        self.set_expiration(path, NO_EXPIRATION, expiration);
         Ok(Event::new(action, info, None))
     }
 
@@ -463,7 +484,7 @@ impl V2Store {
         Ok(self.write(request, Action::CompareAndSwap))
     }
 
-    /// Checks the value and the index that the client expects.
+    /// Checks that the file matches the request's `prev_value` and `prev_index`, if they are set.
     fn compare(&self, request: &V2Request) -> Result<(), V2Error> {
         let node = self.get(&request.path)?;
         let Content::File(value) = &node.content else {
@@ -471,6 +492,7 @@ impl V2Store {
         };
         let mut causes = Vec::new();
         if !request.prev_value.is_empty() && request.prev_value[..] != value[..] {
+            // The text is `[expected != actual]`. Values need not be UTF-8, so concatenate bytes.
             causes.push([b"[", &request.prev_value[..], b" != ", value, b"]"].concat());
         }
         if request.prev_index > 0 && request.prev_index != node.modified {
@@ -483,7 +505,8 @@ impl V2Store {
         }
     }
 
-    /// Replaces the value and the expiration of an existing node.
+    /// Replaces the value and the expiration of an existing node. A refresh request keeps the
+    /// value.
     fn write(&mut self, request: &V2Request, action: Action) -> Event {
         let index = self.index + 1;
         let is_refresh = request.refresh == Some(true);
@@ -491,7 +514,7 @@ impl V2Store {
         let expiration = expiration(request);
         let node = self.children_mut(parent).get_mut(name).expect("it was found before");
         let node = Arc::make_mut(node);
-        let previous = node.info(&request.path, 0);
+        let previous = node.info(&request.path, WITHOUT_CHILDREN);
         node.expiration = expiration;
         if let Content::File(value) = &mut node.content {
             if !is_refresh {
@@ -501,9 +524,10 @@ impl V2Store {
         }
         // The event always has the new index. As in etcd, a directory's own `modified` index does
         // not change.
-        let info = NodeInfo { modified: index, ..node.info(&request.path, 0) };
+        let info = NodeInfo { modified: index, ..node.info(&request.path, WITHOUT_CHILDREN) };
         let new_bytes = size(&request.path, node);
-        let old_bytes = request.path.len() + previous.value.as_ref().map_or(0, |value| value.len());
+        let old_value_bytes = previous.value.as_ref().map_or(0, |value| value.len());
+        let old_bytes = request.path.len() + old_value_bytes;
         self.bytes = self.bytes + new_bytes - old_bytes;
         self.set_expiration(&request.path, previous.expiration, expiration);
         Event { is_refresh, ..Event::new(action, info, Some(previous)) }
@@ -532,9 +556,9 @@ impl V2Store {
 
     /// Removes all keys that expire at or before `time`.
     fn expire(&mut self, time: i64) {
-        while self.has_expired(time)
-            && let Some(path) = self.expirations.first().map(|((_, path), ())| Arc::clone(path))
-        {
+        while self.has_expired(time) {
+            let Some(((_expiration, path), ())) = self.expirations.first() else { break };
+            let path = Arc::clone(path);
             let event = self.remove(&path, Action::Expire);
             self.record(event);
             self.counters.expired += 1;
@@ -549,7 +573,7 @@ impl V2Store {
         children.remove_mut(name);
         let mut removed = Vec::new();
         node.visit(path, &mut |path, node| {
-            self.set_expiration(path, node.expiration, 0);
+            self.set_expiration(path, node.expiration, NO_EXPIRATION);
             self.bytes -= size(path, node);
             removed.push(path.into());
         });
@@ -560,7 +584,7 @@ impl V2Store {
             modified: self.index + 1,
             ..NodeInfo::new(path)
         };
-        Event { removed, ..Event::new(action, info, Some(node.info(path, 0))) }
+        Event { removed, ..Event::new(action, info, Some(node.info(path, WITHOUT_CHILDREN))) }
     }
 
     /// The children of the directory at `path`. Creates that directory and its parents if they are
@@ -568,11 +592,12 @@ impl V2Store {
     fn children_mut(&mut self, path: &[u8]) -> &mut Children {
         let index = self.index + 1;
         let mut children = Arc::make_mut(&mut self.root).children_mut();
-        let mut length = 0;
+        let mut path_bytes = 0;
         for name in names(path) {
-            length += 1 + name.len();
+            path_bytes += "/".len() + name.len();
             if !children.contains_key(name) {
-                self.bytes += length;
+                // A directory has no value, so only its path counts towards the store's size.
+                self.bytes += path_bytes;
                 children.insert_mut(name.into(), Arc::new(Node::directory(index)));
             }
             let child = children.get_mut(name).expect("it exists now");
@@ -581,8 +606,8 @@ impl V2Store {
         children
     }
 
-    /// Changes the entry of `path` in `expirations` from the time `previous` to the time `next`. 0
-    /// stands for no expiration.
+    /// Updates `expirations` when the expiration time of `path` changes from `previous` to `next`.
+    /// Either time may be `NO_EXPIRATION`.
     fn set_expiration(&mut self, path: &[u8], previous: i64, next: i64) {
         if previous == next {
             return;
@@ -596,9 +621,9 @@ impl V2Store {
     }
 }
 
-/// The expiration that a request sets; 0 for none.
+/// The expiration time that a request sets, in Unix nanoseconds, or `NO_EXPIRATION`.
 fn expiration(request: &V2Request) -> i64 {
-    if request.expiration < EXPIRATION_MIN { 0 } else { request.expiration }
+    if request.expiration < EXPIRATION_MIN { NO_EXPIRATION } else { request.expiration }
 }
 
 /// The bytes that a node adds to the store's size: its path and its value.
@@ -614,5 +639,7 @@ fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Splits a path into its parent directory and its last component.
 fn split(path: &[u8]) -> (&[u8], &[u8]) {
     let slash = path.iter().rposition(|byte| *byte == b'/').unwrap_or_default();
-    (&path[..slash], path.get(slash + 1..).unwrap_or_default())
+    let parent = &path[..slash];
+    let name = path.get(slash + 1..).unwrap_or_default();
+    (parent, name)
 }

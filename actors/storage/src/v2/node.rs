@@ -31,6 +31,7 @@ impl Default for Node {
 }
 
 impl Node {
+    /// An empty directory that was created at the v2 store's `index`.
     pub(super) fn directory(index: u64) -> Self {
         let content = Content::Directory(Children::default());
         Self { created: index, modified: index, expiration: 0, content }
@@ -85,17 +86,18 @@ impl Node {
     /// The children of a directory with their names. A file has no children.
     ///
     /// Skips a child whose name is empty, because etcd panics on such a node. Stored data can
-    /// contain an empty directory with that name, next to the directories of users and roles.
+    /// contain one: an empty, nameless directory next to the directories of users and roles.
     pub fn children(&self) -> impl Iterator<Item = (&[u8], &Self)> {
         let children = match &self.content {
             Content::File(_) => None,
             Content::Directory(children) => Some(children),
         };
-        let named =
-            children.into_iter().flat_map(|it| it.iter()).filter(|(name, _)| !name.is_empty());
+        let entries = children.into_iter().flat_map(|map| map.iter());
+        let named = entries.filter(|(name, _)| !name.is_empty());
         named.map(|(name, child)| (&name[..], &**child))
     }
 
+    /// The children of this directory. Panics if the node is a file.
     pub(super) fn children_mut(&mut self) -> &mut Children {
         match &mut self.content {
             Content::Directory(children) => children,
@@ -103,8 +105,8 @@ impl Node {
         }
     }
 
-    /// Describes the node, which is at `path`, and `levels` levels of its descendants. Leaves out
-    /// hidden children, whose names begin with `_`.
+    /// Returns a description of this node, whose path is `path`. It includes the descendants down
+    /// to a depth of `levels`, except hidden nodes, whose names begin with `_`.
     pub fn info(&self, path: &[u8], levels: usize) -> NodeInfo {
         let mut info = NodeInfo {
             value: match &self.content {
@@ -126,8 +128,8 @@ impl Node {
         info
     }
 
-    /// Calls `visitor` for this node, which is at `path`, and for each descendant with its own
-    /// path.
+    /// Calls `visitor(path, node)` for this node and for each of its descendants. `path` is the
+    /// path of this node.
     pub(crate) fn visit(&self, path: &[u8], visitor: &mut impl FnMut(&[u8], &Self)) {
         visitor(path, self);
         for (name, child) in self.children() {

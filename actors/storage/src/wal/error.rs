@@ -13,7 +13,7 @@ pub enum WalError {
     NoSpace {
         /// The operation that failed.
         action: &'static str,
-        /// The file or directory.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
     },
     /// A file operation failed.
@@ -21,7 +21,7 @@ pub enum WalError {
     Io {
         /// The operation that failed.
         action: &'static str,
-        /// The file or directory.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
@@ -43,9 +43,9 @@ pub enum WalError {
         path.display()
     )]
     OtherFormat {
-        /// The segment that has the other format.
+        /// The segment file whose format version is not supported.
         path: PathBuf,
-        /// The version of the file.
+        /// The file's format version.
         found: u32,
         /// The version that this program reads.
         supported: u32,
@@ -67,16 +67,16 @@ pub enum WalError {
     EndsTooEarly {
         /// The last segment.
         path: PathBuf,
-        /// Offset of the end of the segment's records, in bytes.
+        /// File offset at which the segment's last record ends.
         offset: u64,
         /// The last index in the log.
         last: LogIndex,
         /// The index that must be in the log.
         needed: LogIndex,
-        /// Names the source of `needed`: the hard state's commit index, or the checkpoint.
+        /// Says what requires the index `needed`: the hard state's commit index, or the checkpoint.
         needed_by: &'static str,
     },
-    /// The log begins after the first index that the checkpoint needs.
+    /// Entries are missing between the end of the checkpoint and the start of the log.
     #[error(
         "the WAL in {} begins at index {first}, but the checkpoint ends at {after}: the entries \
          between them are lost",
@@ -87,7 +87,7 @@ pub enum WalError {
         dir: PathBuf,
         /// The first index in the log.
         first: LogIndex,
-        /// The last index in the checkpoint.
+        /// The index of the last entry that the checkpoint includes.
         after: LogIndex,
     },
     /// A new log cannot be created, because the directory already contains a log.

@@ -1,4 +1,5 @@
-//! The log: checks raft's rules for entries, rolls to new segments and releases old ones.
+//! The writing side of the WAL. It checks that appended entries follow raft's rules, starts new
+//! segments, and releases old segments.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -20,11 +21,11 @@ use crate::disk::Disk;
 /// Consecutive entries share one record, called a batch. A batch takes no more entries once its
 /// payload has reached this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The next segment is prepared once this many bytes of the current segment are written. That is
-/// early enough for the next segment to be ready in time, and a member that hardly ever writes does
-/// not prepare a segment needlessly.
+/// The next segment file is prepared once this many bytes have been written to the current segment.
+/// This is early enough for the file to be ready in time. It also avoids preparing a file on a
+/// member that hardly ever writes.
 const PREPARE_AFTER_BYTES: u64 = 1 << 20;
-/// Space reserved for a hard state at the end of a group.
+/// Bytes reserved for the hard state record that may follow the entries of a write.
 const HARD_STATE_BYTES_MAX: u64 = 64;
 /// Space reserved for the metadata and the hard state at the start of a segment.
 const HEAD_BYTES_MAX: u64 = 256;
@@ -60,10 +61,10 @@ pub struct Append {
     /// The number of raft's `Ready`. The WAL writer reports this number back to raft once the
     /// request is persisted.
     pub ready_number: u64,
-    /// Entries to append. Each index is at most the last index plus one. An entry with a lower
-    /// index replaces the entry at that index and all later entries.
+    /// Entries to append. They must not leave a gap in the log. If the log already has an entry's
+    /// index, the new entry replaces the old entry and all later entries.
     pub entries: Vec<Entry>,
-    /// The hard state if it changed. Its commit index must be in the log.
+    /// The new hard state, if it has changed. Its commit index must not be beyond the last entry.
     pub hard_state: Option<HardState>,
     /// Whether the log must be synced before the request is reported as persisted.
     pub must_sync: bool,
@@ -97,13 +98,13 @@ pub struct Wal {
     identity: Identity,
     writer: SegmentWriter,
     state: LogState,
-    /// The start of the unfinished batch (a record of consecutive entries), to which the next entry
-    /// is added. `None` if no batch is open.
+    /// The start of the entries record that is still being filled, or `None` if there is no such
+    /// record. Consecutive entries share one record, called a batch.
     open_batch: Option<RecordStart>,
-    /// The newest commit index from the caller. `write` stores it in a hard state after the
-    /// entries.
+    /// The newest commit index that was passed to `append`. `write` saves it in a hard state record
+    /// after the entries.
     commit: LogIndex,
-    /// Whether the next segment is being prepared.
+    /// Whether the allocator has already been asked to prepare the next segment.
     is_next_prepared: bool,
 }
 
@@ -122,9 +123,13 @@ impl Wal {
             hard_state: HardState::default(),
         };
         let spare = allocator.allocate(options.segment_bytes)?;
-        let path = options.dir.join(segment::name(1, LogIndex::new(1)));
-        let mut writer = SegmentWriter::new(spare.file, spare.path, 1, spare.bytes);
-        write_head(&mut writer, identity, 0, &state)?;
+        let sequence = 1;
+        let first_index = LogIndex::new(1);
+        let path = options.dir.join(segment::name(sequence, first_index));
+        let mut writer = SegmentWriter::new(spare.file, spare.path, sequence, spare.bytes);
+        // There is no previous segment whose checksum could be recorded.
+        let previous_chain = 0;
+        write_head(&mut writer, identity, previous_chain, &state)?;
         install(disk.as_ref(), &options, &mut writer, path)?;
         Ok(Self::resume(disk, allocator, options, identity, writer, state))
     }
@@ -151,8 +156,8 @@ impl Wal {
         }
     }
 
-    /// Increments the epoch that each record's header carries, and syncs a hard state with the new
-    /// epoch. Recovery ignores records of older epochs after that hard state.
+    /// Starts a new epoch, and writes and syncs a hard state in that epoch. The epoch is a counter
+    /// in each record's header. After this hard state, recovery ignores records of older epochs.
     ///
     /// An earlier torn write may have left bytes after the end of the log. With the new epoch,
     /// those bytes can never become a valid record, even if a second torn write mixes old and new
@@ -190,6 +195,7 @@ impl Wal {
             self.check_hard_state(new, request)?;
             let old = &self.state.hard_state;
             if new.term != old.term || new.vote != old.vote {
+                // Keep the old commit index: `write` saves the new one after the entries.
                 self.put_hard_state(HardState { commit: old.commit, ..*new })?;
             }
         }
@@ -214,9 +220,9 @@ impl Wal {
             return Err(WalError::OutOfOrder(detail));
         }
         self.close_batch()?;
-        self.ensure_space(
-            (marker.conf_state.len() + HEADER_BYTES + ENTRY_HEADER_BYTES_MAX) as u64,
-        )?;
+        // `ENTRY_HEADER_BYTES_MAX` also leaves enough room for the marker's other fields.
+        let record_bytes_max = marker.conf_state.len() + HEADER_BYTES + ENTRY_HEADER_BYTES_MAX;
+        self.ensure_space(record_bytes_max as u64)?;
         let start = self.writer.begin_record();
         record::encode_snapshot(marker, self.writer.payload())?;
         self.writer.end_record(start, Kind::Snapshot)?;
@@ -270,8 +276,8 @@ impl Wal {
         Ok(bytes)
     }
 
-    /// Makes all written records durable. Later records belong to a new group (the records of one
-    /// sync).
+    /// Makes all written records durable, and starts a new group. A group consists of the records
+    /// that one sync makes durable.
     ///
     /// # Errors
     /// When the sync fails. The log must not be used afterwards.
@@ -287,8 +293,8 @@ impl Wal {
     /// Releases the segments whose entries are all at or below `index`, oldest first. The current
     /// segment is never released.
     ///
-    /// Syncs the log first, because a segment may contain replaced entries, which may be deleted
-    /// only after their replacements are durable.
+    /// Syncs the log first. A segment may contain entries that newer entries have overwritten, and
+    /// it is safe to delete only once those newer entries are durable.
     ///
     /// # Errors
     /// When the log cannot be written or synced, or a segment cannot be recycled. The log must not
@@ -350,7 +356,7 @@ impl Wal {
             let detail = format!("entry {index}: last index {last}, commit index {commit}");
             return Err(WalError::OutOfOrder(detail));
         }
-        let is_full = |start| self.writer.payload_bytes(start) >= BATCH_BYTES_MAX;
+        let is_full = |batch_start| self.writer.payload_bytes(batch_start) >= BATCH_BYTES_MAX;
         // A batch stores only its first index, so its entries must be consecutive.
         let is_consecutive = index == last + 1;
         if !is_consecutive || self.open_batch.is_some_and(is_full) {
@@ -373,14 +379,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Records that all entries after `index` in closed segments have been replaced.
+    /// Lowers each closed segment's `max_index` to at most `index`, because the entries after
+    /// `index` have been replaced.
     fn mark_replaced_after(&mut self, index: LogIndex) {
         for segment in &mut self.state.closed {
             segment.max_index = segment.max_index.min(index);
         }
     }
 
-    /// Completes the open record of entries, if there is one.
+    /// Finishes the entries record (batch) that is being filled, if there is one.
     fn close_batch(&mut self) -> Result<(), WalError> {
         match self.open_batch.take() {
             Some(start) => self.writer.end_record(start, Kind::Entries),
@@ -413,6 +420,7 @@ impl Wal {
         let name = segment::name(sequence, self.state.last_index + 1);
         let path = self.options.dir.join(name);
         install(self.disk.as_ref(), &self.options, &mut self.writer, path)?;
+        // The new segment has no entries yet, so `take` resets `max_index` to 0.
         let max_index = std::mem::take(&mut self.state.max_index);
         self.state.closed.push_back(ClosedSegment { path: previous.path, max_index });
         self.is_next_prepared = false;
@@ -450,8 +458,8 @@ fn write_head(
     writer.sync()
 }
 
-/// Renames a segment to its final name, which makes it a part of the log. At this point its first
-/// records and the previous segment are durable.
+/// Renames a segment to its final name, which makes it a part of the log. The caller must already
+/// have synced the previous segment, and the first records of this segment.
 fn install(
     disk: &dyn Disk,
     options: &WalOptions,

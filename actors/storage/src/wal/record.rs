@@ -18,10 +18,10 @@ pub struct Identity {
 /// A record that discards all earlier entries, so that the log continues at `index + 1`. It is
 /// written when a snapshot from another member replaces the log, and not for local checkpoints.
 ///
-/// Write the snapshot's checkpoint first, with [`Origin::Installed`](crate::mvcc::Origin), and then
-/// this marker and the next `Append`. If the member crashes between the checkpoint and the marker,
-/// the log does not reach the checkpoint's index. The member then writes the missing marker when it
-/// starts again.
+/// To install a snapshot, first save it as a checkpoint with
+/// [`Origin::Installed`](crate::mvcc::Origin). Then write this marker and the next `Append`. If the
+/// member crashes before the marker is written, the log does not reach the checkpoint's index. The
+/// member then writes the missing marker when it restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMarker {
     /// Last index in the snapshot.
@@ -67,13 +67,14 @@ impl Kind {
 /// The first record of a segment.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(super) struct Metadata {
-    /// Always the first field, so that it can be read in newer formats too.
+    /// The format version. It must stay the first field, so that older programs can read it from
+    /// newer formats.
     pub(super) version: u32,
     pub(super) cluster_id: ClusterId,
     pub(super) member_id: MemberId,
     pub(super) sequence: u64,
-    /// The previous segment's chain: a checksum over the checksums of all its records. 0 in the
-    /// log's first segment.
+    /// A checksum over the checksums of all records in the previous segment. 0 in the log's first
+    /// segment.
     pub(super) previous_chain: u32,
     /// The log's last index plus one, at the time when the segment was created.
     pub(super) first_index: LogIndex,
@@ -104,12 +105,12 @@ struct EntryHeader {
     data_bytes: u32,
 }
 
-/// Upper bound of the encoded size of an [`EntryHeader`]. It is also large enough for the index
-/// that begins an entries record.
+/// Upper bound of the encoded size of an [`EntryHeader`]. Also used as the upper bound for the
+/// encoded index at the start of an entries record.
 pub(super) const ENTRY_HEADER_BYTES_MAX: usize = 32;
 
-/// Maximum size of the raft configuration in a snapshot marker. It is half of the allocation limit
-/// for decoding, so that every written marker can be read again.
+/// Maximum size of the raft configuration in a snapshot marker. It is half of the memory that the
+/// decoder may allocate, so that every written marker can be decoded again.
 const CONF_STATE_BYTES_MAX: usize = 512 << 10;
 
 /// Rounds up to the next offset at which a record may start.
@@ -117,7 +118,8 @@ pub(super) fn align(bytes: usize) -> usize {
     bytes.next_multiple_of(ALIGN)
 }
 
-/// The checksum of a header and its position. The header includes the payload's checksum.
+/// Computes the checksum of a record's header. It also covers the record's position: the segment's
+/// `sequence` and the file `offset`. The header itself contains the payload's checksum.
 fn header_checksum(sequence: u64, offset: u64, header: &[u8; HEADER_BYTES]) -> u32 {
     let mut input = [0u8; 16 + HEADER_CHECKED_BYTES];
     input[..8].copy_from_slice(&sequence.to_le_bytes());
@@ -136,12 +138,13 @@ pub(super) struct Position {
     pub(super) epoch: u32,
     /// The record's offset in the file.
     pub(super) offset: u64,
-    /// File offset of the first record in this record's group. A group is the records of one sync.
+    /// File offset of the first record in this record's group. A group consists of the records that
+    /// one sync makes durable.
     pub(super) group_start: u64,
 }
 
-/// Writes the header into the first `HEADER_BYTES` of `record`; the rest is the payload. Returns
-/// the header's checksum.
+/// Fills in the header, which is the first `HEADER_BYTES` bytes of `record`. The payload must
+/// already follow it. Returns the header's checksum.
 pub(super) fn write_header(
     record: &mut [u8],
     kind: Kind,
@@ -151,7 +154,9 @@ pub(super) fn write_header(
     let too_large = |what: &str| WalError::Encode(format!("{what} is too large for a record"));
     let payload_bytes = record.len() - HEADER_BYTES;
     let length = u32::try_from(payload_bytes).map_err(|_| too_large("payload"))?;
+    // The header stores `group_start` in units of `ALIGN` bytes.
     let group = u32::try_from(group_start / ALIGN as u64).map_err(|_| too_large("offset"))?;
+    let payload_crc = crc32c::crc32c(&record[HEADER_BYTES..]);
     // The docs of the `wal` module have a table of the header's fields.
     let mut header = [0u8; HEADER_BYTES];
     header[..4].copy_from_slice(&length.to_le_bytes());
@@ -159,7 +164,7 @@ pub(super) fn write_header(
     header[5..8].copy_from_slice(&sequence.to_le_bytes()[..3]);
     header[8..12].copy_from_slice(&epoch.to_le_bytes());
     header[12..16].copy_from_slice(&group.to_le_bytes());
-    header[16..20].copy_from_slice(&crc32c::crc32c(&record[HEADER_BYTES..]).to_le_bytes());
+    header[16..20].copy_from_slice(&payload_crc.to_le_bytes());
     let crc = header_checksum(sequence, offset, &header);
     header[20..].copy_from_slice(&crc.to_le_bytes());
     record[..HEADER_BYTES].copy_from_slice(&header);
@@ -182,10 +187,10 @@ pub(super) struct Record<'a> {
 /// Why there is no valid record at an offset.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NoRecord {
-    /// No record was written here in the current use of the segment. The offset has zeros,
-    /// leftovers from before the segment was reused or reopened, or is at the end of the file.
+    /// No current record was written at this offset. The offset is at the end of the file, or it
+    /// holds zeros, or it holds stale bytes from before the segment was reused or reopened.
     Unwritten,
-    /// The header names this segment, but its checksum is wrong.
+    /// The header has this segment's sequence number, but the header's checksum is wrong.
     BrokenHeader,
     /// A valid header with a payload that does not match the header.
     BrokenPayload {
@@ -203,7 +208,7 @@ pub(super) fn read_at(
     offset: u64,
 ) -> Result<Record<'_>, NoRecord> {
     let at = usize::try_from(offset).map_err(|_| NoRecord::Unwritten)?;
-    let Some(header) = segment.get(at..).and_then(|s| s.first_chunk::<HEADER_BYTES>()) else {
+    let Some(header) = segment.get(at..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>()) else {
         return Err(NoRecord::Unwritten);
     };
     // The docs of the `wal` module have a table of the header's fields.
@@ -213,6 +218,8 @@ pub(super) fn read_at(
     let epoch = u32_at(8);
     let kind_byte = header[4];
     let sequence_low_bytes = &header[5..8];
+    // No record has kind 0. A record with another sequence number is left over from an earlier use
+    // of this file.
     if kind_byte == 0 || *sequence_low_bytes != sequence.to_le_bytes()[..3] || epoch < epoch_min {
         return Err(NoRecord::Unwritten);
     }
@@ -246,7 +253,7 @@ pub(super) fn encode_metadata(metadata: &Metadata, out: &mut Vec<u8>) -> Result<
 /// Why the metadata of a segment cannot be decoded.
 #[derive(Debug)]
 pub(super) enum MetadataError {
-    /// The segment has this format version, which this program cannot read.
+    /// The segment's format version is not supported. The field is that version.
     OtherFormat(u32),
     /// The payload is invalid. The string gives the reason.
     Damaged(String),
@@ -254,6 +261,7 @@ pub(super) enum MetadataError {
 
 /// Decodes a segment's metadata.
 pub(super) fn decode_metadata(payload: &[u8]) -> Result<Metadata, MetadataError> {
+    // Check the version first, because another format may have different fields after it.
     let (version, _): (u32, _) = codec::decode_front(payload).map_err(MetadataError::Damaged)?;
     if version != FORMAT_VERSION && version != format1::VERSION {
         return Err(MetadataError::OtherFormat(version));
@@ -301,8 +309,8 @@ pub(super) fn encode_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), WalEr
     Ok(())
 }
 
-/// Decodes an entries record, and keeps only the entries after `after_index`. Their data fields are
-/// slices of one shared copy of `payload`. `version` is the segment's format version.
+/// Decodes an entries record, and keeps only the entries after `after_index`. The kept entries
+/// share one copy of `payload` for their data. `version` is the segment's format version.
 pub(super) fn decode_entries(
     payload: &[u8],
     version: u32,
@@ -310,6 +318,7 @@ pub(super) fn decode_entries(
 ) -> Result<EntryBatch, String> {
     let (first, mut rest): (LogIndex, _) = codec::decode_front(payload)?;
     let mut batch = EntryBatch { first, last: first, after_term: None, entries: Vec::new() };
+    // A copy of `payload`, made when the first entry is kept.
     let mut shared: Option<Bytes> = None;
     let mut index = first;
     while !rest.is_empty() {
@@ -379,7 +388,7 @@ mod tests {
 
     const POSITION: Position = Position { sequence: 5, epoch: 3, offset: 8, group_start: 8 };
 
-    /// 64 bytes with one record at offset 8.
+    /// A segment of 64 bytes with one record at offset 8.
     fn segment() -> Vec<u8> {
         let mut record = vec![0u8; HEADER_BYTES];
         record.extend([9; 13]);

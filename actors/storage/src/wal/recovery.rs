@@ -1,4 +1,5 @@
-//! Creates and opens logs: reads all segments, and tells a torn write from damage.
+//! Creates and opens the WAL. Opening reads all segments, and distinguishes a torn write (one that
+//! a crash interrupted) from damaged data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,14 +33,14 @@ pub struct TornTail {
     pub detail: String,
 }
 
-/// The content of a log when it was opened.
+/// The state that was recovered from a log when it was opened.
 #[derive(Debug)]
 pub struct Recovered {
     /// The member that the log belongs to.
     pub identity: Identity,
-    /// The last hard state. Commit indexes are written without a sync, so the newest commit index
-    /// may be missing on disk. Therefore the commit index is raised to at least the snapshot's
-    /// index and the checkpoint's index (`after_index` of [`open_on`]).
+    /// The last hard state in the log, with its commit index raised to at least the snapshot's
+    /// index and the checkpoint's index. The stored commit index may be lower, because commit
+    /// indexes are written without a sync.
     pub hard_state: HardState,
     /// The last snapshot marker in the remaining segments.
     pub snapshot: Option<SnapshotMarker>,
@@ -51,7 +52,7 @@ pub struct Recovered {
     pub cut: Option<TornTail>,
     /// Number of segments in use.
     pub segments: usize,
-    /// Bytes of records that were read.
+    /// Total size in bytes of the records that were read.
     pub bytes: u64,
 }
 
@@ -63,7 +64,7 @@ pub fn exists(dir: &Path) -> Result<bool, WalError> {
     exists_on(&RealDisk { unsafe_no_fsync: false }, dir)
 }
 
-/// Like [`exists`], but uses `disk`, which may be simulated.
+/// Whether there is a log in `dir` on `disk`, which may be a simulated disk.
 ///
 /// # Errors
 /// When the directory cannot be read.
@@ -82,7 +83,8 @@ pub fn exists_on(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
 #[doc(hidden)]
 pub fn fuzz_segment(bytes: &[u8]) {
     let mut reader = Reader::new(LogIndex::ZERO);
-    let _ = reader.read(Path::new("fuzz"), 1, bytes);
+    let sequence = 1;
+    let _ = reader.read(Path::new("fuzz"), sequence, bytes);
     for kind in [Kind::Metadata, Kind::Entries, Kind::HardState, Kind::Snapshot] {
         let next = bytes.len() as u64;
         let record = record::Record {
@@ -104,8 +106,10 @@ pub fn fuzz_segment(bytes: &[u8]) {
 }
 
 /// Creates an empty log. A crash leaves either a complete log or no log, because the first segment
-/// gets its name only when it is complete. `allocator` wraps the pool of segments, for example to
-/// run it on another thread.
+/// gets its name only when it is complete.
+///
+/// `allocator` turns the pool of spare segment files into a `SegmentAllocator`. For example, it may
+/// move the pool to another thread.
 ///
 /// # Errors
 /// [`WalError::Exists`] when the directory has a log; otherwise the error of the disk.
@@ -147,10 +151,12 @@ pub fn open_on(
     after_index: LogIndex,
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
-    open_log(disk, options, after_index, |_| false, allocator)
+    let is_replaced_by_snapshot = |_: &Replay| false;
+    open_log(disk, options, after_index, is_replaced_by_snapshot, allocator)
 }
 
-/// Like [`open_on`], for a member that has installed the snapshot that `marker` describes.
+/// Opens the log of a member that has installed a snapshot, which `marker` describes. The log is
+/// recovered as in [`open_on`].
 ///
 /// If the log ends before the snapshot's index, or has another term at that index, the snapshot
 /// replaces the log: this function appends and syncs the marker, as [`Wal::restart_at_snapshot`]
@@ -166,9 +172,12 @@ pub fn open_at_snapshot_on(
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
     let mut must_restart = false;
-    let is_replaced = |found: &Replay| {
-        must_restart = found.last_index < marker.index
-            || found.after_term.is_some_and(|term| term != marker.term);
+    // `open_log` calls this closure once it has read all segments.
+    let is_replaced = |replay: &Replay| {
+        let ends_before_snapshot = replay.last_index < marker.index;
+        // `after_term` is the term of the log's entry at the snapshot's index.
+        must_restart =
+            ends_before_snapshot || replay.after_term.is_some_and(|term| term != marker.term);
         must_restart
     };
     let (mut wal, mut recovered) = open_log(disk, options, marker.index, is_replaced, allocator)?;
@@ -199,7 +208,8 @@ fn open_log(
         reader.read(path, *sequence, &bytes)?;
     }
     drop(bytes);
-    let Some((identity, Tail { end, torn })) = reader.identity.zip(reader.tail.take()) else {
+    // Both are `None` if there was no segment to read.
+    let (Some(identity), Some(Tail { end, torn })) = (reader.identity, reader.tail.take()) else {
         return Err(WalError::NotFound(options.dir));
     };
     let needed = if is_replaced(&reader.replay) { None } else { Some(after_index) };
@@ -218,6 +228,7 @@ fn open_log(
 
     let replay = reader.replay;
     let mut hard_state = replay.hard_state;
+    // Everything in the checkpoint or the snapshot is committed, even if the log does not say so.
     hard_state.commit = hard_state.commit.max(after_index.get());
     if let Some(marker) = &replay.snapshot {
         hard_state.commit = hard_state.commit.max(marker.index.get());
@@ -264,7 +275,8 @@ fn pool_for(disk: &Arc<dyn Disk>, options: &WalOptions) -> Result<SegmentPool, W
     SegmentPool::new(Arc::clone(disk), &options.dir, options.segment_bytes, options.spare_segments)
 }
 
-/// The segments in a directory with their sequences, in order. Fails if the sequences have a gap.
+/// Lists the segments in `dir` as (sequence number, path), in ascending order. Fails if a sequence
+/// number is skipped.
 fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, WalError> {
     let names = match disk.list(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
@@ -290,6 +302,7 @@ fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, WalEr
     Ok(segments)
 }
 
+/// Reads the whole file into `bytes`, and then drops the file from the page cache.
 fn read_file(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> Result<(), WalError> {
     let failed = |e| WalError::io("reading", path, e);
     let file = disk.open(path).map_err(failed)?;
@@ -300,14 +313,15 @@ fn read_file(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> Result<(), Wa
     Ok(())
 }
 
-/// Overwrites a torn tail with zeros, so that a later recovery cannot find the tail's records
-/// behind newer records. The caller must sync the file.
+/// Erases the remains of an interrupted write by overwriting them with zeros. Otherwise a later
+/// recovery could find them after the end of newer records. The caller must sync the file.
 fn truncate(file: &mut dyn DiskFile, torn: &TornTail) -> Result<(), WalError> {
     let zeros = vec![0u8; torn.bytes as usize];
     file.write_at(&zeros, torn.offset).map_err(|e| WalError::io("truncating", &torn.path, e))
 }
 
-/// How the most recently read segment ends.
+/// The end of the most recently read segment: where its valid records stop, and any torn write
+/// after them.
 struct Tail {
     end: SegmentEnd,
     /// The torn records after `end`.
@@ -341,6 +355,7 @@ impl Reader {
             return Err(WalError::damaged(&torn.path, torn.offset, detail));
         }
         let mut end = self.read_head(path, sequence, bytes)?;
+        // Replay records until there is no valid one. `fault` is the reason why reading stopped.
         let fault = loop {
             match record::read_at(bytes, sequence, end.epoch, end.offset) {
                 Ok(record) => {
@@ -368,7 +383,8 @@ impl Reader {
         bytes: &[u8],
     ) -> Result<SegmentEnd, WalError> {
         let read_record = |offset| {
-            record::read_at(bytes, sequence, 0, offset).map_err(|fault| {
+            let epoch_min = 0;
+            record::read_at(bytes, sequence, epoch_min, offset).map_err(|fault| {
                 let detail = format!("{}: the start of the segment is damaged", describe(&fault));
                 WalError::damaged(path, offset, detail)
             })
@@ -392,7 +408,9 @@ impl Reader {
             return Err(damaged("the second record is not a hard state".into()));
         }
         self.replay.apply(&second).map_err(damaged)?;
-        let chain = record::extend_chain(record::extend_chain(0, first.crc), second.crc);
+        // The chain is a running checksum over the checksums of the segment's records.
+        let chain = record::extend_chain(0, first.crc);
+        let chain = record::extend_chain(chain, second.crc);
         Ok(SegmentEnd {
             path: path.to_path_buf(),
             sequence,
@@ -455,11 +473,11 @@ impl Reader {
             let dir = dir.to_path_buf();
             return Err(WalError::StartsTooLate { dir, first: first_index, after });
         }
-        let needs = [
+        let required_indexes = [
             (LogIndex::new(hard_state.commit), "the commit index of the hard state"),
             (after.unwrap_or(LogIndex::ZERO), "the checkpoint"),
         ];
-        for (needed, needed_by) in needs {
+        for (needed, needed_by) in required_indexes {
             if last_index < needed {
                 return Err(WalError::EndsTooEarly {
                     path: end.path.clone(),
@@ -494,8 +512,9 @@ fn find_torn_tail(
 ) -> Result<Option<TornTail>, WalError> {
     let &SegmentEnd { ref path, sequence, epoch, offset, .. } = end;
     let later = segment::find_later_records(bytes, sequence, epoch, offset);
-    // A group (the records of one sync) starts only after all earlier bytes are synced. So a later
-    // group proves that the invalid record had been synced, and is not a torn write.
+    // Each record stores where its group starts. A group consists of the records that one sync
+    // makes durable, and it starts only after all earlier bytes are synced. So a group that starts
+    // after the invalid record proves that this record was synced, and is not a torn write.
     if let Some(group) = later.group_start_max
         && group > offset
     {
@@ -515,11 +534,12 @@ fn find_torn_tail(
         return Ok(None);
     }
     let header_end = offset + HEADER_BYTES as u64;
-    let until = later.end.max(header_end).min(bytes.len() as u64);
+    // The torn tail covers the invalid header and all later valid records, within the file.
+    let tail_end = later.end.max(header_end).min(bytes.len() as u64);
     Ok(Some(TornTail {
         path: path.clone(),
         offset,
-        bytes: until - offset,
+        bytes: tail_end - offset,
         detail: describe(fault).to_owned(),
     }))
 }

@@ -12,7 +12,7 @@ pub(super) struct Replay {
     after_index: LogIndex,
     /// The format version of the segment that is being read.
     pub(super) version: u32,
-    /// The log has every entry from this index on.
+    /// The index from which the log is complete: no later entry is missing.
     pub(super) first_index: LogIndex,
     /// The last index in the log.
     pub(super) last_index: LogIndex,
@@ -32,8 +32,8 @@ impl Replay {
         Self { after_index, ..Self::default() }
     }
 
-    /// Begins to replay the next segment. `first_index` comes from the segment's metadata: it is
-    /// the log's last index plus one at the time when the segment was created.
+    /// Begins to replay the next segment. `first_index` comes from the segment's metadata. It is
+    /// the index that the next entry would have had when the segment was created.
     pub(super) fn begin_segment(
         &mut self,
         first_index: LogIndex,
@@ -52,6 +52,7 @@ impl Replay {
             let expected = self.last_index.saturating_add(1);
             return Err(format!("the segment begins with index {first_index}, not {expected}"));
         }
+        // The new segment has no entries yet.
         self.segment_max.push(LogIndex::ZERO);
         Ok(())
     }
@@ -67,6 +68,8 @@ impl Replay {
         }
     }
 
+    /// Replays an entries record. Its entries may replace uncommitted entries at the end of the
+    /// log.
     fn apply_entries(&mut self, payload: &[u8]) -> Result<(), String> {
         let batch = record::decode_entries(payload, self.version, self.after_index)?;
         let first = batch.first;
@@ -82,7 +85,9 @@ impl Replay {
             self.truncate_after(first - 1);
         }
         self.entries.extend(batch.entries);
-        self.after_term = batch.after_term.or(self.after_term);
+        if batch.after_term.is_some() {
+            self.after_term = batch.after_term;
+        }
         self.set_last_index(batch.last);
         Ok(())
     }
@@ -100,6 +105,8 @@ impl Replay {
         Ok(())
     }
 
+    /// Replays a snapshot marker: discards all entries, so that the log continues after the
+    /// snapshot's index.
     fn apply_snapshot(&mut self, payload: &[u8]) -> Result<(), String> {
         let marker = record::decode_snapshot(payload)?;
         if marker.index < LogIndex::new(self.hard_state.commit) {
@@ -122,14 +129,16 @@ impl Replay {
         let keep = self.entries.partition_point(|entry| entry.index <= index.get());
         self.entries.truncate(keep);
         if self.after_index > index {
+            // The entry at `after_index` was removed, so its term is no longer known.
             self.after_term = None;
         }
         self.first_index = self.first_index.min(index + 1);
-        for max in &mut self.segment_max {
-            *max = index.min(*max);
+        for max_index in &mut self.segment_max {
+            *max_index = index.min(*max_index);
         }
     }
 
+    /// Sets the log's last index, which is also the highest index of the current segment.
     fn set_last_index(&mut self, index: LogIndex) {
         self.last_index = index;
         if let Some(max) = self.segment_max.last_mut() {

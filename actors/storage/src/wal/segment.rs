@@ -3,15 +3,15 @@
 use super::record::{self, ALIGN, NoRecord};
 use crate::LogIndex;
 
-/// Segments are written in whole pages, so that the kernel never has to read a page in order to
-/// change a part of it. A segment's size is a multiple of the page size.
+/// The page size. Segments are written in whole pages, so that the kernel never has to read a page
+/// in order to change a part of it. A segment's size is a multiple of this size.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
 /// Suffix of segments that are part of the log.
 const SUFFIX: &str = ".wal";
-/// Suffix of spare segments.
+/// File name suffix of spare segments: preallocated files that are not part of the log yet.
 pub(super) const SPARE_SUFFIX: &str = ".spare";
-/// Suffix of incomplete files.
+/// File name suffix of files that are still being created.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// File name of a segment.
@@ -22,7 +22,7 @@ pub(super) fn name(sequence: u64, first_index: LogIndex) -> String {
 /// The numbers in a segment's file name.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SegmentName {
-    /// The segment's position in the log; the first segment has 1.
+    /// The segment's sequence number. Segments are numbered consecutively, starting at 1.
     pub(super) sequence: u64,
     /// The log's last index plus one, at the time when the segment was created.
     pub(super) first_index: LogIndex,
@@ -48,18 +48,19 @@ fn parse_hex(digits: &str) -> Option<u64> {
 /// Summarizes the valid records that follow a damaged record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LaterRecords {
-    /// The highest group offset in the headers of the valid records. A group is the records of one
-    /// sync.
+    /// File offset at which the latest group with a valid record starts. A group is a batch of
+    /// records that were synced together. `None` if no valid record was found.
     pub(super) group_start_max: Option<u64>,
-    /// End of the last valid record; 0 if there is none.
+    /// File offset just after the last valid record; 0 if no valid record was found.
     pub(super) end: u64,
     /// Whether the search gave up, because too many valid headers had invalid payloads. A torn
     /// write cannot cause this; only deliberately crafted data can.
     pub(super) undecided: bool,
 }
 
-/// Searches for valid records whose epoch is at least `epoch_min`, at every aligned offset after
-/// `damaged_offset`.
+/// Searches `segment` for valid records after `damaged_offset`, by trying every aligned offset.
+/// Ignores records whose epoch (the number of times that the segment was reopened) is below
+/// `epoch_min`.
 ///
 /// The search takes linear time. Most offsets are rejected by a cheap check of the header. But a
 /// valid header with a damaged payload costs a checksum of the whole payload. So the search gives
@@ -72,9 +73,9 @@ pub(super) fn find_later_records(
     damaged_offset: u64,
 ) -> LaterRecords {
     let mut found = LaterRecords::default();
-    let mut budget = segment.len().saturating_mul(8);
+    let mut budget_bytes = segment.len().saturating_mul(8);
     let mut at = damaged_offset as usize + ALIGN;
-    while let Some(header) = segment.get(at..).and_then(|s| s.first_chunk::<8>()) {
+    while let Some(header) = segment.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
         // No record has kind 0, so zero-filled space is skipped quickly.
         let kind_byte = header[4];
         if kind_byte == 0 {
@@ -88,11 +89,12 @@ pub(super) fn find_later_records(
                 at = record.next as usize;
             }
             Err(NoRecord::BrokenPayload { length }) => {
-                let Some(left) = budget.checked_sub(length.min(segment.len())) else {
+                let cost_bytes = length.min(segment.len());
+                let Some(left_bytes) = budget_bytes.checked_sub(cost_bytes) else {
                     found.undecided = true;
                     return found;
                 };
-                budget = left;
+                budget_bytes = left_bytes;
                 at += ALIGN;
             }
             Err(NoRecord::Unwritten | NoRecord::BrokenHeader) => at += ALIGN,

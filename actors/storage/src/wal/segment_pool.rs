@@ -11,8 +11,8 @@ use crate::disk::{Disk, DiskFile, leave_disk_to_log};
 
 /// Size of each write that fills a new segment with zeros.
 const FILL_BYTES: usize = 1 << 20;
-/// While a segment is filled with zeros, it is synced after this many writes. Syncing more data at
-/// once would delay the log's own syncs on the same device.
+/// Number of writes between two syncs while a new segment is filled with zeros. Syncing more data
+/// at once would delay the log's own syncs on the same device.
 const FILLS_PER_SYNC: u64 = 8;
 
 /// A file that is ready to become a segment: all its blocks are already written and synced.
@@ -30,15 +30,16 @@ pub trait SegmentAllocator: Send {
     /// Hints that a segment will be needed soon.
     ///
     /// # Errors
-    /// When the segment cannot be prepared. Any error is fatal for the log, so an implementation
-    /// may return `Ok` instead, and try again in `allocate`.
+    /// When the segment cannot be prepared. The log treats any error as fatal. To avoid that, an
+    /// implementation may hide the failure by returning `Ok`, and try again in `allocate`.
     fn prepare(&mut self) -> Result<(), WalError>;
-    /// Returns a segment of at least `bytes` bytes, and blocks until such a segment is ready.
+    /// Returns a segment of at least `bytes` bytes. Blocks until the segment is ready.
     ///
     /// # Errors
     /// When there is no spare segment and none can be created.
     fn allocate(&mut self, bytes: u64) -> Result<SpareSegment, WalError>;
-    /// Recycles or removes a segment that the log has released.
+    /// Takes back a segment that the log no longer needs, and either keeps the file for reuse or
+    /// removes it.
     ///
     /// # Errors
     /// When the file or its directory cannot be changed.
@@ -53,15 +54,15 @@ pub struct SegmentPool {
     segment_bytes: u64,
     /// Maximum number of spare segments to keep.
     keep: usize,
-    /// The spares that are ready for use.
+    /// Paths of the spare segments that are ready for use.
     ready: Vec<PathBuf>,
-    /// The number from which the next file name is formed.
+    /// The number to use in the name of the next spare or temporary file.
     next_number: u64,
 }
 
 impl SegmentPool {
-    /// Creates a pool with the spares that are already in `dir`, up to `keep` of them. Removes any
-    /// further spares, spares whose size is not `segment_bytes`, and incomplete files.
+    /// Creates a pool, and adopts up to `keep` spare segments that are already in `dir`. Removes
+    /// surplus spares, spares whose size is not `segment_bytes`, and temporary files.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -74,14 +75,14 @@ impl SegmentPool {
         let mut removed = false;
         for name in names {
             let path = pool.dir.join(&name);
-            let spare = name.strip_suffix(SPARE_SUFFIX);
-            if let Some(number) = spare.and_then(|n| u64::from_str_radix(n, 16).ok()) {
+            let spare_stem = name.strip_suffix(SPARE_SUFFIX);
+            let is_spare = spare_stem.is_some();
+            if let Some(number) = spare_stem.and_then(|hex| u64::from_str_radix(hex, 16).ok()) {
                 pool.next_number = pool.next_number.max(number.saturating_add(1));
             }
-            let is_usable_spare = spare.is_some() && pool.is_reusable(&path)?;
-            if is_usable_spare {
+            if is_spare && pool.is_reusable(&path)? {
                 pool.ready.push(path);
-            } else if spare.is_some() || name.ends_with(TEMPORARY_SUFFIX) {
+            } else if is_spare || name.ends_with(TEMPORARY_SUFFIX) {
                 pool.disk.remove(&path).map_err(|e| WalError::io("removing", &path, e))?;
                 removed = true;
             }
@@ -105,7 +106,8 @@ impl SegmentPool {
         self.disk.sync_dir(&self.dir).map_err(|e| self.error("syncing the directory of", e))
     }
 
-    /// Whether to keep a file as a spare: the pool is not full, and the file has the usual size.
+    /// Whether to keep a file as a spare segment. This requires that the pool is not full, and that
+    /// the file's size is `segment_bytes`.
     fn is_reusable(&self, path: &Path) -> Result<bool, WalError> {
         if self.ready.len() >= self.keep {
             return Ok(false);
@@ -115,14 +117,16 @@ impl SegmentPool {
         Ok(bytes == self.segment_bytes)
     }
 
+    /// Returns a new, numbered path in the log's directory that ends in `suffix`.
     fn next_path(&mut self, suffix: &str) -> PathBuf {
         let path = self.dir.join(format!("{:016x}{suffix}", self.next_number));
         self.next_number += 1;
         path
     }
 
-    /// Creates a spare under a temporary name, and renames it once it is filled and synced. If
-    /// `is_paced` is set, pauses between writes, so that the log gets half of the disk's time.
+    /// Creates a spare segment, and returns its path. The file has a temporary name until it is
+    /// filled with zeros and synced. If `is_paced` is set, pauses between writes, so that the log
+    /// gets half of the disk's time.
     fn create(&mut self, bytes: u64, is_paced: bool) -> Result<PathBuf, WalError> {
         let temporary = self.next_path(TEMPORARY_SUFFIX);
         if let Err(error) = self.fill(&temporary, bytes, is_paced) {
@@ -137,8 +141,10 @@ impl SegmentPool {
         Ok(path)
     }
 
-    /// Creates a file of `bytes` zeros, and syncs it.
+    /// Creates a file of `bytes` zeros, and syncs it. If `is_paced` is set, pauses between writes,
+    /// so that the log can use the disk.
     fn fill(&self, path: &Path, bytes: u64, is_paced: bool) -> Result<(), WalError> {
+        // `failed(action)` returns a function that adds the action and the path to an I/O error.
         let failed = |action| move |e| WalError::io(action, path, e);
         let mut file = self.disk.create(path).map_err(failed("creating"))?;
         file.reserve(bytes).map_err(failed("reserving space for"))?;
@@ -169,26 +175,29 @@ impl SegmentPool {
 impl SegmentAllocator for SegmentPool {
     fn prepare(&mut self) -> Result<(), WalError> {
         if self.ready.is_empty() {
-            let path = self.create(self.segment_bytes, true)?;
+            let is_paced = true;
+            let path = self.create(self.segment_bytes, is_paced)?;
             self.ready.push(path);
         }
         Ok(())
     }
 
     fn allocate(&mut self, bytes: u64) -> Result<SpareSegment, WalError> {
-        let has_usual_size = bytes <= self.segment_bytes;
+        let fits_in_spare = bytes <= self.segment_bytes;
         let bytes = bytes.max(self.segment_bytes);
-        let ready = if has_usual_size { self.ready.pop() } else { None };
-        let path = match ready {
+        let spare = if fits_in_spare { self.ready.pop() } else { None };
+        let is_paced = false;
+        let path = match spare {
             Some(path) => path,
-            None => self.create(bytes, false)?,
+            None => self.create(bytes, is_paced)?,
         };
         let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;
         Ok(SpareSegment { path, file, bytes })
     }
 
-    /// Syncs the directory after each segment, so that segments disappear from the disk in order.
-    /// Otherwise a power failure could leave a gap between the remaining segments.
+    /// Keeps the segment as a spare if possible, and otherwise removes it. Each call syncs the
+    /// directory, so that segments disappear from the disk in order. Without that sync, a power
+    /// failure could leave a gap between the remaining segments.
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
         if self.is_reusable(&path)? {
             let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;

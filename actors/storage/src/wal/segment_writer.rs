@@ -18,11 +18,12 @@ pub(super) struct RecordStart(usize);
 pub(super) struct SegmentEnd {
     pub(super) path: PathBuf,
     pub(super) sequence: u64,
-    /// Epoch of the last record.
+    /// Epoch of the last record: the number of times that the segment had been reopened when the
+    /// record was written.
     pub(super) epoch: u32,
-    /// End of the records in bytes.
+    /// File offset just after the last record.
     pub(super) offset: u64,
-    /// Checksum over the checksums of the segment's records.
+    /// Running checksum of the segment, computed from the checksum of each record.
     pub(super) chain: u32,
 }
 
@@ -40,18 +41,19 @@ pub(super) struct SegmentWriter {
     /// Usable size of the file in bytes: its size rounded down to whole pages.
     pub(super) capacity: u64,
     buffer: Vec<u8>,
-    /// File offset of the buffer's first byte: a page boundary.
+    /// File offset of the buffer's first byte. Always a multiple of the page size.
     buffer_offset: u64,
     /// Number of bytes at the start of the buffer that are already written to the file.
     written: usize,
-    /// Checksum over the checksums of all records of the segment.
+    /// Running checksum of the segment, computed from the checksum of each record.
     pub(super) chain: u32,
-    /// Everything before this offset is synced.
+    /// The file is synced up to this offset.
     pub(super) synced: u64,
 }
 
 impl SegmentWriter {
-    /// Starts a segment. Old content of the file is overwritten.
+    /// Creates a writer that starts at offset 0, and so overwrites any old content of `file`.
+    /// `bytes` is the size of the file.
     pub(super) fn new(file: Box<dyn DiskFile>, path: PathBuf, sequence: u64, bytes: u64) -> Self {
         let capacity = bytes - bytes % PAGE_BYTES;
         Self {
@@ -68,12 +70,14 @@ impl SegmentWriter {
         }
     }
 
-    /// Continues after the existing records of a segment, which must be synced.
+    /// Creates a writer that appends after the existing records of a segment. These records must
+    /// already be synced.
     pub(super) fn resume(file: Box<dyn DiskFile>, end: SegmentEnd) -> Result<Self, WalError> {
         let SegmentEnd { path, sequence, epoch, offset, chain } = end;
         let bytes = file.len().map_err(|e| WalError::io("reading the size of", &path, e))?;
         let mut writer = Self::new(file, path, sequence, bytes);
         writer.epoch = epoch;
+        // Load the partly filled last page into the buffer, because only whole pages are written.
         writer.buffer_offset = offset - offset % PAGE_BYTES;
         writer.buffer.resize((offset - writer.buffer_offset) as usize, 0);
         writer
@@ -96,7 +100,7 @@ impl SegmentWriter {
         self.capacity.saturating_sub(self.position())
     }
 
-    /// Bytes in the buffer that are not written yet.
+    /// Number of bytes in the buffer that are not written to the file yet.
     pub(super) fn staged_bytes(&self) -> usize {
         self.buffer.len() - self.written
     }
@@ -114,12 +118,12 @@ impl SegmentWriter {
         start
     }
 
-    /// The buffer for the payload of the current record.
+    /// Returns the write buffer, to which the caller appends the payload of the current record.
     pub(super) fn payload(&mut self) -> &mut Vec<u8> {
         &mut self.buffer
     }
 
-    /// Payload bytes of the current record.
+    /// Size of the payload that has been appended to the unfinished record at `start`.
     pub(super) fn payload_bytes(&self, start: RecordStart) -> usize {
         self.buffer.len() - start.0 - HEADER_BYTES
     }
@@ -138,7 +142,8 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Writes the buffer without a sync, and returns the number of new bytes.
+    /// Writes the buffer to the file, without syncing. Returns the number of record bytes that were
+    /// written for the first time.
     pub(super) fn write(&mut self) -> Result<u64, WalError> {
         let staged = self.staged_bytes();
         if staged == 0 {

@@ -103,7 +103,8 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         if self.mounted && self.unmount().is_err() {
-            // Still in use, for example by a child process of a failed test: unmount it later.
+            // The file system may still be in use, for example by a child process of a failed test.
+            // A lazy unmount (`-l`) completes once it is no longer in use.
             let _ = run(Command::new("umount").arg("-l").arg(self.path()));
         }
     }

@@ -24,8 +24,8 @@ pub(super) enum Item {
     Response(Bytes, i64),
     /// The feed has produced all events up to this revision.
     Progress(i64),
-    /// Like `Progress`, but for a watch with `progress_notify`. It also carries the encoded
-    /// progress notification to send to the client.
+    /// An encoded progress notification for a watch with `progress_notify`, and its revision. The
+    /// feed has produced all events up to that revision.
     Notification(Bytes, i64),
     /// An encoded `canceled` response, which ends the watch.
     End(Bytes),
@@ -42,8 +42,8 @@ pub(super) struct Feed {
     /// The first revision whose events this feed has not produced yet. For a watch without a start
     /// revision, it is 0 until the watch has begun.
     next_revision: i64,
-    /// A copy of `next_revision` that the session can read. It is 0 while this feed does not use
-    /// the shared watch.
+    /// A copy of `next_revision` for the task that serves the client's stream. It is 0 while this
+    /// feed is not subscribed to the shared watch.
     pub(super) position: Arc<AtomicI64>,
     source: Source,
     is_ended: bool,
@@ -53,8 +53,8 @@ pub(super) struct Feed {
 
 /// Where a [`Feed`] currently takes its responses from.
 enum Source {
-    /// There is no source yet. Either the feed has not begun, or it starts at a revision that the
-    /// shared watch has already passed, and still has to open a dedicated watch.
+    /// The feed has no source yet, for one of two reasons. Either it has not begun, or the shared
+    /// watch has already passed its start revision and no dedicated watch is open yet.
     None,
     Shared {
         watch: Arc<SharedWatch>,
@@ -89,9 +89,11 @@ impl DedicatedWatch {
         Some(watch)
     }
 
+    /// Creates a watch that begins at revision `start`, without waiting for its `created` response.
     fn new(hub: &WatchHub, key: &WatchKey, request: &WatchCreateRequest, start: i64) -> Box<Self> {
         let request = WatchCreateRequest { start_revision: start, ..request.clone() };
-        Box::new(Self { watcher: key.caller.client(&hub.client).watch(request), created: None })
+        let watcher = key.caller.client(&hub.client).watch(request);
+        Box::new(Self { watcher, created: None })
     }
 
     async fn next(&mut self) -> Result<WatchResponse, Status> {
@@ -103,8 +105,9 @@ impl DedicatedWatch {
 }
 
 impl Feed {
-    /// Creates a feed whose events begin at `start_revision`, or now if that is 0. `request` itself
-    /// must have no start revision, because it is also used for the shared watch.
+    /// Creates a feed whose events begin at `start_revision`. A value of 0 means that the feed
+    /// produces only new events. `request.start_revision` must be 0, because `request` is also used
+    /// for the shared watch.
     pub(super) fn new(
         hub: Arc<WatchHub>,
         key: WatchKey,
@@ -137,9 +140,12 @@ impl Feed {
         Some((item, self))
     }
 
+    /// Copies `next_revision` to `position`. Stores 0 instead if the feed is not subscribed to the
+    /// shared watch.
     fn publish_next_revision(&self) {
         let is_shared = matches!(self.source, Source::Shared { .. });
-        self.position.store(if is_shared { self.next_revision } else { 0 }, Ordering::Relaxed);
+        let position = if is_shared { self.next_revision } else { 0 };
+        self.position.store(position, Ordering::Relaxed);
     }
 
     /// Waits for the next item from the current source, and switches the source when necessary.
@@ -159,8 +165,8 @@ impl Feed {
                         // The subscription has ended, because this client was too slow or because
                         // the shared watch has ended.
                         self.next_revision = self.next_revision.max(responses.first_discarded());
-                        // Subscribe again if the client has missed no events. That happens when its
-                        // watch starts at a revision that the shared watch has not reached yet.
+                        // Subscribe again if the client has missed no events. That is the case if
+                        // the shared watch has not yet reached the client's start revision.
                         let resubscribed = {
                             let mut position = watch.position.lock();
                             let has_missed_nothing = self.next_revision >= position.next_revision;
@@ -185,8 +191,9 @@ impl Feed {
                             continue;
                         }
                     };
-                    let is_live = !response.canceled;
-                    if is_live && (response.created || !response.events.is_empty()) {
+                    let may_be_behind =
+                        !response.canceled && (response.created || !response.events.is_empty());
+                    if may_be_behind {
                         // The member answers a progress request only after it has sent all existing
                         // events. The answer therefore shows when this feed has caught up.
                         watch.watcher.request_progress();
@@ -194,8 +201,10 @@ impl Feed {
                     if !response.created {
                         return self.handle_dedicated_response(response).await;
                     }
-                    // `reached` is a revision that the cluster is known to have had. `next_revision
-                    // - 1` alone would not do, because a watch may start at a future revision.
+                    // This is a `created` response, so check that the watch can continue. The check
+                    // needs a revision that the cluster is known to have reached.
+                    // `next_revision - 1` alone is not enough, because a watch may start at a
+                    // future revision.
                     let reached = self.hub.latest.lock().revision.min(self.next_revision - 1);
                     let client = self.key.caller.client(&self.hub.client);
                     let final_response =
@@ -208,37 +217,39 @@ impl Feed {
         }
     }
 
-    /// Converts a response of the shared watch to an item, leaving out the events before this
-    /// feed's `next_revision`. Returns `None` if that leaves out all events of the response.
+    /// Converts a response of the shared watch to an item, and leaves out the events before this
+    /// feed's `next_revision`. Returns `None` if the response has events and all of them are left
+    /// out.
     fn handle_shared_response(&mut self, shared: &SharedResponse) -> Option<Item> {
-        let SharedResponse { response, encoded, next_revision: next } = shared;
+        let SharedResponse { response, encoded, .. } = shared;
         if response.canceled {
             return Some(Item::End(encoded.clone()));
         }
+        let last_revision = shared.next_revision - 1;
         if response.events.is_empty() {
             // Do not send a progress notification for a revision before the watch's start. After a
             // reconnect, the client would resume from there, and get events that it did not ask
             // for.
-            let has_started = *next >= self.next_revision;
-            self.next_revision = self.next_revision.max(*next);
+            let has_started = shared.next_revision >= self.next_revision;
+            self.next_revision = self.next_revision.max(shared.next_revision);
             if self.request.progress_notify && has_started {
-                return Some(Item::Notification(encoded.clone(), next - 1));
+                return Some(Item::Notification(encoded.clone(), last_revision));
             }
-            return Some(Item::Progress(next - 1));
+            return Some(Item::Progress(last_revision));
         }
-        if *next <= self.next_revision {
+        if shared.next_revision <= self.next_revision {
             return None;
         }
-        let has_received = |event: &Event| event_revision(event) < self.next_revision;
-        let new_events = if response.events.first().is_some_and(has_received) {
+        let is_old = |event: &Event| event_revision(event) < self.next_revision;
+        let new_events = if response.events.first().is_some_and(is_old) {
             let mut response = response.clone();
-            response.events.retain(|event| !has_received(event));
+            response.events.retain(|event| !is_old(event));
             response.encode_to_vec().into()
         } else {
             encoded.clone()
         };
-        self.next_revision = *next;
-        Some(Item::Response(new_events, next - 1))
+        self.next_revision = shared.next_revision;
+        Some(Item::Response(new_events, last_revision))
     }
 
     /// Converts a response of the dedicated watch to an item. A response without events reports
@@ -281,7 +292,8 @@ impl Feed {
     /// because a castd member guarantees that the watch has no events up to the revision in its
     /// `created` response.
     pub(super) fn continue_with(&mut self, watch: Box<DedicatedWatch>) -> i64 {
-        self.hub.record_header(watch.created.as_ref().and_then(|created| created.header));
+        let created_header = watch.created.as_ref().and_then(|created| created.header);
+        self.hub.record_header(created_header);
         self.next_revision = self.next_revision.max(watch.watcher.next_revision());
         if matches!(self.source, Source::None) {
             self.source = Source::Dedicated(watch);
@@ -291,7 +303,8 @@ impl Feed {
     }
 
     /// Subscribes to the shared watch, unless the client still needs events from revisions that the
-    /// shared watch has already passed. A watch without a start revision needs no such events.
+    /// shared watch has already passed. A new watch without a start revision never needs past
+    /// events.
     async fn try_join_shared_watch(&mut self) -> Result<(), Status> {
         let watch = self.hub.join(&self.key, &self.request).await?;
         let responses = {

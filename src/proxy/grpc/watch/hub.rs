@@ -20,7 +20,7 @@ use super::subscription::{Subscriber, Subscription, subscribe};
 use crate::proxy::grpc::caller::Caller;
 use crate::proxy::grpc::metrics::Metrics;
 
-/// Interval of checking whether a shared watch still has clients.
+/// How often a shared watch checks whether it still has clients.
 const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a shared watch. Clients share a watch if their `WatchKey`s are equal.
@@ -36,9 +36,9 @@ pub(in crate::proxy::grpc) struct WatchHub {
     pub(super) client: Client,
     pub(super) namespace: Namespace,
     shared: Mutex<HashMap<WatchKey, Weak<SharedWatch>>>,
-    /// Of all response headers received from members, the header with the highest revision. The
-    /// proxy uses it for the responses that it builds itself, because Go clients need a header in
-    /// every response.
+    /// The response header with the highest revision that any member has sent so far. The proxy
+    /// puts this header into the responses that it builds itself, because Go clients need a header
+    /// in every response.
     pub(super) latest: Mutex<ResponseHeader>,
     pub(super) metrics: Arc<Metrics>,
 }
@@ -48,14 +48,14 @@ pub(in crate::proxy::grpc) struct WatchHub {
 #[derive(Default)]
 pub(super) struct SharedWatch {
     pub(super) position: Mutex<Position>,
-    /// Initialized once a member has created the watch.
+    /// This cell is set when a member has confirmed the creation of the watch.
     started: OnceCell<()>,
     /// Notifying this makes the watch send a progress request to the cluster.
     pub(super) progress: Arc<Notify>,
 }
 
-/// How far a shared watch has got, and which clients are subscribed to it. One lock guards both, so
-/// that a new subscriber knows exactly which events it will receive.
+/// The next revision of a shared watch, and its subscribers. One lock guards both, so that a new
+/// subscriber knows exactly which events it will receive.
 #[derive(Default)]
 pub(super) struct Position {
     /// The first revision whose events have not been passed to the subscribers yet.
@@ -75,6 +75,7 @@ impl Position {
         // idle watch sends none. So also remove them here, whenever the `Vec` is full.
         if subscribers.len() == subscribers.capacity() {
             subscribers.retain(|subscriber| !subscriber.is_closed());
+            // Leave at least half of the `Vec` free, so that this cleanup stays rare.
             subscribers.reserve(subscribers.len());
         }
         subscribers.push(subscriber);
@@ -87,7 +88,7 @@ pub(super) struct SharedResponse {
     pub(super) response: WatchResponse,
     /// The encoded response, without a watch id.
     pub(super) encoded: Bytes,
-    /// The first revision whose events are not in this response or in an earlier response.
+    /// The revision at which the watch continues after this response.
     pub(super) next_revision: i64,
 }
 
@@ -115,7 +116,8 @@ impl WatchHub {
     ) -> Result<Arc<SharedWatch>, Status> {
         let watch = {
             let mut shared = self.shared.lock();
-            match shared.get(key).and_then(Weak::upgrade).filter(|watch| !watch.has_ended()) {
+            let existing = shared.get(key).and_then(Weak::upgrade);
+            match existing.filter(|watch| !watch.has_ended()) {
                 Some(watch) => watch,
                 None => {
                     // Remove the entries of dropped watches only when the map is full, so that the
@@ -145,7 +147,9 @@ impl WatchHub {
                     .await
                     .map(|_| ())
             };
-            tokio::spawn(start).await.map_err(|error| Status::internal(error.to_string()))??;
+            let joined = tokio::spawn(start).await;
+            let started = joined.map_err(|error| Status::internal(error.to_string()))?;
+            started?;
         }
         Ok(watch)
     }
@@ -189,9 +193,9 @@ impl WatchHub {
         Ok((watcher, revision(&created)))
     }
 
-    /// Checks that the caller may join the existing shared watch for `key`. This is needed because
-    /// members check permissions only when a watch is created, and the caller's permissions may
-    /// have changed since.
+    /// Checks that the caller may join the existing shared watch for `key`. Members check
+    /// permissions only when a watch is created, and the caller may have lost its permissions since
+    /// the shared watch was created.
     ///
     /// Returns the member's current revision. If no shared watch exists for `key`, checks nothing
     /// and returns 0.
@@ -218,14 +222,14 @@ impl WatchHub {
         key: &WatchKey,
         request: &WatchCreateRequest,
     ) -> Result<i64, Status> {
-        let count = RangeRequest {
+        let count_request = RangeRequest {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             serializable: true,
             count_only: true,
             ..RangeRequest::default()
         };
-        match key.caller.client(&self.client).call(count).await {
+        match key.caller.client(&self.client).call(count_request).await {
             Ok(counted) => {
                 self.record_header(counted.header);
                 Ok(counted.header.unwrap_or_default().revision)
@@ -233,7 +237,10 @@ impl WatchHub {
             // If the read fails, try creating the watch instead. Unlike the read, a watch waits for
             // a connection. And if the watch is refused, the client gets the exact `cancel_reason`
             // of the member.
-            Err(_) => self.open(&key.caller, request.clone()).await.map(|(_, revision)| revision),
+            Err(_) => {
+                let (_, revision) = self.open(&key.caller, request.clone()).await?;
+                Ok(revision)
+            }
         }
     }
 
@@ -247,9 +254,9 @@ impl WatchHub {
         watch: Weak<SharedWatch>,
         progress: Arc<Notify>,
     ) {
-        // Resolves once no client uses the watch. The periodic check runs inside this one future,
-        // outside of the loop below. A timer in the `select!` would cancel `watcher.next()` at
-        // every tick, and so interrupt a slow attempt to connect.
+        // Resolves once no client uses the watch. The timer runs inside this future. If each tick
+        // were a branch of the `select!` below, it would cancel `watcher.next()`, and so interrupt
+        // a slow attempt to connect.
         let mut unused = std::pin::pin!(async {
             while watch.strong_count() > 0 {
                 tokio::time::sleep(UNUSED_INTERVAL).await;
@@ -276,8 +283,8 @@ impl WatchHub {
                 other => other.map(Some),
             };
             let Ok(response) = response else {
-                // End all subscriptions. Each client then opens a dedicated watch, and gets the
-                // error from there if the problem persists.
+                // End all subscriptions. Each client then opens a dedicated watch, which reports
+                // the error to the client if the problem persists.
                 watch.position.lock().subscribers = None;
                 return;
             };
@@ -303,6 +310,8 @@ impl WatchHub {
         position.next_revision = next;
         if let Some(subscribers) = &mut position.subscribers {
             let shared = Arc::new(SharedResponse { response, encoded, next_revision: next });
+            // Queue the response for each client, and remove the clients that have left or are too
+            // far behind.
             subscribers.retain(|subscriber| subscriber.offer(&shared));
             if !shared.response.events.is_empty() {
                 self.metrics.merged_events.inc_by(subscribers.len().saturating_sub(1) as u64);
@@ -332,18 +341,18 @@ impl WatchHub {
         position.subscribers.is_some().then_some(position.next_revision)
     }
 
-    /// Builds an encoded `created` response for a watch that receives the events from
-    /// `next_revision` on. `choice` selects which revision the header contains.
-    pub(super) fn created(&self, next_revision: i64, choice: CreatedRevision) -> Bytes {
+    /// Builds an encoded `created` response for a watch whose events begin at `next_revision`.
+    /// `header_rule` selects the revision in the response's header.
+    pub(super) fn created(&self, next_revision: i64, header_rule: CreatedRevision) -> Bytes {
         let latest = *self.latest.lock();
-        let revision = choice.header_revision(next_revision, latest.revision);
+        let revision = header_rule.header_revision(next_revision, latest.revision);
         let header = Some(ResponseHeader { revision, ..latest });
         let created = WatchResponse { header, created: true, ..WatchResponse::default() };
         created.encode_to_vec().into()
     }
 
-    /// Builds an encoded `canceled` response. `created` is true if the response refuses a create
-    /// request, and false if it ends a running watch.
+    /// Builds an encoded `canceled` response. Pass `created` as true to refuse a create request,
+    /// and as false to end a running watch.
     pub(super) fn canceled(&self, created: bool, reason: &str) -> Bytes {
         let response = WatchResponse {
             header: Some(*self.latest.lock()),
@@ -370,7 +379,8 @@ pub(super) fn event_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// The first revision whose events are not in this response or in an earlier response.
+/// Returns the revision at which a watch continues after `response`. The watch has received all
+/// events of earlier revisions.
 pub(super) fn next_revision(response: &WatchResponse) -> i64 {
     match response.events.last().map(event_revision) {
         // The response is a fragment, so the next response may have more events of this revision.

@@ -8,9 +8,9 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 /// The protobuf tag of `WatchResponse.watch_id`: field number 2, with wire type 0 (varint).
 const WATCH_ID_TAG: u8 = 2 << 3;
-/// A response of at least this size is not copied into the buffer. All streams refer to the same
-/// memory instead. Smaller responses are copied, because a shared response is sent as a separate
-/// part, which ends an HTTP/2 frame.
+/// A response of at least this size is not copied into the buffer: all streams share its memory.
+/// Smaller responses are copied, because each shared response is sent separately, which ends an
+/// HTTP/2 frame.
 const SHARED_BYTES_MIN: usize = 4 << 10;
 /// The prefix of a gRPC message consists of a compression flag and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
@@ -19,7 +19,7 @@ const UNCOMPRESSED: u8 = 0;
 
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// The finished parts of the output, in order.
+    /// The beginning of the output, as a sequence of byte strings that no longer grow.
     parts: Vec<Bytes>,
     /// The output that follows `parts`. Small responses are appended here.
     tail: Vec<u8>,
@@ -41,7 +41,8 @@ impl Outgoing {
         // gRPC's length prefix has 32 bits.
         self.tail.put_u32(message_bytes as u32);
         if is_shared {
-            self.parts.extend([mem::take(&mut self.tail).into(), response.clone()]);
+            let finished_tail = Bytes::from(mem::take(&mut self.tail));
+            self.parts.extend([finished_tail, response.clone()]);
         } else {
             self.tail.put_slice(response);
         }

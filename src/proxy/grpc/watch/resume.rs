@@ -15,8 +15,8 @@ use tonic::Status;
 const READ_ATTEMPTS: usize = 10;
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
-/// Checks the `created` response of a watch of `key`. `reached` is the highest revision that the
-/// watch had seen before it was created again.
+/// Decides whether a watch of `key` can continue after the proxy has created it again. `created` is
+/// the new `created` response. `reached` is the highest revision that the watch had seen before.
 ///
 /// Returns `None` if the watch can continue. If the watch has to end, returns the final response to
 /// send to its clients.
@@ -42,9 +42,9 @@ pub(super) async fn check(
         return Ok(None);
     }
     // The member's revision is below `reached`. Either this member lags, which is harmless, or the
-    // cluster was restored from a backup. A linearizable read tells which. After a restore, the
-    // watch would miss all new events up to `reached`. So it is ended as if it were compacted,
-    // which makes clients read their keys again.
+    // cluster was restored from a backup. A linearizable read tells the two cases apart. After a
+    // restore, the watch would miss all new events up to `reached`. So the watch is ended with a
+    // compaction error, which makes clients read their keys again.
     let Some(current) = cluster_revision(client, key).await else { return Ok(None) };
     if current >= reached {
         return Ok(None);
@@ -60,14 +60,15 @@ pub(super) async fn check(
 
 /// Finds the cluster's current revision with a linearizable read. Returns `None` if the read fails.
 async fn cluster_revision(client: &Client, key: &Bytes) -> Option<i64> {
-    // In a watch, an empty key means the lowest possible key. A range request refuses an empty key,
-    // and uses `\0` for that purpose.
+    // In a watch request, an empty key means the lowest possible key. A range request must not have
+    // an empty key, so use `\0` instead.
     let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
-    let count = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+    let count_request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     for _ in 0..READ_ATTEMPTS {
-        match client.call(count.clone()).await {
+        match client.call(count_request.clone()).await {
             Err(status) if is_connection_lost(&status) => tokio::time::sleep(READ_PAUSE).await,
-            result => return Some(result.ok()?.header?.revision),
+            Err(_) => return None,
+            Ok(response) => return response.header.map(|header| header.revision),
         }
     }
     None

@@ -28,9 +28,9 @@ use super::hub::{WatchHub, WatchKey, event_revision};
 use super::outgoing::Outgoing;
 use crate::proxy::grpc::caller::Caller;
 
-/// The capacity of the channel that carries chunks of encoded responses to the client's connection.
+/// Capacity of the channel that carries encoded responses to the client's connection.
 const CHUNKS_MAX: usize = 2;
-/// Responses that are ready are collected until they reach this size, and are then sent together.
+/// Responses that are ready at the same time are sent together, in batches of about this size.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// How often an unanswered progress request to the cluster is repeated. A request is lost when its
@@ -40,14 +40,15 @@ const PROGRESS_RETRY: Duration = Duration::from_millis(200);
 /// While a client's progress request is unanswered, its responses are held back; see [`Progress`].
 /// They are sent anyway once their total size exceeds this limit.
 const HELD_BYTES_MAX: usize = 4 << 20;
-/// The longest time for which responses are held back for a progress request. The answer may take
-/// very long, because a member does not answer while it is behind the revision of a watch.
+/// Maximum time that responses are held back while a progress request is unanswered. The answer may
+/// take very long, because a member does not answer until it has reached the revision of every
+/// watch.
 const HELD_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The watch id of a response that belongs to no watch, such as the answer to a progress request.
 const NO_WATCH_ID: i64 = -1;
-/// Stands in for the revision of a response that ends a watch. It is higher than any real revision,
-/// so a held response of this kind is sent after the answer to a progress request.
+/// Placeholder revision for a `canceled` response. It is higher than any real revision, so that a
+/// held `canceled` response is sent after the answer to a progress request.
 const END_OF_WATCH: i64 = i64::MAX;
 
 /// Spawns a task that serves a client's watch requests, and returns the stream of responses. The
@@ -63,7 +64,7 @@ pub(in crate::proxy::grpc) fn serve(
         hub,
         caller,
         created_revision,
-        watches: SelectAll::new(),
+        feed_items: SelectAll::new(),
         groups: HashMap::new(),
         group_of_id: HashMap::new(),
         ended_ids: HashSet::new(),
@@ -89,8 +90,8 @@ struct Session {
     hub: Arc<WatchHub>,
     caller: Caller,
     created_revision: CreatedRevision,
-    /// The items of the feeds of all groups, each tagged with the number of its group.
-    watches: SelectAll<BoxStream<'static, (u64, Item)>>,
+    /// The merged output of the [`Feed`]s of all groups. Each item comes with its group number.
+    feed_items: SelectAll<BoxStream<'static, (u64, Item)>>,
     /// The groups of identical watches, by group number.
     groups: HashMap<u64, Group>,
     /// The group number of each running watch, by watch id.
@@ -103,7 +104,7 @@ struct Session {
     progress: Option<Progress>,
     /// The highest revision whose events have been sent to the client, on any of its watches.
     sent_revision: i64,
-    /// Responses to send, with gRPC's message prefixes.
+    /// Responses that wait to be sent, already encoded as length-prefixed gRPC messages.
     outgoing: Outgoing,
 }
 
@@ -113,14 +114,15 @@ struct Group {
     key: WatchKey,
     ids: Vec<i64>,
     /// The start revision in the client's create request; 0 if the request had none.
-    start: i64,
-    /// The first revision whose events the group's feed has not produced yet; 0 while the feed does
-    /// not use the shared watch.
-    next: Arc<AtomicI64>,
-    /// The highest revision that the group's feed has delivered, in a response or as progress.
+    start_revision: i64,
+    /// The first revision whose events the group's [`Feed`] has not produced yet. It is 0 while the
+    /// feed is not subscribed to the shared watch.
+    next_revision: Arc<AtomicI64>,
+    /// The highest revision that the group's [`Feed`] has reported, in a response with events or in
+    /// a progress report.
     delivered: i64,
     /// Stops the group's feed.
-    watch: AbortHandle,
+    abort_handle: AbortHandle,
     /// Makes the group's feed send a progress request.
     progress: Arc<Notify>,
 }
@@ -132,14 +134,14 @@ struct Group {
 /// earlier. To ensure this, responses are held back until the answer is known.
 #[derive(Default)]
 struct Progress {
-    /// For each group that has answered, by group number, the revision that the group has reached.
+    /// The revision that each [`Group`] has reported so far, by group number.
     reached: HashMap<u64, i64>,
     /// How many groups had answered at the previous tick of the retry timer.
     answers_at_retry: Option<usize>,
-    /// Whether the client has sent another progress request in the meantime, which needs an answer
-    /// of its own.
+    /// Whether the client has sent another progress request while this request was unanswered. The
+    /// later request needs its own answer.
     is_repeated: bool,
-    /// The responses that wait for the answer, in order.
+    /// The responses that are held back until the progress request is answered, oldest first.
     held: Vec<HeldResponse>,
     held_bytes: usize,
     held_since: Option<Instant>,
@@ -179,7 +181,7 @@ impl Session {
                     Some(request) => self.handle(request).await?,
                     None => has_more_requests = false,
                 },
-                Some((group, item)) = self.watches.next() => self.pass_on(group, item)?,
+                Some((group_number, item)) = self.feed_items.next() => self.pass_on(group_number, item)?,
                 _ = retry.tick(), if self.progress.is_some() => {
                     self.flush_held_responses_if(Progress::is_over_limit);
                     self.retry_progress();
@@ -188,9 +190,9 @@ impl Session {
             }
             // Add the responses that are ready now, so that they are sent together.
             while self.outgoing.size_bytes < CHUNK_BYTES
-                && let Some(Some((group, item))) = self.watches.next().now_or_never()
+                && let Some(Some((group_number, item))) = self.feed_items.next().now_or_never()
             {
-                self.pass_on(group, item)?;
+                self.pass_on(group_number, item)?;
             }
             for part in self.outgoing.take() {
                 if sender.send(Ok(part)).await.is_err() {
@@ -200,11 +202,13 @@ impl Session {
         }
     }
 
+    /// Handles a create, cancel or progress request of the client. An error ends the stream.
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 let (id, created) = match self.create(request).await {
                     Ok(created) => created,
+                    // Only this watch is refused, so the stream stays open.
                     Err(status) if status.code() == Code::Cancelled => {
                         (NO_WATCH_ID, self.hub.canceled(true, status.message()))
                     }
@@ -238,15 +242,17 @@ impl Session {
         Ok(())
     }
 
+    /// Makes the feed of every group send a progress request to the cluster.
     fn ask_for_progress(&self) {
         for group in self.groups.values() {
             group.progress.notify_one();
         }
     }
 
-    /// Repeats the progress request for the groups that have not answered. Skips this if any group
-    /// has answered since the previous call. With many groups, the repeated requests would
-    /// otherwise pile up faster than the member can answer them.
+    /// Repeats the progress request for the groups that have not answered.
+    ///
+    /// Does nothing if any group has answered since the previous call. Otherwise, with many groups,
+    /// the repeated requests would pile up faster than the member can answer them.
     fn retry_progress(&mut self) {
         let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
         let previous_answers = answers_at_retry.replace(reached.len());
@@ -254,8 +260,8 @@ impl Session {
         if are_answers_arriving {
             return;
         }
-        for (number, group) in &self.groups {
-            if !reached.contains_key(number) {
+        for (group_number, group) in &self.groups {
+            if !reached.contains_key(group_number) {
                 group.progress.notify_one();
             }
         }
@@ -293,25 +299,10 @@ impl Session {
         if request.start_revision < 0 {
             return Err(Status::cancelled(Error::Compacted.to_string()));
         }
-        let id = match request.watch_id {
-            // The client leaves the choice of the id to the proxy.
-            0 => {
-                while self.group_of_id.contains_key(&self.next_id) {
-                    self.next_id += 1;
-                }
-                let unused_id = self.next_id;
-                self.next_id += 1;
-                unused_id
-            }
-            id if self.group_of_id.contains_key(&id) => {
-                return Err(Status::cancelled(
-                    "mvcc: duplicate watch ID provided on the WatchStream",
-                ));
-            }
-            id => id,
-        };
+        let id = self.assign_id(request.watch_id)?;
         self.hub.namespace.add_to_watch(&mut request);
         let requested_start = request.start_revision;
+        // Clear the fields that may differ between the clients of one shared watch.
         let request =
             WatchCreateRequest { start_revision: 0, watch_id: 0, fragment: false, ..request };
         let key = WatchKey {
@@ -336,32 +327,50 @@ impl Session {
         };
         let items = stream::unfold(feed, Feed::next);
         if self.progress.is_some() {
+            // The unanswered progress request now needs an answer from the new group too.
             progress.notify_one();
         }
-        let number = self.next_group;
+        let group_number = self.next_group;
         self.next_group += 1;
-        let (items, watch) = abortable(items);
+        let (items, abort_handle) = abortable(items);
         let group = Group {
             key,
             ids: vec![id],
-            start: requested_start,
-            next: position,
+            start_revision: requested_start,
+            next_revision: position,
             delivered: 0,
-            watch,
+            abort_handle,
             progress,
         };
-        self.groups.insert(number, group);
-        self.add_id(id, number);
-        self.watches.push(items.map(move |item| (number, item)).boxed());
+        self.groups.insert(group_number, group);
+        self.add_id(id, group_number);
+        self.feed_items.push(items.map(move |item| (group_number, item)).boxed());
         Ok((id, self.hub.created(first_revision, self.created_revision)))
+    }
+
+    /// Returns the id for a new watch: `requested_id`, or an unused id if the client has passed 0.
+    /// Fails if a running watch already has the requested id.
+    fn assign_id(&mut self, requested_id: i64) -> Result<i64, Status> {
+        if requested_id == 0 {
+            while self.group_of_id.contains_key(&self.next_id) {
+                self.next_id += 1;
+            }
+            let unused_id = self.next_id;
+            self.next_id += 1;
+            return Ok(unused_id);
+        }
+        if self.group_of_id.contains_key(&requested_id) {
+            return Err(Status::cancelled("mvcc: duplicate watch ID provided on the WatchStream"));
+        }
+        Ok(requested_id)
     }
 
     /// Begins a watch for which the client has requested the start revision `start`. Returns the
     /// first revision that may have events.
     ///
-    /// If `start` is in the past, the proxy learns that revision by opening a dedicated watch. To
-    /// save a round trip, the dedicated watch is opened concurrently with the permission check
-    /// whenever it is likely to be needed.
+    /// If `start` is in the past, the result comes from a [`DedicatedWatch`] that is opened at
+    /// `start`. If that watch is likely to be needed, it is opened concurrently with the permission
+    /// check, which saves a round trip.
     async fn resume(
         &mut self,
         feed: &mut Feed,
@@ -372,8 +381,8 @@ impl Session {
         let hub = &*self.hub;
         let may_be_behind = hub.position(key).is_none_or(|position| start < position);
         let is_past = || start <= hub.latest.lock().revision;
-        let opening =
-            (may_be_behind || is_past()).then(|| DedicatedWatch::open(hub, key, request, start));
+        let opens_early = may_be_behind || is_past();
+        let opening = opens_early.then(|| DedicatedWatch::open(hub, key, request, start));
         let beginning = async {
             hub.check_permission(key, request).await?;
             feed.begin(start).await
@@ -381,61 +390,69 @@ impl Session {
         let (first_revision, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
         let first_revision = first_revision?;
         let dedicated = match dedicated {
-            // The responses that have just arrived from the member show that `start` is in the past
-            // after all.
+            // No dedicated watch was opened above. But the member's responses have since raised
+            // `hub.latest`, which shows that `start` is in the past after all.
             None if is_past() => DedicatedWatch::open(hub, key, request, start).await,
             opened => opened.flatten(),
         };
         Ok(dedicated.map_or(first_revision, |watch| feed.continue_with(watch)))
     }
 
-    /// Tries to add the watch `id`, which has no start revision, to an existing group. The group
-    /// must have the same `key`, and must have received all events so far. Returns the first
-    /// revision whose events the watch will receive, or `None` if there is no such group.
+    /// Tries to add the watch `id` to an existing group. The client has requested no start
+    /// revision, and `start` is the earliest revision at which the watch may begin.
+    ///
+    /// The group must have the same `key`, and must have received all events so far. Returns the
+    /// first revision whose events the watch will receive, or `None` if there is no such group.
     fn join_group(&mut self, key: &WatchKey, id: i64, start: i64) -> Option<i64> {
-        let current = self.hub.position(key)?.max(start);
-        let is_current =
-            |group: &&mut Group| group.key == *key && group.next.load(Ordering::Relaxed) == current;
+        let first_revision = self.hub.position(key)?.max(start);
         // Only the newest group is checked: clients usually create equal watches in a row.
-        let number = self.next_group.checked_sub(1)?;
-        let group = self.groups.get_mut(&number).filter(is_current)?;
+        let group_number = self.next_group.checked_sub(1)?;
+        let group = self.groups.get_mut(&group_number)?;
+        if group.key != *key || group.next_revision.load(Ordering::Relaxed) != first_revision {
+            return None;
+        }
         group.ids.push(id);
-        self.add_id(id, number);
-        Some(current)
+        self.add_id(id, group_number);
+        Some(first_revision)
     }
 
     /// Removes the watch `id`. Returns whether the id was known, either as a running watch or as a
     /// watch that the cluster has ended.
     fn remove_id(&mut self, id: i64) -> bool {
-        let Some(number) = self.group_of_id.remove(&id) else { return self.ended_ids.remove(&id) };
+        let Some(group_number) = self.group_of_id.remove(&id) else {
+            return self.ended_ids.remove(&id);
+        };
         self.hub.metrics.merged_watchers.dec();
-        if let Some(group) = self.groups.get_mut(&number) {
+        if let Some(group) = self.groups.get_mut(&group_number) {
             group.ids.retain(|other| *other != id);
             if group.ids.is_empty() {
-                group.watch.abort();
-                self.groups.remove(&number);
+                group.abort_handle.abort();
+                self.groups.remove(&group_number);
             }
         }
         true
     }
 
-    fn add_id(&mut self, id: i64, group: u64) {
+    /// Registers `id` as a running watch of the given group.
+    fn add_id(&mut self, id: i64, group_number: u64) {
         self.ended_ids.remove(&id);
-        self.group_of_id.insert(id, group);
+        self.group_of_id.insert(id, group_number);
         self.hub.metrics.merged_watchers.inc();
     }
 
-    /// Sends an item of a group's feed to the client.
-    fn pass_on(&mut self, number: u64, item: Item) -> Result<(), Status> {
+    /// Handles an item from a group's [`Feed`]: sends its response to all watches of the group, or
+    /// records its progress. Fails if the feed has failed.
+    fn pass_on(&mut self, group_number: u64, item: Item) -> Result<(), Status> {
         match item {
             Item::Response(response, revision) => {
-                let watchers = self.groups.get(&number).map_or(0, |group| group.ids.len());
+                let watchers = self.groups.get(&group_number).map_or(0, |group| group.ids.len());
+                // Every watch of the group except the first counts as merged.
                 self.hub.metrics.merged_events.inc_by(watchers.saturating_sub(1) as u64);
-                self.send_to_group(number, revision, &response);
+                self.send_to_group(group_number, revision, &response);
             }
             Item::End(response) => {
-                self.send_to_group(number, END_OF_WATCH, &response);
-                if let Some(group) = self.groups.remove(&number) {
+                self.send_to_group(group_number, END_OF_WATCH, &response);
+                if let Some(group) = self.groups.remove(&group_number) {
                     for id in group.ids {
                         self.group_of_id.remove(&id);
                         self.ended_ids.insert(id);
@@ -444,10 +461,10 @@ impl Session {
                 }
             }
             Item::Failed(status) => return Err(status),
-            Item::Progress(revision) => self.record_progress(number, revision),
+            Item::Progress(revision) => self.record_progress(group_number, revision),
             Item::Notification(response, revision) => {
-                self.send_to_group(number, revision, &response);
-                self.record_progress(number, revision);
+                self.send_to_group(group_number, revision, &response);
+                self.record_progress(group_number, revision);
             }
         }
         self.answer_progress();
@@ -455,9 +472,9 @@ impl Session {
         Ok(())
     }
 
-    /// If `condition` is true for the unanswered progress request, sends the held responses without
-    /// waiting for its answer. The request then starts over, because its answer must now cover the
-    /// revisions of those responses too.
+    /// Sends the held responses early, if a progress request is unanswered and satisfies
+    /// `condition`. The progress request then starts over, because its answer must now cover the
+    /// revisions of the sent responses too.
     fn flush_held_responses_if(&mut self, condition: impl FnOnce(&Progress) -> bool) {
         if let Some(flushed) = self.progress.take_if(|progress| condition(progress)) {
             for held in &flushed.held {
@@ -468,25 +485,28 @@ impl Session {
         }
     }
 
-    fn send_to_group(&mut self, number: u64, revision: i64, response: &Bytes) {
-        let Some(group) = self.groups.get_mut(&number) else { return };
+    /// Sends `response` once for each watch of the group. `revision` is the last revision that the
+    /// response covers.
+    fn send_to_group(&mut self, group_number: u64, revision: i64, response: &Bytes) {
+        let Some(group) = self.groups.get_mut(&group_number) else { return };
         group.delivered = group.delivered.max(revision);
         // Take the ids out of the group for a moment, because `send` needs `&mut self`.
         let ids = std::mem::take(&mut group.ids);
         for id in &ids {
             self.send(*id, revision, response);
         }
-        if let Some(group) = self.groups.get_mut(&number) {
+        if let Some(group) = self.groups.get_mut(&group_number) {
             group.ids = ids;
         }
     }
 
-    fn record_progress(&mut self, number: u64, revision: i64) {
-        if let Some(group) = self.groups.get_mut(&number) {
+    /// Records that the group has received all events up to `revision`.
+    fn record_progress(&mut self, group_number: u64, revision: i64) {
+        if let Some(group) = self.groups.get_mut(&group_number) {
             group.delivered = group.delivered.max(revision);
         }
         if let Some(progress) = &mut self.progress {
-            progress.reached.insert(number, revision);
+            progress.reached.insert(group_number, revision);
         }
     }
 
@@ -495,15 +515,16 @@ impl Session {
     /// the answer, and later events after it.
     fn answer_progress(&mut self) {
         let Some(progress) = &mut self.progress else { return };
-        if progress.reached.len() < self.groups.len()
-            || self.groups.keys().any(|number| !progress.reached.contains_key(number))
-        {
+        let is_report_missing = progress.reached.len() < self.groups.len()
+            || self.groups.keys().any(|group_number| !progress.reached.contains_key(group_number));
+        if is_report_missing {
             return;
         }
         let reached = std::mem::take(&mut progress.reached);
         let revision = reached.into_values().min().unwrap_or(self.sent_revision);
-        // Only the events of running watches count as sent. A watch that has ended may have
-        // received revisions from before a restore, which the cluster has not reached again.
+        // Lower `sent_revision` to the highest revision of the running watches. An ended watch may
+        // have received higher revisions before the cluster was restored from a backup, and the
+        // cluster may not have reached those revisions again.
         let delivered = self.groups.values().map(|group| group.delivered).max();
         self.sent_revision = self.sent_revision.min(delivered.unwrap_or(0));
         if revision < self.sent_revision {
@@ -511,9 +532,10 @@ impl Session {
             self.ask_for_progress();
             return;
         }
-        let Progress { held, is_repeated, .. } = self.progress.take().unwrap_or_default();
+        let Progress { held: held_responses, is_repeated, .. } =
+            self.progress.take().unwrap_or_default();
         let mut after_answer = Vec::new();
-        for held in held {
+        for held in held_responses {
             if held.revision <= revision {
                 self.send(held.watch_id, held.revision, &held.response);
                 continue;
@@ -526,7 +548,7 @@ impl Session {
         }
         // Like a member, leave the request unanswered if the start revision of any watch is still
         // in the future.
-        if self.groups.values().all(|group| group.start <= revision + 1) {
+        if self.groups.values().all(|group| group.start_revision <= revision + 1) {
             let header = Some(ResponseHeader { revision, ..*self.hub.latest.lock() });
             let answer = WatchResponse { header, ..WatchResponse::default() };
             self.send(NO_WATCH_ID, revision, &answer.encode_to_vec().into());
@@ -545,11 +567,11 @@ impl Session {
 /// and is `None` if there are no such events. The second part has the later events.
 fn split(encoded: Bytes, revision: i64) -> (Option<Bytes>, Bytes) {
     let mut later = WatchResponse::decode(encoded.clone()).expect("the proxy encoded it");
-    let count = later.events.partition_point(|event| event_revision(event) <= revision);
-    if count == 0 {
+    let earlier_count = later.events.partition_point(|event| event_revision(event) <= revision);
+    if earlier_count == 0 {
         return (None, encoded);
     }
-    let events = later.events.drain(..count).collect();
+    let events = later.events.drain(..earlier_count).collect();
     let header = later.header.map(|header| ResponseHeader { revision, ..header });
     let earlier = WatchResponse { header, events, ..later.clone() };
     (Some(earlier.encode_to_vec().into()), later.encode_to_vec().into())

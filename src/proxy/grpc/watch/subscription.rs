@@ -1,8 +1,9 @@
 //! The queue that carries the responses of a shared watch to one client.
 //!
 //! The shared watch never waits for a slow client. If a client falls too far behind, its queue is
-//! discarded and closed, and the client continues with a dedicated watch. As a result, the queues
-//! of one shared watch all refer to the same recent responses, which bounds their total memory.
+//! discarded and closed, and the client continues with a dedicated watch. So all queues of one
+//! shared watch hold only recent responses. The queues share these responses, which bounds their
+//! total memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,10 +13,12 @@ use tokio::sync::Notify;
 
 use super::hub::{SharedResponse, event_revision};
 
-/// A queue is discarded when a response is offered while it already holds this many responses.
+/// Maximum number of responses in a client's queue. If one more response arrives, the whole queue
+/// is discarded.
 const RESPONSES_MAX: usize = 8192;
-/// A queue is also discarded when a response is offered while it already holds this many bytes. The
-/// oldest queued response is not counted, so a single response of any size can be delivered.
+/// Size limit of a client's queue. If a response arrives while the queue is at this limit, the
+/// whole queue is discarded. The oldest queued response does not count toward the limit, so a
+/// single response of any size can be delivered.
 const BYTES_MAX: usize = 16 << 20;
 
 /// When a queue becomes empty, its capacity is shrunk to this number of responses.
@@ -48,6 +51,7 @@ pub(super) struct Subscription {
     channel: Arc<Channel>,
 }
 
+/// Creates an empty queue for one client, and returns its sending and receiving ends.
 pub(super) fn subscribe() -> (Subscriber, Subscription) {
     let channel = Arc::new(Channel::default());
     (Subscriber { channel: Arc::clone(&channel) }, Subscription { channel })
@@ -63,7 +67,9 @@ impl Subscriber {
             return false;
         }
         let oldest_bytes = queue.responses.front().map_or(0, |oldest| oldest.encoded.len());
-        if queue.responses.len() >= RESPONSES_MAX || queue.size_bytes - oldest_bytes >= BYTES_MAX {
+        let is_full =
+            queue.responses.len() >= RESPONSES_MAX || queue.size_bytes - oldest_bytes >= BYTES_MAX;
+        if is_full {
             queue.discard();
             return false;
         }

@@ -33,7 +33,7 @@ struct Read {
 #[derive(Default)]
 pub(super) struct Clients {
     last_id: u64,
-    /// Ids of membership changes.
+    /// Ids of the requests that are membership changes.
     changes: BTreeSet<u64>,
     writes: Vec<Write>,
     reads: Vec<Read>,
@@ -72,12 +72,12 @@ impl Sim {
         self.step(member, |core, _| core.request(vec![message]));
     }
 
-    /// Sends a write to a member; returns its id.
+    /// Sends a write to a member. Returns the write's id.
     pub(super) fn write(&mut self, member: u64) -> u64 {
         self.write_padded(member, 0)
     }
 
-    /// As [`Self::write`], with a value of `value_bytes`.
+    /// Sends a write with a value of `value_bytes` bytes to a member. Returns the write's id.
     pub(super) fn write_padded(&mut self, member: u64, value_bytes: usize) -> u64 {
         self.clients.last_id += 1;
         let id = self.clients.last_id;
@@ -92,7 +92,7 @@ impl Sim {
         id
     }
 
-    /// Sends a membership change to a member; returns its id.
+    /// Sends a membership change to a member. Returns the request's id.
     pub(super) fn change_members(&mut self, member: u64, kind: ConfChangeType, node: u64) -> u64 {
         self.clients.last_id += 1;
         let id = self.clients.last_id;
@@ -163,8 +163,8 @@ impl Sim {
         self.clients.changes.contains(&id)
     }
 
-    /// Checks that these members, which must have caught up, have applied all acknowledged writes
-    /// and no rejected write.
+    /// Checks that these members have applied all acknowledged writes and no rejected write. The
+    /// members must have caught up.
     pub(super) fn check_acknowledged_writes(&self, members: &[u64]) {
         for member in members {
             let writes = &self.members[member].state.writes;

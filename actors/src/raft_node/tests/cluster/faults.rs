@@ -8,7 +8,7 @@ use super::storage::State;
 use super::{ELECTION_TICKS, Sim};
 use crate::raft_node::RaftInbound;
 
-/// Probabilities of the faults, in thousandths per event.
+/// The probability that each fault occurs in one simulated event, in thousandths.
 #[derive(Clone, Copy, Debug)]
 struct FaultProfile {
     lost: u32,
@@ -90,7 +90,8 @@ impl Sim {
         }
     }
 
-    /// Adds, promotes or removes the fourth or the fifth member.
+    /// Proposes to add, promote or remove member 4 or member 5. The request is sent to the member
+    /// `through`.
     fn propose_random_change(&mut self, through: u64) {
         let node = self.rng.random_range(4..6);
         let kind = match self.rng.random_range(0..3) {
@@ -166,7 +167,7 @@ fn run_with_faults(seed: u64, profile: FaultProfile, events: usize, pre_vote: bo
     sim
 }
 
-/// A random message, as only a broken or hostile member could send it.
+/// Generates random messages, such as a broken or hostile member might send.
 fn any_message() -> impl Strategy<Value = Message> {
     let numbers = (0..4u64, 0..4u64, 0..6u64, 0..9u64, 0..6u64, 0..12u64);
     let entries = prop::collection::vec((0..9u64, 0..6u64, 0..4i32, 0..3usize), 0..4);

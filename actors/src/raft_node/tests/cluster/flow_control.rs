@@ -18,7 +18,8 @@ fn follower_drops_entries_beyond_its_backlog_when_its_disk_stalls() {
     let slow = sim.other_than(&[leader]);
     sim.members.get_mut(&slow).unwrap().is_disk_stalled = true;
     for _ in 0..60 {
-        // Reads cause more heartbeat responses than there are ticks.
+        // Each read triggers a round of heartbeats, so there are several heartbeat responses per
+        // tick.
         for _ in 0..10 {
             sim.write_padded(leader, VALUE_BYTES);
             sim.read(leader);
@@ -77,8 +78,8 @@ fn log_bytes(sim: &Sim, id: u64) -> u64 {
     log.store.bytes() + log.unstable.entries_size as u64
 }
 
-/// Creates a cluster whose former leader is cut off, and has more uncommitted entries than a
-/// follower's backlog limit allows. Returns the cluster and the former leader's id.
+/// Creates a cluster whose former leader is cut off. That member has more uncommitted entries than
+/// a follower's backlog limit allows. Returns the cluster and the former leader's id.
 fn with_overloaded_former_leader(seed: u64) -> (Sim, u64) {
     let mut sim = Sim::new(seed, &[1, 2, 3]);
     let old = sim.wait_for_leader();

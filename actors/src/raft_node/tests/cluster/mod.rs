@@ -57,7 +57,7 @@ struct Sim {
     network: VecDeque<Message>,
     /// Links that lose all messages, each as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
-    /// Data of the entries that any member has applied, by index.
+    /// The data of each entry that at least one member has applied, by log index.
     applied: BTreeMap<LogIndex, Bytes>,
     /// Leaders by term.
     leaders: BTreeMap<Term, u64>,
@@ -186,8 +186,8 @@ impl Sim {
         }
     }
 
-    /// Ends a member's process. The first `completed` of its pending writes still reach the disk,
-    /// and the others are lost.
+    /// Crashes a member. `completed` is the number of its pending writes that still reach the disk.
+    /// The later writes are lost.
     fn crash(&mut self, id: u64, completed: usize) {
         let member = self.members.get_mut(&id).unwrap();
         for write in member.writes.drain(..).take(completed) {
@@ -301,12 +301,14 @@ impl Sim {
         });
     }
 
-    /// Delivers, writes and applies everything that does not need a tick.
+    /// Delivers messages, completes disk writes and applies entries until nothing is left to do.
+    /// The clock does not advance.
     fn run_until_idle(&mut self) {
         self.run_until_idle_dropping(|_| false);
     }
 
-    /// As [`Self::run_until_idle`]; loses the messages for which `is_lost` returns true.
+    /// Runs until the cluster is idle, without a tick. Drops the messages for which `is_lost`
+    /// returns true.
     fn run_until_idle_dropping(&mut self, mut is_lost: impl FnMut(&Message) -> bool) {
         for _ in 0..100_000 {
             let mut busy = false;
@@ -334,7 +336,8 @@ impl Sim {
         self.run_tick_dropping(|_| false);
     }
 
-    /// As [`Self::run_tick`]; loses the messages for which `is_lost` returns true.
+    /// Ticks all running members, and runs until the cluster is idle. Drops the messages for which
+    /// `is_lost` returns true.
     fn run_tick_dropping(&mut self, is_lost: impl FnMut(&Message) -> bool) {
         for id in self.running() {
             self.tick(id);

@@ -30,7 +30,8 @@ fn same_seed_gives_same_messages() {
             sim.write(1 + n % 3);
             sim.run_tick();
         }
-        // After failed elections, the timeouts are random.
+        // Isolate all members so that elections fail. From then on, the election timeouts are
+        // random.
         for id in 1..=3 {
             sim.isolate(id);
         }
@@ -105,7 +106,8 @@ fn request_to_isolated_leader_times_out() {
     sim.read(leader);
     let timeout = REQUEST_TIMEOUT_TICKS as usize;
     sim.run_ticks(timeout);
-    // The leader has stepped down meanwhile, so the error is not `TimeoutConnectionLost`.
+    // The isolated leader has stepped down by now, so the error is `Timeout` rather than
+    // `TimeoutConnectionLost`.
     assert_eq!(sim.clients.failure(early), Some(Error::Timeout));
     assert_eq!(sim.clients.read_failures, [Error::Timeout]);
 
@@ -150,7 +152,7 @@ fn write_fails_with_connection_lost_when_follower_cannot_reach_leader() {
     let leader = sim.wait_for_leader();
     sim.run_ticks(3 * ELECTION_TICKS);
     let follower = sim.other_than(&[leader]);
-    // The follower still receives the leader's messages.
+    // Cut only the direction from the follower to the leader.
     sim.cut.insert((follower, leader));
     let lost = sim.write(follower);
     sim.run_ticks(REQUEST_TIMEOUT_TICKS as usize + 1);
@@ -183,8 +185,8 @@ fn overwritten_write_is_acknowledged_when_another_leader_restores_it() {
     let ally = sim.other_than(&[old]);
     let others: Vec<u64> =
         sim.running().into_iter().filter(|id| ![old, ally].contains(id)).collect();
-    // The write reaches only the ally. Two of five members are not a quorum, so it is not
-    // committed.
+    // Cut `old` and `ally` off from the other members, so that the write reaches only `ally`. Two
+    // of five members are not a quorum, so the write is not committed.
     for (from, to) in
         others.iter().flat_map(|id| [(old, *id), (*id, old), (ally, *id), (*id, ally)])
     {
@@ -192,7 +194,8 @@ fn overwritten_write_is_acknowledged_when_another_leader_restores_it() {
     }
     let write = sim.write(old);
     sim.run_until_idle();
-    // One of the others becomes leader, and overwrites the write only on the old leader.
+    // One of `others` becomes leader. Its entries will reach only the old leader, where they
+    // overwrite the write.
     sim.isolate(old);
     let mut is_lost = |message: &Message| {
         message.msg_type() == MessageType::MsgAppend && others.contains(&message.to)
@@ -207,7 +210,8 @@ fn overwritten_write_is_acknowledged_when_another_leader_restores_it() {
     }
     assert_eq!(sim.status(old).leader.get(), new);
     assert_eq!(sim.clients.failure(write), None, "the entry that overwrote it is not committed");
-    // The ally still has the write, and wins the next election.
+    // `ally` still has the write in its log. Crash the new leader, so that `ally` wins the next
+    // election.
     sim.crash(new, 0);
     sim.heal();
     sim.isolate(old);
@@ -343,7 +347,7 @@ fn members_are_added_and_removed() {
     sim.run_ticks(1);
     assert!(sim.clients.is_acknowledged(write));
 
-    // The second of two concurrent changes waits for the first.
+    // Propose two membership changes at once. The second change must wait for the first.
     sim.start_new_member(4);
     let follower = sim.other_than(&[leader, 4]);
     let changes = [
@@ -430,7 +434,8 @@ fn removed_leader_transfers_to_follower_that_has_not_applied_the_removal() {
     let mut sim = Sim::new(16, &[1, 2, 3]);
     let leader = sim.wait_for_leader();
     sim.change_members(leader, ConfChangeType::RemoveNode, leader);
-    // `MsgTimeoutNow` arrives together with the commit of the removal.
+    // Stall the followers' state machines. `MsgTimeoutNow` arrives together with the commit of the
+    // removal, so it arrives before the removal is applied.
     let others: Vec<u64> = sim.running().into_iter().filter(|id| *id != leader).collect();
     for id in &others {
         sim.members.get_mut(id).unwrap().is_apply_stalled = true;

@@ -32,7 +32,8 @@ fn restarted_follower_receives_snapshot_and_follows() {
     assert_eq!(sim.snapshots_installed, 1);
     sim.check_acknowledged_writes(&[1, 2, 3]);
 
-    // The follower acknowledges later entries, and restarts from the snapshot.
+    // Crash the third member, so that the next write needs the follower's acknowledgement. Then
+    // restart the follower, which must recover from the installed snapshot.
     let third = sim.other_than(&[leader, behind]);
     sim.crash(third, 0);
     let write = sim.write(behind);
@@ -72,7 +73,8 @@ fn member_responds_to_heartbeats_while_it_installs_snapshot() {
     let third = sim.other_than(&[leader, behind]);
     sim.start(behind);
     sim.crash(third, 0);
-    // Without the responses of the installing member, the leader would have no quorum.
+    // Stall the installation of the snapshot. The leader keeps its quorum only if the installing
+    // member still responds to heartbeats.
     sim.members.get_mut(&behind).unwrap().is_apply_stalled = true;
     sim.run_ticks(5 * ELECTION_TICKS);
     assert_eq!(sim.snapshots_installed, 0);

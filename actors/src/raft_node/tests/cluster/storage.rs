@@ -43,7 +43,8 @@ pub(super) enum ApplyTask {
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     pub(super) checkpoint: State,
-    /// Whether the checkpoint is an installed snapshot whose marker is not in the log yet.
+    /// Whether a snapshot was installed as the checkpoint, but its marker has not been written to
+    /// the log yet.
     is_ahead_of_log: bool,
     hard_state: HardState,
     /// Index and term of the entry before `entries`.
@@ -142,9 +143,9 @@ impl Disk {
 }
 
 impl Sim {
-    /// Applies a batch of entries in the same order of steps as ApplyLoop and Mvcc: raft first
-    /// receives the membership changes, and only then is the batch reported as applied and
-    /// answered.
+    /// Applies a batch of entries. The steps have the same order as in ApplyLoop and Mvcc: first
+    /// pass the membership changes to raft, then answer the clients and report the batch as
+    /// applied.
     pub(super) fn apply(&mut self, id: u64, entries: Vec<CommittedEntry>) {
         let mut replies = Vec::new();
         let mut changes = Vec::new();
@@ -214,7 +215,7 @@ impl State {
     }
 }
 
-/// The id of the write in an entry; `None` for the first entry of a new leader.
+/// The id of the client's write in an entry. `None` for the empty entry that a new leader appends.
 fn write_id(data: &Bytes) -> Option<u64> {
     match decode_request(data.clone()) {
         Ok((_, Op::Put(put))) => Some(u64::from_le_bytes(put.key.as_ref().try_into().unwrap())),

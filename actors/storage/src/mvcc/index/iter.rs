@@ -17,6 +17,7 @@ pub struct Iter<'a> {
 }
 
 impl<'a> Iter<'a> {
+    /// Creates an iterator that begins at the first key at or after `start`.
     pub(super) fn new(root: &'a Node, start: &[u8], live_only: bool) -> Self {
         let mut iter = Self { path: Vec::new(), leaf: None, live_only };
         let mut node = root;

@@ -25,21 +25,24 @@ use node::{Node, Updated};
 use super::shared_key::SharedKey;
 use crate::{KeyRange, Revision};
 
+/// Keys with more bytes than this are *long*.
+const SHORT_KEY_LEN_MAX: usize = 128;
+
 /// Whether a key is long enough to be shared instead of copied. Copying a short key is faster.
 pub(super) fn is_long_key(key: &[u8]) -> bool {
-    key.len() > 128
+    key.len() > SHORT_KEY_LEN_MAX
 }
 
 /// Memory of keys in an index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct IndexMemory {
-    /// Memory of the leaves. A write may need this memory again, because it copies each changed
-    /// leaf that a view still uses.
+    /// Memory of the leaves. A write may need up to the same amount in addition, because it copies
+    /// a leaf before changing it if a reader still uses that leaf.
     pub(super) leaves_bytes: u64,
-    /// The allocations of the long keys.
+    /// Memory of the long keys. The index and the records point to the same allocations.
     pub(super) long_keys_bytes: u64,
-    /// Memory of the short keys outside the index: all records of a key share one allocation, while
-    /// the index has its own copy in a leaf.
+    /// Memory of the short keys that the records point to. The index's own copies of these keys
+    /// count in `leaves_bytes`.
     pub(super) short_keys_bytes: u64,
 }
 
@@ -48,9 +51,11 @@ impl IndexMemory {
     pub(super) fn of_key(key: &[u8]) -> Self {
         let shared_bytes = key.len() as u64 + SharedKey::OVERHEAD_BYTES;
         let is_long = is_long_key(key);
-        let in_leaf = if is_long { size_of::<SharedKey>() } else { key.len() };
+        // A leaf stores the key (or a pointer to a long key), the key's end offset, and its entry.
+        let key_bytes = if is_long { size_of::<SharedKey>() } else { key.len() };
+        let item_bytes = key_bytes + size_of::<u32>() + size_of::<Entry>();
         // Add 25 % for the spare capacity of vectors and for the node structs.
-        let leaves_bytes = (in_leaf + size_of::<u32>() + size_of::<Entry>()) as u64 * 5 / 4;
+        let leaves_bytes = item_bytes as u64 * 5 / 4;
         if is_long {
             Self { leaves_bytes, long_keys_bytes: shared_bytes, short_keys_bytes: 0 }
         } else {
@@ -76,7 +81,7 @@ impl IndexMemory {
 /// The newest change of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The change's revision; `main` is the key's mod revision.
+    /// The revision of the change. `revision.main` is the key's mod revision.
     pub revision: Revision,
     /// The revision that created the key; 0 for a deletion.
     pub create_revision: i64,
@@ -120,10 +125,11 @@ impl Index {
         from: i64,
         max: usize,
     ) -> Option<Vec<Revision>> {
-        // Add 2 for the leaves at both ends of the range. Each of them takes one unit of the budget
-        // even if all its changed keys are outside of the range.
-        let mut found = Vec::new();
+        // The search spends one unit of the budget per changed key, and at least one per visited
+        // leaf. Add 2 for the leaves at both ends of the range, whose changed keys may all be
+        // outside of the range.
         let mut budget = max.saturating_add(2);
+        let mut found = Vec::new();
         self.root.find_changed(range, from, &mut budget, &mut found)?;
         Some(found)
     }
@@ -162,12 +168,14 @@ impl Index {
 
     /// Sets the entry of `key` and returns the previous one.
     pub fn set(&mut self, key: &[u8], entry: Entry) -> Option<Entry> {
-        self.update(key, |_| entry).0
+        let (previous, _) = self.update(key, |_| entry);
+        previous
     }
 
     /// Removes `key` and returns its entry.
     pub fn remove(&mut self, key: &[u8]) -> Option<Entry> {
         let before = Arc::make_mut(&mut self.root).remove(key)?;
+        // If the root has only one child left, that child becomes the root.
         if let Some(only) = self.root.only_child() {
             self.root = only;
         }
@@ -192,7 +200,8 @@ impl Index {
 
     /// All keys from `start` on, in order, including deleted keys.
     pub fn iter_from(&self, start: &[u8]) -> Iter<'_> {
-        Iter::new(&self.root, start, false)
+        let live_only = false;
+        Iter::new(&self.root, start, live_only)
     }
 
     /// The keys of `range` in order, including deleted keys.
@@ -212,7 +221,8 @@ impl Index {
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a [u8], Entry)> + 'a {
-        Iter::new(&self.root, range.start(), true)
+        let live_only = true;
+        Iter::new(&self.root, range.start(), live_only)
             .take_while(|(key, _)| !range.is_past(key))
             .filter(|(key, entry)| entry.is_live() && range.contains(key))
     }

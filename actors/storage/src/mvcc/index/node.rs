@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Entry;
-use super::packed::{PackedKeys, make_room};
+use super::packed::{PackedKeys, SPARE_KEYS, make_room};
 use crate::mvcc::shared_key::SharedKey;
 use crate::{KeyRange, Revision};
 
@@ -28,7 +28,8 @@ pub(super) struct Leaf {
 
 #[derive(Clone, Debug)]
 pub(super) struct Inner {
-    /// For each `i`: all keys of `children[i]` < `separators[i]` <= all keys of `children[i + 1]`.
+    /// The boundaries between the children. The keys of `children[i]` are less than
+    /// `separators[i]`. The keys of `children[i + 1]` are greater than or equal to it.
     pub(super) separators: PackedKeys,
     pub(super) children: Vec<Arc<Node>>,
     /// Number of live keys below each child.
@@ -40,7 +41,7 @@ pub(super) struct Inner {
 /// If a node was split: the key that separates its two halves, and the new right half.
 type Split = Option<(SharedKey, Arc<Node>)>;
 
-/// The result of an update.
+/// The result of updating a key: its old entry, its new entry, and the split of the node, if any.
 pub(super) struct Updated {
     pub(super) before: Option<Entry>,
     pub(super) after: Entry,
@@ -54,7 +55,7 @@ impl Default for Node {
 }
 
 impl Node {
-    /// The parent of the two halves of a split node.
+    /// Creates a parent node for the two halves of a node that was split.
     pub(super) fn parent_of(left: Arc<Node>, separator: &SharedKey, right: Arc<Node>) -> Self {
         let mut separators = PackedKeys::default();
         separators.push(separator);
@@ -65,13 +66,15 @@ impl Node {
 
     /// An upper bound of the mod revisions of all keys below this node.
     fn newest(&self) -> i64 {
-        let (Self::Leaf(Leaf { newest, .. }) | Self::Inner(Inner { newest, .. })) = self;
-        *newest
+        match self {
+            Self::Leaf(leaf) => leaf.newest,
+            Self::Inner(inner) => inner.newest,
+        }
     }
 
-    /// Appends to `found` the newest revision of each key of `range` that changed at or after
-    /// revision `from`. Each such key takes one unit of `budget`, and a visited leaf takes at least
-    /// one unit. Returns `None` when the budget is exceeded.
+    /// Finds the keys of `range` that changed at or after revision `from`, and appends the newest
+    /// revision of each to `found`. Subtracts 1 from `budget` for each such key, and at least 1 for
+    /// each visited leaf. Returns `None` if the budget runs out.
     pub(super) fn find_changed(
         &self,
         range: &KeyRange,
@@ -84,21 +87,22 @@ impl Node {
         }
         match self {
             Self::Leaf(leaf) => {
-                let before = found.len();
+                let len_before = found.len();
                 for (at, entry) in leaf.entries.iter().enumerate() {
                     if entry.revision.main >= from && range.contains(leaf.keys.get(at)) {
                         found.push(entry.revision);
                     }
                 }
-                let cost = (found.len() - before).max(1);
+                let cost = (found.len() - len_before).max(1);
                 *budget = budget.checked_sub(cost)?;
             }
             Self::Inner(inner) => {
-                let last = match range {
+                let last_child = match range {
                     KeyRange::Single(end) | KeyRange::Between(_, end) => inner.child_of(end),
                     KeyRange::From(_) => inner.children.len() - 1,
                 };
-                for at in inner.child_of(range.start())..=last {
+                let first_child = inner.child_of(range.start());
+                for at in first_child..=last_child {
                     inner.children[at].find_changed(range, from, budget, found)?;
                 }
             }
@@ -136,6 +140,7 @@ impl Node {
         }
     }
 
+    /// Sets the entry of `key` to the result of `make`, which gets the previous entry.
     pub(super) fn update(
         &mut self,
         key: &[u8],
@@ -154,7 +159,7 @@ impl Node {
         }
     }
 
-    /// The child of an inner node with exactly one child.
+    /// Returns the only child of this node; `None` if this node is a leaf or has several children.
     pub(super) fn only_child(&self) -> Option<Arc<Node>> {
         match self {
             Self::Inner(inner) if inner.children.len() == 1 => Some(Arc::clone(&inner.children[0])),
@@ -172,8 +177,8 @@ impl Node {
 }
 
 impl Leaf {
-    /// As `binary_search`: `Ok` with the index of `key`, or `Err` with the index at which it would
-    /// be inserted.
+    /// Returns `Ok` with the index of `key`. If the key is missing, returns `Err` with the index at
+    /// which it would be inserted.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let at = self.keys.lower_bound(key);
         if at < self.keys.len() && self.keys.get(at) == key { Ok(at) } else { Err(at) }
@@ -198,7 +203,7 @@ impl Leaf {
         let after = make(None);
         self.newest = self.newest.max(after.revision.main);
         self.keys.insert(at, key);
-        make_room(&mut self.entries, 1, 8);
+        make_room(&mut self.entries, 1, SPARE_KEYS);
         self.entries.insert(at, after);
         Updated { before: None, after, split: self.split(at) }
     }
@@ -234,16 +239,18 @@ impl Inner {
 
     fn update(&mut self, key: &[u8], make: impl FnOnce(Option<Entry>) -> Entry) -> Updated {
         let at = self.child_of(key);
-        let mut updated = Arc::make_mut(&mut self.children[at]).update(key, make);
+        let child = Arc::make_mut(&mut self.children[at]);
+        let mut updated = child.update(key, make);
         self.newest = self.newest.max(updated.after.revision.main);
-        let Some((separator, right)) = updated.split.take() else {
+        if let Some((separator, right)) = updated.split.take() {
+            // The child was split. With one more child, this node may have to split too.
+            self.add_split(at, &separator, right);
+            updated.split = self.split(at + 1);
+        } else {
             let was_live = updated.before.is_some_and(|before| before.is_live());
             self.live[at] += u64::from(updated.after.is_live());
             self.live[at] -= u64::from(was_live);
-            return updated;
-        };
-        self.add_split(at, &separator, right);
-        updated.split = self.split(at + 1);
+        }
         updated
     }
 
@@ -270,7 +277,8 @@ impl Inner {
 
     fn remove(&mut self, key: &[u8]) -> Option<Entry> {
         let at = self.child_of(key);
-        let before = Arc::make_mut(&mut self.children[at]).remove(key)?;
+        let child = Arc::make_mut(&mut self.children[at]);
+        let before = child.remove(key)?;
         self.live[at] -= u64::from(before.is_live());
         self.merge_if_small(at);
         Some(before)
@@ -287,14 +295,16 @@ impl Inner {
         if self.children[at].size() >= max / 4 || self.children.len() == 1 {
             return;
         }
-        // Merge the children `left` and `left + 1`. The last child merges with its left neighbour.
-        let left = at.min(self.children.len() - 2);
-        let right = self.children.remove(left + 1);
-        let right_live = self.live.remove(left + 1);
-        self.live[left] += right_live;
-        let separator = self.separators.to_shared(left);
-        self.separators.remove(left);
-        let split = match (Arc::make_mut(&mut self.children[left]), &*right) {
+        // Merge the children at `left_at` and `left_at + 1`. The last child merges with its left
+        // neighbour.
+        let left_at = at.min(self.children.len() - 2);
+        let right = self.children.remove(left_at + 1);
+        let right_live = self.live.remove(left_at + 1);
+        self.live[left_at] += right_live;
+        let separator = self.separators.to_shared(left_at);
+        self.separators.remove(left_at);
+        // `split(0)` splits the merged node in the middle, and only if it is too large.
+        let split = match (Arc::make_mut(&mut self.children[left_at]), &*right) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 left.newest = left.newest.max(right.newest);
                 left.keys.append(&right.keys);
@@ -313,7 +323,7 @@ impl Inner {
             _ => unreachable!("all children of a node have the same height"),
         };
         if let Some((separator, right)) = split {
-            self.add_split(left, &separator, right);
+            self.add_split(left_at, &separator, right);
         }
     }
 

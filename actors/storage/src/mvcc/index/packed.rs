@@ -3,6 +3,11 @@
 use super::is_long_key;
 use crate::mvcc::shared_key::SharedKey;
 
+/// Extra capacity that a node's key buffer gets when an insertion makes it grow, in bytes.
+const SPARE_BYTES: usize = 128;
+/// Extra capacity that a vector with one element per key gets when an insertion makes it grow.
+pub(super) const SPARE_KEYS: usize = 8;
+
 /// A sorted list of keys. Short keys are stored back to back in one buffer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedKeys {
@@ -10,8 +15,8 @@ pub(super) struct PackedKeys {
     bytes: Vec<u8>,
     /// For each key, the offset in `bytes` at which it ends.
     ends: Vec<u32>,
-    /// `long[i]` is key `i` if that key is long, and `None` if it is short. A long key takes no
-    /// room in `bytes`. Missing elements at the end count as `None`, so this vector is usually
+    /// The long keys, which are not stored in `bytes`. `long[i]` is key number `i` if that key is
+    /// long, and `None` if it is short. Trailing `None`s may be omitted, so this vector is usually
     /// empty.
     long: Vec<Option<SharedKey>>,
 }
@@ -22,7 +27,9 @@ impl PackedKeys {
     }
 
     pub(super) fn get(&self, at: usize) -> &[u8] {
-        match &self.bytes[self.start(at)..self.ends[at] as usize] {
+        let start = self.start(at);
+        let end = self.ends[at] as usize;
+        match &self.bytes[start..end] {
             // A key without bytes in the buffer is either a long key or the empty key.
             [] => self.long_key(at).map_or(&[], |key| key),
             key => key,
@@ -56,7 +63,8 @@ impl PackedKeys {
     /// Index of the first key above `key`.
     pub(super) fn upper_bound(&self, key: &[u8]) -> usize {
         let at = self.lower_bound(key);
-        at + usize::from(at < self.len() && self.get(at) == key)
+        let is_present = at < self.len() && self.get(at) == key;
+        if is_present { at + 1 } else { at }
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
@@ -67,7 +75,7 @@ impl PackedKeys {
         }
     }
 
-    /// As [`Self::insert`], but a long key keeps its existing allocation instead of being copied.
+    /// Inserts `key` at index `at`. A short key is copied; a long key shares its allocation.
     pub(super) fn insert_shared(&mut self, at: usize, key: &SharedKey) {
         if !is_long_key(key) {
             self.insert_packed(at, key);
@@ -86,11 +94,14 @@ impl PackedKeys {
         }
         let start = self.start(at);
         let old_len = self.bytes.len();
-        make_room(&mut self.bytes, key.len(), 128);
-        make_room(&mut self.ends, 1, 8);
+        make_room(&mut self.bytes, key.len(), SPARE_BYTES);
+        make_room(&mut self.ends, 1, SPARE_KEYS);
+        // Open a gap at `start`, and copy the key into it.
         self.bytes.resize(old_len + key.len(), 0);
         self.bytes.copy_within(start..old_len, start + key.len());
         self.bytes[start..start + key.len()].copy_from_slice(key);
+        // Insert the key's start offset. The loop turns it into the end offset, and also shifts the
+        // offsets of the later keys.
         self.ends.insert(at, offset(start));
         for end in &mut self.ends[at..] {
             *end += offset(key.len());
@@ -109,8 +120,8 @@ impl PackedKeys {
         if at < self.long.len() {
             self.long.remove(at);
         }
-        for later in &mut self.ends[at..] {
-            *later -= offset(end - start);
+        for later_end in &mut self.ends[at..] {
+            *later_end -= offset(end - start);
         }
     }
 
@@ -128,8 +139,10 @@ impl PackedKeys {
         right
     }
 
+    /// Appends all keys of `other`.
     pub(super) fn append(&mut self, other: &Self) {
         if !other.long.is_empty() {
+            // Pad `long` first, so that the appended long keys get the right indexes.
             self.long.resize(self.len(), None);
             self.long.extend_from_slice(&other.long);
         }

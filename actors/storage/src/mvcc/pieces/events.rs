@@ -11,13 +11,13 @@ use crate::mvcc::log::LogBlock;
 use crate::mvcc::view::View;
 use crate::{KeyRange, Revision};
 
-/// Field `events` of `WatchResponse`.
+/// The protobuf field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
 
 /// Selects the events of one revision that a watcher receives.
 #[derive(Clone, Debug)]
 pub struct EventFilter {
-    /// The revision.
+    /// The revision whose events are selected.
     pub revision: i64,
     /// The watched keys.
     pub range: KeyRange,
@@ -25,12 +25,12 @@ pub struct EventFilter {
     pub no_put: bool,
     /// Whether deletions are left out.
     pub no_delete: bool,
-    /// Whether events have the previous pair.
+    /// Whether each event includes the previous key-value pair.
     pub prev_kv: bool,
 }
 
-/// The events of one fragment: the first `count` events that pass `filter`, from revision `first`
-/// on.
+/// The events of one fragment of a watch response: the first `count` events at or after revision
+/// `first` that pass `filter`.
 #[derive(Debug)]
 pub(super) struct Events {
     filter: EventFilter,
@@ -42,20 +42,25 @@ pub(super) struct Events {
 struct FoundEvent<'a> {
     revision: Revision,
     kind: EventType,
-    pair: Slot<'a>,
+    /// The location of the event's record.
+    location: Slot<'a>,
+    /// The location of the key's previous record, if the event includes it.
     previous: Option<Slot<'a>>,
 }
 
 impl FoundEvent<'_> {
+    /// Encoded size of the event as a field of `WatchResponse`.
     fn size_bytes(&self) -> u64 {
         let kind_bytes = Event { r#type: self.kind.into(), ..Event::default() }.encoded_len();
-        let previous_bytes = self.previous.map_or(0, |pair| pair_bytes(pair, true));
-        field_bytes(kind_bytes + pair_bytes(self.pair, true) + previous_bytes) as u64
+        let has_value = true;
+        let prev_kv_bytes = self.previous.map_or(0, |previous| pair_bytes(previous, has_value));
+        let kv_bytes = pair_bytes(self.location, has_value);
+        field_bytes(kind_bytes + kv_bytes + prev_kv_bytes) as u64
     }
 }
 
 impl EventFilter {
-    /// Number of events.
+    /// Number of events in `view` that pass this filter.
     pub fn count(&self, view: &View) -> usize {
         self.find(view, Revision::start_of(self.revision)).count()
     }
@@ -78,34 +83,35 @@ impl EventFilter {
                 }
             }
         }
-        let plan = |(size_bytes, events)| MessagePlan {
+        let to_plan = |(size_bytes, events)| MessagePlan {
             parts: vec![Part::Events(Box::new(events))],
             size_bytes,
             // A compaction to `self.revision` would free the pairs that the events need for
             // `prev_kv`.
             required_revision: self.revision - 1,
         };
-        fragments.into_iter().map(plan).collect()
+        fragments.into_iter().map(to_plan).collect()
     }
 
     /// The events that pass this filter, in order, starting at the change `from`.
     fn find<'a>(&'a self, view: &'a View, from: Revision) -> impl Iterator<Item = FoundEvent<'a>> {
-        let slots = move |LogBlock { block, .. }: &'a LogBlock| {
+        // The locations of a block's records at or after `from`.
+        let locations = move |LogBlock { block, .. }: &'a LogBlock| {
             (block.lower_bound(from)..block.len()).map(move |slot| (&**block, slot))
         };
         view.log
             .blocks_from(from)
             .take_while(|entry| entry.block.first().main <= self.revision)
             .filter(|entry| entry.block.may_have_keys_in(&self.range))
-            .flat_map(slots)
+            .flat_map(locations)
             .take_while(|(block, slot)| block.revision(*slot).main == self.revision)
             .filter(|(block, slot)| self.range.contains(block.key(*slot)))
-            .filter_map(move |pair| self.event_at(view, pair))
+            .filter_map(move |location| self.event_at(view, location))
     }
 
-    /// The event of a record; `None` if the filter leaves it out.
-    fn event_at<'a>(&self, view: &'a View, pair: Slot<'a>) -> Option<FoundEvent<'a>> {
-        let (block, slot) = pair;
+    /// The event for the record at `location`; `None` if the filter leaves it out.
+    fn event_at<'a>(&self, view: &'a View, location: Slot<'a>) -> Option<FoundEvent<'a>> {
+        let (block, slot) = location;
         let record = block.record_keys(slot);
         let is_deletion = record.is_tombstone();
         let is_left_out = if is_deletion { self.no_delete } else { self.no_put };
@@ -113,9 +119,10 @@ impl EventFilter {
             return None;
         }
         let kind = if is_deletion { EventType::Delete } else { EventType::Put };
+        // A put with version 1 creates the key, so it has no previous key-value pair.
         let has_previous = self.prev_kv && record.version != 1;
         let previous = if has_previous { view.slot(record.previous) } else { None };
-        Some(FoundEvent { revision: record.revision, kind, pair, previous })
+        Some(FoundEvent { revision: record.revision, kind, location, previous })
     }
 }
 
@@ -129,20 +136,17 @@ impl Events {
         piece: &mut Vec<u8>,
         wait: MayWait,
     ) -> bool {
-        let read = |(block, slot): Slot<'_>| {
+        let read_pair = |(block, slot): Slot<'_>| {
             let Ok(record) = block.record(slot, wait);
             record.into_key_value()
         };
         let mut events = self.filter.find(view, at.next_revision.unwrap_or(self.first));
         while piece.len() < PIECE_BYTES && at.done < self.count {
             let found = events.next().expect("the view has all events of the plan");
-            let kv = Some(read(found.pair));
-            let prev_kv = found.previous.map(read);
-            prost::encoding::message::encode(
-                EVENTS,
-                &Event { r#type: found.kind.into(), kv, prev_kv },
-                piece,
-            );
+            let kv = Some(read_pair(found.location));
+            let prev_kv = found.previous.map(read_pair);
+            let event = Event { r#type: found.kind.into(), kv, prev_kv };
+            prost::encoding::message::encode(EVENTS, &event, piece);
             at.next_revision = Some(found.revision.successor());
             at.done += 1;
         }

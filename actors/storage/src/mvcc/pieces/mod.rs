@@ -29,9 +29,9 @@ use crate::block_file::MayWait;
 use events::Events;
 use pairs::Pairs;
 
-/// The target size of a piece. A piece ends after the pair or event with which it reaches this
-/// size. Larger pieces would save little CPU time, and would let slow clients delay other responses
-/// for longer.
+/// A large response is encoded and sent in *pieces* of about this size. A piece ends with the first
+/// key-value pair or event that brings it to this size. Larger pieces would save little CPU time,
+/// and would let slow clients delay other responses for longer.
 pub const PIECE_BYTES: usize = 256 << 10;
 
 /// A recipe for encoding a protobuf message piece by piece. It refers to key-value pairs in the
@@ -40,7 +40,8 @@ pub const PIECE_BYTES: usize = 256 << 10;
 pub struct MessagePlan {
     parts: Vec<Part>,
     size_bytes: u64,
-    /// The highest revision to which the store can be compacted without losing a pair of this plan.
+    /// The highest revision to which the store can be compacted without losing a key-value pair
+    /// that this message needs.
     required_revision: i64,
 }
 
@@ -51,26 +52,29 @@ enum Part {
     Events(Box<Events>),
 }
 
-/// Where a piece begins. The default is the beginning of the plan.
+/// The position in a [`MessagePlan`] at which the next [`Piece`] begins. The default is the
+/// beginning of the message.
 #[derive(Clone, Debug, Default)]
 pub struct Position {
-    /// Index of the current part of the plan.
+    /// Index of the current element of [`MessagePlan::parts`].
     part: usize,
-    /// Number of the part's pairs or events that are in earlier pieces.
+    /// Number of key-value pairs or events of the current part that are already encoded.
     done: usize,
-    /// For pairs in the order of keys: the smallest key that the next pair can have.
+    /// If the key-value pairs are sent in ascending key order: the smallest key that the next pair
+    /// can have.
     next_key: Option<Bytes>,
-    /// For pairs in any other order: a cached window of the sorted result. The tuple has the index
-    /// of the window's first pair in the result, and the revisions of the window's pairs.
+    /// If the key-value pairs are not sent in ascending key order: a cached window (a consecutive
+    /// section) of the sorted result. The tuple has the index of the window's first pair in the
+    /// result, and the revisions of the window's pairs.
     sorted: Option<(usize, Arc<[Revision]>)>,
     /// For events: the smallest revision that the next event can have.
     next_revision: Option<Revision>,
 }
 
-/// Consecutive bytes of a plan.
+/// A section of the encoded message that a [`MessagePlan`] describes.
 #[derive(Debug)]
 pub struct Piece {
-    /// The bytes.
+    /// The encoded bytes.
     pub bytes: Vec<u8>,
     /// Where the next piece begins; `None` after the last piece.
     pub next: Option<Position>,
@@ -83,7 +87,7 @@ impl Default for MessagePlan {
 }
 
 impl MessagePlan {
-    /// A plan that begins with these bytes.
+    /// Creates a plan for bytes that are already encoded. [`Self::chain`] can append more.
     pub fn from_encoded(bytes: Vec<u8>) -> Self {
         Self {
             size_bytes: bytes.len() as u64,
@@ -92,18 +96,19 @@ impl MessagePlan {
         }
     }
 
-    /// A plan that begins with the fields of `message`.
+    /// Creates a plan for the encoded fields of `message`. [`Self::chain`] can append more.
     pub fn from_fields(message: &impl Message) -> Self {
         Self::from_encoded(message.encode_to_vec())
     }
 
-    /// Total size of all pieces.
+    /// Size of the whole encoded message.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// Whether the plan can be read from `view`, which is newer than the plan. False if a
-    /// compaction may have freed some of the plan's pairs.
+    /// Whether the message can still be encoded from `view`, which may be newer than the view that
+    /// this plan was made from. False if a compaction may have freed key-value pairs that the
+    /// message needs.
     pub fn is_readable_in(&self, view: &View) -> bool {
         view.compact_revision() <= self.required_revision
     }
@@ -146,7 +151,8 @@ impl MessagePlan {
                 at = Position { part: at.part + 1, ..Position::default() };
             }
         }
-        Piece { bytes, next: (at.part < self.parts.len()).then_some(at) }
+        let has_more = at.part < self.parts.len();
+        Piece { bytes, next: has_more.then_some(at) }
     }
 }
 
@@ -156,12 +162,14 @@ fn field_bytes(content_bytes: usize) -> usize {
     1 + encoded_len_varint(content_bytes as u64) + content_bytes
 }
 
-/// Encoded size of a record as a field of type `KeyValue`.
+/// Size of a record when it is encoded as a protobuf field of type `KeyValue`. The value counts
+/// only if `has_value` is true.
 fn pair_bytes((block, slot): Slot<'_>, has_value: bool) -> usize {
     let value_bytes = match block.value_bytes(slot) {
         // Protobuf omits an empty value.
         bytes if bytes > 0 && has_value => field_bytes(bytes),
         _ => 0,
     };
-    field_bytes(block.record_keys(slot).into_key_value().encoded_len() + value_bytes)
+    let without_value = block.record_keys(slot).into_key_value();
+    field_bytes(without_value.encoded_len() + value_bytes)
 }

@@ -14,15 +14,15 @@ use crate::mvcc::reader::{Found, read_values};
 use crate::mvcc::view::View;
 use crate::{Error, Revision};
 
-/// To save memory, a sorted response caches only a window of 1/`SORTS_MAX` of its order, and sorts
-/// the range again for the next window. So a range is sorted at most this many times while it is
-/// sent.
+/// Maximum number of times that a range is sorted while its response is sent. To save memory, only
+/// a *window* of the sorted result is cached, which is 1/`SORTS_MAX` of it. The range is sorted
+/// again for each window.
 const SORTS_MAX: usize = 4;
-/// Minimum number of pairs in the cached window of a sorted response. Smaller results are sorted
-/// only once while they are sent.
+/// A sorted response caches the order of at least this many key-value pairs at a time. So a smaller
+/// result is sorted only once while it is sent.
 const SORTED_PAIRS_MIN: usize = 1 << 16;
 
-/// Field `kvs` of `RangeResponse`.
+/// The protobuf field number of `RangeResponse.kvs`.
 pub(super) const RANGE_PAIRS: u32 = 2;
 
 #[derive(Debug)]
@@ -33,14 +33,15 @@ pub(super) struct Pairs {
     count: usize,
 }
 
-/// A summary of the pairs that a plan has selected from a range.
+/// A summary of the key-value pairs that a [`MessagePlan`] will send for a range request.
 #[derive(Debug, Default)]
 pub struct RangeSummary {
     /// Number of pairs.
     pub pairs: usize,
-    /// Whether the limit has left out pairs.
+    /// Whether pairs were left out because of the request's limit.
     pub more: bool,
-    /// The smallest key after the last pair.
+    /// The key of the last pair with a zero byte appended, which is the smallest possible key after
+    /// it. Empty if there are no pairs.
     pub next_key: Bytes,
 }
 
@@ -99,22 +100,23 @@ impl Pairs {
         piece: &mut Vec<u8>,
         wait: MayWait,
     ) -> bool {
-        let range =
-            self.selection.range_from(at.next_key.as_ref().unwrap_or(&self.selection.request.key));
+        let start_key = at.next_key.as_ref().unwrap_or(&self.selection.request.key);
+        let range = self.selection.range_from(start_key);
         let pairs_left = self.count - at.done;
         let slots = if self.selection.is_in_key_order() {
-            let slots =
-                self.take_for(piece, self.selection.candidates(view, &range).take(pairs_left));
+            let remaining = self.selection.candidates(view, &range).take(pairs_left);
+            let slots = self.take_until_full(piece, remaining);
             at.next_key = slots.last().copied().map(key_after);
             slots
         } else {
-            // Drop the cached window of the sort order if all its pairs are sent, so that the next
-            // window is computed.
+            // `at.sorted` caches one window of the sorted result. If all pairs of that window are
+            // sent, drop it, and compute the next window.
             at.sorted.take_if(|(first, revisions)| *first + revisions.len() == at.done);
             let (first, revisions) =
                 at.sorted.get_or_insert_with(|| (at.done, self.sort(view, at.done, wait)));
-            let revisions = revisions[at.done - *first..].iter();
-            self.take_for(piece, revisions.filter_map(|revision| view.slot(*revision)))
+            let unsent = &revisions[at.done - *first..];
+            let remaining = unsent.iter().filter_map(|revision| view.slot(*revision));
+            self.take_until_full(piece, remaining)
         };
         assert!(!slots.is_empty() || pairs_left == 0, "the view has all pairs of the plan");
         at.done += slots.len();
@@ -143,7 +145,7 @@ impl Pairs {
 
     /// Takes as many pairs from `slots` as are needed to fill `piece`, and reserves capacity for
     /// them in `piece`.
-    fn take_for<'a>(
+    fn take_until_full<'a>(
         &self,
         piece: &mut Vec<u8>,
         mut slots: impl Iterator<Item = Slot<'a>>,
@@ -163,7 +165,8 @@ impl Pairs {
     }
 }
 
-/// The encoded size and the summary of the pairs within the request's limit.
+/// Returns the total encoded size of the key-value pairs at `slots`, and a summary of them. Ignores
+/// the pairs beyond the request's limit.
 fn measure<'a>(
     mut slots: impl Iterator<Item = Slot<'a>>,
     request: &RangeRequest,
@@ -178,7 +181,8 @@ fn measure<'a>(
         last = Some(slot);
     }
     let more = limit == Some(pairs) && slots.next().is_some();
-    (bytes, RangeSummary { pairs, more, next_key: last.map(key_after).unwrap_or_default() })
+    let next_key = last.map(key_after).unwrap_or_default();
+    (bytes, RangeSummary { pairs, more, next_key })
 }
 
 /// The smallest possible key after the record's key: the same key with a zero byte appended.

@@ -10,33 +10,34 @@ use crate::block_file::MayWait;
 use crate::mvcc::allowance::DeferredRanges;
 use crate::mvcc::view::View;
 
-/// Field `prev_kv` of `PutResponse`.
+/// The protobuf field number of `PutResponse.prev_kv`.
 const PREVIOUS_PAIR: u32 = 2;
-/// Field `prev_kvs` of `DeleteRangeResponse`.
+/// The protobuf field number of `DeleteRangeResponse.prev_kvs`.
 const DELETED_PAIRS: u32 = 3;
-/// Field `responses` of `TxnResponse`.
+/// The protobuf field number of `TxnResponse.responses`.
 const TXN_RESULTS: u32 = 3;
 
 impl View {
-    /// Returns a plan that encodes `response` and fills in the pairs that were too large to be read
-    /// into it. `deferred` lists these pairs. `self` must be the view that the response was read
-    /// from or, for a write, the first view after that write.
+    /// Returns a plan that encodes `response`, including the key-value pairs that were left out of
+    /// it to save memory. `deferred` lists these pairs. `self` must be the view that the response
+    /// was read from. For a write, it must be the first view that includes the write.
     pub fn plan_response(
         &self,
         response: Response,
         deferred: &mut DeferredRanges,
         wait: MayWait,
     ) -> MessagePlan {
-        let mut pairs = |field: u32| match deferred.next_result() {
-            Some(selection) => Pairs::plan(self, selection, field, wait).0,
-            None => MessagePlan::default(),
+        let mut plan_deferred = |field: u32| {
+            let Some(selection) = deferred.next_result() else { return MessagePlan::default() };
+            let (plan, _summary) = Pairs::plan(self, selection, field, wait);
+            plan
         };
         match response {
             Response::ResponsePut(put) => {
-                MessagePlan::from_fields(&put).chain(pairs(PREVIOUS_PAIR))
+                MessagePlan::from_fields(&put).chain(plan_deferred(PREVIOUS_PAIR))
             }
             Response::ResponseDeleteRange(deletion) => {
-                MessagePlan::from_fields(&deletion).chain(pairs(DELETED_PAIRS))
+                MessagePlan::from_fields(&deletion).chain(plan_deferred(DELETED_PAIRS))
             }
             Response::ResponseRange(range) => {
                 let plan = MessagePlan::from_fields(&range);

@@ -55,9 +55,9 @@ fn request() -> impl Strategy<Value = Request> {
     })
 }
 
-/// Applies the transactions to two stores. One store returns complete responses, and the other
-/// defers the pairs beyond `allowance_bytes`. Checks that the pieces, read after the last
-/// transaction, add up to the complete responses.
+/// Applies the transactions to two stores. The first store returns complete responses. The second
+/// store leaves out the key-value pairs that exceed `allowance_bytes`, and encodes them piece by
+/// piece after the last transaction. Checks that both stores produce the same responses.
 fn assert_same_responses(txns: Vec<Vec<Request>>, allowance_bytes: usize) {
     let mut whole = Store::default();
     let mut store = Store::default();

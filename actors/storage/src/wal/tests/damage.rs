@@ -1,12 +1,13 @@
 //! Tests with damaged logs: flipped bits, truncated files, missing files, and a newer format.
-//! Opening such a log must either fail, or lose at most the last group (the records of the last
-//! sync).
+//! Opening such a log must either fail, or lose at most the last group. A group is a batch of
+//! records that were synced together.
 
 use super::*;
 use crate::wal::record::{self, Kind, Position};
 
-/// Writes three groups into one segment, with entries 1-2, 3-4 and 5-6, and returns the offset at
-/// which each group ends. The second group has commit index 2.
+/// Writes entries 1-2, 3-4 and 5-6 into one segment, as three separately synced groups. The second
+/// group has commit index 2. Returns the disk, the segment's path, and the offset at which each
+/// group ends.
 fn three_groups() -> (SimDisk, PathBuf, [u64; 3]) {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 4096);
@@ -23,8 +24,9 @@ fn three_groups() -> (SimDisk, PathBuf, [u64; 3]) {
     (disk, path, ends)
 }
 
-/// Opens a log from `three_groups` that is damaged at `offset`. Checks that opening either reports
-/// the damage, or loses at most the last group, which starts at offset `last_group`.
+/// Checks that opening a damaged log either reports the damage, or loses at most the last synced
+/// group of records. The log was written by `three_groups`, and is damaged at `offset`. Its last
+/// group starts at offset `last_group`.
 fn check_damaged(disk: &SimDisk, offset: u64, last_group: u64, what: &str) {
     let fork = disk.fork();
     match try_open(&fork, 0) {
@@ -207,7 +209,7 @@ fn copy_of_another_segment_is_an_error() {
 fn other_format_is_reported() {
     let (disk, path, _) = three_groups();
     let mut bytes = disk.content(&path).unwrap();
-    // A metadata record of another format: the version, then unknown fields.
+    // Build a metadata record of an unknown format version (250), followed by arbitrary bytes.
     let mut metadata = vec![0u8; record::HEADER_BYTES];
     metadata.extend([250, 1, 2, 3, 4, 5, 6, 7]);
     let position = Position { sequence: 1, epoch: 0, offset: 0, group_start: 0 };

@@ -1,5 +1,5 @@
-//! Random histories with power failures: all acknowledged entries survive, in order, and no entry
-//! appears that was not written.
+//! Runs random sequences of log operations and power failures. Checks that all acknowledged entries
+//! survive, in order, and that the log contains only entries that were written.
 
 use proptest::prelude::*;
 
@@ -7,19 +7,21 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A group of requests, each with a number of entries and their size. The first entry replaces
-    /// the last `back` uncommitted entries.
+    /// Appends several requests, and writes them together. Each request is given as (number of
+    /// entries, size of each entry). The new entries replace up to `back` uncommitted entries at
+    /// the end of the log.
     Group { requests: Vec<(u64, usize)>, back: u64, commit: bool, sync: bool },
-    /// Releases the oldest `percent` percent of the committed entries.
+    /// Tells the log that the oldest committed entries are no longer needed. `percent` is their
+    /// share of all committed entries.
     Release { percent: u64 },
-    /// Writes a snapshot marker whose index is `ahead` beyond the log's last index.
+    /// Writes a snapshot marker. Its index is the log's last index plus `ahead`.
     Snapshot { ahead: u64 },
-    /// Cuts the power. With `in_group`, a new group is written first, and the disk fails after that
-    /// many operations. `seed` selects the unsynced sectors that survive.
+    /// Cuts the power. If `in_group` is `Some(n)`, the test first starts to write more records, and
+    /// the disk fails after `n` operations. `seed` selects the unsynced sectors that survive.
     PowerFailure { seed: u64, in_group: Option<u64> },
     /// Kills the process; the page cache survives.
     Kill,
-    /// Kills the process, and cuts the power while the log is opened again.
+    /// Kills the process, and then cuts the power in the middle of reopening the log.
     PowerFailureInOpen { operations: u64, seed: u64 },
     /// Closes and opens the log.
     Reopen,
@@ -99,7 +101,7 @@ struct World {
     disk: SimDisk,
     /// `None` while the process is down.
     wal: Option<Wal>,
-    /// The log at the last sync.
+    /// The expected state of the log as of the last sync.
     durable: Model,
     /// The state of the log after each change since the last sync. A power failure may leave any of
     /// these states.
@@ -123,7 +125,8 @@ impl World {
         self.since.clear();
     }
 
-    /// Adds to `since` each state that a power failure can leave while `request` is written.
+    /// Records in `self.since` every state that the log may be in if the power fails while
+    /// `request` is being written.
     fn expect(&mut self, request: &Append) {
         let mut model = self.now();
         if let Some(state) = &request.hard_state {
@@ -201,8 +204,8 @@ impl World {
         self.finish(sync);
     }
 
-    /// Writes the group, and syncs it if `sync` is set. After an error, drops the log to simulate
-    /// the end of the process.
+    /// Writes the appended records, and syncs them if `sync` is set. After an error, drops the log
+    /// to simulate the end of the process.
     fn finish(&mut self, sync: bool) {
         let Some(wal) = &mut self.wal else { return };
         let written = wal.write();
@@ -233,8 +236,8 @@ impl World {
         }
     }
 
-    /// Writes and syncs a snapshot marker in a group of its own, as a member does after it has
-    /// saved a snapshot from the leader.
+    /// Syncs all earlier records, and then writes and syncs a snapshot marker. A member does the
+    /// same after it has saved a snapshot from the leader.
     fn snapshot(&mut self, ahead: u64) {
         self.finish(true);
         let index = self.now().last() + ahead;
@@ -261,7 +264,7 @@ impl World {
         self.recover();
     }
 
-    /// Opens the log and checks that its content equals one of the allowed models.
+    /// Opens the log, and checks that it is in the last synced state, or in any later state.
     fn recover(&mut self) {
         let allowed: Vec<Model> =
             std::iter::once(&self.durable).chain(&self.since).cloned().collect();
@@ -278,8 +281,8 @@ impl World {
         let found = Model { start, entries: recovered.entries, state: recovered.hard_state };
         let commit_min = self.durable.state.commit;
         let is_allowed = allowed.iter().any(|model| {
-            // The commit index is written at the end of a group, so it may be older than the
-            // entries.
+            // The commit index is written after the entries of the same sync, so the recovered
+            // commit index may lag behind the recovered entries.
             let commit_max = model.state.commit.max(start);
             model.start == start
                 && model.entries == found.entries

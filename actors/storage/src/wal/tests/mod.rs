@@ -69,7 +69,7 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term, vote, commit }
 }
 
-/// Appends entries and a hard state, and writes and syncs them as one group.
+/// Appends entries and a hard state, writes them, and makes them durable with a single sync.
 fn put(wal: &mut Wal, entries: Vec<Entry>, state: Option<HardState>) {
     stage(wal, entries, state);
     wal.write().unwrap();
@@ -86,7 +86,7 @@ fn indexes(recovered: &Recovered) -> Vec<u64> {
     recovered.entries.iter().map(|entry| entry.index).collect()
 }
 
-/// The file of the only segment.
+/// Returns the path of the segment file, for a log that has exactly one segment.
 fn only_segment(disk: &SimDisk) -> PathBuf {
     let mut files = disk.files(".wal");
     assert_eq!(files.len(), 1);

@@ -98,7 +98,7 @@ fn log_that_ends_before_the_snapshot_is_restarted_once() {
 fn restarted_log_has_the_snapshots_term_and_no_old_entries() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 4096);
-    // Uncommitted entries of an old leader, beyond the snapshot.
+    // An old leader has left uncommitted entries up to index 40, past the snapshot's index 30.
     put(&mut wal, entries(1..=40, 2, 100), Some(hard_state(2, 9, 10)));
     drop(wal);
     let (wal, recovered) = open_at_snapshot(&disk, 30, 5).unwrap();
@@ -252,7 +252,8 @@ fn torn_tail_is_overwritten_and_reported() {
         cuts += 1;
         assert!(cut.offset as usize >= end && cut.bytes > 0);
         let content = disk.content(&cut.path).unwrap();
-        // The first 32 bytes are the hard state that starts the next epoch.
+        // Opening the log has written a hard state record of 32 bytes where the torn tail began.
+        // The rest of the tail must be zeroed.
         let end = (cut.offset + cut.bytes).max(cut.offset + 32) as usize;
         let zeroed = cut.offset as usize + 32..end;
         assert!(content[zeroed].iter().all(|&byte| byte == 0), "seed {seed}");
