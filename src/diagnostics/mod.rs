@@ -111,8 +111,9 @@ impl Observer {
         client::Client::new(self.remote, None).to_string()
     }
 
-    /// Creates the [`Observer`] for a new connection, which must run on the same network thread as
-    /// `self`. `name` is the common name of the client's certificate.
+    /// Creates the [`Observer`] for a new connection. The new observer shares the traffic counters
+    /// of `self`, so the connection must run on the network thread that owns these counters. `name`
+    /// is the common name of the client's certificate.
     pub(crate) fn for_connection(
         &self,
         remote: Option<SocketAddr>,

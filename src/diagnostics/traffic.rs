@@ -138,6 +138,7 @@ pub(super) struct TrafficReport {
 
 impl TrafficReport {
     /// Creates an empty report for the time from the start of the previous period until `now`.
+    /// Periods are counted from `started`, the start of the member.
     pub(super) fn new(started: Instant, now: Instant) -> Self {
         let uptime = now - started;
         let previous_period_start = whole_periods(uptime).saturating_sub(PERIOD);

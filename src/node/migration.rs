@@ -312,9 +312,10 @@ fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> 
         let target = beside(&dir.path, ".etcd");
         if fs::rename(&dir.kept, &target).is_ok() { target } else { dir.kept.clone() }
     };
-    // If the WAL directory is the data directory itself, its parent does not belong to the member,
-    // so the kept WAL stays inside.
-    if !snap.path.starts_with(&wal.path) {
+    // If the WAL directory is the data directory, the backup `wal.etcd` stays in it. Moving the
+    // backup up one level would put it outside the member's data directory.
+    let is_wal_in_data_root = snap.path.starts_with(&wal.path);
+    if !is_wal_in_data_root {
         move_beside(wal);
     }
     Ok(move_beside(snap))

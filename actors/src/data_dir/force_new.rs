@@ -2,7 +2,7 @@
 //! lost.
 
 use prost::Message;
-use raft::eraftpb::{Entry, EntryType, HardState};
+use raft::eraftpb::{Entry, EntryType};
 
 use super::directories::{Log, OpenError};
 use crate::checkpointer::CheckpointInfo;

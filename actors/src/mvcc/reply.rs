@@ -40,8 +40,9 @@ impl Withdrawal {
 }
 
 impl Reply {
-    /// Creates the reply channel for one operation. If `batcher` is given, Mvcc does not send this
-    /// reply on its own, but together with the batch's other replies for the same network thread.
+    /// Creates the reply channel for one operation. If `batcher` is given, Mvcc first applies a
+    /// whole batch of operations, and then sends all replies for that network thread in one
+    /// message.
     pub fn new(
         permit: Option<Permit>,
         batcher: Option<ReplySender>,

@@ -21,9 +21,9 @@ use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
 use crate::{ClusterId, MemberId, Term};
 
-/// The requests of one batch share the budget [`HubSettings::look_ahead_records`] equally. The
-/// divisor is capped at this number, so that each request gets a useful share even in a large
-/// batch.
+/// Each request of a batch may examine [`HubSettings::look_ahead_records`] / n records, where n is
+/// the number of requests. n is capped at this constant, so that each request can examine enough
+/// records even in a large batch.
 const LOOK_AHEAD_SHARES_MAX: usize = 128;
 
 /// Settings of the hub.

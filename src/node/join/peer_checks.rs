@@ -110,7 +110,8 @@ impl<'a> PeerChecks<'a> {
     /// Returns the conditions under which the member `contacted` accepts a new learner. The learner
     /// limit is this member's limit or the limit of `contacted`, whichever is lower. etcd does not
     /// report its `--max-learners`, so an etcd that supports the flag is assumed to have the same
-    /// value as this member.
+    /// value as this member. If `contacted` is `None` or cannot be identified, only this member's
+    /// limit applies.
     pub(super) async fn addition_rules(
         self,
         cluster_id: ClusterId,
@@ -123,9 +124,9 @@ impl<'a> PeerChecks<'a> {
             Ok((Program::Etcd(release), _)) => {
                 let etcd_limit = mixed::max_learners(release.version, own_limit);
                 rules.max_learners = own_limit.min(etcd_limit);
-                // `fix_for` returns `Some` if this etcd release has the given behaviour.
-                rules.needs_all_voters =
-                    release.fix_for(Difference::AdditionNeedsAllVoters).is_some();
+                // Older releases refuse to add a member while a voter is down.
+                let missing_fix = release.fix_for(Difference::AdditionNeedsAllVoters);
+                rules.needs_all_voters = missing_fix.is_some();
             }
             Ok((Program::Castd, url)) => {
                 let cluster = remote::cluster_at(&url, self.requests).await.ok();

@@ -278,8 +278,8 @@ impl Reader<'_> {
         let Ok(target) = CompareTarget::try_from(compare.target) else {
             return Ok(result_holds(compare, Ordering::Equal));
         };
-        // `target_union` holds the value to compare with. If it is missing, or is of another kind
-        // than `target`, that value is empty or 0.
+        // `target_union` holds the operand of the comparison. If `target_union` is missing or its
+        // variant does not match `target`, the operand defaults to empty bytes or 0.
         let ordering = match (target, &compare.target_union) {
             (CompareTarget::Value, union) => {
                 let Some(entry) = entry else { return Ok(false) };

@@ -1,7 +1,6 @@
-//! Decides whether a watch of the cluster can continue after the proxy has created it again, for
-//! example after a lost connection. The member's new `created` response cannot simply be passed on,
-//! even if it reports an error: the clients already have a `created` response, and would ignore a
-//! second one.
+//! Decides whether an upstream watch (the proxy's watch on a member) can resume after the proxy has
+//! recreated it, for example after a lost connection. The proxy cannot forward the new `created`
+//! response, even if it reports an error: the clients already have one, and would ignore a second.
 
 use std::time::Duration;
 
