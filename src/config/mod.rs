@@ -47,7 +47,7 @@ pub use url::{Scheme, Url};
 pub use value::{Kind, Value};
 
 use castd_common::cli::nearest;
-use castd_common::logging::{LogConfig, Notice, plain_io_error};
+use castd_common::logging::{Level, LogConfig, Notice, plain_io_error};
 use environment::{EnvironmentError, Variables};
 use settings::Settings;
 use std::ffi::OsString;
@@ -116,13 +116,17 @@ pub fn load_with(
         Err(EarlyExit::Output { code, stdout, stderr }) => {
             Outcome::Exit(Exit { code, stdout, stderr, notices: Vec::new(), log: loader.log })
         }
-        Err(EarlyExit::Notices) => Outcome::Exit(Exit {
-            code: 1,
-            stdout: String::new(),
-            stderr: String::new(),
-            notices: loader.notices,
-            log: loader.log,
-        }),
+        Err(EarlyExit::Notices) => {
+            // As in etcd, the reason is logged as a warning. `--log-level` must not hide it.
+            loader.log.level = loader.log.level.min(Level::Warn);
+            Outcome::Exit(Exit {
+                code: 1,
+                stdout: String::new(),
+                stderr: String::new(),
+                notices: loader.notices,
+                log: loader.log,
+            })
+        }
     }
 }
 

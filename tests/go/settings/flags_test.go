@@ -193,3 +193,12 @@ func TestInvalidValuesOfRemovedSettingsAreWarnedAbout(t *testing.T) {
 		harness.Equal(t, variable, strings.Contains(log, "invalid value of a removed setting"), true)
 	}
 }
+
+func TestRefusedSettingIsNamedAtEveryLogLevel(t *testing.T) {
+	t.Parallel()
+	for _, level := range []string{"debug", "warn", "error", "fatal"} {
+		isReady, log := newSandbox(t).start(castd, "--log-level="+level, "--cipher-suites=FOO")
+		harness.Equal(t, "ready at the level "+level, isReady, false)
+		harness.Matches(t, log, "unexpected TLS cipher suite")
+	}
+}
