@@ -20,12 +20,6 @@ buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin "$base"
 BASE_IMAGE=docker.io/library/$(sed -n 's/^FROM //p' Dockerfile | tail -1)
 buildah commit --quiet --rm "$base" "$BASE_IMAGE"
 
-# The build stage needs a registry. At least Cargo must find all members of the workspace in its context.
-context=$(buildah from scratch)
-buildah copy --quiet --contextdir . --ignorefile .dockerignore "$context" . /src
-cargo metadata --offline --no-deps --format-version 1 --manifest-path "$(buildah mount "$context")/src/Cargo.toml" >/dev/null
-buildah rm "$context" >/dev/null
-
 # Stands in for the build stage.
 install --strip -D -t "$SCRATCH/build/src/target/dist" "$PROGRAMS"/{castd,castctl,castutl,loadtest}
 cp --parents /etc/ssl/certs/ca-certificates.crt "$SCRATCH/build"

@@ -4,6 +4,12 @@
 
 . tests/packages/build-image.sh
 
+# The build stage needs a registry. At least Cargo must find all members of the workspace in its context.
+context=$(buildah from scratch)
+buildah copy --quiet --contextdir "$PWD" --ignorefile .dockerignore "$context" "$PWD" /src
+cargo metadata --offline --no-deps --format-version 1 --manifest-path "$(buildah mount "$context")/src/Cargo.toml" >/dev/null
+buildah rm "$context" >/dev/null
+
 # Containers share the test's network, and this directory as /files.
 files=$SCRATCH/files
 mkdir "$files"
