@@ -148,7 +148,7 @@ mod tests {
                 target_rate: Some(1.0),
                 ..WorkloadReport::default()
             }];
-            let stopped = reason.filter(|_| unsent > 0);
+            let stopped = if unsent > 0 { reason } else { None };
             let unit = Some("nodes".into());
             Ok(RunReport { scale, unit, workloads, stopped, ..RunReport::default() }.judged())
         };
