@@ -61,7 +61,12 @@ kubectl_on 1 create namespace restored
 eventually kubectl_on 2 -n restored get serviceaccount default
 
 # A deleted namespace comes back.
-controllers() { in_shell "$2" "$(grep -oP "$1"' the controller manager: run \x60\K[^\x60]+' docs/KUBERNETES.md)"; }
+# move_controller_manager NODE DIRECTORY: runs the page's command that moves the manifest to this directory.
+move_controller_manager() {
+    local command
+    command=$(grep -oP "mv \S+/kube-controller-manager.yaml $2(?=\x60)" docs/KUBERNETES.md)
+    in_shell "$1" "$command"
+}
 shop_uids() { kubectl_on 2 -n shop get deployments,replicasets -o jsonpath='{.items[*].metadata.uid}'; }
 has_pod() { kubectl_on 2 -n shop get pods -o name | grep web; }
 kubectl_on 1 create namespace shop
@@ -70,10 +75,10 @@ eventually has_pod
 uids=$(shop_uids)
 kubectl_on 1 delete namespace shop --wait=false
 eventually fails kubectl_on 1 get namespace shop
-for node in 1 2; do controllers stop $node; done
+for node in 1 2; do move_controller_manager $node /etc/kubernetes; done
 for node in 1 2; do eventually fails on $node pidof kube-controller-manager; done
 in_shell 1 "$(manual_block sh KUBERNETES 'I deleted objects' 4 | sed 's|--archive|--key-file /etc/kubernetes/castd-archive.key &|')"
-for node in 1 2; do controllers start $node; done
+for node in 1 2; do move_controller_manager $node /etc/kubernetes/manifests; done
 eventually has_pod
 [ "$(shop_uids)" = "$uids" ]
 
@@ -82,11 +87,13 @@ guide 1 "$heading" 1
 for node in 1 2; do guide $node "$heading" 2; done
 fails guide 1 "$heading" 3
 grep -F 'cluster_version="3.7"' "$SCRATCH/output"
-for node in 1 2; do guide $node "$heading" 4; done
-for node in 1 2; do guide $node 'If the versions differ'; done
-for node in 1 2; do guide $node "$heading" 6; done
-eventually guide 1 "$heading" 7
-for node in 1 2; do expect_etcd $node; done
+in_shell 1 "$(grep -oP 'castctl downgrade enable [\d.]+' docs/MIGRATION.md)"
+for node in 1 2; do eventually guide $node "$heading" 3; done
+for node in 1 2; do
+    for step in 4 5 6; do guide $node "$heading" $step; done
+    eventually guide $node "$heading" 7
+    expect_etcd $node
+done
 add_object 1 on-etcd
 expect_objects 1 2
 eventually is_archived on-etcd

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
 # A cluster whose manifest was edited by hand is repaired. A node that joins afterwards runs castd.
+# Then both nodes stop, and move to an etcd that is older than the cluster version.
 
 set_manifest_image() { on 1 sed -i "s|image: .*|image: $1|" /etc/kubernetes/manifests/etcd.yaml; }
 
@@ -36,4 +37,16 @@ start_node 2
 join_node 2
 expect_castd 2
 expect_voters 2
+expect_objects 1 2
+
+in_shell 1 'castctl upgrade 3.7'
+heading='Move back to etcd'
+guide 1 "$heading" 1
+for node in 1 2; do guide $node "$heading" 2; done
+fails guide 1 "$heading" 3
+for node in 1 2; do guide $node "$heading" 4; done
+for node in 1 2; do guide $node 'If the versions differ'; done
+for node in 1 2; do guide $node "$heading" 6; done
+eventually guide 1 "$heading" 7
+for node in 1 2; do expect_etcd $node; done
 expect_objects 1 2
