@@ -216,13 +216,47 @@ func makeSlips(t *testing.T, random *rand.Rand, size int, drawn []int) {
 		slip.make(o, s)
 		o.finish(s)
 	}
-	acknowledged := stopWriting()
+	o.wantWrites(stopWriting(), size)
+}
+
+// wantWrites checks that the cluster has this many voters, and that each of them has all acknowledged keys.
+func (o *operator) wantWrites(acknowledged []string, voters int) {
+	t := o.t
 	harness.Equal(t, "writes were acknowledged", len(acknowledged) > 0, true)
-	wantVoters(t, o.shell, size, c.Members...)
-	for _, s := range c.Members {
+	wantVoters(t, o.shell, voters, o.Members...)
+	for _, s := range o.Members {
 		stored := strings.Fields(o.shell.Run(t, "castctl get written/ --prefix --keys-only --command-timeout 1m --endpoints "+s.URL()).Stdout)
 		for _, key := range acknowledged {
 			harness.Equal(t, s.Name+" has "+key, slices.Contains(stored, key), true)
 		}
 	}
+}
+
+func TestClusterMovesToNewMachinesWithAllWrites(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	o := &operator{Cluster: c, t: t, shell: c.Shell(t)}
+	o.shell.WaitFor(t, "castctl put key value")
+	client := c.Client(t)
+	stopWriting := keepWriting(t, client)
+	for _, old := range slices.Clone(c.Members) {
+		fresh := c.Join(t)
+		o.join(fresh)
+		o.finish(fresh)
+		if c.Leader(t) == old {
+			c.MakeLeader(t, fresh)
+		}
+		c.Forget(old)
+		client.SetEndpoints(strings.Split(harness.URLs(c.Members...), ",")...)
+		o.shell = c.Shell(t)
+		remove := harness.Guide(t, operations, "Move to new machines", ", m1,", ", "+old.Name+",")[0]
+		o.shell.FollowCheck(t, remove)
+		old.WaitForExit(t)
+	}
+	// The first new member's --initial-cluster names none of the other members.
+	for _, s := range c.Members {
+		s.Stop(t)
+		s.Restart(t)
+	}
+	o.wantWrites(stopWriting(), 3)
 }
