@@ -97,7 +97,7 @@ pub(super) async fn find_members(
     }
     for member in listed.iter().filter(|member| !members.contains_key(&member.id)) {
         gaps.push(format!(
-            "The calls to member {:x}, which serves no /metrics. See --metrics-urls.",
+            "The calls to member {:x}, whose /metrics did not answer. See --metrics-urls.",
             member.id
         ));
     }
