@@ -20,14 +20,14 @@ use super::internals;
 use super::invariants::Durability;
 use super::log_store::LogStore;
 use super::logger::logger;
-use super::membership::Membership;
+use super::membership::{Membership, is_membership_change};
 use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
 };
 use super::proposals::{Expired, Proposals};
 use super::quarantine::Quarantine;
 use super::read_index::{ExpiredRead, ReadRequests, ReadRounds};
-use super::removal::Removal;
+use super::removal::{Removal, answers_removal};
 use super::settings::RaftSettings;
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
@@ -93,6 +93,9 @@ struct Appending {
     ready_number: u64,
     /// The tick at which the append was sent to WalWriter.
     since: Tick,
+    /// Whether the append stores the commit index of a membership change. No entries are applied
+    /// until such an append is durable.
+    commits_membership: bool,
 }
 
 /// A raft hard state whose write to the WAL is postponed, because only its commit index changed.
@@ -285,8 +288,9 @@ impl<S> RaftCore<S> {
                 }
             }
             MessageType::MsgHeartbeatResponse => {
-                let answers_removal = self.removal.record_response(&message);
-                if !answers_removal {
+                if answers_removal(&message) {
+                    self.removal.record_response(&message);
+                } else {
                     self.flow_control.step_heartbeat_response(&mut self.node, message);
                 }
             }
@@ -482,7 +486,8 @@ impl<S> RaftCore<S> {
         else {
             return;
         };
-        self.appending.push_back(Appending { ready_number, since: self.now });
+        let commits_membership = false;
+        self.appending.push_back(Appending { ready_number, since: self.now, commits_membership });
         effects.appends.push(Append {
             ready_number,
             entries: Vec::new(),
@@ -529,6 +534,9 @@ impl<S> RaftCore<S> {
         if !ready.snapshot().is_empty() {
             self.begin_install(ready.snapshot(), effects);
         }
+        // After a crash, the member may be unable to learn again that a membership change is
+        // committed: the old configuration's quorum can need a member that has left.
+        let commits_membership = ready.committed_entries().iter().any(is_membership_change);
         self.committed.extend(ready.take_committed_entries());
         let entries = ready.take_entries();
         let overwritten = self.node.mut_store().append(entries.clone());
@@ -540,7 +548,7 @@ impl<S> RaftCore<S> {
         let hard_state = ready.hs().copied().or(postponed);
         let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();
         let skips_write = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
-        let must_sync = ready.must_sync() && !skips_write;
+        let must_sync = (ready.must_sync() || commits_membership) && !skips_write;
         // Send the urgent messages now. The rest must wait until this `Ready` is durable.
         let messages = self.send_urgent(ready.take_persisted_messages());
         self.node.advance_append_async(ready);
@@ -559,7 +567,7 @@ impl<S> RaftCore<S> {
             return;
         }
         self.held_messages.push_back(HeldMessages { ready_number, messages });
-        self.appending.push_back(Appending { ready_number, since: self.now });
+        self.appending.push_back(Appending { ready_number, since: self.now, commits_membership });
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
@@ -624,6 +632,9 @@ impl<S> RaftCore<S> {
     /// Sends committed entries to ApplyLoop, in batches, as long as flow control allows another
     /// batch.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
+        if self.appending.iter().any(|append| append.commits_membership) {
+            return;
+        }
         while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
             let committed: Vec<Entry> = self.committed.drain(..size.entries).collect();
             let last = committed.last().map_or(LogIndex::ZERO, |entry| LogIndex::new(entry.index));
@@ -829,14 +840,15 @@ impl<S> RaftCore<S> {
 /// A heartbeat response is safe to send, because it only confirms who leads in the current term,
 /// and a crash of the follower cannot make that wrong. Forwarded proposals and read index messages
 /// are safe, because they promise nothing about the log.
+///
+/// The response to a removed leader must wait for the commit index, because that leader exits when
+/// it gets the response.
 fn is_urgent(message: &Message) -> bool {
-    matches!(
-        message.msg_type(),
-        MessageType::MsgHeartbeatResponse
-            | MessageType::MsgPropose
-            | MessageType::MsgReadIndex
-            | MessageType::MsgReadIndexResp
-    )
+    match message.msg_type() {
+        MessageType::MsgHeartbeatResponse => !answers_removal(message),
+        MessageType::MsgPropose | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => true,
+        _ => false,
+    }
 }
 
 impl<S> std::fmt::Debug for RaftCore<S> {

@@ -11,6 +11,10 @@ use super::log_store::LogStore;
 use crate::LogIndex;
 use crate::framework::{InjectedFault, is_injected};
 
+pub(super) fn is_membership_change(entry: &Entry) -> bool {
+    entry.entry_type() != EntryType::EntryNormal
+}
+
 /// The configuration that results from a membership change.
 #[derive(Debug)]
 struct Configuration {
@@ -32,7 +36,7 @@ impl Membership {
     /// Records the indexes of the membership changes in `entries`, which are about to be sent to
     /// ApplyLoop.
     pub(super) fn record_committed(&mut self, entries: &[Entry]) {
-        let changes = entries.iter().filter(|e| e.entry_type() != EntryType::EntryNormal);
+        let changes = entries.iter().filter(|entry| is_membership_change(entry));
         self.validating.extend(changes.map(|entry| LogIndex::new(entry.index)));
     }
 

@@ -20,6 +20,11 @@ use crate::{LogIndex, MemberId, Term};
 /// commit index for that, because etcd's heartbeat responses have no commit index.
 const CONTEXT: Bytes = Bytes::from_static(b"removal");
 
+/// Whether a heartbeat response answers the announcement of a leader's removal.
+pub(super) fn answers_removal(response: &Message) -> bool {
+    *response.context == *CONTEXT
+}
+
 /// The heartbeats that announce this leader's removal. Each is repeated until its receiver answers.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
@@ -61,14 +66,9 @@ impl Removal {
         self.heartbeats.values().cloned()
     }
 
-    /// If `response` answers one of the removal heartbeats, stops repeating that heartbeat and
-    /// returns true.
-    pub(super) fn record_response(&mut self, response: &Message) -> bool {
-        let answers_removal = *response.context == *CONTEXT;
-        if answers_removal {
-            self.heartbeats.remove(&MemberId::new(response.from));
-        }
-        answers_removal
+    /// Stops repeating the heartbeat that `response` answers.
+    pub(super) fn record_response(&mut self, response: &Message) {
+        self.heartbeats.remove(&MemberId::new(response.from));
     }
 
     pub(super) fn is_pending(&self) -> bool {

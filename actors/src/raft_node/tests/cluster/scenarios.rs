@@ -406,6 +406,40 @@ fn removed_leader_repeats_the_commit_until_the_remaining_voter_has_it() {
     assert_eq!(sim.clients.reads_done, 0);
 }
 
+/// Proposes the removal of `removed` through `remaining`, whose disk stalls once it has the entry.
+fn remove_with_stalling_disk(sim: &mut Sim, removed: u64, remaining: u64) -> u64 {
+    sim.run_ticks(2);
+    sim.members.get_mut(&remaining).unwrap().is_disk_stalled = true;
+    let removal = sim.change_members(remaining, ConfChangeType::RemoveNode, removed);
+    sim.run_until_idle();
+    sim.members.get_mut(&remaining).unwrap().is_disk_stalled = false;
+    assert!(sim.write_next(remaining));
+    sim.members.get_mut(&remaining).unwrap().is_disk_stalled = true;
+    sim.run_until_idle();
+    removal
+}
+
+#[test]
+fn remaining_voter_leads_after_a_crash_that_follows_an_acknowledged_removal() {
+    for removes_leader in [false, true] {
+        let mut sim = Sim::new(15, &[1, 2]);
+        let leader = sim.wait_for_leader();
+        let removed = if removes_leader { leader } else { sim.other_than(&[leader]) };
+        let remaining = sim.other_than(&[removed]);
+        let removal = remove_with_stalling_disk(&mut sim, removed, remaining);
+        assert!(!sim.clients.is_acknowledged(removal), "the commit index is not on the disk");
+        assert_eq!(sim.status(removed).is_repeating_removal, removes_leader);
+
+        sim.members.get_mut(&remaining).unwrap().is_disk_stalled = false;
+        sim.run_until_idle();
+        assert!(sim.clients.is_acknowledged(removal));
+        sim.crash(removed, 0);
+        sim.crash(remaining, 0);
+        sim.start(remaining);
+        assert_eq!(sim.wait_for_leader(), remaining);
+    }
+}
+
 #[test]
 fn read_overlaps_an_unanswered_request_only_when_it_is_allowed() {
     let mut sim = Sim::new(9, &[1, 2, 3]);
