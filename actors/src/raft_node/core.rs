@@ -20,7 +20,7 @@ use super::internals;
 use super::invariants::Durability;
 use super::log_store::LogStore;
 use super::logger::logger;
-use super::membership::{Membership, is_membership_change};
+use super::membership::{Membership, is_membership_change, may_announce_change, removed_member};
 use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
 };
@@ -96,6 +96,15 @@ struct Appending {
     /// Whether the append stores the commit index of a membership change. No entries are applied
     /// until such an append is durable.
     commits_membership: bool,
+    /// The member that this change removes. Messages to that member wait for the append.
+    removed: Option<MemberId>,
+}
+
+impl Appending {
+    /// An append that stores no commit of a membership change.
+    fn new(ready_number: u64, since: Tick) -> Self {
+        Self { ready_number, since, commits_membership: false, removed: None }
+    }
 }
 
 /// A raft hard state whose write to the WAL is postponed, because only its commit index changed.
@@ -438,6 +447,7 @@ impl<S> RaftCore<S> {
             self.write_commit(effects);
         }
         self.take_urgent_messages();
+        self.hold_messages_to_removed();
         // Reads must not wait for the disk, but no `Ready` is taken while too many appends are
         // unfinished. So take the confirmed read indexes directly from raft.
         for state in internals::take_read_states(&mut self.node) {
@@ -486,8 +496,7 @@ impl<S> RaftCore<S> {
         else {
             return;
         };
-        let commits_membership = false;
-        self.appending.push_back(Appending { ready_number, since: self.now, commits_membership });
+        self.appending.push_back(Appending::new(ready_number, self.now));
         effects.appends.push(Append {
             ready_number,
             entries: Vec::new(),
@@ -537,6 +546,7 @@ impl<S> RaftCore<S> {
         // After a crash, the member may be unable to learn again that a membership change is
         // committed: the old configuration's quorum can need a member that has left.
         let commits_membership = ready.committed_entries().iter().any(is_membership_change);
+        let removed = ready.committed_entries().iter().rev().find_map(removed_member);
         self.committed.extend(ready.take_committed_entries());
         let entries = ready.take_entries();
         let overwritten = self.node.mut_store().append(entries.clone());
@@ -567,7 +577,12 @@ impl<S> RaftCore<S> {
             return;
         }
         self.held_messages.push_back(HeldMessages { ready_number, messages });
-        self.appending.push_back(Appending { ready_number, since: self.now, commits_membership });
+        self.appending.push_back(Appending {
+            ready_number,
+            since: self.now,
+            commits_membership,
+            removed,
+        });
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
@@ -592,6 +607,10 @@ impl<S> RaftCore<S> {
     /// They are taken directly from raft, because no `Ready` is taken while [`APPEND_WINDOW`]
     /// appends are outstanding.
     fn take_urgent_messages(&mut self) {
+        if may_announce_change(&self.node.raft) {
+            // Only a `Ready` shows whether the change is a removal, whose messages must be held.
+            return;
+        }
         let messages = std::mem::take(internals::unsent_messages(&mut self.node));
         if self.node.raft.state == StateRole::Leader {
             self.outgoing.extend(messages);
@@ -599,6 +618,19 @@ impl<S> RaftCore<S> {
             // Put the remaining messages back, so that raft's next `Ready` includes them.
             let remaining = self.send_urgent(messages);
             *internals::unsent_messages(&mut self.node) = remaining;
+        }
+    }
+
+    /// Holds back the messages to a member until the commit of its removal is durable here. The
+    /// member leaves as soon as it learns of that commit.
+    fn hold_messages_to_removed(&mut self) {
+        for append in &self.appending {
+            let Some(removed) = append.removed else { continue };
+            let is_for_append = |held: &&mut HeldMessages| held.ready_number == append.ready_number;
+            if let Some(held) = self.held_messages.iter_mut().find(is_for_append) {
+                let is_to_removed = |message: &mut Message| message.to == removed.get();
+                held.messages.extend(self.outgoing.extract_if(.., is_to_removed));
+            }
         }
     }
 

@@ -4,15 +4,35 @@
 
 use std::collections::VecDeque;
 
-use raft::RawNode;
+use prost::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
+use raft::{Raft, RawNode, StateRole};
 
 use super::log_store::LogStore;
-use crate::LogIndex;
 use crate::framework::{InjectedFault, is_injected};
+use crate::{LogIndex, MemberId};
 
 pub(super) fn is_membership_change(entry: &Entry) -> bool {
     entry.entry_type() != EntryType::EntryNormal
+}
+
+/// The member that an entry asks to remove. ApplyLoop may still reject the change.
+pub(super) fn removed_member(entry: &Entry) -> Option<MemberId> {
+    if entry.entry_type() != EntryType::EntryConfChange {
+        return None;
+    }
+    let change = ConfChange::decode(entry.data.clone()).ok()?;
+    let is_removal = change.change_type() == ConfChangeType::RemoveNode;
+    is_removal.then_some(MemberId::new(change.node_id))
+}
+
+/// Whether a leader's messages may carry the commit of a membership change that is in its durable
+/// log, and that it has not applied.
+pub(super) fn may_announce_change(raft: &Raft<LogStore>) -> bool {
+    let durable_commit = raft.raft_log.committed.min(raft.raft_log.persisted);
+    raft.state == StateRole::Leader
+        && raft.has_pending_conf()
+        && raft.pending_conf_index <= durable_commit
 }
 
 /// The configuration that results from a membership change.

@@ -4,6 +4,7 @@ use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::{ELECTION_TICKS, REQUEST_TIMEOUT_TICKS, Sim};
 use crate::framework::Error;
+use crate::raft_node::APPEND_WINDOW;
 
 #[test]
 fn every_member_serves_reads_and_writes_after_election() {
@@ -437,6 +438,31 @@ fn remaining_voter_leads_after_a_crash_that_follows_an_acknowledged_removal() {
         sim.crash(remaining, 0);
         sim.start(remaining);
         assert_eq!(sim.wait_for_leader(), remaining);
+    }
+}
+
+#[test]
+fn follower_learns_of_its_removal_only_after_the_leader_has_synced_the_commit() {
+    for later_writes in [0, 1, 2 * APPEND_WINDOW] {
+        let mut sim = Sim::new(15, &[1, 2]);
+        let leader = sim.wait_for_leader();
+        let removed = sim.other_than(&[leader]);
+        sim.run_ticks(2);
+        sim.members.get_mut(&removed).unwrap().is_disk_stalled = true;
+        let removal = sim.change_members(removed, ConfChangeType::RemoveNode, removed);
+        sim.run_until_idle();
+        sim.members.get_mut(&leader).unwrap().is_disk_stalled = true;
+        for _ in 0..later_writes {
+            sim.write(leader);
+        }
+        sim.members.get_mut(&removed).unwrap().is_disk_stalled = false;
+        sim.run_until_idle();
+        sim.run_ticks(2);
+        assert_eq!(sim.members[&removed].state.conf.voters, [1, 2], "{later_writes} writes");
+
+        sim.members.get_mut(&leader).unwrap().is_disk_stalled = false;
+        sim.run_until_idle();
+        assert!(sim.clients.is_acknowledged(removal), "{later_writes} writes");
     }
 }
 
