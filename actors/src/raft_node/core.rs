@@ -20,7 +20,9 @@ use super::internals;
 use super::invariants::Durability;
 use super::log_store::LogStore;
 use super::logger::logger;
-use super::membership::{Membership, is_membership_change, may_announce_change, removed_member};
+use super::membership::{
+    Membership, is_membership_change, leads_with_unapplied_change, removed_member,
+};
 use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
 };
@@ -96,12 +98,13 @@ struct Appending {
     /// Whether the append stores the commit index of a membership change. No entries are applied
     /// until such an append is durable.
     commits_membership: bool,
-    /// The member that this change removes. Messages to that member wait for the append.
+    /// The removed member, if the membership change is a removal. Messages to that member are held
+    /// until the append is durable.
     removed: Option<MemberId>,
 }
 
 impl Appending {
-    /// An append that stores no commit of a membership change.
+    /// Creates the record of an ordinary append, which commits no membership change.
     fn new(ready_number: u64, since: Tick) -> Self {
         Self { ready_number, since, commits_membership: false, removed: None }
     }
@@ -447,7 +450,7 @@ impl<S> RaftCore<S> {
             self.write_commit(effects);
         }
         self.take_urgent_messages();
-        self.hold_messages_to_removed();
+        self.hold_messages_to_removed_member();
         // Reads must not wait for the disk, but no `Ready` is taken while too many appends are
         // unfinished. So take the confirmed read indexes directly from raft.
         for state in internals::take_read_states(&mut self.node) {
@@ -543,8 +546,8 @@ impl<S> RaftCore<S> {
         if !ready.snapshot().is_empty() {
             self.begin_install(ready.snapshot(), effects);
         }
-        // After a crash, the member may be unable to learn again that a membership change is
-        // committed: the old configuration's quorum can need a member that has left.
+        // The commit index of a membership change must be synced. Otherwise a crash brings back the
+        // old configuration, whose quorum may need a member that has already exited.
         let commits_membership = ready.committed_entries().iter().any(is_membership_change);
         let removed = ready.committed_entries().iter().rev().find_map(removed_member);
         self.committed.extend(ready.take_committed_entries());
@@ -607,8 +610,9 @@ impl<S> RaftCore<S> {
     /// They are taken directly from raft, because no `Ready` is taken while [`APPEND_WINDOW`]
     /// appends are outstanding.
     fn take_urgent_messages(&mut self) {
-        if may_announce_change(&self.node.raft) {
-            // Only a `Ready` shows whether the change is a removal, whose messages must be held.
+        if leads_with_unapplied_change(&self.node.raft) {
+            // The messages may tell a member that its removal is committed. Leave them for the next
+            // `Ready`, whose committed entries show which member's messages must be held.
             return;
         }
         let messages = std::mem::take(internals::unsent_messages(&mut self.node));
@@ -621,9 +625,9 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Holds back the messages to a member until the commit of its removal is durable here. The
-    /// member leaves as soon as it learns of that commit.
-    fn hold_messages_to_removed(&mut self) {
+    /// Holds back the messages to a removed member until this member has synced the removal's
+    /// commit index. The removed member exits as soon as it learns that its removal is committed.
+    fn hold_messages_to_removed_member(&mut self) {
         for append in &self.appending {
             let Some(removed) = append.removed else { continue };
             let is_for_append = |held: &&mut HeldMessages| held.ready_number == append.ready_number;
@@ -873,8 +877,8 @@ impl<S> RaftCore<S> {
 /// and a crash of the follower cannot make that wrong. Forwarded proposals and read index messages
 /// are safe, because they promise nothing about the log.
 ///
-/// The response to a removed leader must wait for the commit index, because that leader exits when
-/// it gets the response.
+/// The exception is the response to a leader that announces its own removal. That leader exits when
+/// it gets the response, so the follower must first sync the removal's commit index.
 fn is_urgent(message: &Message) -> bool {
     match message.msg_type() {
         MessageType::MsgHeartbeatResponse => !answers_removal(message),

@@ -26,9 +26,10 @@ pub(super) fn removed_member(entry: &Entry) -> Option<MemberId> {
     is_removal.then_some(MemberId::new(change.node_id))
 }
 
-/// Whether a leader's messages may carry the commit of a membership change that is in its durable
-/// log, and that it has not applied.
-pub(super) fn may_announce_change(raft: &Raft<LogStore>) -> bool {
+/// Whether this member is the leader, and has a membership change that is committed and persisted,
+/// but not applied yet. After an election, raft treats the leader's last earlier entry as such a
+/// change.
+pub(super) fn leads_with_unapplied_change(raft: &Raft<LogStore>) -> bool {
     let durable_commit = raft.raft_log.committed.min(raft.raft_log.persisted);
     raft.state == StateRole::Leader
         && raft.has_pending_conf()
