@@ -85,11 +85,13 @@ func TestEachFaultOfEventsFailsEachCommandWithItsName(t *testing.T) {
 		{"events out of order", `"out_of_order":2`, onlyAt(changes{2: drop, 3: swap})},
 		{"events missing", "events not received in time", silence},
 	}
-	s, dir := harness.StartAlone(t), t.TempDir()
-	watched := profile(t, workloads("rate = 10, keys = 1, clients = 1, watchers = 2, thresholds = { errors = 1 }",
+	// The last fault begins at the fifth event, so each client must finish five writes within the run.
+	// A run cannot wait for that: after an interrupt, it does not look for missing events.
+	s, dir := harness.StartAlone(t, "--unsafe-no-fsync"), t.TempDir()
+	watched := profile(t, workloads("rate = 2, keys = 1, clients = 1, watchers = 2, thresholds = { errors = 1 }",
 		"put", "txn", "delete", "leases, churn = 1", "watch"))
 	command := func(name, endpoint string) string {
-		return fmt.Sprintf("run --duration 2s --json --prefix %s/ --json-file %s --endpoints %s %s",
+		return fmt.Sprintf("run --duration 10s --json --prefix %s/ --json-file %s --endpoints %s %s",
 			name, filepath.Join(dir, name), endpoint, watched)
 	}
 	healthy := start(t, nil, command("healthy", s.URL()))

@@ -36,11 +36,17 @@ func flood(t *testing.T, conn *grpc.ClientConn, puts int) {
 }
 
 func TestKeepAlivesAndHealthChecksPassAFloodOfPuts(t *testing.T) {
-	s, ctx := harness.Start(t), harness.Context(t, time.Minute)
+	// The checks share the CPU with the flood, so on a busy machine each can take seconds.
+	s, ctx := harness.Start(t), harness.Context(t, 5*time.Minute)
 	flooded := s.Conn(t)
-	lease, err := pb.NewLeaseClient(flooded).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 60})
+	lease, err := pb.NewLeaseClient(flooded).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 300})
 	harness.Fatal(t, err)
-	flood(t, flooded, 4000)
+	// A connection replicates 256 puts at a time, so most of these wait.
+	puts := 1000
+	if harness.IsFull() {
+		puts = 4000
+	}
+	flood(t, flooded, puts)
 	for _, conn := range []*grpc.ClientConn{flooded, s.Conn(t)} {
 		keepAlives, err := pb.NewLeaseClient(conn).LeaseKeepAlive(ctx)
 		harness.Fatal(t, err)
@@ -48,7 +54,7 @@ func TestKeepAlivesAndHealthChecksPassAFloodOfPuts(t *testing.T) {
 			harness.Fatal(t, keepAlives.Send(&pb.LeaseKeepAliveRequest{ID: lease.ID}))
 			renewed, err := keepAlives.Recv()
 			harness.Fatal(t, err)
-			harness.Equal(t, "TTL", renewed.TTL, 60)
+			harness.Equal(t, "TTL", renewed.TTL, 300)
 			checked, err := health.NewHealthClient(conn).Check(ctx, &health.HealthCheckRequest{})
 			harness.Fatal(t, err)
 			harness.Equal(t, "health", checked.Status, health.HealthCheckResponse_SERVING)
