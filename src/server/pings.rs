@@ -1,4 +1,7 @@
 //! gRPC's rule for clients that ping too often (`--grpc-keepalive-min-time`).
+//!
+//! Go's client also pings after each response, to estimate the bandwidth. Late answers would save
+//! some of these pings, but would keep the flow control window of a distant client small.
 
 use std::time::{Duration, Instant};
 
