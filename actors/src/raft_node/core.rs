@@ -11,7 +11,7 @@ use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
 use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
-use super::elections::{Elections, best_successor, step_down_after_removal};
+use super::elections::{Elections, step_down_after_removal, successors};
 use super::flow_control::{
     APPEND_WINDOW, Applying, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
@@ -665,10 +665,15 @@ impl<S> RaftCore<S> {
         self.advance_apply();
     }
 
+    /// Whether the commit index of a membership change is waiting for the disk.
+    fn is_syncing_membership(&self) -> bool {
+        self.appending.iter().any(|append| append.commits_membership)
+    }
+
     /// Sends committed entries to ApplyLoop, in batches, as long as flow control allows another
     /// batch.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
-        if self.appending.iter().any(|append| append.commits_membership) {
+        if self.is_syncing_membership() {
             return;
         }
         while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
@@ -807,18 +812,21 @@ impl<S> RaftCore<S> {
         self.appending.front().map_or(Ticks::ZERO, |append| self.now - append.since)
     }
 
-    /// Makes a leader transfer its leadership, or step down, if its disk stalls while the followers
-    /// keep committing.
+    /// Makes a leader transfer its leadership, or step down, if its stalled disk keeps it from
+    /// applying committed entries.
     fn watch_disk(&mut self) {
         let lag = self.disk_lag();
         let raft = &self.node.raft;
         let persisted = raft.persisted_index();
-        let is_commit_ahead_of_disk =
-            raft.state == StateRole::Leader && raft.committed_index() > persisted;
-        let lagging_index = is_commit_ahead_of_disk.then_some(persisted);
+        let lacks_entries = raft.committed_index() > persisted;
+        // While a membership change waits for the disk, the leader counts the old voters, so it may
+        // commit nothing more.
+        let delays_change = self.is_syncing_membership() && self.successor().is_some();
+        let is_lagging = raft.state == StateRole::Leader && (lacks_entries || delays_change);
+        let lagging_index = is_lagging.then_some(persisted);
         match self.disk_watchdog.check(lag, raft.timeout_ticks(), lagging_index) {
             Some(StallAction::TransferLeadership) => {
-                let successor = best_successor(raft, &self.connected_since);
+                let successor = self.successor();
                 let to = successor.map(|id| id.to_string());
                 tracing::warn!(to, "the disk stalls: transferring the leadership");
                 if let Some(successor) = successor {
@@ -831,6 +839,13 @@ impl<S> RaftCore<S> {
             }
             None => {}
         }
+    }
+
+    /// The best voter to take over the leadership. Skips a member whose removal is being synced.
+    fn successor(&self) -> Option<MemberId> {
+        let is_removed = |id| self.appending.iter().any(|append| append.removed == Some(id));
+        let candidates = successors(&self.node.raft, &self.connected_since);
+        candidates.into_iter().find(|id| !is_removed(*id))
     }
 
     /// Fails the proposals and reads that have waited for the whole request timeout.

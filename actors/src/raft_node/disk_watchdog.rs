@@ -7,6 +7,9 @@
 //! while the followers commit new entries. It first tries a transfer to the most up-to-date voter.
 //! If the transfer fails, it steps down after another election timeout, and does not campaign until
 //! its disk works again. A leader stays in place if the followers' disks are as slow as its own.
+//!
+//! A leader also gives up if its disk stalls on the commit index of a membership change. It cannot
+//! see the followers' progress then, because its old configuration may have no quorum.
 
 use super::tick::Ticks;
 use crate::LogIndex;
@@ -22,12 +25,11 @@ pub(super) enum StallAction {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskWatchdog {
     is_stalled: bool,
-    /// Set while this member is the leader, and its disk has not stored all committed entries.
+    /// Set while this member is the leader, and committed entries wait for its disk.
     behind: Option<BehindCommit>,
 }
 
-/// The state of a leader's disk that has not stored all the entries that the followers have
-/// committed.
+/// The state of a leader's disk for which committed entries are waiting.
 #[derive(Clone, Copy, Debug)]
 struct BehindCommit {
     /// The leader's last durable index.
@@ -40,8 +42,8 @@ impl DiskWatchdog {
     /// Checks the disk, and returns what a leader must do about a stall. Call it once per tick.
     ///
     /// - `lag` is how long the oldest unfinished WAL append has been waiting.
-    /// - `lagging_index` is the leader's last durable index, if that index is below the commit
-    ///   index. It is `None` otherwise, and on a member that is not the leader.
+    /// - `lagging_index` is the leader's last durable index, if committed entries wait for its
+    ///   disk. It is `None` otherwise, and on a member that is not the leader.
     pub(super) fn check(
         &mut self,
         lag: Ticks,

@@ -466,6 +466,73 @@ fn follower_learns_of_its_removal_only_after_the_leader_has_synced_the_commit() 
     }
 }
 
+/// Commits a removal. The leader's disk stores the entry, but stalls on the commit index.
+fn remove_and_stall_leader(sim: &mut Sim, removed: u64) {
+    let leader = sim.wait_for_leader();
+    sim.run_ticks(2);
+    for (id, member) in &mut sim.members {
+        member.is_disk_stalled = *id != leader;
+    }
+    sim.change_members(leader, ConfChangeType::RemoveNode, removed);
+    sim.run_until_idle();
+    for (id, member) in &mut sim.members {
+        member.is_disk_stalled = *id == leader;
+    }
+    sim.run_until_idle();
+}
+
+#[test]
+fn leader_transfers_leadership_when_its_disk_stalls_on_a_committed_removal() {
+    for removed in 1..=4 {
+        let mut sim = Sim::new(15, &[1, 2, 3, 4]);
+        let leader = sim.wait_for_leader();
+        remove_and_stall_leader(&mut sim, removed);
+        sim.run_ticks(ELECTION_TICKS + 1);
+        assert_ne!(sim.leader(), Some(leader), "removal of {removed}");
+
+        let healthy = sim.other_than(&[leader, removed]);
+        let write = sim.write(healthy);
+        sim.run_until_idle();
+        assert!(sim.clients.is_acknowledged(write), "removal of {removed}");
+    }
+}
+
+#[test]
+fn only_voter_stays_leader_when_its_disk_stalls_on_a_committed_change() {
+    let mut sim = Sim::new(15, &[1]);
+    sim.wait_for_leader();
+    sim.run_ticks(2);
+    sim.start_new_member(2);
+    let addition = sim.change_members(1, ConfChangeType::AddLearnerNode, 2);
+    assert!(sim.write_next(1));
+    sim.members.get_mut(&1).unwrap().is_disk_stalled = true;
+    sim.run_ticks(2 * ELECTION_TICKS + 1);
+    assert!(sim.status(1).is_leader);
+    assert!(!sim.clients.is_acknowledged(addition));
+
+    sim.members.get_mut(&1).unwrap().is_disk_stalled = false;
+    sim.run_until_idle();
+    assert!(sim.clients.is_acknowledged(addition));
+}
+
+#[test]
+fn removal_completes_after_all_disks_have_stalled_on_it() {
+    let mut sim = Sim::new(15, &[1, 2, 3]);
+    let leader = sim.wait_for_leader();
+    let removed = sim.other_than(&[leader]);
+    remove_and_stall_leader(&mut sim, removed);
+    for is_stalled in [true, false] {
+        for member in sim.members.values_mut() {
+            member.is_disk_stalled = is_stalled;
+        }
+        sim.run_ticks(5 * ELECTION_TICKS);
+    }
+    assert_eq!(sim.status(leader).voters, 2);
+    let write = sim.write(leader);
+    sim.run_until_idle();
+    assert!(sim.clients.is_acknowledged(write));
+}
+
 #[test]
 fn read_overlaps_an_unanswered_request_only_when_it_is_allowed() {
     let mut sim = Sim::new(9, &[1, 2, 3]);
