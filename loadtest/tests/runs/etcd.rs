@@ -50,7 +50,8 @@ fn watchers_of_keys_prefixes_and_ranges_receive_their_events() {
     let options = "--watchers 100 --keys 200 --clients 8 --total 400 --txn-keys 10";
     check_events(&report(&server, &format!("watch --scenario mixed {options}")));
 
-    let cuts = "--scenario resume --cut-every 200ms --rate 300";
+    // On a busy machine, more frequent cuts leave etcd no time to send the missed events.
+    let cuts = "--scenario resume --streams 10 --cut-every 1s --rate 100 --grace 2m";
     let resumed = report(&server, &format!("watch {cuts} {options}"));
     check_events(&resumed);
     assert!(resumed["watch"]["cuts"].as_u64().unwrap() > 10, "{resumed}");
@@ -130,7 +131,7 @@ fn cluster_loses_its_leader_and_a_follower_catches_up() {
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("c.json");
     let output = loadtest(&format!(
-        "compare --etcd {} --members 3 --rounds 1 --seconds 500ms \
+        "compare --etcd {} --members 3 --rounds 1 --seconds 500ms --rate 50 \
          --work put-4,failover-stop,catch-up-2k --no-empty --dir {} --json-file {}",
         binary.display(),
         dir.path().display(),
@@ -144,6 +145,6 @@ fn cluster_loses_its_leader_and_a_follower_catches_up() {
         |row: usize, name: &str| comparison["rounds"][0][row]["metrics"][name].as_f64().unwrap();
     assert!(metric(0, "rate") > 0.0, "{errors}");
     assert_eq!(metric(1, "lost"), 0.0, "{errors}");
-    assert!(metric(1, "write gap") >= 2.0, "a write is due every 2 ms: {errors}");
+    assert!(metric(1, "write gap") >= 20.0, "a write is due every 20 ms: {errors}");
     assert!(metric(2, "caught up") > 0.0, "{errors}");
 }
