@@ -1,7 +1,8 @@
 //! gRPC's rule for clients that ping too often (`--grpc-keepalive-min-time`).
 //!
-//! Go's client also pings after each response, to estimate the bandwidth. Late answers would save
-//! some of these pings, but would keep the flow control window of a distant client small.
+//! Go's client also pings after each response, to estimate the bandwidth. The member answers at
+//! once. Late answers would cause fewer pings, but the client would overestimate the round trip
+//! and keep its flow control window small.
 
 use std::time::{Duration, Instant};
 

@@ -665,7 +665,7 @@ impl<S> RaftCore<S> {
         self.advance_apply();
     }
 
-    /// Whether the commit index of a membership change is waiting for the disk.
+    /// Whether the commit index of a membership change is still being synced to the WAL.
     fn is_syncing_membership(&self) -> bool {
         self.appending.iter().any(|append| append.commits_membership)
     }
@@ -819,8 +819,8 @@ impl<S> RaftCore<S> {
         let raft = &self.node.raft;
         let persisted = raft.persisted_index();
         let lacks_entries = raft.committed_index() > persisted;
-        // While a membership change waits for the disk, the leader counts the old voters, so it may
-        // commit nothing more.
+        // Until a membership change is synced, the leader needs a quorum of the old voters. That
+        // quorum may be gone, so the commit index may never pass `persisted`.
         let delays_change = self.is_syncing_membership() && self.successor().is_some();
         let is_lagging = raft.state == StateRole::Leader && (lacks_entries || delays_change);
         let lagging_index = is_lagging.then_some(persisted);

@@ -8,8 +8,9 @@
 //! If the transfer fails, it steps down after another election timeout, and does not campaign until
 //! its disk works again. A leader stays in place if the followers' disks are as slow as its own.
 //!
-//! A leader also gives up if its disk stalls on the commit index of a membership change. It cannot
-//! see the followers' progress then, because its old configuration may have no quorum.
+//! The exception is a stall while the leader syncs the commit index of a membership change. The
+//! leader then gives up its leadership even without new commits, because the old voters may no
+//! longer have a quorum.
 
 use super::tick::Ticks;
 use crate::LogIndex;
@@ -29,7 +30,7 @@ pub(super) struct DiskWatchdog {
     behind: Option<BehindCommit>,
 }
 
-/// The state of a leader's disk for which committed entries are waiting.
+/// Tracks a leader that cannot apply committed entries until its WAL is synced.
 #[derive(Clone, Copy, Debug)]
 struct BehindCommit {
     /// The leader's last durable index.

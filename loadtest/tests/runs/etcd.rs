@@ -50,7 +50,7 @@ fn watchers_of_keys_prefixes_and_ranges_receive_their_events() {
     let options = "--watchers 100 --keys 200 --clients 8 --total 400 --txn-keys 10";
     check_events(&report(&server, &format!("watch --scenario mixed {options}")));
 
-    // On a busy machine, more frequent cuts leave etcd no time to send the missed events.
+    // If the streams reconnect more often, a busy etcd has no time to send the missed events.
     let cuts = "--scenario resume --streams 10 --cut-every 1s --rate 100 --grace 2m";
     let resumed = report(&server, &format!("watch {cuts} {options}"));
     check_events(&resumed);
