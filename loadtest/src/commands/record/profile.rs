@@ -84,6 +84,7 @@ pub(super) fn write(
         draft.line(format_args!(
             "#\n# The keys of a run have about {USUAL_KEY_BYTES} bytes. The cluster had shorter ones."
         ));
+        draft.line("# So that each write keeps its size, its value is shorter by the difference.");
     }
     draft.summary(traffic);
     draft.add_locks();
