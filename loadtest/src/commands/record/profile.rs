@@ -84,7 +84,7 @@ pub(super) fn write(
         draft.line(format_args!(
             "#\n# The keys of a run have about {USUAL_KEY_BYTES} bytes. The cluster had shorter ones."
         ));
-        draft.line("# So that each write keeps its size, its value is shorter by the difference.");
+        draft.line("# Written values are shorter by the difference, down to 0 bytes.");
     }
     draft.summary(traffic);
     draft.add_locks();
@@ -118,7 +118,7 @@ impl Draft {
             "#\n# Members: {members}. Keys: {keys}. Leases: {leases}. Watchers: {watchers}."
         ));
         self.line(format_args!(
-            "# For {seconds:.0} s, they stored {bytes} bytes and sent {events} events a second."
+            "# For {seconds:.0} s, they stored {bytes} bytes a second and sent {events} events a second."
         ));
         self.line("duration = \"30s\"\nwarmup = \"1s\"\nthresholds = { p99 = \"250ms\" }");
     }
