@@ -11,7 +11,7 @@ use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
 use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
-use super::elections::{Elections, step_down_after_removal, successors};
+use super::elections::{Elections, best_successor, step_down_after_removal};
 use super::flow_control::{
     APPEND_WINDOW, Applying, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
@@ -21,7 +21,7 @@ use super::invariants::Durability;
 use super::log_store::LogStore;
 use super::logger::logger;
 use super::membership::{
-    Membership, is_membership_change, leads_with_unapplied_change, removed_member,
+    Membership, awaited_removal, is_membership_change, leads_with_awaited_removal,
 };
 use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
@@ -95,19 +95,9 @@ struct Appending {
     ready_number: u64,
     /// The tick at which the append was sent to WalWriter.
     since: Tick,
-    /// Whether the append stores the commit index of a membership change. No entries are applied
-    /// until such an append is durable.
-    commits_membership: bool,
-    /// The removed member, if the membership change is a removal. Messages to that member are held
-    /// until the append is durable.
+    /// The member whose removal waits for this append; see [`awaited_removal`]. Until the append is
+    /// durable, no entries are applied, and messages to that member are held.
     removed: Option<MemberId>,
-}
-
-impl Appending {
-    /// Creates the record of an ordinary append, which commits no membership change.
-    fn new(ready_number: u64, since: Tick) -> Self {
-        Self { ready_number, since, commits_membership: false, removed: None }
-    }
 }
 
 /// A raft hard state whose write to the WAL is postponed, because only its commit index changed.
@@ -499,7 +489,7 @@ impl<S> RaftCore<S> {
         else {
             return;
         };
-        self.appending.push_back(Appending::new(ready_number, self.now));
+        self.appending.push_back(Appending { ready_number, since: self.now, removed: None });
         effects.appends.push(Append {
             ready_number,
             entries: Vec::new(),
@@ -549,7 +539,7 @@ impl<S> RaftCore<S> {
         // The commit index of a membership change must be synced. Otherwise a crash brings back the
         // old configuration, whose quorum may need a member that has already exited.
         let commits_membership = ready.committed_entries().iter().any(is_membership_change);
-        let removed = ready.committed_entries().iter().rev().find_map(removed_member);
+        let removed = awaited_removal(&self.node.raft, ready.committed_entries());
         self.committed.extend(ready.take_committed_entries());
         let entries = ready.take_entries();
         let overwritten = self.node.mut_store().append(entries.clone());
@@ -580,12 +570,7 @@ impl<S> RaftCore<S> {
             return;
         }
         self.held_messages.push_back(HeldMessages { ready_number, messages });
-        self.appending.push_back(Appending {
-            ready_number,
-            since: self.now,
-            commits_membership,
-            removed,
-        });
+        self.appending.push_back(Appending { ready_number, since: self.now, removed });
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
@@ -610,9 +595,9 @@ impl<S> RaftCore<S> {
     /// They are taken directly from raft, because no `Ready` is taken while [`APPEND_WINDOW`]
     /// appends are outstanding.
     fn take_urgent_messages(&mut self) {
-        if leads_with_unapplied_change(&self.node.raft) {
+        if leads_with_awaited_removal(&self.node.raft) {
             // The messages may tell a member that its removal is committed. Leave them for the next
-            // `Ready`, whose committed entries show which member's messages must be held.
+            // `Ready`, whose append stores that commit.
             return;
         }
         let messages = std::mem::take(internals::unsent_messages(&mut self.node));
@@ -665,15 +650,10 @@ impl<S> RaftCore<S> {
         self.advance_apply();
     }
 
-    /// Whether the commit index of a membership change is still being synced to the WAL.
-    fn is_syncing_membership(&self) -> bool {
-        self.appending.iter().any(|append| append.commits_membership)
-    }
-
     /// Sends committed entries to ApplyLoop, in batches, as long as flow control allows another
     /// batch.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
-        if self.is_syncing_membership() {
+        if self.appending.iter().any(|append| append.removed.is_some()) {
             return;
         }
         while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
@@ -812,21 +792,18 @@ impl<S> RaftCore<S> {
         self.appending.front().map_or(Ticks::ZERO, |append| self.now - append.since)
     }
 
-    /// Makes a leader transfer its leadership, or step down, if its stalled disk keeps it from
-    /// applying committed entries.
+    /// Makes a leader transfer its leadership, or step down, if its disk stalls while the followers
+    /// keep committing.
     fn watch_disk(&mut self) {
         let lag = self.disk_lag();
         let raft = &self.node.raft;
         let persisted = raft.persisted_index();
-        let lacks_entries = raft.committed_index() > persisted;
-        // Until a membership change is synced, the leader needs a quorum of the old voters. That
-        // quorum may be gone, so the commit index may never pass `persisted`.
-        let delays_change = self.is_syncing_membership() && self.successor().is_some();
-        let is_lagging = raft.state == StateRole::Leader && (lacks_entries || delays_change);
-        let lagging_index = is_lagging.then_some(persisted);
+        let is_commit_ahead_of_disk =
+            raft.state == StateRole::Leader && raft.committed_index() > persisted;
+        let lagging_index = is_commit_ahead_of_disk.then_some(persisted);
         match self.disk_watchdog.check(lag, raft.timeout_ticks(), lagging_index) {
             Some(StallAction::TransferLeadership) => {
-                let successor = self.successor();
+                let successor = best_successor(raft, &self.connected_since);
                 let to = successor.map(|id| id.to_string());
                 tracing::warn!(to, "the disk stalls: transferring the leadership");
                 if let Some(successor) = successor {
@@ -839,13 +816,6 @@ impl<S> RaftCore<S> {
             }
             None => {}
         }
-    }
-
-    /// The best voter to take over the leadership. Skips a member whose removal is being synced.
-    fn successor(&self) -> Option<MemberId> {
-        let is_removed = |id| self.appending.iter().any(|append| append.removed == Some(id));
-        let candidates = successors(&self.node.raft, &self.connected_since);
-        candidates.into_iter().find(|id| !is_removed(*id))
     }
 
     /// Fails the proposals and reads that have waited for the whole request timeout.

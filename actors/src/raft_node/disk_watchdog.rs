@@ -7,10 +7,6 @@
 //! while the followers commit new entries. It first tries a transfer to the most up-to-date voter.
 //! If the transfer fails, it steps down after another election timeout, and does not campaign until
 //! its disk works again. A leader stays in place if the followers' disks are as slow as its own.
-//!
-//! The exception is a stall while the leader syncs the commit index of a membership change. The
-//! leader then gives up its leadership even without new commits, because the old voters may no
-//! longer have a quorum.
 
 use super::tick::Ticks;
 use crate::LogIndex;
@@ -26,11 +22,12 @@ pub(super) enum StallAction {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskWatchdog {
     is_stalled: bool,
-    /// Set while this member is the leader, and committed entries wait for its disk.
+    /// Set while this member is the leader, and its disk has not stored all committed entries.
     behind: Option<BehindCommit>,
 }
 
-/// Tracks a leader that cannot apply committed entries until its WAL is synced.
+/// The state of a leader's disk that has not stored all the entries that the followers have
+/// committed.
 #[derive(Clone, Copy, Debug)]
 struct BehindCommit {
     /// The leader's last durable index.
@@ -43,8 +40,8 @@ impl DiskWatchdog {
     /// Checks the disk, and returns what a leader must do about a stall. Call it once per tick.
     ///
     /// - `lag` is how long the oldest unfinished WAL append has been waiting.
-    /// - `lagging_index` is the leader's last durable index, if committed entries wait for its
-    ///   disk. It is `None` otherwise, and on a member that is not the leader.
+    /// - `lagging_index` is the leader's last durable index, if that index is below the commit
+    ///   index. It is `None` otherwise, and on a member that is not the leader.
     pub(super) fn check(
         &mut self,
         lag: Ticks,

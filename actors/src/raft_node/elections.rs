@@ -84,6 +84,12 @@ impl Elections {
             node.tick();
             return;
         }
+        // A candidate asks for votes only after it has synced its own vote. As in etcd, its timer
+        // does not run until then. Otherwise the votes of slow disks would always arrive too late.
+        let is_syncing = health.disk_lag > Ticks::ZERO;
+        if node.raft.state == StateRole::Candidate && is_syncing {
+            return;
+        }
         if !may_campaign(&node.raft, health, Reason::Timeout) {
             // This member may not campaign, but its election timer must still advance. Until the
             // timer expires, raft ignores the vote requests of other members.

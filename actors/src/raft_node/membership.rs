@@ -9,6 +9,8 @@ use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use raft::{Raft, RawNode, StateRole};
 
 use super::log_store::LogStore;
+use super::typed::TypedRaft;
+use super::voters::voters;
 use crate::framework::{InjectedFault, is_injected};
 use crate::{LogIndex, MemberId};
 
@@ -17,7 +19,7 @@ pub(super) fn is_membership_change(entry: &Entry) -> bool {
 }
 
 /// The member that an entry asks to remove. ApplyLoop may still reject the change.
-pub(super) fn removed_member(entry: &Entry) -> Option<MemberId> {
+fn removed_member(entry: &Entry) -> Option<MemberId> {
     if entry.entry_type() != EntryType::EntryConfChange {
         return None;
     }
@@ -26,14 +28,34 @@ pub(super) fn removed_member(entry: &Entry) -> Option<MemberId> {
     is_removal.then_some(MemberId::new(change.node_id))
 }
 
-/// Whether this member is the leader, and has a membership change that is committed and persisted,
-/// but not applied yet. After an election, raft treats the leader's last earlier entry as such a
-/// change.
-pub(super) fn leads_with_unapplied_change(raft: &Raft<LogStore>) -> bool {
-    let durable_commit = raft.raft_log.committed.min(raft.raft_log.persisted);
-    raft.state == StateRole::Leader
-        && raft.has_pending_conf()
-        && raft.pending_conf_index <= durable_commit
+/// The member that the `committed` entries remove, if this member has to sync their commit index
+/// before it acts on them. The removed member exits as soon as it learns of its removal.
+///
+/// A leader waits only if it removes the only other voter. With more voters, the remaining voters
+/// are a quorum of the old configuration too, and a leader that waited for a stalled disk could
+/// stop all writes. A follower always waits, because its configuration may be several changes old.
+pub(super) fn awaited_removal(raft: &Raft<LogStore>, committed: &[Entry]) -> Option<MemberId> {
+    let removed = committed.iter().rev().find_map(removed_member)?;
+    let must_wait = raft.state != StateRole::Leader || only_other_voter(raft) == Some(removed);
+    must_wait.then_some(removed)
+}
+
+/// Whether this member is the leader, and has not applied a committed [`awaited_removal`] yet.
+pub(super) fn leads_with_awaited_removal(raft: &Raft<LogStore>) -> bool {
+    // These checks avoid a copy of the unapplied entries.
+    let leads_with_change = raft.state == StateRole::Leader && raft.has_pending_conf();
+    if !leads_with_change || only_other_voter(raft).is_none() {
+        return false;
+    }
+    let unapplied = raft.raft_log.next_entries(None).unwrap_or_default();
+    awaited_removal(raft, &unapplied).is_some()
+}
+
+/// The other voter, if there is exactly one voter besides this member.
+fn only_other_voter(raft: &Raft<LogStore>) -> Option<MemberId> {
+    let mut others = voters(raft);
+    others.retain(|id| *id != raft.own_id());
+    if others.len() == 1 { others.pop() } else { None }
 }
 
 /// The configuration that results from a membership change.

@@ -7,6 +7,7 @@ mod failover;
 mod faults;
 mod flow_control;
 mod scenarios;
+mod slow_disks;
 mod snapshots;
 mod storage;
 

@@ -482,37 +482,20 @@ fn remove_and_stall_leader(sim: &mut Sim, removed: u64) {
 }
 
 #[test]
-fn leader_transfers_leadership_when_its_disk_stalls_on_a_committed_removal() {
+fn writes_succeed_when_the_leaders_disk_stalls_on_a_committed_removal() {
     for removed in 1..=4 {
         let mut sim = Sim::new(15, &[1, 2, 3, 4]);
         let leader = sim.wait_for_leader();
         remove_and_stall_leader(&mut sim, removed);
-        sim.run_ticks(ELECTION_TICKS + 1);
-        assert_ne!(sim.leader(), Some(leader), "removal of {removed}");
-
+        sim.crash(removed, 0);
         let healthy = sim.other_than(&[leader, removed]);
         let write = sim.write(healthy);
         sim.run_until_idle();
         assert!(sim.clients.is_acknowledged(write), "removal of {removed}");
+
+        sim.run_ticks(ELECTION_TICKS + 1);
+        assert_ne!(sim.wait_for_leader(), leader, "removal of {removed}");
     }
-}
-
-#[test]
-fn only_voter_stays_leader_when_its_disk_stalls_on_a_committed_change() {
-    let mut sim = Sim::new(15, &[1]);
-    sim.wait_for_leader();
-    sim.run_ticks(2);
-    sim.start_new_member(2);
-    let addition = sim.change_members(1, ConfChangeType::AddLearnerNode, 2);
-    assert!(sim.write_next(1));
-    sim.members.get_mut(&1).unwrap().is_disk_stalled = true;
-    sim.run_ticks(2 * ELECTION_TICKS + 1);
-    assert!(sim.status(1).is_leader);
-    assert!(!sim.clients.is_acknowledged(addition));
-
-    sim.members.get_mut(&1).unwrap().is_disk_stalled = false;
-    sim.run_until_idle();
-    assert!(sim.clients.is_acknowledged(addition));
 }
 
 #[test]
