@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -75,6 +76,8 @@ impl Disk {
         let mut command = Command::new("sh");
         command.args(["-c", script]).arg(&self.mount_point).arg(duration.as_secs_f64().to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        // Ctrl-C signals the whole process group, and would leave the disk frozen.
+        command.process_group(0);
         self.stall = Some(command.spawn()?);
         Ok(())
     }

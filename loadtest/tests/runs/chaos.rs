@@ -1,11 +1,17 @@
-//! `chaos` with a real etcd, on the loopback interface: network namespaces need root.
+//! `chaos` with a real etcd, mostly on the loopback interface: network namespaces need root.
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
-use crate::support::{loadtest, reference_etcd};
+use crate::support::{LOADTEST, loadtest, reference_etcd};
 
 /// Runs a round. Returns the exit status and the round's report.
 fn run_round(etcd: &Path, options: &str, dir: &Path) -> (Option<i32>, Value) {
@@ -118,4 +124,25 @@ fn servers_that_do_not_fit_the_options_are_refused() {
         assert_eq!(output.status.code(), Some(2), "{options}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(cause), "{output:?}");
     }
+}
+
+#[test]
+#[ignore = "needs etcd, root, loop devices and mkfs.ext4"]
+fn ctrl_c_during_a_disk_stall_ends_the_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(LOADTEST);
+    command.args("chaos --members 1 --faults disk-stall --seed 1 --duration 10s".split(' '));
+    command.arg("--server").arg(reference_etcd()).arg("--dir").arg(dir.path());
+    let mut run = command.process_group(0).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(run.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("disk-stall: m1")));
+
+    // The signal must arrive in the middle of the stall, which lasts 3 s.
+    std::thread::sleep(Duration::from_secs(1));
+    kill_process_group(Pid::from_child(&run), Signal::INT).unwrap();
+    let (sender, ended) = mpsc::sync_channel(1);
+    std::thread::spawn(move || sender.send((lines.last(), run.wait().unwrap())));
+    let (last_line, status) = ended.recv_timeout(Duration::from_secs(60)).expect("the run ends");
+    assert!(!status.success());
+    assert!(last_line.unwrap().contains("interrupted"));
 }
