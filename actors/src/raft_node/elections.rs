@@ -84,8 +84,9 @@ impl Elections {
             node.tick();
             return;
         }
-        // A candidate asks for votes only after it has synced its own vote. As in etcd, its timer
-        // does not run until then. Otherwise the votes of slow disks would always arrive too late.
+        // A candidate asks for votes only after it has synced its own vote. As in etcd, its
+        // election timer is paused until then. Otherwise, if all disks are slow, the timer expires
+        // before the other voters have synced and sent their votes.
         let is_syncing = health.disk_lag > Ticks::ZERO;
         if node.raft.state == StateRole::Candidate && is_syncing {
             return;

@@ -28,21 +28,26 @@ fn removed_member(entry: &Entry) -> Option<MemberId> {
     is_removal.then_some(MemberId::new(change.node_id))
 }
 
-/// The member that the `committed` entries remove, if this member has to sync their commit index
-/// before it acts on them. The removed member exits as soon as it learns of its removal.
+/// Returns the member that the `committed` entries remove, if the removal must wait until this
+/// member has synced the commit index. A removed member exits as soon as it learns of its removal,
+/// so the last remaining voter must not forget the removal in a crash.
 ///
-/// A leader waits only if it removes the only other voter. With more voters, the remaining voters
-/// are a quorum of the old configuration too, and a leader that waited for a stalled disk could
-/// stop all writes. A follower always waits, because its configuration may be several changes old.
+/// A leader waits only if it removes the only other voter. In a larger cluster, the remaining
+/// voters form a quorum of the old configuration, and waiting for a stalled disk could stop all
+/// writes.
+///
+/// A follower always waits. It may not have applied earlier changes yet, so it cannot tell whether
+/// it is the last remaining voter.
 pub(super) fn awaited_removal(raft: &Raft<LogStore>, committed: &[Entry]) -> Option<MemberId> {
     let removed = committed.iter().rev().find_map(removed_member)?;
     let must_wait = raft.state != StateRole::Leader || only_other_voter(raft) == Some(removed);
     must_wait.then_some(removed)
 }
 
-/// Whether this member is the leader, and has not applied a committed [`awaited_removal`] yet.
+/// Whether this member is the leader, and the removal of the only other voter is committed but not
+/// applied yet.
 pub(super) fn leads_with_awaited_removal(raft: &Raft<LogStore>) -> bool {
-    // These checks avoid a copy of the unapplied entries.
+    // Return early in the common case, because `next_entries` copies all unapplied entries.
     let leads_with_change = raft.state == StateRole::Leader && raft.has_pending_conf();
     if !leads_with_change || only_other_voter(raft).is_none() {
         return false;

@@ -66,6 +66,25 @@ fn election_succeeds_when_each_sync_outlasts_the_election_timeout() {
 }
 
 #[test]
+fn other_voter_is_elected_when_the_disk_of_a_candidate_stalls() {
+    let mut sim = Sim::new(15, &[1, 2, 3, 4, 5]);
+    let leader = sim.wait_for_leader();
+    sim.run_ticks(2);
+    let candidate = sim.other_than(&[leader]);
+    sim.members.get_mut(&candidate).unwrap().is_disk_stalled = true;
+    let _transfer = sim.transfer_leader(leader, candidate);
+    sim.run_until_idle();
+    assert!(sim.status(candidate).term > sim.status(leader).term, "the campaign has begun");
+
+    sim.crash(leader, 0);
+    sim.run_until("a new leader", |sim| sim.leader().is_some());
+    let successor = sim.leader().unwrap();
+    assert_ne!(successor, candidate);
+    sim.members.get_mut(&candidate).unwrap().is_disk_stalled = false;
+    assert_eq!(sim.wait_for_leader(), successor);
+}
+
+#[test]
 fn leader_stays_when_a_membership_change_is_slow_on_all_disks() {
     for kind in [ConfChangeType::RemoveNode, ConfChangeType::AddLearnerNode] {
         let mut sim = Sim::new(15, &[1, 2, 3]);
@@ -75,7 +94,8 @@ fn leader_stays_when_a_membership_change_is_slow_on_all_disks() {
         let is_removal = kind == ConfChangeType::RemoveNode;
         let changed = if is_removal { sim.other_than(&[leader]) } else { 4 };
         let change = sim.change_members(leader, kind, changed);
-        // The followers are just fast enough to accept a transfer of the leadership.
+        // A follower whose sync takes a whole election timeout would refuse a leadership transfer,
+        // and so hide a needless one.
         let sync_ticks = |id| if id == leader { SLOW_SYNC_TICKS } else { ELECTION_TICKS - 1 };
         run_with_slow_disks(&mut sim, 5 * ELECTION_TICKS, sync_ticks);
         assert!(sim.clients.is_acknowledged(change), "{kind:?}");
