@@ -34,6 +34,9 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> ServiceResult<Al
     Ok(response.into())
 }
 
+/// How the status and `/readyz` report a stalled disk.
+pub(crate) const DISK_STALLED: &str = "the disk is stalled";
+
 pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult<StatusResponse> {
     let actors = &call.services.actors;
     let view = actors.view();
@@ -41,6 +44,9 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     let mut errors = Vec::new();
     if raft.leader == MemberId::NONE {
         errors.push(Error::NoLeader.to_string());
+    }
+    if raft.is_stalled {
+        errors.push(DISK_STALLED.to_owned());
     }
     if let Some(error) = actors.quarantine().error() {
         errors.push(error.to_string());

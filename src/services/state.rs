@@ -279,7 +279,7 @@ pub(crate) struct KnownLeader {
 
 /// Detects that this member has no leader, and then notifies the streams that require one. Streams
 /// are expensive to reopen, so they are notified only after several election timeouts without a
-/// leader.
+/// leader. A member that a stalled disk has left behind counts as having no leader.
 pub(crate) struct LeaderMonitor {
     losses: watch::Sender<u64>,
     leader: watch::Sender<KnownLeader>,
@@ -299,11 +299,12 @@ impl LeaderMonitor {
         let mut leaderless_ticks = 0;
         let mut ticks = std::pin::pin!(ticks(election_timeout));
         while ticks.next().await.is_some() {
-            let leader = actors.raft_status().leader;
+            let status = actors.raft_status();
+            let leader = status.leader;
             if leader != self.leader.borrow().id {
                 self.leader.send_replace(KnownLeader { id: leader, since: SystemTime::now() });
             }
-            leaderless_ticks = if leader == MemberId::NONE { leaderless_ticks + 1 } else { 0 };
+            leaderless_ticks = if status.keeps_up_with_leader() { 0 } else { leaderless_ticks + 1 };
             if leaderless_ticks >= LEADERLESS_TIMEOUTS {
                 // Each change of this counter ends the streams that require a leader.
                 self.losses.send_modify(|losses| *losses += 1);

@@ -196,6 +196,7 @@ impl RaftNode {
             current.iter().filter(|(id, since)| previous.get(*id) == Some(*since));
         self.core.set_connected(stayed_connected.map(|(id, _)| *id));
         self.core.set_connected(current.keys().copied());
+        self.core.set_etcd_peers(reachable.oldest_etcd().is_some());
         self.reachable = reachable;
     }
 

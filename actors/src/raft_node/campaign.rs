@@ -34,8 +34,8 @@ pub(super) enum Reason {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health {
     pub(super) is_installing_snapshot: bool,
-    /// How long the oldest unfinished WAL append has been waiting for the disk.
-    pub(super) disk_lag: Ticks,
+    /// Whether a slow disk stops the election timer; see `slow_disks`.
+    pub(super) is_timer_stopped: bool,
     /// How long this member has had no leader. `None` unless the member is quarantined.
     pub(super) quarantined_leaderless: Option<Ticks>,
 }
@@ -49,17 +49,16 @@ pub(super) fn may_campaign(raft: &Raft<LogStore>, health: Health, reason: Reason
     // cluster becomes leader as soon as it campaigns, so it must wait for its disk first.
     let would_panic =
         health.is_installing_snapshot || (is_alone && log.persisted < log.last_index());
-    let is_disk_stalled = health.disk_lag >= timeout;
     // A quarantined member gives the other members time to win the election.
     let is_within_delay = |leaderless: Ticks| leaderless < QUARANTINE_DELAY_TIMEOUTS * timeout;
     let waits_for_others = !is_alone && health.quarantined_leaderless.is_some_and(is_within_delay);
-    if would_panic || is_disk_stalled || waits_for_others {
+    if would_panic || waits_for_others {
         return false;
     }
     match reason {
         Reason::Start => is_alone,
         Reason::OnlyVoter => is_alone && log.applied == log.committed,
-        Reason::LeaderGone => raft.promotable(),
+        Reason::LeaderGone => raft.promotable() && !health.is_timer_stopped,
         // No check for a learner is needed here, because raft itself ignores a learner's campaign.
         Reason::Timeout | Reason::Transfer => true,
     }

@@ -9,9 +9,8 @@ use raft::{Config, RawNode, StateRole, Storage};
 
 use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
-use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
-use super::elections::{Elections, best_successor, step_down_after_removal};
+use super::elections::{Elections, step_down_after_removal};
 use super::flow_control::{
     APPEND_WINDOW, Applying, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
@@ -31,6 +30,7 @@ use super::quarantine::Quarantine;
 use super::read_index::{ExpiredRead, ReadRequests, ReadRounds};
 use super::removal::{Removal, answers_removal};
 use super::settings::RaftSettings;
+use super::slow_disks::{LateVotes, SlowDisks};
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
 use super::tick::{Tick, Ticks};
@@ -60,7 +60,8 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// The connected members, each with the tick at which it connected.
     connected_since: BTreeMap<MemberId, Tick>,
     elections: Elections,
-    disk_watchdog: DiskWatchdog,
+    slow_disks: SlowDisks,
+    late_votes: LateVotes,
     quarantine: Option<Quarantine>,
     proposals: Proposals,
     reads: ReadRequests,
@@ -93,8 +94,6 @@ pub struct RaftCore<S = ReceivedSnapshot> {
 #[derive(Clone, Copy, Debug)]
 struct Appending {
     ready_number: u64,
-    /// The tick at which the append was sent to WalWriter.
-    since: Tick,
     /// The member whose removal waits for this append; see [`awaited_removal`]. Until the append is
     /// durable, no entries are applied, and messages to that member are held.
     removed: Option<MemberId>,
@@ -154,7 +153,8 @@ impl<S> RaftCore<S> {
             applied: settings.applied,
             connected_since: BTreeMap::new(),
             elections: Elections::new(&settings),
-            disk_watchdog: DiskWatchdog::default(),
+            slow_disks: SlowDisks::new(&settings),
+            late_votes: LateVotes::default(),
             quarantine: None,
             is_commit_due: false,
             proposals: Proposals::new(&settings),
@@ -297,7 +297,12 @@ impl<S> RaftCore<S> {
                 }
             }
             MessageType::MsgRequestPreVote => {
-                self.elections.failover.step_pre_vote(&mut self.node, message, self.now);
+                if !self.slow_disks.ignores_pre_vote(&self.node.raft, &message) {
+                    self.elections.failover.step_pre_vote(&mut self.node, message, self.now);
+                }
+            }
+            MessageType::MsgRequestVoteResponse => {
+                self.late_votes.step_vote(&mut self.node, message)
             }
             MessageType::MsgAppendResponse => step_append_response(&mut self.node, message),
             MessageType::MsgAppend => self.step_append(message),
@@ -311,6 +316,7 @@ impl<S> RaftCore<S> {
     /// Passes an append message to raft, unless too many entries already wait for this member's
     /// disk or state machine.
     fn step_append(&mut self, append: Message) {
+        self.slow_disks.record_commit(&self.node.raft, &append);
         if self.flow_control.accepts_append(&append, &self.node.raft, self.applied, self.now) {
             // Ignore step errors: raft retransmits.
             let _ = self.node.step(append);
@@ -368,7 +374,7 @@ impl<S> RaftCore<S> {
         }
         self.is_commit_due = true;
         self.flow_control.tick();
-        self.watch_disk();
+        self.slow_disks.tick(&mut self.node, &self.connected_since);
         if let Some(quarantine) = &mut self.quarantine {
             quarantine.tick(&mut self.node, &self.connected_since, self.now);
         }
@@ -403,6 +409,11 @@ impl<S> RaftCore<S> {
         }
     }
 
+    /// Sets whether any peer runs etcd.
+    pub(super) fn set_etcd_peers(&mut self, has_etcd_peers: bool) {
+        self.slow_disks.has_etcd_peers = has_etcd_peers;
+    }
+
     /// Tells raft that `messages` were lost because PeerTransport's mailbox was full.
     pub fn report_unsent(&mut self, messages: &[Message]) {
         for message in messages.iter().filter(|m| m.msg_type() == MessageType::MsgSnapshot) {
@@ -419,6 +430,7 @@ impl<S> RaftCore<S> {
     /// Proposes queued entries, handles raft's output, and adds the resulting work to `effects`.
     /// Work for which WalWriter or ApplyLoop has no room is left for a later call.
     pub fn process(&mut self, effects: &mut Effects<S>) {
+        self.late_votes.observe(&self.node.raft);
         let health = self.health();
         self.elections.campaign_if_only_voter(&mut self.node, health);
         self.elections.failover.campaign_if_due(&mut self.node, health, self.now);
@@ -462,6 +474,13 @@ impl<S> RaftCore<S> {
         effects.messages.append(&mut self.outgoing);
     }
 
+    /// Number of messages that wait for the disk.
+    #[cfg(test)]
+    pub(super) fn waiting_messages(&self) -> usize {
+        let held: usize = self.held_messages.iter().map(|held| held.messages.len()).sum();
+        held + self.node.raft.msgs.len()
+    }
+
     fn check_invariants(&self) {
         // The mailboxes of WalWriter, ApplyLoop and RaftNode are sized for these limits, so
         // exceeding a limit could overflow a mailbox.
@@ -489,13 +508,15 @@ impl<S> RaftCore<S> {
         else {
             return;
         };
-        self.appending.push_back(Appending { ready_number, since: self.now, removed: None });
-        effects.appends.push(Append {
-            ready_number,
-            entries: Vec::new(),
-            hard_state: Some(hard_state),
-            must_sync: false,
-        });
+        self.appending.push_back(Appending { ready_number, removed: None });
+        let hard_state = Some(hard_state);
+        let append = Append { ready_number, entries: Vec::new(), hard_state, must_sync: false };
+        self.send_append(append, effects);
+    }
+
+    fn send_append(&mut self, append: Append, effects: &mut Effects<S>) {
+        self.slow_disks.own.begin_append(append.ready_number);
+        effects.appends.push(append);
     }
 
     /// Drops the outgoing snapshots of a quarantined member, and treats each as a failed send.
@@ -516,6 +537,10 @@ impl<S> RaftCore<S> {
     /// Handles raft's pending `Ready`s until none is left, or until [`APPEND_WINDOW`] appends are
     /// outstanding. Returns whether it handled any.
     fn take_readies(&mut self, effects: &mut Effects<S>) -> bool {
+        if self.slow_disks.own.is_stalled() {
+            // Each heartbeat makes a `Ready`, which would stay in memory until the disk answers.
+            return false;
+        }
         let mut taken = false;
         while self.node.has_ready() && self.appending.len() < APPEND_WINDOW {
             self.take_ready(effects);
@@ -570,12 +595,12 @@ impl<S> RaftCore<S> {
             return;
         }
         self.held_messages.push_back(HeldMessages { ready_number, messages });
-        self.appending.push_back(Appending { ready_number, since: self.now, removed });
+        self.appending.push_back(Appending { ready_number, removed });
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
         if let Some(append) = self.snapshots.pass_or_hold_append(append) {
-            effects.appends.push(append);
+            self.send_append(append, effects);
         }
     }
 
@@ -604,9 +629,12 @@ impl<S> RaftCore<S> {
         if self.node.raft.state == StateRole::Leader {
             self.outgoing.extend(messages);
         } else {
-            // Put the remaining messages back, so that raft's next `Ready` includes them.
             let remaining = self.send_urgent(messages);
-            *internals::unsent_messages(&mut self.node) = remaining;
+            // Put the remaining messages back, so that raft's next `Ready` includes them. Behind a
+            // stalled disk they would pile up, so they are dropped, and raft asks for them again.
+            if !self.slow_disks.own.is_stalled() {
+                *internals::unsent_messages(&mut self.node) = remaining;
+            }
         }
     }
 
@@ -627,6 +655,7 @@ impl<S> RaftCore<S> {
     /// messages that waited for them.
     fn finish_appends(&mut self, ready_number: u64) {
         self.durability.record_synced(ready_number);
+        self.slow_disks.own.finish_appends(ready_number);
         while self.appending.front().is_some_and(|append| append.ready_number <= ready_number) {
             self.appending.pop_front();
         }
@@ -738,11 +767,8 @@ impl<S> RaftCore<S> {
         if !is_injected(InjectedFault::SnapshotWithoutMarker) {
             effects.marker = Some(marker);
         }
-        effects.appends.extend(appends);
-        // WalWriter receives the held appends only now. Restart their timers, so that the
-        // installation's duration does not count as a disk stall.
-        for append in &mut self.appending {
-            append.since = self.now;
+        for append in appends {
+            self.send_append(append, effects);
         }
     }
 
@@ -778,43 +804,8 @@ impl<S> RaftCore<S> {
         let quarantine = self.quarantine.as_ref();
         Health {
             is_installing_snapshot: self.snapshots.is_busy(),
-            disk_lag: self.disk_lag(),
+            is_timer_stopped: self.slow_disks.is_timer_stopped(&self.node.raft),
             quarantined_leaderless: quarantine.map(|it| it.leaderless_ticks(self.now)),
-        }
-    }
-
-    /// How long the oldest unfinished append has been waiting for the disk. Zero while appends are
-    /// held back for a snapshot, because WalWriter has not received those appends yet.
-    fn disk_lag(&self) -> Ticks {
-        if self.snapshots.holds_appends() {
-            return Ticks::ZERO;
-        }
-        self.appending.front().map_or(Ticks::ZERO, |append| self.now - append.since)
-    }
-
-    /// Makes a leader transfer its leadership, or step down, if its disk stalls while the followers
-    /// keep committing.
-    fn watch_disk(&mut self) {
-        let lag = self.disk_lag();
-        let raft = &self.node.raft;
-        let persisted = raft.persisted_index();
-        let is_commit_ahead_of_disk =
-            raft.state == StateRole::Leader && raft.committed_index() > persisted;
-        let lagging_index = is_commit_ahead_of_disk.then_some(persisted);
-        match self.disk_watchdog.check(lag, raft.timeout_ticks(), lagging_index) {
-            Some(StallAction::TransferLeadership) => {
-                let successor = best_successor(raft, &self.connected_since);
-                let to = successor.map(|id| id.to_string());
-                tracing::warn!(to, "the disk stalls: transferring the leadership");
-                if let Some(successor) = successor {
-                    self.node.transfer_leader(successor.get());
-                }
-            }
-            Some(StallAction::StepDown) => {
-                tracing::warn!("the disk stalls and no member took over: stepping down");
-                internals::step_down(&mut self.node);
-            }
-            None => {}
         }
     }
 
@@ -842,6 +833,8 @@ impl<S> RaftCore<S> {
             failed_read_indexes: self.reads.failed,
             refused_appends: self.flow_control.refused_appends,
             is_repeating_removal: self.removal.is_pending(),
+            is_stalled: self.slow_disks.own.is_stalled(),
+            is_left_behind: self.slow_disks.is_left_behind(&self.node.raft),
             ..self.status.next(&self.node.raft, leader, self.applied)
         };
         if next.leader_changes > self.status.leader_changes {

@@ -48,6 +48,7 @@ struct TimeoutNow {
 pub(super) struct Elections {
     seed: u64,
     serves_as_learner: bool,
+    request_timeout: Ticks,
     /// Tick at which the last known leader was elected.
     pub(super) elected_at: Tick,
     /// Number of times that this member's election timeout has passed.
@@ -68,6 +69,7 @@ impl Elections {
         Self {
             seed: settings.seed,
             serves_as_learner: settings.serves_as_learner,
+            request_timeout: settings.request_timeout_ticks,
             elected_at: Tick::START,
             timeouts: 0,
             is_hastening_done: !settings.campaign_at_once,
@@ -80,15 +82,13 @@ impl Elections {
 
     /// Advances raft's clock by one tick.
     pub(super) fn tick(&mut self, node: &mut RawNode<LogStore>, health: Health) {
-        if node.raft.state == StateRole::Leader {
-            node.tick();
+        if health.is_timer_stopped {
+            // A leader still sends its heartbeats.
+            node.ping();
             return;
         }
-        // A candidate asks for votes only after it has synced its own vote. As in etcd, its
-        // election timer is paused until then. Otherwise, if all disks are slow, the timer expires
-        // before the other voters have synced and sent their votes.
-        let is_syncing = health.disk_lag > Ticks::ZERO;
-        if node.raft.state == StateRole::Candidate && is_syncing {
+        if node.raft.state == StateRole::Leader {
+            node.tick();
             return;
         }
         if !may_campaign(&node.raft, health, Reason::Timeout) {
@@ -233,7 +233,7 @@ impl Elections {
         let outcome = match transfer_target(&node.raft, connected_since, to) {
             Ok(target) if target != node.raft.own_id() => {
                 node.transfer_leader(target.get());
-                let deadline = now + 2 * node.raft.timeout_ticks();
+                let deadline = now + self.request_timeout;
                 self.transfers.push(Transfer { to, deadline, reply });
                 return;
             }
@@ -275,7 +275,7 @@ impl Elections {
             let accepts_any = transfer.to == MemberId::NONE;
             let outcome = if leader == transfer.to || (accepts_any && has_other_leader) {
                 Ok(())
-            } else if is_aborted || now >= transfer.deadline {
+            } else if is_aborted || has_other_leader || now >= transfer.deadline {
                 Err(Error::TimeoutLeaderTransfer)
             } else {
                 self.transfers.push(transfer);
@@ -339,7 +339,7 @@ fn transfer_target(
 
 /// The best candidate for the next leader: the most up-to-date connected voter, other than this
 /// member.
-pub(super) fn best_successor(
+fn best_successor(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<MemberId, Tick>,
 ) -> Option<MemberId> {

@@ -5,7 +5,7 @@
 //! before updating raft-rs.
 
 use raft::eraftpb::Message;
-use raft::{INVALID_ID, ProgressState, RawNode, ReadState};
+use raft::{INVALID_ID, ProgressState, Raft, RawNode, ReadState, StateRole};
 
 use super::log_store::LogStore;
 use super::tick::Ticks;
@@ -48,6 +48,23 @@ pub(super) fn forget_leader(node: &mut Node) {
 pub(super) fn step_down(node: &mut Node) {
     let term = node.raft.term;
     node.raft.become_follower(term, INVALID_ID);
+}
+
+/// The members that have granted their votes to this candidate.
+pub(super) fn supporters(raft: &Raft<LogStore>) -> Vec<MemberId> {
+    let granted = raft.prs().votes().iter().filter(|(_, is_granted)| **is_granted);
+    granted.map(|(id, _)| MemberId::new(*id)).collect()
+}
+
+/// Makes a pre-candidate a candidate of its current term again, with the votes of `supporters`.
+///
+/// Assumes that a candidate which begins a pre-vote changes only its role and its tally of votes.
+pub(super) fn resume_candidacy(node: &mut Node, supporters: &[MemberId]) {
+    node.raft.state = StateRole::Candidate;
+    node.raft.mut_prs().reset_votes();
+    for id in supporters {
+        node.raft.mut_prs().record_vote(id.get(), true);
+    }
 }
 
 /// Tells a voter to campaign at once.

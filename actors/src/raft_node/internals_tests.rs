@@ -128,3 +128,20 @@ fn resumed_follower_gets_the_next_probe() {
         resume_probing(&mut node, MemberId::new(3));
     }
 }
+
+#[test]
+fn resumed_candidate_wins_its_term_with_a_late_vote() {
+    let mut node = follower();
+    node.campaign().unwrap();
+    node.step(message(MsgRequestPreVoteResponse, 2, 2)).unwrap();
+    let supporters = supporters(&node.raft);
+    assert_eq!(supporters, [MemberId::new(1)], "a pre-vote is no vote");
+    let hard_state = node.raft.hard_state();
+    node.campaign().unwrap();
+    node.step(message(MsgRequestVoteResponse, 2, 2)).unwrap();
+    assert_eq!((node.raft.state, node.raft.hard_state()), (StateRole::PreCandidate, hard_state));
+
+    resume_candidacy(&mut node, &supporters);
+    node.step(message(MsgRequestVoteResponse, 2, 2)).unwrap();
+    assert_eq!((node.raft.state, node.raft.term), (StateRole::Leader, 2));
+}

@@ -11,7 +11,7 @@
 //! is full, further work for that actor stays in RaftNode.
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
-//! `elections`, `failover`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
+//! `elections`, `failover`, `slow_disks`, `quarantine`, `proposals`, `read_index`, `snapshots`,
 //! `membership`, `removal` and `flow_control`. `campaign` decides whether this member may campaign.
 //! Only `internals` changes the fields of raft-rs. All of these count time in heartbeat intervals;
 //! see `tick`.
@@ -20,7 +20,6 @@ mod actor;
 mod campaign;
 mod coalesce;
 mod core;
-mod disk_watchdog;
 mod effects;
 mod elections;
 mod failover;
@@ -40,6 +39,7 @@ mod quarantine;
 mod read_index;
 mod removal;
 mod settings;
+mod slow_disks;
 mod snapshots;
 mod status;
 #[cfg(test)]

@@ -67,15 +67,10 @@ impl<S> Snapshots<S> {
         self.accepted.is_some() || self.installing.is_some() || self.unsaved.is_some()
     }
 
-    /// Whether appends are held until a snapshot is installed.
-    pub(super) fn holds_appends(&self) -> bool {
-        self.installing.is_some()
-    }
-
     /// Returns `append` if it may be sent to the WAL now. While a snapshot is being installed,
     /// keeps `append` for [`Self::finish_install`] and returns `None`.
     pub(super) fn pass_or_hold_append(&mut self, append: Append) -> Option<Append> {
-        if !self.holds_appends() {
+        if self.installing.is_none() {
             return Some(append);
         }
         self.held_appends.push(append);

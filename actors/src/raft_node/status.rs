@@ -45,6 +45,10 @@ pub struct RaftStatus {
     /// Whether this member, while it was the leader, committed its own removal, and is still
     /// telling a follower about that commit.
     pub is_repeating_removal: bool,
+    /// Whether appends wait for this member's disk, and none has finished for a request timeout.
+    pub is_stalled: bool,
+    /// Whether this member is stalled while the other members commit entries.
+    pub is_left_behind: bool,
 }
 
 impl Published<RaftStatus> {
@@ -57,6 +61,12 @@ impl Published<RaftStatus> {
 }
 
 impl RaftStatus {
+    /// Whether this member serves the calls that require a leader. Clients require a leader so that
+    /// they leave a member which no longer learns of changes.
+    pub fn keeps_up_with_leader(&self) -> bool {
+        self.leader != MemberId::NONE && !self.is_left_behind
+    }
+
     /// Whether client requests must be refused because too many committed entries wait to be
     /// applied.
     pub fn is_apply_overloaded(&self) -> bool {

@@ -88,6 +88,12 @@ impl Add for Ticks {
     }
 }
 
+impl AddAssign for Ticks {
+    fn add_assign(&mut self, other: Self) {
+        self.0 += other.0;
+    }
+}
+
 impl Mul<Ticks> for u64 {
     type Output = Ticks;
 

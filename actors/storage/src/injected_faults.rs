@@ -62,6 +62,10 @@ pub enum InjectedFault {
     /// After an election, a member reports a write as failed that it forwarded to the old leader.
     /// But the old leader passes the write on to the new leader, so it can still be committed.
     FailedWritePassedOn,
+    /// A candidate ignores the votes that arrive after its election timeout.
+    LateVotesIgnored,
+    /// A leader with a slow disk gives way, even if the other disks are just as slow.
+    HandoverToSlowDisks,
 }
 
 #[cfg(feature = "fault-injection")]
@@ -93,6 +97,8 @@ impl InjectedFault {
         Self::RemovedMemberInQuorum,
         Self::PermissionsKept,
         Self::FailedWritePassedOn,
+        Self::LateVotesIgnored,
+        Self::HandoverToSlowDisks,
     ];
 }
 

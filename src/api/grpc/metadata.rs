@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::Error;
 use castd_actors::auth::Secret;
 use castd_actors::watch_hub::CreatedRevision;
-use castd_actors::{Error, MemberId};
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -62,7 +62,7 @@ impl<'a> KnownHeaders<'a> {
 /// - `Quarantined` or `AwaitsMajority` if the method uses keys, and this member's data is suspected
 ///   to be corrupt.
 /// - `InvalidClientApiVersion` if the client's version header is not UTF-8.
-/// - `NoLeader` if the client requires a leader, and there is none.
+/// - `NoLeader` if the client requires a leader, and this member has none or is left behind.
 pub(super) fn admit(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -91,7 +91,7 @@ pub(super) fn admit(
         None => None,
     };
     services.metrics.calls.record_client_version(method.kind(), version);
-    if raft.leader == MemberId::NONE && requires_leader(headers) {
+    if !raft.keeps_up_with_leader() && requires_leader(headers) {
         return Err(Error::NoLeader);
     }
     let timeout = known.timeout.and_then(|value| parse_timeout(value.as_bytes()));

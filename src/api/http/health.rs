@@ -70,6 +70,10 @@ async fn check(
     if !serializable && actors.quarantine().withholds_data() {
         return Err("QUARANTINED".to_owned());
     }
+    // A restart does not repair a disk either.
+    if !serializable && actors.raft_status().is_stalled {
+        return Err("DISK STALLED".to_owned());
+    }
     if !serializable && actors.raft_status().leader == MemberId::NONE {
         return Err("RAFT NO LEADER".to_owned());
     }

@@ -11,6 +11,7 @@ use http::{HeaderValue, Method, StatusCode};
 
 use super::{HttpServices, Params, TEXT, go_error, reject_other_than_get, values};
 use crate::services::kv::check_read;
+use crate::services::maintenance::DISK_STALLED;
 
 /// A health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +59,10 @@ impl Check {
             }
             Self::SerializableRead => {
                 check_read(services, true).await.map_err(|error| error.to_string())
+            }
+            // In etcd, this read fails on a stalled disk. In castd, a read needs no disk.
+            Self::LinearizableRead if services.actors.raft_status().is_stalled => {
+                Err(DISK_STALLED.to_owned())
             }
             Self::LinearizableRead => {
                 check_read(services, false).await.map_err(|error| error.to_string())

@@ -32,6 +32,16 @@ pub(super) enum Write {
     Release(LogIndex),
 }
 
+impl Write {
+    pub(super) fn must_sync(&self) -> bool {
+        match self {
+            Self::Append(append) => append.must_sync,
+            Self::Marker(_) => true,
+            Self::Release(_) => false,
+        }
+    }
+}
+
 /// A task of the state machine.
 #[derive(Debug)]
 pub(super) enum ApplyTask {

@@ -1,0 +1,186 @@
+//! The rules for a leader. It compares its own disk with the disks of the other voters, whose sync
+//! times show in their acknowledgements.
+//!
+//! An election on slow disks takes several syncs, in which no lease is renewed. So a leader gives
+//! way only if a majority could do much better without it.
+
+use std::collections::BTreeMap;
+
+use raft::{Raft, RawNode, StateRole};
+
+use super::pace::Pace;
+use crate::framework::{InjectedFault, is_injected};
+use crate::raft_node::elections::successors;
+use crate::raft_node::internals;
+use crate::raft_node::log_store::LogStore;
+use crate::raft_node::tick::{Tick, Ticks};
+use crate::raft_node::typed::TypedRaft;
+use crate::raft_node::voters::voters;
+use crate::{LogIndex, MemberId, Term};
+
+/// A disk counts as faster if this many of its syncs fit into the leader's wait.
+const FASTER_FACTOR: u64 = 3;
+/// The target of a transfer needs up to three syncs to catch up, and one for its own vote.
+const TRANSFER_SYNCS: u64 = 4;
+
+/// A voter other than the leader.
+#[derive(Clone, Copy, Debug, Default)]
+struct Follower {
+    disk: Pace,
+    /// The time since the last response of any kind.
+    silence: Ticks,
+}
+
+/// What the leader of one term knows about the disks.
+#[derive(Debug, Default)]
+pub(super) struct Leadership {
+    pub(super) term: Term,
+    request_timeout: Ticks,
+    followers: BTreeMap<MemberId, Follower>,
+    own_disk: Pace,
+    /// Counts only the time in which the leader's disk lacks committed entries.
+    behind_commit: Pace,
+    commits: Pace,
+    has_tried_transfer: bool,
+    /// How long the current transfer has taken.
+    transfer_time: Ticks,
+    /// How long the next quorum check has been put off.
+    check_delay: Ticks,
+    pub(super) is_timer_stopped: bool,
+}
+
+impl Leadership {
+    pub(super) fn new(term: Term, request_timeout: Ticks) -> Self {
+        Self { term, request_timeout, ..Self::default() }
+    }
+
+    pub(super) fn tick(
+        &mut self,
+        node: &mut RawNode<LogStore>,
+        connected_since: &BTreeMap<MemberId, Tick>,
+        peers_may_be_syncing: bool,
+    ) {
+        let raft = &node.raft;
+        let leads = raft.state == StateRole::Leader && raft.current_term() == self.term;
+        assert!(leads, "raft knows the followers' progress only in the leader's own term");
+        self.measure(raft, connected_since);
+        let extends_transfer = self.extend_transfer(raft);
+        let delays_check = self.delay_quorum_check(peers_may_be_syncing);
+        self.is_timer_stopped = extends_transfer || delays_check;
+
+        if self.is_blocking_others(raft) {
+            tracing::warn!("nothing commits, and the other members may do better: stepping down");
+            internals::step_down(node);
+        } else if raft.lead_transferee.is_none()
+            && let Some(successor) = self.faster_successor(raft, connected_since)
+        {
+            self.hand_over(node, successor);
+        }
+    }
+
+    fn measure(&mut self, raft: &Raft<LogStore>, connected_since: &BTreeMap<MemberId, Tick>) {
+        self.own_disk.tick(raft.persisted_index(), raft.last_index());
+        self.behind_commit.tick(raft.persisted_index(), raft.committed_index());
+        self.commits.tick(raft.committed_index(), raft.last_index());
+        let before = std::mem::take(&mut self.followers);
+        for id in voters(raft).into_iter().filter(|id| *id != raft.own_id()) {
+            let progress = raft.progress(id).expect("raft tracks each voter");
+            let mut follower = before.get(&id).copied().unwrap_or_default();
+            follower.disk.tick(LogIndex::new(progress.matched), raft.last_index());
+            if !connected_since.contains_key(&id) {
+                // An outage says nothing about the follower's disk.
+                follower.disk = Pace::default();
+            }
+            follower.silence =
+                if progress.recent_active { Ticks::ZERO } else { follower.silence + Ticks::ONE };
+            self.followers.insert(id, follower);
+        }
+    }
+
+    /// Whether this many voters are a majority.
+    fn is_majority(&self, count: usize) -> bool {
+        2 * count > self.followers.len() + 1
+    }
+
+    /// Whether a follower responds, and syncs in a fraction of the leader's `wait`.
+    fn is_faster(&self, raft: &Raft<LogStore>, id: MemberId, wait: Ticks) -> bool {
+        let follower = self.followers[&id];
+        let is_fast = FASTER_FACTOR * follower.disk.time() <= wait
+            || is_injected(InjectedFault::HandoverToSlowDisks);
+        is_fast && follower.silence < raft.timeout_ticks()
+    }
+
+    /// The fastest follower, if the leader's disk has lacked committed entries for an election
+    /// timeout, and a majority is faster.
+    fn faster_successor(
+        &self,
+        raft: &Raft<LogStore>,
+        connected_since: &BTreeMap<MemberId, Tick>,
+    ) -> Option<MemberId> {
+        let wait = self.behind_commit.waiting();
+        if wait < raft.timeout_ticks() {
+            return None;
+        }
+        let mut faster = successors(raft, connected_since);
+        faster.retain(|id| self.is_faster(raft, *id, wait));
+        if !self.is_majority(faster.len()) {
+            return None;
+        }
+        faster.into_iter().min_by_key(|id| self.followers[id].disk.time())
+    }
+
+    fn hand_over(&mut self, node: &mut RawNode<LogStore>, successor: MemberId) {
+        if self.has_tried_transfer {
+            tracing::warn!("the disk stalls and no member took over: stepping down");
+            internals::step_down(node);
+        } else {
+            tracing::warn!(to = %successor, "the disk stalls: transferring the leadership");
+            node.transfer_leader(successor.get());
+            self.has_tried_transfer = true;
+        }
+    }
+
+    /// Whether nothing has committed for a request timeout, although a majority may work: the
+    /// followers with working disks, together with the followers that the leader cannot reach. The
+    /// leader then owes its quorum to a hung disk, and its heartbeats prevent an election.
+    fn is_blocking_others(&self, raft: &Raft<LogStore>) -> bool {
+        let wait = self.commits.waiting();
+        if wait < self.request_timeout {
+            return false;
+        }
+        let mut may_work = 0;
+        for (id, follower) in &self.followers {
+            if follower.silence >= self.request_timeout || self.is_faster(raft, *id, wait) {
+                may_work += 1;
+            }
+        }
+        self.is_majority(may_work)
+    }
+
+    /// Whether a transfer gets another tick for its target's syncs. A transfer blocks writes, so a
+    /// leader with a fast disk does not wait for a slow target.
+    fn extend_transfer(&mut self, raft: &Raft<LogStore>) -> bool {
+        let target = raft.lead_transferee.and_then(|id| self.followers.get(&MemberId::new(id)));
+        let Some(target) = target else {
+            self.transfer_time = Ticks::ZERO;
+            return false;
+        };
+        self.transfer_time += Ticks::ONE;
+        let sync_time = target.disk.recent().min(self.own_disk.time());
+        self.transfer_time <= (TRANSFER_SYNCS * sync_time).min(self.request_timeout)
+    }
+
+    /// Whether a quorum check that would fail is put off for another tick.
+    fn delay_quorum_check(&mut self, peers_may_be_syncing: bool) -> bool {
+        let responding = self.followers.values().filter(|it| it.silence == Ticks::ZERO).count();
+        if self.is_majority(responding + 1) {
+            self.check_delay = Ticks::ZERO;
+            return false;
+        }
+        if !peers_may_be_syncing {
+            return false;
+        }
+        self.check_delay += Ticks::ONE;
+        self.check_delay <= self.request_timeout
+    }
+}

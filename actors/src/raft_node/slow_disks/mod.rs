@@ -1,0 +1,121 @@
+//! The rules for slow and hung disks. `docs/ELECTIONS.md` has a table of them.
+//!
+//! In etcd, raft stands still during an fsync: it neither ticks nor answers. RaftNode goes on, so
+//! that reads and lease renewals need no disk. This has two consequences:
+//!
+//! - Timers would expire while the messages that they wait for still wait for a disk. So a slow
+//!   sync stops the election timer.
+//! - A member with a hung disk still sends and answers heartbeats, so raft takes it for healthy. So
+//!   each member times its own disk (`own_disk`), and a leader also times its followers' disks
+//!   (`leadership`).
+
+mod late_votes;
+mod leadership;
+mod own_disk;
+mod pace;
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::Message;
+use raft::{INVALID_ID, Raft, RawNode, StateRole};
+
+pub(super) use self::late_votes::LateVotes;
+use self::leadership::Leadership;
+use self::own_disk::OwnDisk;
+use self::pace::Pace;
+use super::log_store::LogStore;
+use super::settings::RaftSettings;
+use super::tick::{Tick, Ticks};
+use super::typed::TypedRaft;
+use crate::{LogIndex, MemberId};
+
+#[derive(Debug)]
+pub(super) struct SlowDisks {
+    request_timeout: Ticks,
+    pub(super) own: OwnDisk,
+    /// Whether a peer runs etcd, which answers no heartbeats during an fsync.
+    pub(super) has_etcd_peers: bool,
+    /// The highest commit index in a leader's append message. Unlike raft's commit index, it also
+    /// advances while this member has no room for the entries.
+    announced_commit: LogIndex,
+    commits: Pace,
+    /// `None` unless this member leads.
+    leadership: Option<Leadership>,
+}
+
+impl SlowDisks {
+    pub(super) fn new(settings: &RaftSettings) -> Self {
+        Self {
+            request_timeout: settings.request_timeout_ticks,
+            own: OwnDisk::new(settings),
+            has_etcd_peers: false,
+            announced_commit: LogIndex::ZERO,
+            commits: Pace::default(),
+            leadership: None,
+        }
+    }
+
+    /// Times the disks, and makes a leader give way if other members would do better. Call it once
+    /// per tick, before raft's own tick.
+    pub(super) fn tick(
+        &mut self,
+        node: &mut RawNode<LogStore>,
+        connected_since: &BTreeMap<MemberId, Tick>,
+    ) {
+        let raft = &node.raft;
+        self.own.tick();
+        self.commits.tick(self.known_commit(raft), raft.last_index());
+        if raft.state != StateRole::Leader {
+            self.leadership = None;
+            return;
+        }
+        let term = raft.current_term();
+        self.leadership.take_if(|leadership| leadership.term != term);
+        let leadership =
+            self.leadership.get_or_insert_with(|| Leadership::new(term, self.request_timeout));
+        let peers_may_be_syncing = self.has_etcd_peers && self.own.is_slow();
+        leadership.tick(node, connected_since, peers_may_be_syncing);
+    }
+
+    /// Whether raft's election timer stands still in this tick. On a leader, that timer triggers
+    /// the quorum check, and aborts a transfer.
+    pub(super) fn is_timer_stopped(&self, raft: &Raft<LogStore>) -> bool {
+        if raft.state == StateRole::Leader {
+            self.leadership.as_ref().is_some_and(|leadership| leadership.is_timer_stopped)
+        } else {
+            self.own.is_slow()
+        }
+    }
+
+    /// Whether to ignore a pre-vote request for a later term, because this member is still syncing
+    /// its vote. The answer would leave together with the vote, and so depose the election's winner.
+    pub(super) fn ignores_pre_vote(&self, raft: &Raft<LogStore>, request: &Message) -> bool {
+        let is_election_open =
+            raft.leader() == MemberId::NONE && raft.term > raft.raft_log.last_term();
+        let is_syncing_vote = is_election_open && raft.vote != INVALID_ID && !self.own.is_idle();
+        is_syncing_vote && request.term > raft.term
+    }
+
+    /// Notes the commit index of an append message, even if the message is then dropped.
+    pub(super) fn record_commit(&mut self, raft: &Raft<LogStore>, append: &Message) {
+        if append.term >= raft.term {
+            self.announced_commit = self.announced_commit.max(LogIndex::new(append.commit));
+        }
+    }
+
+    /// Whether this member is stalled, and its clients would do better at another member.
+    ///
+    /// When all disks stall at once, the others may have committed a last entry without this
+    /// member. So if the commits have stopped too, the member waits for another request timeout.
+    pub(super) fn is_left_behind(&self, raft: &Raft<LogStore>) -> bool {
+        if !self.own.is_stalled() || self.known_commit(raft) <= raft.persisted_index() {
+            return false;
+        }
+        let others_commit = 2 * self.commits.waiting() < self.request_timeout;
+        others_commit || self.own.silence() >= 2 * self.request_timeout
+    }
+
+    fn known_commit(&self, raft: &Raft<LogStore>) -> LogIndex {
+        self.announced_commit.max(raft.committed_index())
+    }
+}

@@ -1,0 +1,43 @@
+//! Measures how long a log index takes to advance. For the last durable index of a member, this is
+//! the time of one sync.
+
+use crate::LogIndex;
+use crate::raft_node::tick::Ticks;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pace {
+    index: LogIndex,
+    waiting: Ticks,
+    recent: Ticks,
+}
+
+impl Pace {
+    /// Call it once per tick. Time counts only while `index` is below `target`.
+    pub(super) fn tick(&mut self, index: LogIndex, target: LogIndex) {
+        if index != self.index {
+            self.index = index;
+            // One quick sync does not make an erratic disk fast.
+            self.recent = self.waiting.max(Ticks::new(self.recent.get() / 2));
+            self.waiting = Ticks::ZERO;
+        } else if index < target {
+            self.waiting += Ticks::ONE;
+        } else {
+            self.waiting = Ticks::ZERO;
+        }
+    }
+
+    /// How long the index has been below its target without advancing.
+    pub(super) fn waiting(self) -> Ticks {
+        self.waiting
+    }
+
+    /// How long the last advances took.
+    pub(super) fn recent(self) -> Ticks {
+        self.recent
+    }
+
+    /// The time of an advance, judged by the last advances and by the current wait.
+    pub(super) fn time(self) -> Ticks {
+        self.recent.max(self.waiting)
+    }
+}
