@@ -52,6 +52,13 @@ pub struct WalWriter<E> {
 }
 
 impl<E: WalEvents> WalWriter<E> {
+    /// Makes the actor read from `inbox`, and returns its previous inbox. The simulator relays the
+    /// messages, and so decides which of them form a group.
+    #[cfg(feature = "sim")]
+    pub fn replace_inbox(&mut self, inbox: ThreadInbox<WalMessage>) -> ThreadInbox<WalMessage> {
+        std::mem::replace(&mut self.inbox, inbox)
+    }
+
     /// Writes `first` and the messages that wait behind it as one group, and reports the group as
     /// persisted.
     fn serve(&mut self, first: WalMessage, context: &mut Context<Self>) -> Result<(), WalError> {

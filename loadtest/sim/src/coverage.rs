@@ -29,7 +29,7 @@ const FAULTS: [&str; 19] = [
 ];
 
 /// Names of states and events. Others may be counted, too.
-const STATES: [&str; 39] = [
+const STATES: [&str; 40] = [
     "alarm deactivated",
     "alarm activated",
     "cluster version decided",
@@ -40,6 +40,7 @@ const STATES: [&str; 39] = [
     "hashes agreed",
     "history compacted",
     "initial check passed",
+    "lasting faults survived",
     "leader transferred",
     "leader elected",
     "learner promoted",

@@ -11,6 +11,7 @@ mod clients;
 mod coverage;
 mod fault;
 mod keys;
+mod liveness;
 mod member;
 mod panics;
 mod plan;

@@ -1,5 +1,5 @@
-//! Runs a seed: creates a world, lets clients and faults act, ends all faults, and checks the
-//! recorded history.
+//! Runs a seed: creates a world, lets clients and faults act, demands progress under lasting
+//! faults, ends all faults, and checks the recorded history.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,7 @@ use crate::clients::{
     MaintenanceClient, MembershipClient, Watcher,
 };
 use crate::coverage::Counts;
+use crate::liveness;
 use crate::member::{HashChecks, MemberConfig};
 use crate::plan::{Plan, PlannedFault, Profile};
 use crate::random::RandomSource;
@@ -37,6 +38,9 @@ pub struct Settings {
     pub span: Nanos,
     /// Faults to leave out, by their number in the plan.
     pub without: BTreeSet<usize>,
+    /// Whether lasting faults follow the span. Quiet worlds, and worlds without pre-vote, never
+    /// have them.
+    pub has_lasting_faults: bool,
     /// Whether the trace and the history are returned.
     pub verbose: bool,
     /// A bug to inject into all members.
@@ -52,6 +56,7 @@ impl Settings {
             profile,
             span: 20 * SECOND,
             without: BTreeSet::new(),
+            has_lasting_faults: true,
             verbose: false,
             #[cfg(feature = "fault-injection")]
             injected_fault: None,
@@ -108,6 +113,12 @@ pub fn run(settings: &Settings) -> Outcome {
     schedule_faults(&mut world, &plan.faults, &settings.without);
     add_clients(&mut world, &mut rng, settings.profile, members);
     world.run_until(settings.span);
+    if settings.has_lasting_faults && settings.profile != Profile::Quiet && config.pre_vote {
+        let voters = settle_voters(&mut world, settings.profile);
+        if world.monitor.problems.is_empty() {
+            liveness::check(&mut world, &voters, &mut rng);
+        }
+    }
     if world.monitor.problems.is_empty() {
         recover(&mut world);
     }
@@ -117,7 +128,9 @@ pub fn run(settings: &Settings) -> Outcome {
 fn draw_member_count(profile: Profile, rng: &mut StdRng) -> u64 {
     match rng.random_range(0..10) {
         0 if profile != Profile::Membership => 1,
-        0..8 => 3,
+        1 if profile != Profile::Membership => 2,
+        0..7 => 3,
+        7 => 4,
         _ => 5,
     }
 }
@@ -159,6 +172,16 @@ fn schedule_faults(world: &mut World, faults: &[PlannedFault], without: &BTreeSe
             world.schedule(*at, Event::Fault(fault.clone()));
         }
     }
+}
+
+/// Returns the voters, once all members use the same configuration.
+fn settle_voters(world: &mut World, profile: Profile) -> Vec<u64> {
+    if profile != Profile::Membership {
+        return world.active_members();
+    }
+    recover(world);
+    let Some(view) = world.latest_view() else { return Vec::new() };
+    view.cluster().voters().map(|member| member.id.get()).collect()
 }
 
 /// Ends all faults and waits until the cluster has recovered.

@@ -7,7 +7,11 @@ fn assert_all(profile: Profile, expected: &[&str]) {
     let is_full = std::env::var("CASTD_FULL").is_ok_and(|value| value == "1");
     let mut missing = expected.to_vec();
     for seed in 0..16 {
-        let settings = Settings { span: 8 * SECOND, ..Settings::new(seed, profile) };
+        let settings = Settings {
+            span: 8 * SECOND,
+            has_lasting_faults: false,
+            ..Settings::new(seed, profile)
+        };
         let outcome = run(&settings);
         assert!(outcome.problems.is_empty(), "seed {seed}, {profile}: {:?}", outcome.problems);
         missing.retain(|name| !outcome.counts.contains_key(*name));

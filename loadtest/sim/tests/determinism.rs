@@ -3,7 +3,9 @@
 use castd_sim::{Outcome, Profile, SECOND, Settings, run};
 
 fn settings(seed: u64, profile: Profile) -> Settings {
-    Settings { span: 4 * SECOND, verbose: true, ..Settings::new(seed, profile) }
+    // Lasting faults take minutes of virtual time, so only one profile has them.
+    let has_lasting_faults = profile == Profile::Disk;
+    Settings { span: 4 * SECOND, has_lasting_faults, verbose: true, ..Settings::new(seed, profile) }
 }
 
 fn run_in_thread(settings: Settings) -> Outcome {

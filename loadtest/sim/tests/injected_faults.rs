@@ -24,6 +24,12 @@ const ONE_LEADER: &str = "a term has one leader";
 const VALID: &str = "responses are valid";
 const EARLY: &str = "a write that fails early is not applied later";
 const CONFIGURATION: &str = "raft's configuration matches the members";
+const COMMITS: &str = "writes commit while faults last";
+const RENEWS: &str = "leases are renewed while faults last";
+const STAYS: &str = "the leader stays while faults last";
+
+/// The promises that are checked under lasting faults.
+const PROGRESS: &[&str] = &[COMMITS, RENEWS, STAYS];
 
 /// The promises that a stale read may break. It breaks `VALID` if a lagging member answers
 /// "future revision" for a revision that is already committed.
@@ -69,12 +75,15 @@ const CASES: &[Case] = &[
     (InjectedFault::RemovedMemberInQuorum, Profile::Membership, 50, &[CONFIGURATION, RECOVERS]),
     (InjectedFault::PermissionsKept, Profile::Wild, 50, &[VALID, AGREE]),
     (InjectedFault::FailedWritePassedOn, Profile::Wild, 200, &[EARLY]),
+    (InjectedFault::LateVotesIgnored, Profile::Disk, 100, PROGRESS),
+    (InjectedFault::HandoverToSlowDisks, Profile::Disk, 200, PROGRESS),
 ];
 
 /// Runs seeds until one finds the fault. Returns the seed and the promise that was broken.
-fn find((fault, profile, seeds, _): &Case) -> Option<(u64, &'static str)> {
+fn find((fault, profile, seeds, promises): &Case) -> Option<(u64, &'static str)> {
     (1..=*seeds).find_map(|seed| {
         let mut settings = Settings::new(seed, *profile);
+        settings.has_lasting_faults = *promises == PROGRESS;
         settings.injected_fault = Some(*fault);
         let problem = run(&settings).problems.into_iter().next()?;
         settings.injected_fault = None;

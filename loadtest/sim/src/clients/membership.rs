@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::MemberChange;
 use castd_actors::{ClusterState, MemberId};
 use castd_check::Recording;
@@ -69,13 +68,8 @@ impl MembershipClient {
 
     /// Starts members that were added, and has new members publish their names.
     fn start_members(&mut self, world: &mut World, number: usize, cluster: &ClusterState) {
+        world.start_added_members(cluster);
         for id in cluster.members.keys().map(|id| id.get()) {
-            if !world.members.contains_key(&id) {
-                let members = cluster.members.clone();
-                let known = ClusterState { members, ..ClusterState::default() };
-                world.add_member(id, InitialState::Join(known));
-                world.monitor.count("member joined");
-            }
             let is_publishing = self.pending.values().any(|action| *action == Action::Publish(id));
             if !self.published.contains(&id) && !is_publishing {
                 let request = Request::Publish(format!("m{id}"), format!("http://m{id}:2379"));

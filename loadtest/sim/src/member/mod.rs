@@ -2,6 +2,7 @@
 
 mod process;
 mod turns;
+mod wal_queue;
 
 use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
@@ -9,7 +10,10 @@ use castd_actors::lease_manager::LeaseSettings;
 use castd_actors::sim::SimDisk;
 use castd_proto::etcdserverpb::PutRequest;
 
-pub(crate) use process::{ActorKind, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process};
+pub(crate) use process::{
+    ActorKind, ELECTION, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process,
+};
+pub(crate) use wal_queue::DiskWork;
 
 use crate::time::{MS, Nanos};
 

@@ -25,6 +25,7 @@ use prometheus::Registry;
 
 use super::Member;
 use super::turns::{AnyActor, SimActor, TaskSet};
+use super::wal_queue::WalQueue;
 use crate::request::TaskOutput;
 use crate::time::Nanos;
 
@@ -108,7 +109,7 @@ pub(crate) enum HashChecks {
 
 /// Duration of a raft tick.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
-const ELECTION: Duration = Duration::from_secs(1);
+pub(crate) const ELECTION: Duration = Duration::from_secs(1);
 /// Interval at which the leader compares the stores of all members.
 const HASH_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval of progress notifications to idle watchers.
@@ -130,6 +131,7 @@ pub(crate) struct Process {
     pub(crate) monitor: SimActor<ClusterMonitor>,
     pub(crate) mvcc: SimActor<Mvcc>,
     wal: SimActor<WalWriter<WalToRaft>>,
+    pub(crate) wal_queue: WalQueue,
     checkpoint_writer: SimActor<CheckpointWriter>,
     hub: SimActor<WatchHub>,
     pub(crate) peers: PeerParts,
@@ -174,7 +176,7 @@ impl Process {
             clock: Clock::manual(Arc::clone(&clock_ms)),
         };
         let actors_config = actor_system_config(config, Arc::clone(&exit_reason));
-        let assembled =
+        let mut assembled =
             assemble(opened, &actors_config, &run).map_err(|error| error.to_string())?;
         let runtime = Runtime { clock: run.clock, fatal: actors_config.fatal };
         let mut process = Self {
@@ -186,6 +188,7 @@ impl Process {
             compactor: SimActor::new(assembled.compactor, &runtime),
             monitor: SimActor::new(assembled.cluster_monitor, &runtime),
             mvcc: SimActor::new(assembled.mvcc, &runtime),
+            wal_queue: WalQueue::in_front_of(&mut assembled.wal),
             wal: SimActor::new(assembled.wal, &runtime),
             checkpoint_writer: SimActor::new(assembled.checkpoint_writer, &runtime),
             hub: SimActor::new(watch_hub(assembled.hub), &runtime),
@@ -240,6 +243,7 @@ impl Process {
         let has_work = match kind {
             ActorKind::PeerTransport => self.peers.messages.waiting() > 0,
             ActorKind::Tasks => self.tasks.is_woken(),
+            ActorKind::WalWriter => self.wal.is_woken() || !self.wal_queue.is_empty(),
             ActorKind::Mvcc if !self.mvcc.actor().has_room() => return None,
             _ => self.actor(kind)?.is_woken(),
         };
@@ -255,6 +259,10 @@ impl Process {
         match kind {
             ActorKind::Tasks => return self.tasks.poll(),
             ActorKind::Mvcc if !self.mvcc.actor().has_room() => {}
+            ActorKind::WalWriter => {
+                self.wal.turn();
+                self.wal_queue.end_group();
+            }
             _ => self.actor(kind).into_iter().for_each(AnyActor::turn),
         }
         Vec::new()

@@ -26,13 +26,15 @@ use self::network::Network;
 pub(crate) use self::processes::Termination;
 use crate::clients::Client;
 use crate::fault::FaultProfile;
-use crate::member::{ActorKind, Member, MemberClock, MemberConfig};
+use crate::member::{ActorKind, DiskWork, Member, MemberClock, MemberConfig};
 use crate::random::RandomSource;
 use crate::time::{MS, Nanos, SECOND, US};
 use crate::trace::Trace;
 
 /// Longest turn of an actor that [`Fault::SlowActor`](crate::fault::Fault::SlowActor) slows down.
 const SLOW_TURN_MAX: Nanos = 3 * SECOND;
+/// Number of syncs that a checkpoint needs on a disk with a lasting sync time.
+const CHECKPOINT_SYNCS: u64 = 3;
 const CLUSTER_ID: u64 = 0xca57d;
 
 pub(crate) struct World {
@@ -45,13 +47,15 @@ pub(crate) struct World {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) network: Network,
     pub(crate) fault_profile: FaultProfile,
+    /// The lasting time of a sync, by member. Each sync deviates by up to 15 %.
+    pub(crate) sync_times: BTreeMap<u64, Nanos>,
     clients: Vec<Option<Box<dyn Client>>>,
     calls: Calls,
     pub(crate) monitor: Monitor,
     pub(crate) trace: Trace,
     /// Number of events handled.
     pub(crate) steps: u64,
-    /// When [`World::end_faults`] was called.
+    /// When [`World::end_faults`] was last called.
     pub(crate) faults_ended_at: Option<Nanos>,
 }
 
@@ -72,6 +76,7 @@ impl World {
             members: BTreeMap::new(),
             network: Network::default(),
             fault_profile,
+            sync_times: BTreeMap::new(),
             clients: Vec::new(),
             calls: Calls::default(),
             monitor: Monitor::default(),
@@ -105,6 +110,18 @@ impl World {
         self.members.insert(id, Member::new(identity, initial_state, clock));
         let delay = self.rng.random_range(1..50) * MS;
         self.schedule(delay, Event::Start { member: id });
+    }
+
+    /// Adds the members of `cluster` that the world does not have yet.
+    pub(crate) fn start_added_members(&mut self, cluster: &ClusterState) {
+        for id in cluster.members.keys().map(|id| id.get()) {
+            if !self.members.contains_key(&id) {
+                let members = cluster.members.clone();
+                let known = ClusterState { members, ..ClusterState::default() };
+                self.add_member(id, InitialState::Join(known));
+                self.monitor.count("member joined");
+            }
+        }
     }
 
     /// Adds a client and wakes it at once.
@@ -190,11 +207,22 @@ impl World {
     }
 
     /// Draws the time until an actor has its turn.
-    pub(crate) fn turn_latency(&mut self, id: u64, actor: ActorKind) -> Nanos {
+    pub(crate) fn turn_latency(&mut self, id: u64, actor: ActorKind, wal_work: DiskWork) -> Nanos {
         let member = &self.members[&id];
         let rng = &mut self.rng;
         let stalled = member.stalled_until.saturating_sub(self.now);
+        let lasting_sync = self.sync_times.get(&id);
         let latency = match actor {
+            ActorKind::WalWriter if wal_work == DiskWork::None => 0,
+            ActorKind::WalWriter
+                if wal_work == DiskWork::Sync
+                    && let Some(time) = lasting_sync =>
+            {
+                stalled + time * rng.random_range(85..=115) / 100
+            }
+            ActorKind::Checkpointer if let Some(time) = lasting_sync => {
+                stalled + CHECKPOINT_SYNCS * time
+            }
             ActorKind::WalWriter => {
                 stalled + rng.random_range(200 * US..2 * MS) * member.disk_slowdown
             }

@@ -8,7 +8,7 @@ use rand::Rng;
 use super::World;
 use super::events::Event;
 use crate::WAIT;
-use crate::member::{ActorKind, ExitReason, HEARTBEAT, Process};
+use crate::member::{ActorKind, DiskWork, ExitReason, HEARTBEAT, Process};
 use crate::panics;
 use crate::request::TaskOutput;
 use crate::time::{MS, Nanos, SECOND};
@@ -210,6 +210,7 @@ impl World {
         let process = member.process.as_mut().expect("a member that is up has a process");
         process.set_clock(member.clock.now_ms(self.now));
         let incarnation = process.incarnation;
+        process.wal_queue.receive(self.now);
         let mut due = Vec::new();
         let mut earliest = Duration::MAX;
         for actor in ActorKind::ALL {
@@ -220,6 +221,8 @@ impl World {
             }
         }
         process.scheduled.extend(&due);
+        let begins_group = due.contains(&ActorKind::WalWriter);
+        let wal_work = if begins_group { process.wal_queue.begin_group() } else { DiskWork::None };
         if let Ok(nanos) = Nanos::try_from(earliest.as_nanos()) {
             // The member's clock shows whole milliseconds.
             let delay = member.clock.virtual_duration(nanos.next_multiple_of(MS));
@@ -229,7 +232,7 @@ impl World {
             }
         }
         for actor in due {
-            let latency = self.turn_latency(id, actor);
+            let latency = self.turn_latency(id, actor, wal_work);
             self.schedule(latency, Event::Turn { member: id, incarnation, actor });
         }
     }
@@ -307,7 +310,7 @@ impl World {
         self.members.get(&id).is_some_and(|member| member.paused)
     }
 
-    pub(super) fn process(&self, id: u64) -> Option<&Process> {
+    pub(crate) fn process(&self, id: u64) -> Option<&Process> {
         self.members.get(&id)?.process.as_ref()
     }
 

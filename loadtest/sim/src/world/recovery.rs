@@ -9,11 +9,14 @@ use super::events::Event;
 use crate::member::ActorKind;
 
 impl World {
-    /// Ends all faults for good.
+    /// Ends all faults.
     pub(crate) fn end_faults(&mut self) {
         self.trace.record(self.now, || "== all faults end".to_owned());
         self.faults_ended_at = Some(self.now);
         self.end_voter_crash();
+        // The end of an earlier fault must not end a later fault.
+        self.queue.retain(|next| !matches!(next.event, Event::Fault(_) | Event::Start { .. }));
+        self.sync_times.clear();
         self.network.cut.clear();
         self.network.refused.clear();
         self.network.clients_isolated.clear();

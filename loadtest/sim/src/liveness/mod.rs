@@ -1,0 +1,114 @@
+//! Demands progress while faults last.
+//!
+//! A majority of the voters runs and is connected, but its disks may stay slow. The other members
+//! stay dead, hung or partly cut off. After a time to settle, the cluster must commit writes, renew
+//! a lease, and keep its leader.
+
+mod schedule;
+
+use std::collections::BTreeSet;
+
+use castd_actors::framework::request_timeout;
+use castd_actors::{LogIndex, Term};
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use self::schedule::{ONSET, Schedule};
+use crate::clients::{RENEWAL, SteadyClient};
+use crate::member::ELECTION;
+use crate::time::{Nanos, SECOND, seconds};
+use crate::world::{Event, World};
+
+/// The time to settle is the sum of this many election timeouts, and this many slowest syncs.
+const SETTLING_TIMEOUTS: u64 = 30;
+const SETTLING_SYNCS: u64 = 10;
+/// Each window must have a commit and a renewal.
+const WINDOW: Nanos = 15 * SECOND;
+const WINDOWS: u64 = 4;
+
+/// How far the majority has come.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    term: Term,
+    applied: LogIndex,
+    renewals: u64,
+}
+
+/// Replaces the world's faults by lasting faults, and checks the cluster meanwhile. `voters` must
+/// be the only configuration in use.
+pub(crate) fn check(world: &mut World, voters: &[u64], rng: &mut StdRng) {
+    let schedule = Schedule::draw(world, voters, rng);
+    begin(world, &schedule, rng);
+    let settling_time =
+        SETTLING_TIMEOUTS * ELECTION.as_nanos() as Nanos + SETTLING_SYNCS * schedule.slowest_sync();
+    run_for(world, ONSET + settling_time);
+
+    let settled = progress(world, &schedule.majority);
+    for _ in 0..WINDOWS {
+        let before = progress(world, &schedule.majority);
+        run_for(world, WINDOW);
+        if !world.monitor.problems.is_empty() {
+            return;
+        }
+        let after = progress(world, &schedule.majority);
+        let broken_promise = if after.applied <= before.applied {
+            "writes commit while faults last"
+        } else if after.renewals == before.renewals {
+            "leases are renewed while faults last"
+        } else if after.term.get() > settled.term.get() + 1 {
+            "the leader stays while faults last"
+        } else {
+            continue;
+        };
+        let text = format!("from {before:?} to {after:?}, with {schedule:?}:{}", world.describe());
+        return world.monitor.report(broken_promise, text);
+    }
+    world.monitor.count("lasting faults survived");
+}
+
+fn begin(world: &mut World, schedule: &Schedule, rng: &mut StdRng) {
+    world.end_faults();
+    world.stop_clients();
+    world.trace.record(world.now, || format!("== lasting faults: {schedule:?}"));
+    world.sync_times = schedule.sync_times.clone();
+    for (delay, fault) in &schedule.faults {
+        world.schedule(*delay, Event::Fault(fault.clone()));
+    }
+    let change_at = world.now + rng.random_range(0..ONSET);
+    let client = SteadyClient::new(schedule.write_interval, schedule.change.clone(), change_at);
+    world.add_client(Box::new(client));
+}
+
+fn run_for(world: &mut World, duration: Nanos) {
+    let end = world.now + duration;
+    while world.now < end && world.monitor.problems.is_empty() {
+        world.run_until(end.min(world.now + SECOND));
+        check_readiness(world);
+    }
+}
+
+fn progress(world: &World, majority: &BTreeSet<u64>) -> Progress {
+    let renewals = world.monitor.counts.get(RENEWAL).copied().unwrap_or(0);
+    let mut progress = Progress { renewals, ..Progress::default() };
+    for process in majority.iter().filter_map(|id| world.process(*id)) {
+        let status = process.actors.raft_status();
+        progress.term = progress.term.max(status.term);
+        progress.applied = progress.applied.max(status.applied);
+    }
+    progress
+}
+
+/// Checks that no member is ready with an append that is older than two request timeouts.
+fn check_readiness(world: &mut World) {
+    let age_max = 2 * request_timeout(ELECTION).as_nanos() as Nanos;
+    for (id, member) in &world.members {
+        let Some(process) = &member.process else { continue };
+        let Some(since) = process.wal_queue.oldest_append() else { continue };
+        // Before the lasting faults, the process may have been paused.
+        let age = world.now - since.max(world.faults_ended_at.unwrap_or(0));
+        if age > age_max && !process.actors.raft_status().is_stalled {
+            let text = format!("an append of m{id} has waited for {} s", seconds(age));
+            world.monitor.report("a member with a hung disk is not ready", text);
+        }
+    }
+}

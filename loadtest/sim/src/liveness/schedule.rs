@@ -1,0 +1,135 @@
+//! The lasting faults of a world.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castd_actors::MemberId;
+use castd_actors::cluster::MemberChange;
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+
+use crate::fault::Fault;
+use crate::time::{MS, Nanos, SECOND};
+use crate::world::{World, joining_member};
+
+const SYNC_TIMES: [Nanos; 5] = [MS, 300 * MS, 700 * MS, 1300 * MS, 2500 * MS];
+/// At the shortest interval, a slow disk fills raft's windows. At the longest, it falls idle.
+const WRITE_INTERVALS: [Nanos; 5] = [25 * MS, 200 * MS, 200 * MS, SECOND, 4 * SECOND];
+/// All faults begin within this time, while the disks are slow already.
+pub(super) const ONSET: Nanos = 8 * SECOND;
+/// Longer than any run.
+const FOREVER: Nanos = 3600 * SECOND;
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    /// The members that run and reach each other. They are a majority of the voters, before and
+    /// after `change`.
+    pub(super) majority: BTreeSet<u64>,
+    pub(super) sync_times: BTreeMap<u64, Nanos>,
+    /// Each fault with the time until it begins.
+    pub(super) faults: Vec<(Nanos, Fault)>,
+    pub(super) change: Option<MemberChange>,
+    pub(super) write_interval: Nanos,
+}
+
+impl Schedule {
+    /// `voters` must be the only configuration in use.
+    pub(super) fn draw(world: &World, voters: &[u64], rng: &mut StdRng) -> Self {
+        let mut members = world.active_members();
+        let mut removed = None;
+        let mut added = None;
+        let mut change = None;
+        match rng.random_range(0..10) {
+            0..2 if voters.len() > 1 => {
+                let id = choose(voters, rng);
+                removed = Some(id);
+                change = Some(MemberChange::Remove { id: MemberId::new(id) });
+            }
+            2 => {
+                let id = world.members.keys().max().map_or(1, |last| last + 1);
+                let member = joining_member(id, rng.random_bool(0.3));
+                added = Some(id);
+                change = Some(MemberChange::Add { member, max_learners: 2 });
+            }
+            _ => {}
+        }
+        let mut majority = draw_majority(voters, world.leader(), removed, rng);
+        majority.extend(added);
+        members.extend(added);
+
+        let common_time = rng.random_bool(0.3).then(|| choose(&SYNC_TIMES, rng));
+        let mut sync_times = BTreeMap::new();
+        let mut faults = Vec::new();
+        for &member in &members {
+            sync_times.insert(member, common_time.unwrap_or_else(|| choose(&SYNC_TIMES, rng)));
+            if !majority.contains(&member) {
+                for fault in draw_faults(member, &members, rng) {
+                    faults.push((rng.random_range(MS..ONSET), fault));
+                }
+            } else if world.leader() == Some(member) && rng.random_bool(0.3) {
+                let delay = rng.random_range(MS..ONSET);
+                faults.push((delay, Fault::Kill { member, downtime: ONSET - delay }));
+            }
+        }
+        let write_interval = choose(&WRITE_INTERVALS, rng);
+        Self { majority, sync_times, faults, change, write_interval }
+    }
+
+    pub(super) fn slowest_sync(&self) -> Nanos {
+        self.sync_times.values().copied().max().unwrap_or(0)
+    }
+}
+
+fn choose<T: Copy>(values: &[T], rng: &mut StdRng) -> T {
+    values[rng.random_range(0..values.len())]
+}
+
+/// Draws a majority of `voters` that stays a majority without `removed`. It often lacks the leader.
+fn draw_majority(
+    voters: &[u64],
+    leader: Option<u64>,
+    removed: Option<u64>,
+    rng: &mut StdRng,
+) -> BTreeSet<u64> {
+    let mut order = voters.to_vec();
+    order.shuffle(rng);
+    if rng.random_bool(0.4) {
+        order.sort_by_key(|id| Some(*id) == leader);
+    }
+    let voters_after = voters.len() - usize::from(removed.is_some());
+    let mut majority = BTreeSet::new();
+    for id in order {
+        let remaining = majority.iter().filter(|id| Some(**id) != removed).count();
+        let is_enough = 2 * majority.len() > voters.len() && 2 * remaining > voters_after;
+        if is_enough && rng.random_bool(0.8) {
+            break;
+        }
+        majority.insert(id);
+    }
+    majority
+}
+
+fn draw_faults(member: u64, members: &[u64], rng: &mut StdRng) -> Vec<Fault> {
+    let hung_disk = Fault::StallDisk { member, duration: FOREVER };
+    match rng.random_range(0..7) {
+        0 => vec![Fault::Kill { member, downtime: FOREVER }],
+        1 => vec![Fault::PowerCut { member, downtime: FOREVER }],
+        2 | 3 => vec![hung_disk],
+        4 => vec![hung_disk, draw_cut(member, members, rng)],
+        _ => vec![draw_cut(member, members, rng)],
+    }
+}
+
+/// Cuts some links of `member`, in one direction or in both.
+fn draw_cut(member: u64, members: &[u64], rng: &mut StdRng) -> Fault {
+    let mut directions = Vec::new();
+    for &other in members.iter().filter(|other| **other != member) {
+        match rng.random_range(0..8) {
+            0 => directions.push((member, other)),
+            1 => directions.push((other, member)),
+            2 | 3 => directions.extend([(member, other), (other, member)]),
+            _ => {}
+        }
+    }
+    Fault::Cut(directions)
+}
