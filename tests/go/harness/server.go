@@ -75,9 +75,11 @@ type Server struct {
 	namespace string
 	// memoryGroup is the control group that limits the server's memory, if set.
 	memoryGroup string
-	cmd         *exec.Cmd
-	exited      chan struct{}
-	version     string
+	// disk delays the server's fsyncs, if set.
+	disk    *slowDisk
+	cmd     *exec.Cmd
+	exited  chan struct{}
+	version string
 	// conn is used by the harness itself.
 	conn *grpc.ClientConn
 }
@@ -334,7 +336,11 @@ func (s *Server) spawnWith(args []string) error {
 	s.cmd.Stdout, s.cmd.Stderr = log, log
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	s.cmd.Env = append(withoutEtcdVariables(os.Environ()), s.joinVariables...)
-	if err := startOnLockedThread(s.cmd); err != nil {
+	startProcess := startOnLockedThread
+	if s.disk != nil {
+		startProcess = s.disk.start
+	}
+	if err := startProcess(s.cmd); err != nil {
 		return fmt.Errorf("starting %s: %w", s.binary, err)
 	}
 	s.exited = make(chan struct{})

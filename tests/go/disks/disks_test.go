@@ -1,0 +1,156 @@
+package disks
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+)
+
+const writeInterval = 200 * time.Millisecond
+
+func TestHungDiskFailsReadinessButNotLiveness(t *testing.T) {
+	t.Parallel()
+	s := start(t, 1).Members[0]
+	harness.SetFsyncTime(harness.Hung, s)
+	startWrites(t, writeInterval, s)
+	waitForPage(t, s, "/health", http.StatusServiceUnavailable, "DISK STALLED")
+	waitForPage(t, s, "/readyz", http.StatusServiceUnavailable, "the disk is stalled")
+	waitForPage(t, s, "/livez", http.StatusOK, "ok")
+	waitForPage(t, s, "/health?serializable=true", http.StatusOK, "true")
+	status, err := s.Status()
+	harness.Fatal(t, err)
+	harness.Equal(t, "errors", fmt.Sprint(status.Errors), "[the disk is stalled]")
+
+	harness.SetFsyncTime(0, s)
+	waitForPage(t, s, "/health", http.StatusOK, "true")
+	waitForPage(t, s, "/readyz", http.StatusOK, "ok")
+}
+
+func TestHungFollowerEndsAndRefusesCallsThatRequireALeader(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	hung := c.Followers(t)[0]
+	watch := watchWithLeader(t, hung, "quiet")
+	harness.SetFsyncTime(harness.Hung, hung)
+	term(t, c.Leader(t))
+	response := <-watch
+	harness.WantError(t, response.Err(), codes.Unavailable, "etcdserver: no leader")
+	kv := pb.NewKVClient(hung.Conn(t))
+	read := &pb.RangeRequest{Key: []byte("quiet"), Serializable: true}
+	_, err := kv.Range(clientv3.WithRequireLeader(ctx(t)), read)
+	harness.WantError(t, err, codes.Unavailable, "etcdserver: no leader")
+	_, err = kv.Range(ctx(t), read)
+	harness.Fatal(t, err)
+
+	harness.SetFsyncTime(0, hung)
+	term(t, hung)
+	watchWithLeader(t, hung, "quiet")
+}
+
+func TestStallOfAllDisksKeepsLeaderWatchesRenewalsAndReads(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	follower := c.Followers(t)[0]
+	lease := grant(t, follower, 5)
+	before := term(t, follower)
+	var watches []clientv3.WatchChan
+	for _, s := range c.Members {
+		s.WaitForOwnVersion(t, limit)
+		s.WaitReady(t)
+		watches = append(watches, watchWithLeader(t, s, "term"))
+	}
+	harness.SetFsyncTime(harness.Hung, c.Members...)
+	startWrites(t, writeInterval, c.Members...)
+	renewFor(t, follower, lease, 11*time.Second)
+	for _, s := range c.Members {
+		_, err := s.SingleClient(t).Get(clientv3.WithRequireLeader(ctx(t)), "term")
+		harness.Fatal(t, err)
+	}
+
+	harness.SetFsyncTime(0, c.Members...)
+	harness.Equal(t, "term", term(t, follower), before)
+	for _, watch := range watches {
+		harness.Equal(t, "events", len((<-watch).Events), 1)
+	}
+}
+
+func TestSlowDisksKeepLeaderAndRenewals(t *testing.T) {
+	t.Parallel()
+	for name, disks := range map[string]struct{ leader, followers, writeInterval time.Duration }{
+		"alike":         {4 * time.Second, 4 * time.Second, writeInterval},
+		"slower leader": {2900 * time.Millisecond, 1600 * time.Millisecond, writeInterval},
+		"sparse writes": {2900 * time.Millisecond, 1600 * time.Millisecond, 5 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := start(t, 3)
+			leader := c.Leader(t)
+			followers := c.Followers(t)
+			before := term(t, leader)
+			lease := grant(t, leader, 5)
+			harness.SetFsyncTime(disks.followers, followers...)
+			harness.SetFsyncTime(disks.leader, leader)
+			startWrites(t, disks.writeInterval, leader)
+			renewFor(t, followers[0], lease, 15*time.Second)
+			harness.SetFsyncTime(0, c.Members...)
+			harness.Equal(t, "term", term(t, leader), before)
+		})
+	}
+}
+
+func TestLeaderIsElectedBesideASlowFollower(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	followers := c.Followers(t)
+	harness.SetFsyncTime(2500*time.Millisecond, followers[1])
+	startWrites(t, writeInterval, followers[0])
+	before := term(t, followers[1])
+	c.Leader(t).Kill(t)
+	harness.Equal(t, "a put succeeds in a new term", term(t, followers[0]) > before, true)
+}
+
+func TestMoveLeaderSucceedsOnSlowDisks(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	leader := c.Leader(t)
+	target := c.Followers(t)[0]
+	harness.SetFsyncTime(600*time.Millisecond, c.Members...)
+	startWrites(t, writeInterval, leader)
+	term(t, target)
+	_, err := pb.NewMaintenanceClient(leader.Conn(t)).MoveLeader(ctx(t), &pb.MoveLeaderRequest{TargetID: target.ID(t)})
+	harness.Fatal(t, err)
+	harness.Equal(t, "leader", c.Leader(t).Name, target.Name)
+}
+
+func TestSlowLeaderOfEtcdsStaysUntilItIsCutOff(t *testing.T) {
+	t.Parallel()
+	c := harness.PrepareCluster(t, 3)
+	c.UseBinary(harness.Etcd(t, "3.7"))
+	c.StartOnSlowDisks(t)
+	c.WaitForVersion(t, "3.7")
+	leader := c.Members[0]
+	leader.SwapToCastd(t)
+	c.MakeLeader(t, leader)
+	lease := grant(t, leader, 60)
+	changes := leader.Metric(t, "etcd_server_leader_changes_seen_total")
+	harness.SetFsyncTime(2200*time.Millisecond, c.Members...)
+	startWrites(t, writeInterval, leader)
+	renewFor(t, leader, lease, 12*time.Second)
+	harness.Equal(t, "leader changes", leader.Metric(t, "etcd_server_leader_changes_seen_total"), changes)
+
+	for _, s := range c.Members[1:] {
+		s.Pause(t)
+	}
+	// The last confirmation of the leader is valid for half an election timeout.
+	time.Sleep(time.Second)
+	if _, err := leader.SingleClient(t).KeepAliveOnce(harness.Context(t, requestTimeout), lease); err == nil {
+		t.Error("a leader without a majority has renewed a lease")
+	}
+	waitForPage(t, leader, "/metrics", http.StatusOK, "\netcd_server_is_leader 0")
+}
