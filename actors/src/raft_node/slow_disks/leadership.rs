@@ -117,12 +117,11 @@ impl Leadership {
         raft: &Raft<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
     ) -> Option<MemberId> {
-        let wait = self.behind_commit.waiting();
-        if wait < raft.timeout_ticks() {
+        if self.behind_commit.waiting() < raft.timeout_ticks() {
             return None;
         }
         let mut faster = successors(raft, connected_since);
-        faster.retain(|id| self.is_faster(raft, *id, wait));
+        faster.retain(|id| self.is_faster(raft, *id, self.own_disk.waiting()));
         if !self.is_majority(faster.len()) {
             return None;
         }
@@ -166,7 +165,7 @@ impl Leadership {
             return false;
         };
         self.transfer_time += Ticks::ONE;
-        let sync_time = target.disk.recent().min(self.own_disk.time());
+        let sync_time = target.disk.last().min(self.own_disk.time());
         self.transfer_time <= (TRANSFER_SYNCS * sync_time).min(self.request_timeout)
     }
 

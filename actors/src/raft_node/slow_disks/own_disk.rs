@@ -44,7 +44,7 @@ impl OwnDisk {
 
     /// Records that WalWriter has finished all appends up to `ready_number`.
     pub(crate) fn finish_appends(&mut self, ready_number: u64) {
-        if self.silence >= self.election_timeout {
+        if self.is_stalled() {
             tracing::info!("the disk answers again");
         }
         self.silence = Ticks::ZERO;

@@ -8,7 +8,7 @@ use crate::raft_node::tick::Ticks;
 pub(super) struct Pace {
     index: LogIndex,
     waiting: Ticks,
-    recent: Ticks,
+    last: Ticks,
 }
 
 impl Pace {
@@ -16,9 +16,7 @@ impl Pace {
     pub(super) fn tick(&mut self, index: LogIndex, target: LogIndex) {
         if index != self.index {
             self.index = index;
-            // One quick sync does not make an erratic disk fast.
-            self.recent = self.waiting.max(Ticks::new(self.recent.get() / 2));
-            self.waiting = Ticks::ZERO;
+            self.last = std::mem::take(&mut self.waiting);
         } else if index < target {
             self.waiting += Ticks::ONE;
         } else {
@@ -31,13 +29,13 @@ impl Pace {
         self.waiting
     }
 
-    /// How long the last advances took.
-    pub(super) fn recent(self) -> Ticks {
-        self.recent
+    /// How long the last advance took.
+    pub(super) fn last(self) -> Ticks {
+        self.last
     }
 
-    /// The time of an advance, judged by the last advances and by the current wait.
+    /// The time of an advance, judged by the last advance and by the current wait.
     pub(super) fn time(self) -> Ticks {
-        self.recent.max(self.waiting)
+        self.last.max(self.waiting)
     }
 }

@@ -283,6 +283,20 @@ fn leader_hands_over_when_the_other_disks_are_much_faster() {
 }
 
 #[test]
+fn past_stall_of_a_follower_does_not_keep_a_hung_leader() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    let follower = sim.other_than(&[leader]);
+    let mut disks = Disks::new(&mut sim, |id| if id == follower { 150 } else { 0 });
+    sim.write(leader);
+    disks.run(&mut sim, 160);
+
+    let mut disks = Disks::new(&mut sim, |id| if id == leader { HUNG } else { 0 });
+    sim.write(leader);
+    disks.run(&mut sim, ELECTION_TICKS + 2);
+    assert!(sim.leader().is_some_and(|id| id != leader));
+}
+
+#[test]
 fn stall_of_all_disks_changes_nothing_even_if_one_disk_stalls_first() {
     for first in 1..=3 {
         let (mut sim, leader) = settled(15, &[1, 2, 3]);
