@@ -147,6 +147,7 @@ pub struct Services {
     pub(crate) accepts_clients: watch::Receiver<bool>,
     phase: watch::Receiver<Phase>,
     leader_losses: watch::Receiver<u64>,
+    leader_losses_for_keys: watch::Receiver<u64>,
 }
 
 impl Services {
@@ -185,7 +186,8 @@ impl Services {
             v2_reads: Arc::default(),
             started: SystemTime::now(),
             leader: leader_monitor.leader.subscribe(),
-            leader_losses: leader_monitor.losses.subscribe(),
+            leader_losses: leader_monitor.losses.count.subscribe(),
+            leader_losses_for_keys: leader_monitor.losses_for_keys.count.subscribe(),
             actors,
             options: Arc::new(options),
             metrics,
@@ -237,7 +239,8 @@ impl Services {
         uses_keys: bool,
     ) -> BoxFuture<'static, Error> {
         let services = Arc::clone(self);
-        let mut leader_losses = future_changes(&self.leader_losses);
+        let losses = if uses_keys { &self.leader_losses_for_keys } else { &self.leader_losses };
+        let mut leader_losses = future_changes(losses);
         Box::pin(async move {
             let mut phase = services.phase();
             // This future is created inside the async block. If the block captured it from outside,
@@ -277,11 +280,32 @@ pub(crate) struct KnownLeader {
     pub(crate) since: SystemTime,
 }
 
+/// Counts how often a member has been without a leader for [`LEADERLESS_TIMEOUTS`].
+#[derive(Default)]
+struct LeaderLosses {
+    /// Each change of this counter ends the streams that require a leader.
+    count: watch::Sender<u64>,
+    leaderless_timeouts: u32,
+}
+
+impl LeaderLosses {
+    /// Call it once per election timeout.
+    fn check(&mut self, has_leader: bool) {
+        self.leaderless_timeouts = if has_leader { 0 } else { self.leaderless_timeouts + 1 };
+        if self.leaderless_timeouts >= LEADERLESS_TIMEOUTS {
+            self.count.send_modify(|count| *count += 1);
+        }
+    }
+}
+
 /// Detects that this member has no leader, and then notifies the streams that require one. Streams
 /// are expensive to reopen, so they are notified only after several election timeouts without a
-/// leader. A member that a stalled disk has left behind counts as having no leader.
+/// leader.
 pub(crate) struct LeaderMonitor {
-    losses: watch::Sender<u64>,
+    losses: LeaderLosses,
+    /// For the streams that use keys, a member that a stalled disk has left behind has no leader
+    /// either. Such a member can still forward keep-alives.
+    losses_for_keys: LeaderLosses,
     leader: watch::Sender<KnownLeader>,
 }
 
@@ -290,13 +314,12 @@ impl LeaderMonitor {
     pub(crate) fn new() -> Self {
         let leader =
             watch::Sender::new(KnownLeader { id: MemberId::NONE, since: SystemTime::now() });
-        Self { losses: watch::Sender::new(0), leader }
+        Self { losses: LeaderLosses::default(), losses_for_keys: LeaderLosses::default(), leader }
     }
 
     /// Checks once per election timeout whether this member has a leader. Runs until the future is
     /// dropped.
-    pub(crate) async fn run(self, actors: ActorSystem, election_timeout: Duration) {
-        let mut leaderless_ticks = 0;
+    pub(crate) async fn run(mut self, actors: ActorSystem, election_timeout: Duration) {
         let mut ticks = std::pin::pin!(ticks(election_timeout));
         while ticks.next().await.is_some() {
             let status = actors.raft_status();
@@ -304,11 +327,8 @@ impl LeaderMonitor {
             if leader != self.leader.borrow().id {
                 self.leader.send_replace(KnownLeader { id: leader, since: SystemTime::now() });
             }
-            leaderless_ticks = if status.keeps_up_with_leader() { 0 } else { leaderless_ticks + 1 };
-            if leaderless_ticks >= LEADERLESS_TIMEOUTS {
-                // Each change of this counter ends the streams that require a leader.
-                self.losses.send_modify(|losses| *losses += 1);
-            }
+            self.losses.check(leader != MemberId::NONE);
+            self.losses_for_keys.check(status.keeps_up_with_leader());
         }
     }
 }

@@ -61,8 +61,7 @@ impl Published<RaftStatus> {
 }
 
 impl RaftStatus {
-    /// Whether this member serves the calls that require a leader. Clients require a leader so that
-    /// they leave a member which no longer learns of changes.
+    /// Whether this member has a leader, and its disk lets it learn of the leader's changes.
     pub fn keeps_up_with_leader(&self) -> bool {
         self.leader != MemberId::NONE && !self.is_left_behind
     }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::Error;
 use castd_actors::auth::Secret;
 use castd_actors::watch_hub::CreatedRevision;
+use castd_actors::{Error, MemberId};
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -62,7 +62,8 @@ impl<'a> KnownHeaders<'a> {
 /// - `Quarantined` or `AwaitsMajority` if the method uses keys, and this member's data is suspected
 ///   to be corrupt.
 /// - `InvalidClientApiVersion` if the client's version header is not UTF-8.
-/// - `NoLeader` if the client requires a leader, and this member has none or is left behind.
+/// - `NoLeader` if the client requires a leader, and there is none. For a method that uses keys, a
+///   member that a stalled disk has left behind has no leader either.
 pub(super) fn admit(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -91,7 +92,8 @@ pub(super) fn admit(
         None => None,
     };
     services.metrics.calls.record_client_version(method.kind(), version);
-    if !raft.keeps_up_with_leader() && requires_leader(headers) {
+    let is_left_behind = raft.is_left_behind && method.uses_keys();
+    if (raft.leader == MemberId::NONE || is_left_behind) && requires_leader(headers) {
         return Err(Error::NoLeader);
     }
     let timeout = known.timeout.and_then(|value| parse_timeout(value.as_bytes()));

@@ -11,7 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-var window = flag.Duration("window", 15*time.Second, "how long the disks of a benchmark stay sick")
+var window = flag.Duration("window", 12*time.Second, "how long the disks of a benchmark stay sick")
 
 const (
 	putsPerSecond = 200

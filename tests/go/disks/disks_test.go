@@ -32,11 +32,18 @@ func TestHungDiskFailsReadinessButNotLiveness(t *testing.T) {
 	waitForPage(t, s, "/readyz", http.StatusOK, "ok")
 }
 
-func TestHungFollowerEndsAndRefusesCallsThatRequireALeader(t *testing.T) {
+func TestHungFollowerSendsWatchersAwayButRenewsLeases(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
 	hung := c.Followers(t)[0]
 	watch := watchWithLeader(t, hung, "quiet")
+	lease := grant(t, hung, 300)
+	openKeepAlives := func() pb.Lease_LeaseKeepAliveClient {
+		stream, err := pb.NewLeaseClient(hung.Conn(t)).LeaseKeepAlive(clientv3.WithRequireLeader(ctx(t)))
+		harness.Fatal(t, err)
+		return stream
+	}
+	earlyKeepAlives := openKeepAlives()
 	harness.SetFsyncTime(harness.Hung, hung)
 	term(t, c.Leader(t))
 	response := <-watch
@@ -47,6 +54,12 @@ func TestHungFollowerEndsAndRefusesCallsThatRequireALeader(t *testing.T) {
 	harness.WantError(t, err, codes.Unavailable, "etcdserver: no leader")
 	_, err = kv.Range(ctx(t), read)
 	harness.Fatal(t, err)
+	for _, stream := range []pb.Lease_LeaseKeepAliveClient{earlyKeepAlives, openKeepAlives()} {
+		harness.Fatal(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease)}))
+		renewal, err := stream.Recv()
+		harness.Fatal(t, err)
+		harness.Equal(t, "TTL", renewal.TTL, 300)
+	}
 
 	harness.SetFsyncTime(0, hung)
 	term(t, hung)
