@@ -1,5 +1,5 @@
 //! The WalWriter actor, which writes the log on its own OS thread. It uses group commit: the
-//! messages that are waiting form a *group*, which is written with one write and at most one sync.
+//! messages that are waiting form a *group*, which needs at most one sync.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,11 @@ use crate::framework::{
     Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
 };
 
-/// Size limit of a group commit. Once this many bytes are buffered, they are written even if more
-/// messages are waiting.
-const GROUP_BYTES_MAX: usize = 1 << 20;
+/// Once this many bytes are buffered, they are written even if more messages are waiting. On a fast
+/// disk, that write ends the group.
+const WRITE_BYTES_MAX: usize = 1 << 20;
+/// After a sync that took this long, a group may consist of several writes.
+const COSTLY_SYNC: Duration = Duration::from_millis(50);
 /// A sync that takes longer than this is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
@@ -28,7 +30,7 @@ pub fn writer<E: WalEvents>(
     metrics: WalMetrics,
 ) -> (WalHandle, WalWriter<E>) {
     let (handle, inbox) = mailboxes.thread_mailbox("wal_writer", capacity);
-    (handle, WalWriter { wal, inbox, events, metrics })
+    (handle, WalWriter { wal, inbox, events, metrics, last_sync_time: Duration::ZERO })
 }
 
 /// What to do for a group of messages after their records have been written.
@@ -49,6 +51,7 @@ pub struct WalWriter<E> {
     inbox: ThreadInbox<WalMessage>,
     events: E,
     metrics: WalMetrics,
+    pub(super) last_sync_time: Duration,
 }
 
 impl<E: WalEvents> WalWriter<E> {
@@ -67,8 +70,8 @@ impl<E: WalEvents> WalWriter<E> {
             // The injected fault has skipped the previous group's sync, so do that sync now.
             self.sync_if_dirty()?;
         }
-        let group = self.collect(first)?;
-        self.commit(&group)?;
+        let group = self.collect(first, context)?;
+        self.commit(&group, context)?;
         debug_assert!(
             !group.must_sync || !self.wal.is_dirty(),
             "a group is confirmed before its sync"
@@ -95,14 +98,24 @@ impl<E: WalEvents> WalWriter<E> {
     }
 
     /// Buffers `first` and the messages that wait in the mailbox, for one group commit. Stops at
-    /// [`GROUP_BYTES_MAX`], or after a [`WalMessage::Stop`].
-    fn collect(&mut self, first: WalMessage) -> Result<Group, WalError> {
+    /// [`WRITE_BYTES_MAX`], or after a [`WalMessage::Stop`].
+    ///
+    /// If syncs are costly, it goes on writing for as long as the last sync took. Otherwise a backlog
+    /// of large entries would need a sync for each entry, and a vote would wait behind all of them.
+    fn collect(&mut self, first: WalMessage, context: &Context<Self>) -> Result<Group, WalError> {
+        let write_until = context.now() + self.last_sync_time;
         let mut group = Group::default();
         let mut next = Some(first);
         while let Some(message) = next {
             self.stage(message, &mut group)?;
-            if group.stop || self.wal.staged_bytes() >= GROUP_BYTES_MAX {
+            if group.stop {
                 break;
+            }
+            if self.wal.staged_bytes() >= WRITE_BYTES_MAX {
+                if self.last_sync_time < COSTLY_SYNC || context.now() >= write_until {
+                    break;
+                }
+                self.write()?;
             }
             next = self.inbox.try_take_into_batch();
         }
@@ -133,17 +146,24 @@ impl<E: WalEvents> WalWriter<E> {
     }
 
     /// Writes the buffered records, and syncs them if the group requires a sync.
-    fn commit(&mut self, group: &Group) -> Result<(), WalError> {
+    fn commit(&mut self, group: &Group, context: &Context<Self>) -> Result<(), WalError> {
+        self.write()?;
+        // Only fault injection skips a required sync.
+        let skips_sync = is_injected(InjectedFault::AcknowledgedBeforeSync);
+        if group.must_sync && self.wal.is_dirty() && !skips_sync {
+            let started = context.now();
+            self.sync()?;
+            self.last_sync_time = context.now() - started;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self) -> Result<(), WalError> {
         let started = Instant::now();
         let bytes = self.wal.write()?;
         if bytes > 0 {
             self.metrics.write_seconds.observe(started.elapsed().as_secs_f64());
             self.metrics.write_bytes.add(bytes as f64);
-        }
-        // Only fault injection skips a required sync.
-        let skips_sync = is_injected(InjectedFault::AcknowledgedBeforeSync);
-        if group.must_sync && self.wal.is_dirty() && !skips_sync {
-            self.sync()?;
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::task::Waker;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use castd_storage::wal::{SegmentAllocator, SegmentPool, create_on, open_on};
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -71,9 +72,13 @@ fn create_simulated(disk: &SimDisk) -> Wal {
 }
 
 fn request(index: u64) -> WalMessage {
+    sized_request(index, 2000)
+}
+
+fn sized_request(index: u64, bytes: usize) -> WalMessage {
     WalMessage::Append(Append {
         ready_number: index,
-        entries: vec![Entry { index, term: 1, data: vec![7; 2000].into(), ..Entry::default() }],
+        entries: vec![Entry { index, term: 1, data: vec![7; bytes].into(), ..Entry::default() }],
         hard_state: Some(HardState { term: 1, vote: 1, commit: index }),
         must_sync: true,
     })
@@ -141,6 +146,35 @@ fn turn_handles_one_group_without_a_thread() {
     let (_, recovered) =
         open_on(Arc::new(disk), options, LogIndex::ZERO, allocate_directly).unwrap();
     assert_eq!(indexes(&recovered), [1, 2, 3]);
+}
+
+#[test]
+fn large_entries_share_a_sync_after_a_costly_sync_and_survive_any_power_cut() {
+    for operations in 0.. {
+        let disk = SimDisk::new();
+        let options = || WalOptions { segment_bytes: 8 << 20, ..options_in(Path::new("/member")) };
+        let wal =
+            create_on(Arc::new(disk.clone()), options(), IDENTITY, allocate_directly).unwrap();
+        let (events, persisted, failed) = reports();
+        let metrics = WalMetrics::new(&Registry::new()).unwrap();
+        let (handle, mut actor) = writer(wal, &MailboxRegistry::default(), 64, events, metrics);
+        actor.last_sync_time = Duration::from_secs(600);
+        for index in 1..=3 {
+            handle.send_blocking(sized_request(index, 1 << 20));
+        }
+        disk.fail_after(operations);
+        Driver::new(actor, &Runtime::default()).turn(Waker::noop());
+        disk.crash(operations);
+        let (_, recovered) =
+            open_on(Arc::new(disk), options(), LogIndex::ZERO, allocate_directly).unwrap();
+        if failed.is_empty() {
+            assert_eq!(persisted.try_iter().collect::<Vec<_>>(), [3]);
+            assert_eq!(indexes(&recovered), [1, 2, 3]);
+            break;
+        }
+        assert!(persisted.is_empty());
+        assert!([1, 2, 3].starts_with(&indexes(&recovered)));
+    }
 }
 
 #[test]

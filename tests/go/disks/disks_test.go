@@ -3,6 +3,7 @@ package disks
 import (
 	"fmt"
 	"net/http"
+	"sync"
 	"testing"
 	"time"
 
@@ -126,6 +127,29 @@ func TestLeaderIsElectedBesideASlowFollower(t *testing.T) {
 	before := term(t, followers[1])
 	c.Leader(t).Kill(t)
 	harness.Equal(t, "a put succeeds in a new term", term(t, followers[0]) > before, true)
+}
+
+func TestLargeValuesShareTheFsyncsOfASlowDisk(t *testing.T) {
+	t.Parallel()
+	const puts = 12
+	const fsyncs = "etcd_disk_wal_fsync_duration_seconds_count"
+	s := start(t, 1).Members[0]
+	kv := pb.NewKVClient(s.Conn(t))
+	term(t, s)
+	before := s.Metric(t, fsyncs)
+	harness.SetFsyncTime(1500*time.Millisecond, s)
+	var group sync.WaitGroup
+	for range puts {
+		// On a busy machine a put can time out, and is stored nevertheless.
+		group.Go(func() { _, _ = kv.Put(ctx(t), &pb.PutRequest{Key: []byte("large"), Value: make([]byte, 1<<20)}) })
+		// Puts that arrive together share an fsync anyway.
+		time.Sleep(100 * time.Millisecond)
+	}
+	group.Wait()
+	waitForPage(t, s, "/metrics", http.StatusOK, fmt.Sprintf("\netcd_mvcc_put_total %d\n", puts+1))
+	if count := s.Metric(t, fsyncs) - before; count > puts/2 {
+		t.Errorf("%d puts took %v fsyncs", puts, count)
+	}
 }
 
 func TestMoveLeaderSucceedsOnSlowDisks(t *testing.T) {
