@@ -44,6 +44,8 @@ pub(super) struct Leadership {
     has_tried_transfer: bool,
     /// How long the current transfer has taken.
     transfer_time: Ticks,
+    /// The longest sync of the current transfer's target.
+    target_sync_time: Ticks,
     /// How long the next quorum check has been put off.
     check_delay: Ticks,
     pub(super) is_timer_stopped: bool,
@@ -162,10 +164,12 @@ impl Leadership {
         let target = raft.lead_transferee.and_then(|id| self.followers.get(&MemberId::new(id)));
         let Some(target) = target else {
             self.transfer_time = Ticks::ZERO;
+            self.target_sync_time = Ticks::ZERO;
             return false;
         };
         self.transfer_time += Ticks::ONE;
-        let sync_time = target.disk.last().min(self.own_disk.time());
+        self.target_sync_time = self.target_sync_time.max(target.disk.last());
+        let sync_time = self.target_sync_time.min(self.own_disk.time());
         self.transfer_time <= (TRANSFER_SYNCS * sync_time).min(self.request_timeout)
     }
 

@@ -370,6 +370,28 @@ fn transfer_waits_for_slow_disks_only_if_the_leader_is_slow_too() {
 }
 
 #[test]
+fn quick_sync_of_the_target_does_not_cut_a_transfer_short() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    let target = sim.other_than(&[leader]);
+    for id in [leader, target] {
+        sim.members.get_mut(&id).unwrap().is_disk_stalled = true;
+    }
+    sim.write(leader);
+    sim.run_until_idle();
+    sim.write(leader);
+    let mut transfer = sim.transfer_leader(leader, target);
+    // The target syncs the two entries, and then its vote.
+    for sync_ticks in [8, 1, 8] {
+        sim.run_ticks(sync_ticks);
+        store_writes(&mut sim, target, 1);
+        sim.run_until_idle();
+    }
+    sim.members.get_mut(&target).unwrap().is_disk_stalled = false;
+    sim.run_until_idle();
+    assert_eq!(transfer.try_recv(), Ok(Ok(())));
+}
+
+#[test]
 fn hung_follower_is_left_behind_and_holds_no_further_messages() {
     for (write_interval, value_bytes) in [(1, 0), (HUNG, 0), (1, 128 << 10)] {
         let (mut sim, leader) = settled(15, &[1, 2, 3]);
