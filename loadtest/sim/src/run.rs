@@ -113,16 +113,18 @@ pub fn run(settings: &Settings) -> Outcome {
     schedule_faults(&mut world, &plan.faults, &settings.without);
     add_clients(&mut world, &mut rng, settings.profile, members);
     world.run_until(settings.span);
+    let mut plan_lines: Vec<String> = plan.faults.iter().map(ToString::to_string).collect();
     if settings.has_lasting_faults && settings.profile != Profile::Quiet && config.pre_vote {
-        let voters = settle_voters(&mut world, settings.profile);
-        if world.monitor.problems.is_empty() {
-            liveness::check(&mut world, &voters, &mut rng);
+        // The lasting faults share the last number of the plan.
+        if !settings.without.contains(&plan_lines.len()) {
+            check_liveness(&mut world, settings.profile, &mut rng);
         }
+        plan_lines.push(format!("{} lasting faults", seconds(settings.span)));
     }
     if world.monitor.problems.is_empty() {
         recover(&mut world);
     }
-    finish(settings, world, &plan.faults)
+    finish(settings, world, plan_lines)
 }
 
 fn draw_member_count(profile: Profile, rng: &mut StdRng) -> u64 {
@@ -174,6 +176,16 @@ fn schedule_faults(world: &mut World, faults: &[PlannedFault], without: &BTreeSe
     }
 }
 
+fn check_liveness(world: &mut World, profile: Profile, rng: &mut StdRng) {
+    if !world.monitor.problems.is_empty() {
+        return;
+    }
+    let voters = settle_voters(world, profile);
+    if world.monitor.problems.is_empty() {
+        liveness::check(world, &voters, rng);
+    }
+}
+
 /// Returns the voters, once all members use the same configuration.
 fn settle_voters(world: &mut World, profile: Profile) -> Vec<u64> {
     if profile != Profile::Membership {
@@ -204,7 +216,7 @@ fn recover(world: &mut World) {
 }
 
 /// Checks the history that the clients and the monitor have recorded.
-fn finish(settings: &Settings, mut world: World, faults: &[PlannedFault]) -> Outcome {
+fn finish(settings: &Settings, mut world: World, plan: Vec<String>) -> Outcome {
     let recovered = world.monitor.problems.is_empty();
     let mut clients = world.take_clients();
     let mut recording = Recording {
@@ -245,7 +257,7 @@ fn finish(settings: &Settings, mut world: World, faults: &[PlannedFault]) -> Out
         ended: world.now,
         steps: world.steps,
         calls: recording.records.tally,
-        plan: faults.iter().map(ToString::to_string).collect(),
+        plan,
         counts: std::mem::take(&mut world.monitor.counts),
         messages: std::mem::take(&mut world.monitor.messages),
         turns: std::mem::take(&mut world.monitor.turns),
