@@ -60,7 +60,7 @@ impl Check {
             Self::SerializableRead => {
                 check_read(services, true).await.map_err(|error| error.to_string())
             }
-            // In etcd, this read fails on a stalled disk. In castd, a read needs no disk.
+            // In etcd, this read fails on a stalled disk. In castd, it can still succeed.
             Self::LinearizableRead if services.actors.raft_status().is_stalled => {
                 Err(DISK_STALLED.to_owned())
             }

@@ -4,7 +4,7 @@
 //! An election on slow disks takes several syncs, in which no lease is renewed. So a leader gives
 //! way only if a majority could do much better without it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::{Raft, RawNode, StateRole};
 
@@ -60,6 +60,7 @@ impl Leadership {
         &mut self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
+        tried_successors: &mut BTreeSet<MemberId>,
         peers_may_be_syncing: bool,
     ) {
         let raft = &node.raft;
@@ -74,9 +75,9 @@ impl Leadership {
             tracing::warn!("nothing commits, and the other members may do better: stepping down");
             internals::step_down(node);
         } else if raft.lead_transferee.is_none()
-            && let Some(successor) = self.faster_successor(raft, connected_since)
+            && let Some(successor) = self.faster_successor(raft, connected_since, tried_successors)
         {
-            self.hand_over(node, successor);
+            self.hand_over(node, successor, tried_successors);
         }
     }
 
@@ -114,10 +115,14 @@ impl Leadership {
 
     /// The fastest follower, if the leader's disk has lacked committed entries for an election
     /// timeout, and a majority is faster.
+    ///
+    /// A successor that has not won may be cut off from the others, and each try costs an election.
+    /// So only a stalled leader tries it again.
     fn faster_successor(
         &self,
         raft: &Raft<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
+        tried: &BTreeSet<MemberId>,
     ) -> Option<MemberId> {
         if self.behind_commit.waiting() < raft.timeout_ticks() {
             return None;
@@ -127,10 +132,18 @@ impl Leadership {
         if !self.is_majority(faster.len()) {
             return None;
         }
-        faster.into_iter().min_by_key(|id| self.followers[id].disk.time())
+        if self.own_disk.waiting() < self.request_timeout {
+            faster.retain(|id| !tried.contains(id));
+        }
+        faster.into_iter().min_by_key(|id| (tried.contains(id), self.followers[id].disk.time()))
     }
 
-    fn hand_over(&mut self, node: &mut RawNode<LogStore>, successor: MemberId) {
+    fn hand_over(
+        &mut self,
+        node: &mut RawNode<LogStore>,
+        successor: MemberId,
+        tried: &mut BTreeSet<MemberId>,
+    ) {
         if self.has_tried_transfer {
             tracing::warn!("the disk stalls and no member took over: stepping down");
             internals::step_down(node);
@@ -138,6 +151,7 @@ impl Leadership {
             tracing::warn!(to = %successor, "the disk stalls: transferring the leadership");
             node.transfer_leader(successor.get());
             self.has_tried_transfer = true;
+            tried.insert(successor);
         }
     }
 

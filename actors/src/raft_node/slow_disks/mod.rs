@@ -14,7 +14,7 @@ mod leadership;
 mod own_disk;
 mod pace;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
@@ -41,6 +41,8 @@ pub(super) struct SlowDisks {
     commits: Pace,
     /// `None` unless this member leads.
     leadership: Option<Leadership>,
+    /// The members that this member has handed over to, and has not seen lead since.
+    tried_successors: BTreeSet<MemberId>,
 }
 
 impl SlowDisks {
@@ -52,6 +54,7 @@ impl SlowDisks {
             announced_commit: LogIndex::ZERO,
             commits: Pace::default(),
             leadership: None,
+            tried_successors: BTreeSet::new(),
         }
     }
 
@@ -67,6 +70,7 @@ impl SlowDisks {
         self.commits.tick(self.known_commit(raft), raft.last_index());
         if raft.state != StateRole::Leader {
             self.leadership = None;
+            self.tried_successors.remove(&raft.leader());
             return;
         }
         let term = raft.current_term();
@@ -74,7 +78,7 @@ impl SlowDisks {
         let leadership =
             self.leadership.get_or_insert_with(|| Leadership::new(term, self.request_timeout));
         let peers_may_be_syncing = self.has_etcd_peers && self.own.is_slow();
-        leadership.tick(node, connected_since, peers_may_be_syncing);
+        leadership.tick(node, connected_since, &mut self.tried_successors, peers_may_be_syncing);
     }
 
     /// Whether raft's election timer stands still in this tick. On a leader, that timer triggers

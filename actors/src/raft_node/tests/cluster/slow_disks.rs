@@ -283,6 +283,43 @@ fn leader_hands_over_when_the_other_disks_are_much_faster() {
 }
 
 #[test]
+fn slow_leader_stays_when_no_successor_reaches_a_majority() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3, 4, 5]);
+    let followers: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
+    for one in &followers {
+        for other in &followers {
+            cut(&mut sim, *one, *other);
+        }
+    }
+    let mut disks = Disks::new(&mut sim, |id| if id == leader { 25 } else { 0 }).with_writes(2);
+    disks.run(&mut sim, 60 * ELECTION_TICKS);
+    let elections = sim.leaders.len();
+    disks.run(&mut sim, 60 * ELECTION_TICKS);
+    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), elections));
+
+    sim.heal();
+    let disks = Disks::new(&mut sim, |id| if id == leader { HUNG } else { 0 });
+    disks.with_writes(2).run(&mut sim, STALL_TICKS + ELECTION_TICKS);
+    assert!(sim.leader().is_some_and(|id| id != leader), "a hung leader still gives way");
+}
+
+#[test]
+fn leader_hands_over_again_to_successors_that_have_led() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    for round in 0..4 {
+        let disks = Disks::new(&mut sim, |id| if id == leader { HUNG } else { 0 });
+        disks.with_writes(2).run(&mut sim, ELECTION_TICKS + 4);
+        let successor = sim.leader().unwrap();
+        assert_ne!(successor, leader, "round {round}");
+
+        Disks::new(&mut sim, |_| 0).run(&mut sim, ELECTION_TICKS);
+        let _transfer = sim.transfer_leader(successor, leader);
+        sim.run_ticks(ELECTION_TICKS);
+        assert_eq!(sim.leader(), Some(leader));
+    }
+}
+
+#[test]
 fn past_stall_of_a_follower_does_not_keep_a_hung_leader() {
     let (mut sim, leader) = settled(15, &[1, 2, 3]);
     let follower = sim.other_than(&[leader]);
