@@ -131,11 +131,12 @@ func wantDelay(t *testing.T, name string, medianMs float64) {
 
 func TestFiguresOfEachKindMatchTheDelayOfItsCalls(t *testing.T) {
 	t.Parallel()
-	s := harness.StartAlone(t)
+	// Little work and no fsync, so that no queue forms at the member, even on a busy machine.
+	s := harness.StartAlone(t, "--unsafe-no-fsync")
 	front := (&scene{t: t, server: s}).delayed("/", delay)
-	all := profile(t, workloads(`rate = 10, keys = 500, thresholds = { p50 = "100ms" }`,
+	all := profile(t, workloads(`rate = 2, keys = 20, thresholds = { p50 = "100ms" }`,
 		`put, ttl = "1h"`, "get", "pages", "count", "txn", "delete", "leases", `locks, distribution = "sequential"`))
-	result := decode[report](start(t, nil, "run --duration 2s --json --metrics-urls", s.URL(), "--endpoints", front, all), 1)
+	result := decode[report](start(t, nil, "run --duration 5s --json --metrics-urls", s.URL(), "--endpoints", front, all), 1)
 	for _, workload := range result.Workloads {
 		wantDelay(t, workload.Name, workload.Latency.P50)
 		contains(t, strings.Join(result.Verdict.Reasons, "\n"), workload.Name+": p50 is")
