@@ -1,14 +1,12 @@
 package links
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"math/rand"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -69,87 +67,12 @@ func drawLeaseScenario(random *rand.Rand) leaseScenario {
 	}
 }
 
+// needsCPU tells whether the scenario must not run beside others. The Go client repeats unanswered keep-alives
+// twice a second, so a starved member, etcd too, gets eight times the load and cannot catch up.
+func (s leaseScenario) needsCPU() bool { return s.hasSlowWrites || s.leases >= 2000 }
+
 func pathWithRoundTrip(ms int) harness.Path {
 	return harness.Path{Delay: time.Duration(ms) * time.Millisecond / 2}
-}
-
-// A heldLease is renewed by the Go client.
-type heldLease struct {
-	id       clientv3.LeaseID
-	renewals atomic.Int64
-	// failures counts how often the client has given the lease up: it has learned that the lease has ended,
-	// or has got no answer within the TTL.
-	failures  atomic.Int64
-	isRevoked atomic.Bool
-}
-
-// renew starts again after each failure, until the lease is revoked or the client is closed.
-func (l *heldLease) renew(c *clientv3.Client) {
-	for c.Ctx().Err() == nil && !l.isRevoked.Load() {
-		answers, err := c.KeepAlive(context.Background(), l.id)
-		if err == nil {
-			for range answers {
-				l.renewals.Add(1)
-			}
-		}
-		l.failures.Add(1)
-	}
-}
-
-func (l *heldLease) attempts() int64 { return l.renewals.Load() + l.failures.Load() }
-
-// A holder renews leases on its own connection.
-type holder struct {
-	client *clientv3.Client
-	leases []*heldLease
-}
-
-// forEach calls work for all leases, with few enough calls in progress that no server refuses them.
-func forEach(leases []*heldLease, work func(*heldLease)) {
-	slots := make(chan struct{}, 500)
-	var all sync.WaitGroup
-	for _, lease := range leases {
-		slots <- struct{}{}
-		all.Go(func() { work(lease); <-slots })
-	}
-	all.Wait()
-}
-
-// startHolder grants leases with the operator's client, and renews them at the endpoint.
-func startHolder(t *testing.T, operator *clientv3.Client, endpoint *harness.Server, count int, ttlSeconds int64) *holder {
-	h, ctx := &holder{client: endpoint.SingleClient(t)}, harness.Context(t, leaseTestTimeout)
-	for range count {
-		h.leases = append(h.leases, new(heldLease))
-	}
-	forEach(h.leases, func(lease *heldLease) {
-		granted, err := operator.Grant(ctx, ttlSeconds)
-		if err != nil {
-			t.Errorf("grant: %v", err)
-			return
-		}
-		lease.id = granted.ID
-		go lease.renew(h.client)
-	})
-	if t.Failed() {
-		t.FailNow()
-	}
-	return h
-}
-
-// awaitRenewals waits until each lease has had that many more renewals or failures.
-func awaitRenewals(t *testing.T, leases []*heldLease, count int64) {
-	before := make([]int64, len(leases))
-	for i, lease := range leases {
-		before[i] = lease.attempts()
-	}
-	harness.Eventually(t, leaseTestTimeout, "the leases are renewed or given up", func() error {
-		for i, lease := range leases {
-			if lease.attempts() < before[i]+count {
-				return harness.ErrNotYet
-			}
-		}
-		return nil
-	})
 }
 
 // listLeases returns the leases that exist.
@@ -167,9 +90,6 @@ func listLeases(t *testing.T, operator *clientv3.Client) map[clientv3.LeaseID]bo
 	})
 	return exists
 }
-
-// stop closes the holder's connection, and so abandons its leases.
-func (h *holder) stop() { _ = h.client.Close() }
 
 // awaitEnd waits until none of the leases exists.
 func awaitEnd(t *testing.T, operator *clientv3.Client, leases []*heldLease) {
@@ -272,7 +192,7 @@ func (s leaseScenario) disturb(t *testing.T, n *harness.Network, operator *clien
 }
 
 // run counts the losses of each kind for the holder, and for neighbours that renew one lease each at the same
-// endpoint. Except for the judge, it also checks that abandoned leases end.
+// endpoint. Except for the judge, it also checks that abandoned leases end, and renewed leases do not.
 func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[string]int) {
 	n := start(t, seed, [3]bool{!isJudge && !s.isEtcdFirst, !isJudge, !isJudge})
 	n.MakeLeader(t, n.Members[0])
@@ -303,14 +223,23 @@ func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[s
 
 	exists, losses := listLeases(t, operator), map[string]int{}
 	for name, leases := range map[string][]*heldLease{"holder": many.leases[revoked:], "neighbour": neighbour.leases} {
+		var sent, endedEarly int64
 		for _, lease := range leases {
+			sent += lease.sent.Load()
 			if !exists[lease.id] {
 				losses["ended leases of the "+name]++
+				if !lease.wasSentLate.Load() {
+					endedEarly++
+				}
 			}
 			// A new leader may answer nothing until it has applied the slow writes, which outlast the TTL.
 			if lease.failures.Load() > 0 && !(s.hasElection && s.hasSlowWrites) {
 				losses["leases that the "+name+" has given up"]++
 			}
+		}
+		t.Logf("the %s has sent %d keep-alives for %d leases", name, sent, len(leases))
+		if endedEarly > 0 && !isJudge {
+			t.Errorf("%d leases of the %s have ended, although they were renewed in time", endedEarly, name)
 		}
 	}
 	if !isJudge {
@@ -325,26 +254,20 @@ func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[s
 }
 
 // check runs the scenario with castd. If castd loses a lease, three etcds judge whether it could be kept.
-// castd runs again beside them, because the load of the machine has changed by then.
 func (s leaseScenario) check(t *testing.T, seed int64) {
 	t.Logf("%+v", s)
 	var castd, etcd map[string]int
 	if !t.Run("castd", func(t *testing.T) { castd = s.run(t, seed, false) }) || len(castd) == 0 {
 		return
 	}
-	t.Logf("losses without a judge: %v", castd)
-	var both sync.WaitGroup
-	both.Go(func() { t.Run("castd beside etcd", func(t *testing.T) { castd = s.run(t, seed, false) }) })
-	both.Go(func() { t.Run("etcd", func(t *testing.T) { etcd = s.run(t, seed, true) }) })
-	both.Wait()
-	if t.Failed() {
+	t.Logf("losses with castd: %v", castd)
+	if !t.Run("etcd", func(t *testing.T) { etcd = s.run(t, seed, true) }) {
 		return
 	}
+	t.Logf("losses with etcd: %v", etcd)
 	for kind, count := range castd {
-		if etcd[kind] == 0 {
-			t.Errorf("%s: %d with castd, none with etcd", kind, count)
-		} else {
-			t.Logf("%s: %d with castd, which is accepted as there are %d with etcd", kind, count, etcd[kind])
+		if count > etcd[kind] {
+			t.Errorf("%s: %d with castd, and only %d with etcd", kind, count, etcd[kind])
 		}
 	}
 }
@@ -363,13 +286,13 @@ func TestGeneratedLeaseHoldersKeepTheLeasesThatEtcdKeeps(t *testing.T) {
 		// These scenarios mostly wait, so they all run at once, whatever the flag -parallel says.
 		var waiting sync.WaitGroup
 		for name, s := range scenarios {
-			if !s.hasSlowWrites {
+			if !s.needsCPU() {
 				waiting.Go(func() { t.Run(name, func(t *testing.T) { s.check(t, seed) }) })
 			}
 		}
 		waiting.Wait()
 		for name, s := range scenarios {
-			if s.hasSlowWrites {
+			if s.needsCPU() {
 				t.Run(name, func(t *testing.T) { s.check(t, seed) })
 			}
 		}

@@ -53,14 +53,19 @@ func churn(ctx context.Context, s *harness.Server, root *clientv3.Client, round 
 	return err
 }
 
-// After a third of the time, nothing may grow any more. The short variant is too short to judge memory.
+// After a third of the time, nothing may grow any more.
 func TestResourcesLevelOffUnderChurn(t *testing.T) {
 	const samples = 30
 	length := 15 * time.Second
+	s := harness.StartAlone(t)
 	if harness.IsFull() {
 		length = 10 * time.Minute
+	} else {
+		// With this limit, the log and the caches are full after a few rounds.
+		s.Kill(t)
+		s.LimitMemory(t, 128<<20)
+		s.Restart(t)
 	}
-	s := harness.StartAlone(t)
 	s.EnableAuth(t)
 	root := s.ClientAs(t, "root")
 	ctx, round, found := harness.Context(t, 2*length+5*time.Minute), 0, map[string][]int64{}
@@ -78,11 +83,12 @@ func TestResourcesLevelOffUnderChurn(t *testing.T) {
 	}
 	for name, values := range found {
 		t.Logf("%s in %d rounds: %v", name, round, values)
-		middle, last := values[samples/3:2*samples/3], values[2*samples/3:]
+		// A steady leak shows only by what it adds between these two periods.
+		middle, last := values[samples/3:samples/2], values[5*samples/6:]
 		// Up to eight block files are open before they are merged, and each has one descriptor.
 		// A removed member keeps its 50 series for two seconds.
 		slack := map[string]int64{"files": 8, "threads": 4, "series": 150, "MB": 5}[name]
-		if slices.Min(last) > slices.Max(middle)+slack && (name != "MB" || harness.IsFull()) {
+		if slices.Min(last) > slices.Max(middle)+slack {
 			t.Errorf("%s grow: %v", name, values)
 		}
 	}
