@@ -3,16 +3,13 @@
 use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, InitialState, MembershipRules, Running, WatchThreads, open,
-    start,
+    ActorSystem, ActorSystemConfig, InitialState, Running, WatchThreads, open, start,
 };
 use castd_actors::auth::{Access, Caller};
 use castd_actors::block_file::{MayWait, NoWait, ValueCache};
 use castd_actors::cluster::{Alarm, ClusterState, MemberInfo};
-use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::framework::Error;
 use castd_actors::mvcc::{CheckpointPolicy, Outcome};
 use castd_actors::quota::Quota;
@@ -34,32 +31,9 @@ const MEMBER: MemberId = MemberId::new(7);
 
 fn config(checkpoint_policy: CheckpointPolicy) -> ActorSystemConfig {
     ActorSystemConfig {
-        heartbeat: Duration::from_millis(100),
-        election: Duration::from_millis(1000),
-        pre_vote: true,
-        serves_as_learner: false,
-        campaign_at_once: true,
-        rules: MembershipRules::default(),
-        quota: Quota::default(),
-        slow_apply: Duration::from_millis(100),
-        snapshot_count: 10_000,
-        catchup_entries: 5000,
-        budgets: Default::default(),
         checkpoint_policy,
-        compaction: AutoCompaction::Off,
-        scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
-        hash_compactions: false,
-        monitor: Default::default(),
         watch_threads: WatchThreads::Own(NonZeroUsize::MIN.saturating_add(1)),
-        watch_progress: Duration::from_secs(600),
-        watch_response_bytes_max: usize::MAX,
-        watch_fragment_bytes: 2 << 20,
-        peers: Default::default(),
-        lease_checkpoints: true,
-        token_ttl: Duration::from_secs(300),
-        version: "3.7.1".to_owned(),
-        registry: prometheus::Registry::new(),
-        fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")),
+        ..ActorSystemConfig::for_tests()
     }
 }
 

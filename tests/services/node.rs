@@ -10,12 +10,9 @@ use bytes::Bytes;
 use castd::server::{Endpoint, Listeners, ServerHandle, ServerOptions, serve};
 use castd::services::ServiceOptions;
 use castd_actors::actor_system::{
-    self, ActorSystem, ActorSystemConfig, InitialState, MembershipRules, Running, WatchThreads,
-    open,
+    self, ActorSystem, ActorSystemConfig, InitialState, Running, WatchThreads, open,
 };
 use castd_actors::cluster::{ClusterState, MemberInfo};
-use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::{Identity, WalOptions};
 use castd_actors::{ClusterId, MemberId};
@@ -100,32 +97,10 @@ async fn start_configured(
     let bootstrap = ClusterState { members, ..ClusterState::default() };
     let registry = prometheus::Registry::new();
     let config = ActorSystemConfig {
-        heartbeat: Duration::from_millis(100),
-        election: Duration::from_millis(1000),
-        pre_vote: true,
-        serves_as_learner: false,
-        campaign_at_once: true,
-        rules: MembershipRules::default(),
         quota,
-        slow_apply: Duration::from_millis(100),
-        snapshot_count: 10_000,
-        catchup_entries: 5000,
-        budgets: Default::default(),
-        checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX },
-        compaction: AutoCompaction::Off,
-        scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
-        hash_compactions: false,
-        monitor: Default::default(),
         watch_threads: WatchThreads::Own(std::num::NonZeroUsize::MIN.saturating_add(1)),
-        watch_progress: Duration::from_secs(600),
-        watch_response_bytes_max: usize::MAX,
-        watch_fragment_bytes: 2 << 20,
-        version: "3.7.1".to_owned(),
         registry: registry.clone(),
-        peers: Default::default(),
-        lease_checkpoints: true,
-        token_ttl: Duration::from_secs(300),
-        fatal: Arc::new(|actor, what| panic!("{actor}: {what}")),
+        ..ActorSystemConfig::for_tests()
     };
     let wal = WalOptions { segment_bytes: 8 << 20, ..WalOptions::new(dir.join("wal")) };
     let values = Arc::new(castd_actors::block_file::ValueCache::without_metrics(1 << 20));

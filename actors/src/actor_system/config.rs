@@ -1,6 +1,7 @@
 //! Settings of the actors.
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::Registry;
@@ -157,6 +158,41 @@ pub struct ActorSystemConfig {
     pub registry: Registry,
     /// Called when an actor fails and its state is lost. The callback must end the process.
     pub fatal: FatalReport,
+}
+
+impl ActorSystemConfig {
+    /// The settings that tests and the simulator start from: no checkpoints or automatic
+    /// compactions, no optional threads, and a panic when an actor fails.
+    pub fn for_tests() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(100),
+            election: Duration::from_secs(1),
+            pre_vote: true,
+            serves_as_learner: false,
+            campaign_at_once: true,
+            rules: MembershipRules::default(),
+            quota: Quota::default(),
+            slow_apply: Duration::MAX,
+            snapshot_count: 10_000,
+            catchup_entries: 5000,
+            budgets: Budgets::default(),
+            checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX },
+            compaction: AutoCompaction::Off,
+            scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
+            hash_compactions: false,
+            monitor: MonitorSettings::default(),
+            watch_threads: WatchThreads::Consensus,
+            watch_progress: Duration::from_secs(600),
+            watch_response_bytes_max: usize::MAX,
+            watch_fragment_bytes: 2 << 20,
+            peers: PeerConfig::default(),
+            lease_checkpoints: true,
+            token_ttl: Duration::from_secs(300),
+            version: "3.7.1".to_owned(),
+            registry: Registry::new(),
+            fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")),
+        }
+    }
 }
 
 impl std::fmt::Debug for ActorSystemConfig {

@@ -1,21 +1,13 @@
 //! Tests of membership changes in a cluster of one member. The tests step each actor manually.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::task::Waker;
-use std::time::Duration;
 
 use futures::FutureExt;
 
-use super::{
-    ActorSystemConfig, Assembled, Incarnation, InitialState, MembershipRules, WatchThreads,
-    assemble,
-};
+use super::{ActorSystemConfig, Assembled, Incarnation, InitialState, assemble};
 use crate::cluster::{ClusterState, MemberInfo};
-use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::framework::{Driver, Error, Runtime};
-use crate::mvcc::CheckpointPolicy;
-use crate::quota::Quota;
 use crate::sim::{SimDisk, open};
 use crate::wal_writer::Identity;
 use crate::{ClusterId, MemberId};
@@ -30,35 +22,7 @@ fn member() -> Assembled {
     let cluster = ClusterState { members: [(MEMBER, info)].into(), ..ClusterState::default() };
     let opened =
         open(&SimDisk::new(), 1 << 16, identity, &InitialState::Bootstrap(cluster), false).unwrap();
-    let config = ActorSystemConfig {
-        heartbeat: Duration::from_millis(100),
-        election: Duration::from_secs(1),
-        pre_vote: true,
-        serves_as_learner: false,
-        campaign_at_once: true,
-        rules: MembershipRules::default(),
-        quota: Quota::default(),
-        slow_apply: Duration::MAX,
-        snapshot_count: 10_000,
-        catchup_entries: 5000,
-        budgets: Default::default(),
-        checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX },
-        compaction: AutoCompaction::Off,
-        scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
-        hash_compactions: false,
-        monitor: Default::default(),
-        watch_threads: WatchThreads::Consensus,
-        watch_progress: Duration::from_secs(600),
-        watch_response_bytes_max: usize::MAX,
-        watch_fragment_bytes: 2 << 20,
-        peers: Default::default(),
-        lease_checkpoints: true,
-        token_ttl: Duration::from_secs(300),
-        version: "3.7.1".to_owned(),
-        registry: prometheus::Registry::new(),
-        fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")),
-    };
-    assemble(opened, &config, &Incarnation::now()).unwrap()
+    assemble(opened, &ActorSystemConfig::for_tests(), &Incarnation::now()).unwrap()
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use castd_actors::actor_system::{
     ActorSystem, ActorSystemConfig, Budgets, HubParts, Incarnation, MembershipRules, PeerParts,
-    WalToRaft, WatchThreads, assemble,
+    WalToRaft, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
 use castd_actors::auth::Access;
@@ -16,12 +16,10 @@ use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
 use castd_actors::framework::{Clock, FatalReport, Runtime};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
-use castd_actors::quota::Quota;
 use castd_actors::raft_node::RaftNode;
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use parking_lot::Mutex;
-use prometheus::Registry;
 
 use super::Member;
 use super::turns::{AnyActor, SimActor, TaskSet};
@@ -300,17 +298,13 @@ fn actor_system_config(
         election: ELECTION,
         pre_vote: config.pre_vote,
         serves_as_learner: config.serves_as_learner,
-        campaign_at_once: true,
         rules: MembershipRules { strict: true, max_learners: 1 },
-        quota: Quota::default(),
-        slow_apply: Duration::from_secs(3600),
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_count / 2,
         budgets: config.budgets,
         checkpoint_policy: config.checkpoint_policy,
         compaction: config.compaction,
         scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },
-        hash_compactions: false,
         monitor: MonitorSettings {
             newest_hashes_interval: (config.checks == HashChecks::All).then_some(HASH_INTERVAL),
             downgrade_interval: Some(HASH_INTERVAL),
@@ -318,15 +312,9 @@ fn actor_system_config(
             is_taken_over: true,
             ..MonitorSettings::default()
         },
-        watch_threads: WatchThreads::Consensus,
         watch_progress: WATCH_PROGRESS,
-        watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: config.fragment_bytes,
-        peers: Default::default(),
-        lease_checkpoints: true,
-        token_ttl: Duration::from_secs(300),
-        version: "3.7.1".to_owned(),
-        registry: Registry::new(),
         fatal,
+        ..ActorSystemConfig::for_tests()
     }
 }
