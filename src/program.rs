@@ -106,6 +106,9 @@ fn serve(config: Config) -> ExitCode {
     for notice in &config.notices {
         logger.write(notice);
     }
+    if castd_build::IS_UNOPTIMISED {
+        tracing::warn!("this is an unoptimised build: use --release to measure or deploy castd");
+    }
     let run = async {
         actix::spawn(purge_memory());
         node::run(config).await

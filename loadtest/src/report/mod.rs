@@ -36,6 +36,12 @@ use serde::Serialize;
 
 use crate::format::{Table, printable};
 
+/// The note of each report with measured speeds, if this program is too slow to measure them.
+pub(crate) fn build_note() -> Option<String> {
+    let note = "this loadtest is an unoptimised build: measure with a build made with --release";
+    castd_build::IS_UNOPTIMISED.then(|| note.to_owned())
+}
+
 /// All texts are plain: each output escapes them.
 #[derive(Debug, Default)]
 pub(crate) struct Report {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Report, WorkloadReport, add_counts, field_list, with_aliases};
+use super::{Report, WorkloadReport, add_counts, build_note, field_list, with_aliases};
 use crate::load::driver::{Measured, Meter};
 use crate::load::latency::LatencySummary;
 use crate::load::usage::{Memory, us_per};
@@ -29,6 +29,8 @@ const ALIASES: &[(&str, &str)] = &[
 
 #[derive(Debug, Serialize)]
 pub(crate) struct SingleReport {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
     pub(crate) endpoints: Vec<String>,
     /// Calls a second that were due; only in the open loop.
     pub(crate) target_rate: Option<f64>,
@@ -108,6 +110,7 @@ impl From<Outcome> for SingleReport {
             }
         });
         Self {
+            note: build_note(),
             endpoints: plan.endpoints.iter().map(ToString::to_string).collect(),
             target_rate: plan.rate,
             clients: plan.clients,

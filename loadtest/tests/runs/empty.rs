@@ -46,6 +46,16 @@ fn table_is_printed_without_json() {
 }
 
 #[test]
+fn only_unoptimised_generator_reports_its_build() {
+    let server = empty_server();
+    for format in ["", " --json"] {
+        let command = format!("empty --total 10 --endpoints {}{format}", server.endpoint);
+        let text = String::from_utf8(loadtest(&command).stdout).unwrap();
+        assert_eq!(text.contains("unoptimised build"), cfg!(debug_assertions), "{text}");
+    }
+}
+
+#[test]
 fn refused_calls_are_counted_and_fail_the_run() {
     let server = empty_server();
     let output = loadtest(&format!("put --total 50 --json --endpoints {}", server.endpoint));

@@ -7,8 +7,7 @@ use std::ffi::CStr;
 use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 
-#[expect(clippy::unsafe_removed_from_name, reason = "each call is in an unsafe block")]
-use unsafe_libyaml as sys;
+use libyaml_rs as sys;
 
 use super::error::{Position, Problem, YamlError};
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::binary::Binary;
+use crate::report::build_note;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Facts {
@@ -60,6 +61,7 @@ impl Facts {
         lines.extend(self.servers.iter().map(|(name, version)| format!("{name}: {version}")));
         lines.push(format!("Command: `{}`", self.command));
         lines.push(format!("Load average: {load_before} before, {load_after} after"));
+        lines.extend(build_note());
         lines
     }
 }

@@ -24,7 +24,7 @@ use crate::load::profile::Profile;
 use crate::load::recorded::Probe;
 use crate::load::usage::cpu_time;
 use crate::load::work::Outcome;
-use crate::report::{Outage, Progress, RunReport, Span, Stop};
+use crate::report::{Outage, Progress, RunReport, Span, Stop, build_note};
 use crate::runtime::{block_on, until};
 
 /// How long responses and events are waited for after the window.
@@ -181,6 +181,7 @@ impl<'a> Trial<'a> {
         report.members = self.monitor.reports();
         report.exhausted =
             self.monitor.exhausted().map(|(it, member)| format!("the {} of {member}", it.name()));
+        report.notes.extend(build_note());
         report.notes.extend(self.monitor.unseen.iter().cloned());
         report.notes.extend(self.plan.endpoints.iter().filter_map(Endpoint::stream_limit_note));
         let pauses =
