@@ -236,10 +236,11 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 // Members of the previous version and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
 	for name, variable := range map[string]string{
-		"OldRelease 0e5d8ca": "CASTD_PREVIOUS_BIN",
-		"OldRelease ea0acc4": "CASTD_EA0ACC4_BIN",
-		"OldRelease 54584dc": "CASTD_54584DC_BIN",
-		"last release":       "CASTD_LAST_RELEASE_BIN",
+		"OldRelease 0e5d8ca":  "CASTD_PREVIOUS_BIN",
+		"OldRelease ea0acc4":  "CASTD_EA0ACC4_BIN",
+		"OldRelease 54584dc":  "CASTD_54584DC_BIN",
+		"OldRelease 1515f20b": "CASTD_1515F20B_BIN",
+		"last release":        "CASTD_LAST_RELEASE_BIN",
 	} {
 		t.Run(name, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
 	}
