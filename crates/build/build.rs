@@ -1,4 +1,4 @@
-//! Passes on the optimisation level, which cargo tells only build scripts.
+//! Sets `cfg(unoptimised)` at optimisation level 0. Only a build script can read that level.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

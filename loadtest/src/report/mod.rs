@@ -36,7 +36,7 @@ use serde::Serialize;
 
 use crate::format::{Table, printable};
 
-/// The note of each report with measured speeds, if this program is too slow to measure them.
+/// A warning for reports of speed, if loadtest was built without optimisation.
 pub(crate) fn build_note() -> Option<String> {
     let note = "this loadtest is an unoptimised build: measure with a build made with --release";
     castd_build::IS_UNOPTIMISED.then(|| note.to_owned())

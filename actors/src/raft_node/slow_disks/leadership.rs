@@ -117,7 +117,7 @@ impl Leadership {
     /// timeout, and a majority is faster.
     ///
     /// A successor that has not won may be cut off from the others, and each try costs an election.
-    /// So only a stalled leader tries it again.
+    /// So only a stalled leader chooses the same successor again.
     fn faster_successor(
         &self,
         raft: &Raft<LogStore>,

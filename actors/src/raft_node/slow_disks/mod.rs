@@ -41,7 +41,7 @@ pub(super) struct SlowDisks {
     commits: Pace,
     /// `None` unless this member leads.
     leadership: Option<Leadership>,
-    /// The members that this member has handed over to, and has not seen lead since.
+    /// The targets of this member's handovers. A target is removed once it is seen as the leader.
     tried_successors: BTreeSet<MemberId>,
 }
 
