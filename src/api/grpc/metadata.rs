@@ -70,11 +70,7 @@ pub(super) fn admit(
     headers: &HeaderMap,
 ) -> Result<Call, Error> {
     let method = record.method();
-    let raft = services.actors.raft_status();
-    // Both raft and the member list must say that this member is a learner, because raft's
-    // configuration can lag behind the member list. `refuses_as_learner` consults the member list,
-    // which is authoritative.
-    let is_learner = raft.is_learner && services.actors.refuses_as_learner();
+    let is_learner = services.actors.refuses_as_learner();
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
     }
@@ -92,6 +88,7 @@ pub(super) fn admit(
         None => None,
     };
     services.metrics.calls.record_client_version(method.kind(), version);
+    let raft = services.actors.raft_status();
     let is_left_behind = raft.is_left_behind && method.uses_keys();
     if (raft.leader == MemberId::NONE || is_left_behind) && requires_leader(headers) {
         return Err(Error::NoLeader);
