@@ -13,6 +13,9 @@ import (
 	"google.golang.org/grpc"
 )
 
+// firstAnswerTimeout is how long a Go client with a dial timeout of 5 s waits for a lease's first renewal.
+const firstAnswerTimeout = 6 * time.Second
+
 // A heldLease is renewed by the Go client.
 type heldLease struct {
 	id       clientv3.LeaseID
@@ -76,7 +79,7 @@ func startHolder(t *testing.T, operator *clientv3.Client, endpoint *harness.Serv
 	h, ctx := &holder{client: endpoint.SingleClient(t)}, harness.Context(t, leaseTestTimeout)
 	ttl := time.Duration(ttlSeconds) * time.Second
 	recorded := recordedClient{clientv3.RetryLeaseClient(h.client), h}
-	h.client.Lease = clientv3.NewLeaseFromLeaseClient(recorded, h.client, ttl)
+	h.client.Lease = clientv3.NewLeaseFromLeaseClient(recorded, h.client, firstAnswerTimeout)
 	for range count {
 		h.leases = append(h.leases, &heldLease{ttl: ttl})
 	}
