@@ -48,7 +48,7 @@ func (f *fixture) startLoad() func() []point {
 // Bases are taken during the writes, and a second archiver overlaps with the first.
 func TestRestoresEqualTheSourceAfterKills(t *testing.T) {
 	t.Parallel()
-	for _, server := range []string{"castd", "3.5", "3.7"} {
+	for _, server := range harness.ShortOrFull([]string{"castd", "3.7"}, []string{"castd", "3.5", "3.7"}) {
 		t.Run(server, func(t *testing.T) {
 			t.Parallel()
 			f := newFixture(t, harness.StartClusterOf(t, program(t, server), 3))
@@ -82,7 +82,7 @@ func TestRestoresEqualTheSourceAfterKills(t *testing.T) {
 			}
 			matches(t, f.run("castctl archive verify $URL"), "same hash: [1-9]")
 			span, random := chains[0].Restorable[0], rand.New(rand.NewPCG(3, 4))
-			for i := range 10 {
+			for i := range harness.ShortOrFull(2, 10) {
 				revision := span.First.Revision + random.Int64N(span.Last.Revision-span.First.Revision+1)
 				harness.Equal(t, "revision", f.checkRestore("3.7", fmt.Sprintf("--rev %d --no-bump=%t", revision, i%2 == 0)).Revision, revision)
 				at := span.First.Time.Add(time.Duration(random.Int64N(int64(end.Sub(span.First.Time)))))

@@ -115,7 +115,7 @@ castctl role grant-permission r read b/ --prefix; castctl role grant-permission 
 // Each rollback adds to the history, until a plan no longer fits.
 func TestPlanThatExceedsTheQuotaIsRefused(t *testing.T) {
 	t.Parallel()
-	for _, server := range []string{"castd", "3.5", "3.7"} {
+	for _, server := range harness.ShortOrFull([]string{"castd", "3.7"}, []string{"castd", "3.5", "3.7"}) {
 		for _, size := range []int{100, 1300, 2100, 60_000} {
 			t.Run(fmt.Sprint(server, " ", size), func(t *testing.T) {
 				f := single(t, server, "--quota-backend-bytes=4000000", "--backend-batch-limit=1")

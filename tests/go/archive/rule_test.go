@@ -22,7 +22,7 @@ const marked = `, "deletionTimestamp": "2026-01-31T14:00:00Z"`
 func TestGeneratedAccidentsFollowTheRule(t *testing.T) {
 	f := single(t, "castd")
 	f.create("namespaces/shop")
-	harness.EachSeed(t, 6, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(2, 6), func(t *testing.T, random *rand.Rand) {
 		f := newFixture(t, f.cluster)
 		f.delete("/registry/configmaps/")
 		var keys []string

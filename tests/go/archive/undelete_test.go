@@ -37,7 +37,7 @@ func TestUndeleteOfGeneratedHistoriesRecreatesTheLastValues(t *testing.T) {
 		t.Run(server, func(t *testing.T) {
 			f := single(t, server)
 			a := f.startArchiver("--base-interval 1s")
-			for seed := range uint64(12) {
+			for seed := range harness.ShortOrFull[uint64](3, 12) {
 				random, prefix := rand.New(rand.NewPCG(seed, 0)), fmt.Sprintf("/%d/", seed)
 				start := f.put("other", "")
 				for i := range 80 {

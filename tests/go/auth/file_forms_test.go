@@ -119,7 +119,7 @@ func TestFormsOfKeyAndCertificateFilesAreReadAsByEtcd(t *testing.T) {
 	}
 	// The directory of a seed has a "=" in its name, which --auth-token cannot express.
 	parent := t
-	harness.EachSeed(t, harness.Seeds(7, 14), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(7, 14), func(t *testing.T, random *rand.Rand) {
 		f, etcd := forms{random}, "3.7"
 		method, key := f.pick(methods...), keys[f.pick(methods...)]
 		own := selfSigned(key)

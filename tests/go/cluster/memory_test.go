@@ -12,11 +12,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-const (
-	// memoryLimit is a third of what largeKeys take, and includes the page cache.
-	memoryLimit = 400 << 20
-	largeKeys   = 120_000
-)
+// memoryLimit includes the page cache.
+const memoryLimit = 400 << 20
+
+// largeKeys take 1.5 or 3 times the memoryLimit.
+var largeKeys = harness.ShortOrFull(60_000, 120_000)
 
 // A member whose store is larger than its memory serves writes, reads of all keys, watches
 // from the first revision, and a snapshot to another member at the same time.
@@ -62,7 +62,7 @@ func TestStoreLargerThanMemory(t *testing.T) {
 			resp, err := kv(t, joined).Range(ctx, &pb.RangeRequest{
 				Key: []byte("large/"), RangeEnd: []byte("large0"), CountOnly: true, Serializable: true,
 			})
-			if err == nil && resp.Count != largeKeys {
+			if err == nil && resp.Count != int64(largeKeys) {
 				err = fmt.Errorf("%d keys", resp.Count)
 			}
 			return err

@@ -328,7 +328,8 @@ func runHistory(t *testing.T, g generator, release string) {
 }
 
 func TestGeneratedHistoryKeepsAllMembersEqual(t *testing.T) {
-	for _, release := range slices.Concat(harness.MixedVersions, harness.OlderReleases()) {
+	newest := harness.ShortOrFull([]string{"3.6"}, harness.MixedVersions)
+	for _, release := range slices.Concat(newest, harness.OlderReleases()) {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()
 			harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {

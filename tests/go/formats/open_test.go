@@ -58,7 +58,7 @@ func TestStoppedMembersOfFormat1Agree(t *testing.T) {
 }
 
 func TestKilledConversionLosesNothing(t *testing.T) {
-	harness.EachSeed(t, harness.Seeds(3, 10), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(3, 10), func(t *testing.T, random *rand.Rand) {
 		cluster := prepare(t, 1)
 		s := cluster.Members[0]
 		unpack(t, s, format1)

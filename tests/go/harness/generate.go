@@ -36,14 +36,6 @@ func EachSeed(t *testing.T, count int, test func(t *testing.T, random *rand.Rand
 	}
 }
 
-// Seeds returns the first number of seeds, or the second for the long variants of tests.
-func Seeds(quick, full int) int {
-	if IsFull() {
-		return full
-	}
-	return quick
-}
-
 // Pick returns one of the choices.
 func Pick[T any](random *rand.Rand, choices ...T) T {
 	return choices[random.Intn(len(choices))]

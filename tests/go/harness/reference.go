@@ -32,3 +32,11 @@ func Etcdutl(t testing.TB) string {
 
 // IsFull returns whether the long variants of tests are wanted.
 func IsFull() bool { return os.Getenv("CASTD_FULL") == "1" }
+
+// ShortOrFull returns the first value, or the second for the long variants of tests.
+func ShortOrFull[T any](short, full T) T {
+	if IsFull() {
+		return full
+	}
+	return short
+}

@@ -13,15 +13,12 @@ import (
 	"time"
 )
 
-// MixedVersions are the versions of etcd that castd runs beside.
-var MixedVersions = []string{"3.5", "3.6", "3.7"}
+// MixedVersions are the versions of etcd that castd is tested beside.
+var MixedVersions = ShortOrFull([]string{"3.5", "3.7"}, []string{"3.5", "3.6", "3.7"})
 
 // OlderReleases returns the older patch releases of etcd that castd is tested beside.
 func OlderReleases() []string {
-	if IsFull() {
-		return []string{"3.5.15", "3.5.21", "3.6.5"}
-	}
-	return []string{"3.5.21"}
+	return ShortOrFull([]string{"3.5.21"}, []string{"3.5.15", "3.5.21", "3.6.5"})
 }
 
 // Minor returns the 3.5 of a release such as 3.5.21.

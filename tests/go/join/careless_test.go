@@ -187,12 +187,8 @@ func keepWriting(t *testing.T, client *clientv3.Client) (stop func() []string) {
 }
 
 func TestCarelessOperatorLosesNoVoterAndNoWrite(t *testing.T) {
-	seeds := 2
-	if harness.IsFull() {
-		seeds = 50
-	}
 	t.Parallel()
-	harness.EachSeed(t, seeds, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 50), func(t *testing.T, random *rand.Rand) {
 		order := random.Perm(len(slips))
 		for i, size := range []int{3, 5} {
 			drawn := order[3*i : 3*i+3]

@@ -89,8 +89,8 @@ func compact(t *testing.T, clients []*clientv3.Client) {
 }
 
 func TestPromisesHoldWhileMembersFail(t *testing.T) {
-	eachServer(t, []string{"3.7"}, func(t *testing.T, binary string) {
-		harness.EachSeed(t, harness.Seeds(1, 5), func(t *testing.T, random *rand.Rand) {
+	eachServer(t, harness.ShortOrFull(nil, []string{"3.7"}), func(t *testing.T, binary string) {
+		harness.EachSeed(t, harness.ShortOrFull(1, 5), func(t *testing.T, random *rand.Rand) {
 			n := harness.StartNetwork(t, binary, 3, random.Int63(), quickLogins...)
 			n.Members[0].EnableAuth(t)
 			n.WaitHealthy(t)
@@ -126,7 +126,7 @@ func TestPromisesHoldWhileMembersFail(t *testing.T) {
 }
 
 func TestV2ClientsFailOver(t *testing.T) {
-	eachServer(t, []string{"3.4"}, func(t *testing.T, binary string) {
+	eachServer(t, harness.ShortOrFull(nil, []string{"3.4"}), func(t *testing.T, binary string) {
 		harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {
 			n := harness.StartNetwork(t, binary, 3, random.Int63(), "--enable-v2")
 			drive(t, "v2", []string{"ENDPOINTS=" + harness.URLs(n.Members...)}, faultSchedule(t, n, random, func() {}))

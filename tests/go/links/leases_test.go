@@ -273,13 +273,9 @@ func (s leaseScenario) check(t *testing.T, seed int64) {
 }
 
 func TestGeneratedLeaseHoldersKeepTheLeasesThatEtcdKeeps(t *testing.T) {
-	seeds := 1
-	if harness.IsFull() {
-		seeds = 8
-	}
 	// The fixed scenarios run only beside the first seed.
 	scenarios := maps.Clone(fixedLeaseScenarios)
-	harness.EachSeed(t, seeds, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 8), func(t *testing.T, random *rand.Rand) {
 		defer clear(scenarios)
 		seed := random.Int63()
 		scenarios["drawn"] = drawLeaseScenario(random)

@@ -4,6 +4,7 @@ package links
 import (
 	"context"
 	"fmt"
+	"maps"
 	"math/rand"
 	"os"
 	"strings"
@@ -126,6 +127,15 @@ var clusters = map[string][3]bool{
 	"etcd": {}, "castd": {true, true, true}, "castd is far": {far: true}, "etcd is far": {true, true, false},
 }
 
+// clustersInTurn returns all clusters for the long variants of tests. Otherwise the two mixed clusters take turns.
+func clustersInTurn(turn int) map[string][3]bool {
+	chosen := maps.Clone(clusters)
+	if !harness.IsFull() {
+		delete(chosen, []string{"castd is far", "etcd is far"}[turn%2])
+	}
+	return chosen
+}
+
 // setFarPaths sets both directions between the far member and each other one.
 func setFarPaths(t *testing.T, n *harness.Network, path harness.Path) {
 	for near := range far {
@@ -147,7 +157,7 @@ func TestGeneratedNetworksCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 				sent := make(map[string]*int)
 				// Returns when its parallel tests have ended.
 				t.Run("cluster", func(t *testing.T) {
-					for cluster, isCastd := range clusters {
+					for cluster, isCastd := range clustersInTurn(len(name)) {
 						result := new(int)
 						sent[cluster] = result
 						t.Run(cluster, func(t *testing.T) {

@@ -71,7 +71,7 @@ func (l machineLoss) run(t *testing.T, isCastd [3]bool) {
 func TestGeneratedLossesOfAMachineLeaveCastdItsQuorumWhereEtcdHasOne(t *testing.T) {
 	t.Parallel()
 	harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {
-		for _, loss := range []machineLoss{
+		for turn, loss := range []machineLoss{
 			{hasNewAddress: true},
 			{hasNewAddress: true, cannotBeCalled: true},
 			{hasNewAddress: true, hasTLS: true, wasLeader: harness.Pick(random, false, true)},
@@ -79,7 +79,7 @@ func TestGeneratedLossesOfAMachineLeaveCastdItsQuorumWhereEtcdHasOne(t *testing.
 			{wasLeader: true},
 		} {
 			loss.valueBytes, loss.absence = harness.Pick(random, 16_000, 64_000), milliseconds(random, 3000, 7000, 9000)
-			for cluster, isCastd := range clusters {
+			for cluster, isCastd := range clustersInTurn(turn) {
 				t.Run(fmt.Sprintf("%+v/%s", loss, cluster), func(t *testing.T) {
 					t.Parallel()
 					loss.run(t, isCastd)

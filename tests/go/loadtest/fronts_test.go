@@ -46,9 +46,11 @@ func TestHealthyClusterPassesBehindEachFrontEnd(t *testing.T) {
 			// Each call has a client, so that all are sent on a busy machine, too.
 			busy := profile(t, workloads("keys = 200, clients = 320", "txn, rate = 150, watchers = 3", "get, rate = 150, serializable = true",
 				"put, rate = 2, watchers = 150"))
-			for _, name := range []string{
-				"kubernetes --nodes 10", "service-discovery --scale 10", "config-push --scale 50", "leader-election --scale 5", busy,
-			} {
+			profiles := []string{"kubernetes --nodes 10", busy}
+			if harness.IsFull() {
+				profiles = append(profiles, "service-discovery --scale 10", "config-push --scale 50", "leader-election --scale 5")
+			}
+			for _, name := range profiles {
 				result := decode[report](start(t, nil, "run --duration 2s --warmup 0 --max-p99 1m --quota 2GiB --json --endpoints "+front+" "+name), 0)
 				harness.Equal(t, name+": outages and violations", strings.ReplaceAll(result.events(), "generator_pause", ""), "")
 			}

@@ -79,7 +79,7 @@ func replays(t *testing.T, s *harness.Server, source string, seconds int, tolera
 
 func TestRecordingOfEachVersionReplaysItsLoad(t *testing.T) {
 	t.Parallel()
-	for _, version := range []string{"3.4", "3.5", "3.6", "3.7", "castd"} {
+	for _, version := range harness.ShortOrFull([]string{"3.4", "castd"}, []string{"3.4", "3.5", "3.6", "3.7", "castd"}) {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
 			path := harness.ToolPath("castd")

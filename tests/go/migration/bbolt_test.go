@@ -160,7 +160,7 @@ func judge(t *testing.T, random *rand.Rand, s shape) {
 }
 
 func TestGeneratedDatabasesCanBeChangedByBbolt(t *testing.T) {
-	harness.EachSeed(t, 2, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 2), func(t *testing.T, random *rand.Rand) {
 		next := func(records int, valueBytes func() int) {
 			judge(t, random, shape{harness.Pick(random, 4096, 4096, 16<<10, 64<<10), records, valueBytes,
 				random.Intn(70), harness.Pick(random, 8, 600, 1000, 1350, 2020, 2040, 4100, 32_768)})

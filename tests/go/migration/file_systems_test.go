@@ -124,7 +124,7 @@ func TestConversionWithAFailedSystemCallLeavesAProgramThatStarts(t *testing.T) {
 				harness.Equal(t, "it makes many calls", len(all) > 100, true)
 				rand.New(rand.NewSource(int64(seed))).Shuffle(len(all), func(a, b int) { all[a], all[b] = all[b], all[a] })
 				if !harness.IsFull() {
-					all = all[:8]
+					all = all[:3]
 				}
 				for _, fault := range all {
 					t.Run(strings.ReplaceAll(fault, s.dir, ""), func(t *testing.T) {

@@ -19,9 +19,9 @@ import (
 // Operators change the binary's name, and later change it back with castutl export.
 func TestClusterMovesToCastdAndBack(t *testing.T) {
 	for version, etcd := range etcds(t) {
-		for _, members := range []int{1, 3} {
+		for _, members := range harness.ShortOrFull([]int{3}, []int{1, 3}) {
 			keys := 5_000
-			if members == 1 && harness.IsFull() {
+			if members == 1 {
 				keys = 1_000_000
 			}
 			t.Run(fmt.Sprintf("%s with %d members", version, members), func(t *testing.T) {

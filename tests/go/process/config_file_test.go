@@ -86,7 +86,7 @@ func TestGeneratedFilesGiveTheSettingsOfEtcd(t *testing.T) {
 		t.Fatalf("%s is not set: no etcd to compare with", harness.ReferenceEnv)
 	}
 	client, secure, peer := harness.FreeAddr(), harness.FreeAddr(), harness.FreeAddr()
-	harness.EachSeed(t, harness.Seeds(15, 40), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(15, 40), func(t *testing.T, random *rand.Rand) {
 		text, file := yamlWriter{random, map[string]bool{}}.file(randomSettings(random, client, secure, peer))
 		t.Logf("the file begins with % x:\n%q", file[:3], text)
 		want := observeSettings(t, etcd, file, client)

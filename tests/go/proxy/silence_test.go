@@ -61,7 +61,7 @@ func nextResponse(t *testing.T, responses clientv3.WatchChan) clientv3.WatchResp
 // Each watcher gets each write once. Only a restore ends watches, with an error.
 func TestWatchersGetEveryEventOrAnErrorAfterFaults(t *testing.T) {
 	t.Parallel()
-	harness.EachSeed(t, 5, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(2, 5), func(t *testing.T, random *rand.Rand) {
 		member := harness.StartAlone(t)
 		link := harness.StartProxy(t, member)
 		if !member.IsCastd() {

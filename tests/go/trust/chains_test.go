@@ -29,11 +29,7 @@ const (
 func TestMain(m *testing.M) { harness.Main(m) }
 
 func TestGeneratedChainsAreJudgedAsByGo(t *testing.T) {
-	seeds := 1
-	if harness.IsFull() {
-		seeds = 3
-	}
-	harness.EachSeed(t, seeds, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 3), func(t *testing.T, random *rand.Rand) {
 		hosts := allowed{hosts: []string{harness.Pick(random, "pod.db", "POD.DB."), "*.db.test", harness.Pick(random, "a.pod.db", "[::1]", "-a.pod.db")}}
 		testChains(t, random, allowed{}, allowed{})
 		testChains(t, random, hosts, hosts)
