@@ -25,6 +25,16 @@ fn puts_are_measured() {
 
 #[test]
 #[ignore = "needs etcd"]
+fn only_unoptimised_run_reports_its_build() {
+    let server = etcd(&reference_etcd());
+    let run = "run config-push --scale 1 --duration 1s --warmup 0 --max-p99 1m";
+    let output = loadtest(&format!("{run} --endpoints {}", server.endpoint));
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(text.contains("unoptimised build"), cfg!(debug_assertions), "{text}");
+}
+
+#[test]
+#[ignore = "needs etcd"]
 fn watchers_receive_every_put_once_and_in_order() {
     let binary = reference_etcd();
     let server = etcd(&binary);
@@ -119,6 +129,7 @@ fn comparison_runs_all_works_on_both_servers() {
     assert_eq!(works, [calls, others].concat());
     let table = std::fs::read_to_string(markdown).unwrap();
     assert!(table.contains("| put-4 | empty call |"), "{table}");
+    assert_eq!(table.contains("unoptimised build"), cfg!(debug_assertions), "{table}");
 
     let files = std::fs::read_dir(dir.path()).unwrap();
     assert_eq!(files.count(), 2, "data directories are removed");
