@@ -79,6 +79,7 @@ func (c certificates) read(t *testing.T, addr string, pairs ...harness.KeyPair) 
 var reasons = regexp.MustCompile(`"msg":"rejected connection on client endpoint".*"error":"([^"]*)"`)
 
 func TestClientCertificatesAreAcceptedAsByEtcd(t *testing.T) {
+	t.Parallel()
 	c := newCertificates(t)
 	foreign := newCertificates(t)
 	revoked := c.issue(t, "revoked", nil)
@@ -166,6 +167,7 @@ func handshake(config *tls.Config, addr string) (*x509.Certificate, error) {
 }
 
 func TestReplacedCertificatesApplyToNewConnections(t *testing.T) {
+	t.Parallel()
 	c := newCertificates(t)
 	list, err := c.authority.Revoke()
 	harness.Fatal(t, err)
@@ -196,6 +198,7 @@ func TestReplacedCertificatesApplyToNewConnections(t *testing.T) {
 }
 
 func TestGeneratedCertificatesServeClientsAndMembers(t *testing.T) {
+	t.Parallel()
 	cluster := harness.PrepareCluster(t, 3, "--auto-tls", "--peer-auto-tls", "--log-level=info")
 	cluster.StartAll(t)
 	_, err := cluster.Client(t).Put(harness.Context(t, testTimeout), "a", "b")
@@ -203,6 +206,7 @@ func TestGeneratedCertificatesServeClientsAndMembers(t *testing.T) {
 }
 
 func TestClientWithoutTLSIsToldSo(t *testing.T) {
+	t.Parallel()
 	c := newCertificates(t)
 	addr, flags := c.listener()
 	s := harness.StartAlone(t, flags...)
@@ -220,6 +224,7 @@ func TestClientWithoutTLSIsToldSo(t *testing.T) {
 }
 
 func TestPermissionsFollowChangesAtOnce(t *testing.T) {
+	t.Parallel()
 	s := harness.Start(t)
 	ctx := harness.Context(t, testTimeout)
 	conn := s.Conn(t)
@@ -245,6 +250,7 @@ func TestPermissionsFollowChangesAtOnce(t *testing.T) {
 }
 
 func TestChangesOfUsersAndRolesAreLoggedAsByEtcd(t *testing.T) {
+	t.Parallel()
 	messages := []string{
 		"added a user", "created a role", "granted a role to a user", "granted/updated a permission to a user",
 		"enabled authentication", "changed a password of a user", "revoked a role from a user",

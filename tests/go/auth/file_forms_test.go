@@ -107,6 +107,7 @@ func selfSigned(key crypto.Signer) []byte {
 }
 
 func TestFormsOfKeyAndCertificateFilesAreReadAsByEtcd(t *testing.T) {
+	t.Parallel()
 	c, foreign := newCertificates(t), newCertificates(t)
 	list := must(os.ReadFile(must(c.authority.Revoke(c.nobody))))
 	caOf := func(c certificates) []byte {
@@ -179,6 +180,7 @@ func TestFormsOfKeyAndCertificateFilesAreReadAsByEtcd(t *testing.T) {
 }
 
 func TestEmptyJWTSecretStopsTheStart(t *testing.T) {
+	t.Parallel()
 	if _, err := harness.TryStart(t, os.Getenv(harness.BinaryEnv), jwtFlag(t, "HS256", []byte{}, nil)); err == nil {
 		t.Error("the server has started, and anyone can sign its tokens")
 	}

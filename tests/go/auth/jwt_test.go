@@ -140,6 +140,7 @@ func invalidTokens(method string, key jwtKey) map[string]string {
 }
 
 func TestJWTsOfEveryAlgorithmAreExchangedWithEtcd(t *testing.T) {
+	t.Parallel()
 	for _, method := range jwtMethods {
 		t.Run(method, func(t *testing.T) {
 			t.Parallel()
@@ -176,6 +177,7 @@ func TestJWTsOfEveryAlgorithmAreExchangedWithEtcd(t *testing.T) {
 }
 
 func TestJWTIsVerifiedWithOneKeyFileOfAnyFormat(t *testing.T) {
+	t.Parallel()
 	key := newJWTKey("RS256")
 	private, template := key.signer.(*rsa.PrivateKey), &x509.Certificate{}
 	certificate := must(x509.CreateCertificate(rand.Reader, template, template, private.Public(), private))
@@ -192,6 +194,7 @@ func TestJWTIsVerifiedWithOneKeyFileOfAnyFormat(t *testing.T) {
 }
 
 func TestJWTPublicKeyOfAnotherTypeStopsTheStart(t *testing.T) {
+	t.Parallel()
 	s := harness.PrepareCluster(t, 1, jwtFlag(t, "RS256", nil, newJWTKey("ES256").public)).Members[0]
 	s.Launch(t)
 	harness.Equal(t, "success", s.WaitForExit(t).Success(), false)

@@ -111,6 +111,7 @@ func (n node) client(t *testing.T, pki certificates) *clientv3.Client {
 
 // kubeadm starts one member, and adds the others as learners that it promotes.
 func TestThreeMembersStartWithFlagsOfKubeadm(t *testing.T) {
+	t.Parallel()
 	pki := newCertificates(t)
 	nodes := []node{newNode(1), newNode(2), newNode(3)}
 	pki.server = pki.issue(t, "server", func(cert *x509.Certificate) {

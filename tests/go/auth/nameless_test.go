@@ -14,6 +14,7 @@ import (
 
 // On the gateway such a certificate is no login. Over gRPC it is a login without permissions.
 func TestCertificateWithoutCommonNameIsTreatedAsByEtcd(t *testing.T) {
+	t.Parallel()
 	c := newCertificates(t)
 	nameless := c.issue(t, "nameless", func(cert *x509.Certificate) { cert.Subject = pkix.Name{Organization: []string{"apps"}} })
 	try := func(start func(testing.TB, ...string) *harness.Server) map[string]string {

@@ -8,6 +8,7 @@ import (
 )
 
 func TestRevocationAppliesWhileAnotherFileIsInvalid(t *testing.T) {
+	t.Parallel()
 	c := newCertificates(t)
 	addr, flags := c.listener()
 	harness.StartAlone(t, append(flags, "--client-crl-file="+must(c.authority.Revoke()))...)
@@ -24,6 +25,7 @@ func TestRevocationAppliesWhileAnotherFileIsInvalid(t *testing.T) {
 }
 
 func TestCorrectedKeyWithTheSameSizeAndTimeIsLoaded(t *testing.T) {
+	t.Parallel()
 	c := newCertificates(t)
 	addr, flags := c.listener()
 	harness.StartAlone(t, flags...)

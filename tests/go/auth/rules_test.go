@@ -256,6 +256,7 @@ func results(t *testing.T, s *harness.Server, tlsAddr string, certificates certi
 }
 
 func TestEveryMethodRefusesTheSameCallersAsEtcd(t *testing.T) {
+	t.Parallel()
 	certificates := newCertificates(t)
 	addr, flags := certificates.listener()
 	want := results(t, harness.StartReference(t, flags...), addr, certificates)

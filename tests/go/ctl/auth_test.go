@@ -12,10 +12,12 @@ import (
 var authStepsText string
 
 func TestAuthOutputOfEtcdctl34EqualsThatOfEtcd(t *testing.T) {
+	t.Parallel()
 	compareAuth(t, find34(t, ctlEnv, "etcdctl", "version"))
 }
 
 func TestAuthOutputOfEtcdctl37EqualsThatOfEtcd(t *testing.T) {
+	t.Parallel()
 	if os.Getenv(ctl37Env) == "" {
 		t.Skipf("%s is not set", ctl37Env)
 	}

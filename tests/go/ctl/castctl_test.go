@@ -22,6 +22,7 @@ var ownOutput = map[string]string{
 
 // castctl has the output and the exit codes of etcdctl 3.7, run against the same server.
 func TestOutputOfCastctlEqualsThatOfEtcdctl37(t *testing.T) {
+	t.Parallel()
 	if !harness.StartAlone(t).IsCastd() {
 		t.Skip("castctl comes with castd")
 	}

@@ -23,10 +23,12 @@ const (
 )
 
 func TestClusterOutputEqualsThatOfEtcd34(t *testing.T) {
+	t.Parallel()
 	compareClusters(t, find34(t, ctlEnv, "etcdctl", "version"), find34(t, etcdEnv, "etcd", "--version"))
 }
 
 func TestClusterOutputEqualsThatOfEtcd37(t *testing.T) {
+	t.Parallel()
 	if os.Getenv(ctl37Env) == "" {
 		t.Skipf("%s is not set", ctl37Env)
 	}

@@ -72,6 +72,7 @@ func (r *runner) runAll(t *testing.T, steps []step, on string) []result {
 }
 
 func TestOutputEqualsThatOfEtcd34(t *testing.T) {
+	t.Parallel()
 	etcdctl, etcd := find34(t, ctlEnv, "etcdctl", "version"), find34(t, etcdEnv, "etcd", "--version")
 	steps, err := parse(stepsText)
 	harness.Fatal(t, err)

@@ -43,6 +43,7 @@ func start(t *testing.T, command *exec.Cmd) *outputBuffer {
 
 // A restarted member does not know the tokens that it gave out before.
 func TestCastctlLogsInAgainAfterARestart(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	run := func(args ...string) string {
 		t.Helper()
@@ -82,6 +83,7 @@ func TestCastctlLogsInAgainAfterARestart(t *testing.T) {
 }
 
 func TestCastctlPassesOverAnEndpointThatHangs(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	hung, err := net.Listen("tcp", "127.0.0.1:0")
 	harness.Fatal(t, err)
@@ -93,6 +95,7 @@ func TestCastctlPassesOverAnEndpointThatHangs(t *testing.T) {
 }
 
 func TestCastctlReportsAWatchWithoutALeader(t *testing.T) {
+	t.Parallel()
 	c := harness.StartCluster(t, 3)
 	s := c.Leader(t)
 	command := castctl(t, s, s.Addr, "watch", "k")
@@ -107,6 +110,7 @@ func TestCastctlReportsAWatchWithoutALeader(t *testing.T) {
 }
 
 func TestCastctlLimitsMessagesAndLogsRequests(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	for args, want := range map[string]string{
 		"--max-request-bytes=5 put k value": "ResourceExhausted desc = trying to send message larger than max (10 vs. 5)",
@@ -121,6 +125,7 @@ func TestCastctlLimitsMessagesAndLogsRequests(t *testing.T) {
 }
 
 func TestCastctlLockEndsWithItsLeaseWhenTheServerHangs(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	output := start(t, castctl(t, s, s.Addr, "lock", "--ttl=3", "--keepalive-time=1h", "l"))
 	if !output.waitForLines(2) {
@@ -133,6 +138,7 @@ func TestCastctlLockEndsWithItsLeaseWhenTheServerHangs(t *testing.T) {
 }
 
 func TestCastctlLockKeepsWaitingAcrossARestart(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	c, ctx := s.Client(t), harness.Context(t, time.Minute)
 	held, err := c.Put(ctx, "l/holder", "")
@@ -148,6 +154,7 @@ func TestCastctlLockKeepsWaitingAcrossARestart(t *testing.T) {
 }
 
 func TestCastctlLocksAndElectsInTheNamespaceOfAProxy(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	proxy := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+s.Addr, "--namespace=app/")
 	for _, args := range [][]string{{"lock", "l"}, {"elect", "e", "me"}, {"elect", "e", "-l"}} {
@@ -162,6 +169,7 @@ func TestCastctlLocksAndElectsInTheNamespaceOfAProxy(t *testing.T) {
 }
 
 func TestProxyWithANamespaceForwardsNoUnknownMethod(t *testing.T) {
+	t.Parallel()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	harness.Fatal(t, err)
 	// A newer server, which knows every method.
@@ -183,6 +191,7 @@ func TestProxyWithANamespaceForwardsNoUnknownMethod(t *testing.T) {
 }
 
 func TestCastctlMirrorsLargeValues(t *testing.T) {
+	t.Parallel()
 	source, mirror := harness.StartAlone(t), harness.StartAlone(t)
 	c, ctx := source.Client(t), harness.Context(t, time.Minute)
 	for _, key := range []string{"a", "b", "c"} {
@@ -196,6 +205,7 @@ func TestCastctlMirrorsLargeValues(t *testing.T) {
 }
 
 func TestCastctlAcceptsAnyBytesAndEmptyVariables(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	harness.Fatal(t, castctl(t, s, s.Addr, "put", "\xff", "\xfe").Run())
 	get := castctl(t, s, s.Addr, "get", "\xff", "--limit", "-1")

@@ -86,6 +86,7 @@ func sendToBoth(ours, etcd *member, s step) error {
 }
 
 func TestGeneratedRequestsHaveTheOutcomesOfEtcd(t *testing.T) {
+	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(4, 10), func(t *testing.T, random *rand.Rand) {
 		check(t, generator{random}.sequence(stepsPerSeed), func(t *testing.T, steps []step) (int, error) {
 			ours, etcd := start(t, castd()), start(t, harness.Etcd(t, "3.7"))
@@ -131,6 +132,7 @@ func replay(t *testing.T, version string, steps, reads []step) (*member, []outco
 }
 
 func TestGeneratedLogOfEtcdGivesTheSameState(t *testing.T) {
+	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(2, 5), func(t *testing.T, random *rand.Rand) {
 		check(t, generator{random}.sequence(stepsPerSeed), func(t *testing.T, steps []step) (int, error) {
 			ours, want := replay(t, "3.7", steps, stateSteps())
@@ -146,6 +148,7 @@ func TestGeneratedLogOfEtcdGivesTheSameState(t *testing.T) {
 
 // Up to 3.6, etcd takes any bytes as a name.
 func TestLogWithInvalidNamesIsApplied(t *testing.T) {
+	t.Parallel()
 	write := step{invalidMark, "KV/Put", &pb.PutRequest{Key: []byte("a")}}
 	steps := append(generator{rand.New(rand.NewSource(1))}.sequence(0),
 		call("Auth/AuthEnable", &pb.AuthEnableRequest{}),

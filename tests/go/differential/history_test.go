@@ -328,7 +328,8 @@ func runHistory(t *testing.T, g generator, release string) {
 }
 
 func TestGeneratedHistoryKeepsAllMembersEqual(t *testing.T) {
-	newest := harness.ShortOrFull([]string{"3.6"}, harness.MixedVersions)
+	t.Parallel()
+	newest := harness.ShortOrFull([]string{"3.7"}, harness.MixedVersions)
 	for _, release := range slices.Concat(newest, harness.OlderReleases()) {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()

@@ -145,6 +145,7 @@ func fillsRole(etcd *member, s step) bool {
 }
 
 func TestIntendedDifferencesAreTheDocumentedOnes(t *testing.T) {
+	t.Parallel()
 	text, err := os.ReadFile("../../../docs/DIFFERENCES.md")
 	harness.Fatal(t, err)
 	_, section, _ := strings.Cut(string(text), "\n### Requests\n")

@@ -41,6 +41,7 @@ func addUnknownFields(random *rand.Rand, request proto.Message) {
 }
 
 func TestGeneratedRequestsKeepAMixedClusterEqual(t *testing.T) {
+	t.Parallel()
 	for _, version := range harness.MixedVersions {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()

@@ -200,6 +200,7 @@ func drawWatchStep(random *rand.Rand, etcd *watchStream, revision int64) watchSt
 }
 
 func TestGeneratedWatchRequestsHaveTheResponsesOfEtcd(t *testing.T) {
+	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(1, 3), func(t *testing.T, random *rand.Rand) {
 		isCpp := random.Intn(2) == 0
 		ours, etcd := openWatchStream(t, castd(), isCpp), openWatchStream(t, harness.Etcd(t, "3.7"), isCpp)

@@ -36,6 +36,7 @@ func wantState(t *testing.T, cluster *harness.Cluster, release, fixture string) 
 }
 
 func TestReleasedDataOpens(t *testing.T) {
+	t.Parallel()
 	for _, release := range releases {
 		for _, first := range []string{"castd", "castutl"} {
 			t.Run(release+"/"+first, func(t *testing.T) {
@@ -52,12 +53,14 @@ func TestReleasedDataOpens(t *testing.T) {
 }
 
 func TestStoppedMembersOfFormat1Agree(t *testing.T) {
+	t.Parallel()
 	for name, order := range startOrders {
 		t.Run(name, func(t *testing.T) { wantState(t, startThree(t, format1, order), format1, format1+"-"+name) })
 	}
 }
 
 func TestKilledConversionLosesNothing(t *testing.T) {
+	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(3, 10), func(t *testing.T, random *rand.Rand) {
 		cluster := prepare(t, 1)
 		s := cluster.Members[0]

@@ -15,6 +15,7 @@ import (
 )
 
 func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
+	t.Parallel()
 	for _, isOffline := range []bool{false, true} {
 		s := harness.StartAlone(t)
 		if !s.IsCastd() {
@@ -50,6 +51,7 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 }
 
 func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
+	t.Parallel()
 	s, dir := harness.StartOnSmallDisk(t, `setpriv --pdeathsig KILL "$@" || ! echo first exit || setpriv --pdeathsig KILL "$@" || echo second exit; rm "$0/other"; exec "$@"`)
 	if !strings.Contains(s.Log(t), "the disk may be full before the quota is reached") {
 		t.Error("no warning about the small disk")
@@ -79,6 +81,7 @@ func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
 }
 
 func TestMemberStartsOnADiskWithoutFreeBlocksOrInodes(t *testing.T) {
+	t.Parallel()
 	const fill = `cat /dev/zero >"$0/other" || mount -o remount,nr_inodes=$(df --output=iused "$0" | tail -1 | tr -d " ") "$0"`
 	s, _ := harness.StartOnSmallDisk(t, `setpriv --pdeathsig KILL "$@" & echo $! >"$0/pid"; wait; `+fill+`; echo full; exec "$@"`)
 	_, err := s.Client(t).Put(harness.Context(t, time.Minute), "k", "v")
@@ -97,6 +100,7 @@ func TestMemberStartsOnADiskWithoutFreeBlocksOrInodes(t *testing.T) {
 }
 
 func TestBlocksThatAreReservedForRootCountAsFree(t *testing.T) {
+	t.Parallel()
 	if os.Geteuid() != 0 {
 		t.Skip("needs root")
 	}
@@ -109,6 +113,7 @@ func TestBlocksThatAreReservedForRootCountAsFree(t *testing.T) {
 }
 
 func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
+	t.Parallel()
 	s, dir := harness.StartOnSmallDisk(t, `exec "$@"`)
 	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
 	// Each fourth value is overwritten.
@@ -136,6 +141,7 @@ func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
 }
 
 func TestDeletedDataLeavesATightDisk(t *testing.T) {
+	t.Parallel()
 	s, dir := harness.StartOnSmallDisk(t, `exec "$@"`)
 	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
 	for i := range 1500 {

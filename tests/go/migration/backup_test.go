@@ -48,6 +48,7 @@ func withoutMembers(state string) string {
 }
 
 func TestSnapshotOfCastdIsRestoredByEveryTool(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd())
 	fill(t, s, 10_000)
 	want := withoutMembers(state(t, s))
@@ -99,6 +100,7 @@ func restoreCluster(t *testing.T, cluster *harness.Cluster, tools, snapshots [3]
 
 // Operators may restore some members with castutl and others with etcdutl.
 func TestMembersRestoredByDifferentToolsAgree(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd())
 	fill(t, s, 1000)
 	snapshot := save(t, s)
@@ -113,6 +115,7 @@ func TestMembersRestoredByDifferentToolsAgree(t *testing.T) {
 }
 
 func TestSnapshotOfEtcdIsRestoredInCastd(t *testing.T) {
+	t.Parallel()
 	for version, etcd := range etcds(t) {
 		t.Run(version, func(t *testing.T) {
 			s := harness.StartBinary(t, etcd)
@@ -125,6 +128,7 @@ func TestSnapshotOfEtcdIsRestoredInCastd(t *testing.T) {
 
 // A snapshot is the state of one revision, whatever is written meanwhile.
 func TestSnapshotIsConsistentUnderLoad(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd())
 	fill(t, s, 50_000)
 	ctx, stop := context.WithCancel(harness.Context(t, testTimeout))
@@ -152,6 +156,7 @@ func TestSnapshotIsConsistentUnderLoad(t *testing.T) {
 }
 
 func TestRestoreWithHigherRevision(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd())
 	fill(t, s, 1000)
 	snapshot := save(t, s)
@@ -177,6 +182,7 @@ func TestRestoreWithHigherRevision(t *testing.T) {
 
 // Members that were restored from different snapshots have different stores.
 func TestCorruptMemberRaisesAlarm(t *testing.T) {
+	t.Parallel()
 	for _, flags := range [][]string{
 		{"--corrupt-check-time=1s"},
 		{"--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"},
@@ -223,6 +229,7 @@ func TestCorruptMemberRaisesAlarm(t *testing.T) {
 
 // The procedure of docs/OPERATIONS.md for a full store.
 func TestRecoveryFromFullStore(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd(), "--quota-backend-bytes=2000000")
 	ctx, c := harness.Context(t, testTimeout), s.SingleClient(t)
 	var err error

@@ -160,6 +160,7 @@ func judge(t *testing.T, random *rand.Rand, s shape) {
 }
 
 func TestGeneratedDatabasesCanBeChangedByBbolt(t *testing.T) {
+	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(1, 2), func(t *testing.T, random *rand.Rand) {
 		next := func(records int, valueBytes func() int) {
 			judge(t, random, shape{harness.Pick(random, 4096, 4096, 16<<10, 64<<10), records, valueBytes,

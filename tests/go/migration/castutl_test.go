@@ -86,6 +86,7 @@ func normalise(out, errors string, code int, exists bool) string {
 
 // A bit flip anywhere in a file is an error of the restore, which then leaves no data directory.
 func TestDamagedSnapshotIsNotRestored(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd())
 	fill(t, s, 1000)
 	content, err := os.ReadFile(save(t, s))

@@ -113,6 +113,7 @@ func faults(trace, dir string) (options []string) {
 }
 
 func TestConversionWithAFailedSystemCallLeavesAProgramThatStarts(t *testing.T) {
+	t.Parallel()
 	for _, c := range conversions {
 		for seed, user := range []string{"", asUser} {
 			t.Run(c.name+[]string{" as root", " as user"}[seed], func(t *testing.T) {
@@ -140,6 +141,7 @@ func TestConversionWithAFailedSystemCallLeavesAProgramThatStarts(t *testing.T) {
 
 // overlayfs cannot rename the directories of an image.
 func TestConversionWorksInALowerLayer(t *testing.T) {
+	t.Parallel()
 	for _, c := range conversions[:2] {
 		s := newSite(t, c.from)
 		s.shell(t, `mkdir layers; mount -t tmpfs none layers`)
@@ -156,12 +158,14 @@ func TestConversionWorksInALowerLayer(t *testing.T) {
 
 // NFS refuses an exclusive lock on a file that is open only for reading.
 func TestMoveTakesOnlyASharedLockOnTheDatabase(t *testing.T) {
+	t.Parallel()
 	s := newSite(t, "etcd")
 	conversions[0].convert(t, s, fmt.Sprintf("strace -Df -o %s/trace -P %[1]s/data/member/snap/db --trace=flock ", s.dir))
 	harness.Equal(t, "locks", s.shell(t, "grep -Eo 'LOCK_(SH|EX)' trace | uniq"), "LOCK_SH\n")
 }
 
 func TestInterruptedMoveSurvivesAStartWithoutItsLog(t *testing.T) {
+	t.Parallel()
 	s := newSite(t, "etcd")
 	flags := " " + strings.Join(s.Flags(), " ")
 	s.shell(t, "! strace -fo trace -P "+s.DataDir()+"/member/snap/snap.import --inject=/^rename:signal=KILL ./castd"+flags)
@@ -170,6 +174,7 @@ func TestInterruptedMoveSurvivesAStartWithoutItsLog(t *testing.T) {
 }
 
 func TestExportAsRootFindsTheUserInADirectoryOfRoot(t *testing.T) {
+	t.Parallel()
 	s := newSite(t, "castd")
 	s.shell(t, "chown root data/member/snap; chmod 770 data/member/snap; ./castutl export --in-place --data-dir data")
 	s.wantKey(t, "etcd")
@@ -177,6 +182,7 @@ func TestExportAsRootFindsTheUserInADirectoryOfRoot(t *testing.T) {
 
 // The second sync of the directory follows the rename from which on a move is completed, not undone.
 func TestMoveWhoseCommitIsNotSyncedIsCompleted(t *testing.T) {
+	t.Parallel()
 	s := newSite(t, "etcd")
 	fault := "strace -Dfo /dev/null -P " + s.DataDir() + "/member/snap --inject=fsync:error=EIO:when=2 "
 	s.wantKey(t, conversions[0].convert(t, s, fault))

@@ -35,6 +35,7 @@ func restart(t *testing.T, s *harness.Server, program string, keys *int64) {
 }
 
 func TestExportInPlaceWorksInEachLayout(t *testing.T) {
+	t.Parallel()
 	for _, layout := range layouts {
 		t.Run(layout.name, func(t *testing.T) {
 			t.Parallel()
@@ -66,6 +67,7 @@ func wantText(t *testing.T, text string, parts ...string) {
 
 // The data directory is in a directory of root, as /var/lib/etcd is.
 func TestDocumentedWayBackWorksAsTheUserOfTheMember(t *testing.T) {
+	t.Parallel()
 	if os.Geteuid() != 0 {
 		t.Skip("only root can change the user")
 	}
@@ -89,6 +91,7 @@ func TestDocumentedWayBackWorksAsTheUserOfTheMember(t *testing.T) {
 
 // Each step of the export ends with an fsync.
 func TestExportInPlaceSurvivesAKillAtEachStep(t *testing.T) {
+	t.Parallel()
 	etcd := harness.Etcd(t, "3.7")
 	s, keys := harness.StartBinary(t, etcd, harness.FastFlags...), int64(0)
 	s.Stop(t)
@@ -117,6 +120,7 @@ func TestExportInPlaceSurvivesAKillAtEachStep(t *testing.T) {
 }
 
 func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
+	t.Parallel()
 	s, keys := harness.StartAlone(t, harness.FastFlags...), int64(0)
 	s.Stop(t)
 	output := filepath.Join(t.TempDir(), "out")
@@ -131,6 +135,7 @@ func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
 
 // With this flag, etcd drops the entries beyond the commit index in the log.
 func TestForcedNewClusterOfEtcdHasTheLastWriteOfCastd(t *testing.T) {
+	t.Parallel()
 	for members, stop := range map[int]func(*harness.Server, testing.TB){1: (*harness.Server).Kill, 2: (*harness.Server).Stop} {
 		cluster := harness.StartClusterOf(t, castd(), members)
 		s, keys := cluster.Leader(t), int64(1)
@@ -148,6 +153,7 @@ func TestForcedNewClusterOfEtcdHasTheLastWriteOfCastd(t *testing.T) {
 }
 
 func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	s.Stop(t)
 	export := []string{"export", "--in-place", "--data-dir", s.DataDir()}
@@ -159,6 +165,7 @@ func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
 
 // etcd creates the directories of users and roles by paths with a slash at the end.
 func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
+	t.Parallel()
 	for name, variable := range map[string]string{"castd": harness.BinaryEnv, "OldRelease": "CASTD_EA0ACC4_BIN"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -183,6 +190,7 @@ func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
 }
 
 func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	s.Stop(t)
 	run(t, castutl(), "migrate", "--data-dir", s.DataDir(), "--target-version", "3.7")
@@ -193,12 +201,14 @@ func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
 }
 
 func TestMigrateToALaterVersionNamesTheVersionsThatItTakes(t *testing.T) {
+	t.Parallel()
 	_, text, code := try(t, castutl(), "migrate", "--data-dir", t.TempDir(), "--target-version", "3.8")
 	harness.Equal(t, "exit code", code, 1)
 	harness.Equal(t, "versions", regexp.MustCompile(`3\.\d to 3\.\d`).FindString(text), "3.5 to 3.7")
 }
 
 func TestMigrateFindsADedicatedWALDirectory(t *testing.T) {
+	t.Parallel()
 	wal := "--wal-dir=" + filepath.Join(t.TempDir(), "wal")
 	s := harness.StartAlone(t, append([]string{wal}, harness.FastFlags...)...)
 	s.Stop(t)
@@ -206,6 +216,7 @@ func TestMigrateFindsADedicatedWALDirectory(t *testing.T) {
 }
 
 func TestRestoreTakesAWALDirectoryInsideTheDataDirectory(t *testing.T) {
+	t.Parallel()
 	c := harness.StartCluster(t, 1, harness.FastFlags...)
 	s := c.Members[0]
 	backup := s.Backup(t)

@@ -110,6 +110,7 @@ func hashFile(t *testing.T, path string) string {
 // castd takes over the keys, users and index of the v2 API, from the snapshot and from the log. They are in
 // its backups, and etcd gets them back.
 func TestKeysOfTheV2API(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, etcds(t)["3.4"], "--enable-v2", "--snapshot-count=10")
 	for i := range 35 {
 		v2(t, s, "PUT", fmt.Sprintf("keys/dir%d/key", i%9), fmt.Sprintf("value=%d", i))
@@ -187,6 +188,7 @@ func v2State(t *testing.T, s *harness.Server) string {
 
 // Each refusal says what to do, and changes nothing.
 func TestDataOfEtcdIsRefused(t *testing.T) {
+	t.Parallel()
 	start := func(t *testing.T, s *harness.Server) string {
 		t.Helper()
 		_, errors, code := try(t, castd(), "--data-dir", s.DataDir(), "--listen-client-urls", "http://"+harness.FreeAddr(),
@@ -219,6 +221,7 @@ func TestDataOfEtcdIsRefused(t *testing.T) {
 
 // etcd creates its database before it knows whether it can join its cluster.
 func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, castd())
 	s.Kill(t)
 	harness.Fatal(t, os.RemoveAll(s.DataDir()))
@@ -235,6 +238,7 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 
 // Members of the previous version and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
+	t.Parallel()
 	for name, variable := range map[string]string{
 		"OldRelease 0e5d8ca":  "CASTD_PREVIOUS_BIN",
 		"OldRelease ea0acc4":  "CASTD_EA0ACC4_BIN",
@@ -248,6 +252,7 @@ func TestRollingUpgradeKeepsServing(t *testing.T) {
 
 // ea0acc4 has imported such data without the record of the bump, and so has a hash of its own.
 func TestRollingUpgradeOfAnOldReleaseAfterABumpPassesAllChecks(t *testing.T) {
+	t.Parallel()
 	cluster := harness.StartEtcds(t, "3.7", 3, harness.CorruptionChecks("3.7")...)
 	cluster.Restore(t, cluster.Members[0].Backup(t), []string{harness.Etcdutl(t)}, harness.BumpFlags...)
 	cluster.UseBinary(tool(t, "CASTD_EA0ACC4_BIN"))
@@ -270,6 +275,7 @@ func TestRollingUpgradeOfAnOldReleaseAfterABumpPassesAllChecks(t *testing.T) {
 }
 
 func TestRestoreWithABumpHasTheHashOfEtcdutl(t *testing.T) {
+	t.Parallel()
 	cluster := harness.StartEtcds(t, "3.7", 2, harness.CorruptionChecks("3.7")...)
 	etcd, ours := cluster.Members[0], cluster.Members[1]
 	ours.UseBinary(castd())

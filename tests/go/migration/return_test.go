@@ -12,6 +12,7 @@ import (
 )
 
 func TestMemberStartsAfterEtcdWasStartedByMistake(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	fill(t, s, 300)
 	want := state(t, s)
@@ -29,6 +30,7 @@ func TestMemberStartsAfterEtcdWasStartedByMistake(t *testing.T) {
 
 // Starts, versions and members count in the index, also before the first key.
 func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
+	t.Parallel()
 	for _, version := range []string{"3.4", "3.5"} {
 		for _, keys := range []int{0, 2} {
 			var states []string
@@ -68,6 +70,7 @@ func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
 
 // 0e5d8ca commits this transaction, and then cannot apply it.
 func TestLogThatEndsAnOldReleaseIsApplied(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, tool(t, "CASTD_PREVIOUS_BIN"))
 	op := clientv3.OpPut("deep", "value")
 	for range 50 {
@@ -85,6 +88,7 @@ func TestLogThatEndsAnOldReleaseIsApplied(t *testing.T) {
 
 // ea0acc4 logs this update, and then cannot apply it.
 func TestLogOfAnOldReleaseWithAnUpdateOfMemberZeroIsApplied(t *testing.T) {
+	t.Parallel()
 	s := harness.StartBinary(t, tool(t, "CASTD_EA0ACC4_BIN"), harness.FastFlags...)
 	_, _ = s.Client(t).MemberUpdate(harness.Context(t, testTimeout), 0, []string{harness.FreeURL()})
 	s.WaitForExit(t)

@@ -21,6 +21,7 @@ import (
 )
 
 func TestGzipWorksForEachKindOfCall(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		ctx := harness.Context(t, testTimeout)
 		conn := s.Conn(t, grpc.WithDefaultCallOptions(grpc.UseCompressor(grpcgzip.Name)))
@@ -52,6 +53,7 @@ func compress(message []byte) []byte {
 }
 
 func TestCompressedRequestsAreJudgedAsByEtcd(t *testing.T) {
+	t.Parallel()
 	const limit = 1000 + 512<<10
 	flags := append([]string{"--max-request-bytes=1000"}, harness.FastFlags...)
 	etcd, s := harness.StartReference(t, flags...), harness.StartAlone(t, flags...)
@@ -154,6 +156,7 @@ func TestWaitingCallsEndAtTheirTimeout(t *testing.T) {
 }
 
 func TestLargeMetadataIsAccepted(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		for size, count := range map[int]int{100: 1000, 100_000: 1, 250_000: 1} {
 			pairs := slices.Repeat([]string{"baggage", strings.Repeat("~", size)}, count)

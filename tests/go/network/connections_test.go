@@ -33,16 +33,19 @@ func cancelCall(c *client) {
 }
 
 func TestWatchSurvivesCanceledCalls(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) { checkWatchSurvives(t, s, cancelCall) })
 }
 
 func TestWatchSurvivesCallsAboveTheStreamLimit(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		checkWatchSurvives(t, s, func(c *client) { c.call(pb.KV_Range_FullMethodName, rangeRequest) })
 	}, "--max-concurrent-streams=1")
 }
 
 func TestWatchSurvivesCallsThatAreRefusedBeforeTheirRequest(t *testing.T) {
+	t.Parallel()
 	checkWatchSurvives(t, start(t), func(c *client) {
 		stream := c.open("/etcdserverpb.KV/Unknown")
 		c.end(stream)
@@ -51,6 +54,7 @@ func TestWatchSurvivesCallsThatAreRefusedBeforeTheirRequest(t *testing.T) {
 }
 
 func TestForwardedStreamSurvivesTimeoutsDuringPauseOfMember(t *testing.T) {
+	t.Parallel()
 	member, name := start(t), wrapperspb.String("e")
 	c := connect(t, harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+member.Addr))
 	// This user agent gets the headers before the first response.
@@ -163,6 +167,7 @@ func TestShortKeepaliveIntervalIsRaisedToASecond(t *testing.T) {
 
 // curl reports an error instead of the response if the stream is reset while it sends the body.
 func TestHTTP2ResponseBeforeTheRequestBodyResetsNoStream(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	if !s.IsCastd() {
 		t.Skip("castd only: etcd takes all HTTP/2 without TLS for gRPC")
@@ -194,6 +199,7 @@ func TestHTTP2ResponseBeforeTheRequestBodyResetsNoStream(t *testing.T) {
 
 // Some versions of the Go client send their endpoints as :authority.
 func TestAuthorityThatIsNoHostNameIsServed(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		for _, authority := range []string{
 			"http://" + s.Addr, "https://" + s.Addr, "#initially=[" + s.Addr + "]",

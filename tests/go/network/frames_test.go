@@ -280,11 +280,13 @@ func compareFrames(t *testing.T, s *harness.Server, judge func(name string) *har
 }
 
 func TestFramesOfAMemberAreThoseOfEtcd(t *testing.T) {
+	t.Parallel()
 	etcd := harness.StartReference(t, harness.FastFlags...)
 	compareFrames(t, start(t), func(string) *harness.Server { return etcd })
 }
 
 func TestFramesOfTheProxyAreThoseOfEtcd(t *testing.T) {
+	t.Parallel()
 	etcd := harness.StartReference(t, harness.FastFlags...)
 	s, proxy := start(t).StartOwnProxy(t), etcd.StartOwnProxy(t)
 	compareFrames(t, s, func(name string) *harness.Server {
@@ -296,6 +298,7 @@ func TestFramesOfTheProxyAreThoseOfEtcd(t *testing.T) {
 }
 
 func TestEarlyHeadersAreForLibrariesAndStreamsOfRequests(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		c, election := connect(t, s), wrapperspb.String("election")
 		wantHeaders := func(stream uint32) {
@@ -317,6 +320,7 @@ func TestEarlyHeadersAreForLibrariesAndStreamsOfRequests(t *testing.T) {
 }
 
 func TestHealthListIsThatOfEtcd(t *testing.T) {
+	t.Parallel()
 	list := func(s *harness.Server) *healthpb.HealthListResponse {
 		return must(healthpb.NewHealthClient(s.Conn(t)).List(harness.Context(t, testTimeout), &healthpb.HealthListRequest{}))
 	}

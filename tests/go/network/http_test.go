@@ -11,6 +11,7 @@ import (
 )
 
 func TestPlainHTTPSuitsScripts(t *testing.T) {
+	t.Parallel()
 	for _, s := range []*harness.Server{harness.StartReference(t), harness.StartAlone(t)} {
 		for path, want := range map[string]int{"//health": 200, "/./version": 200, "/a/../metrics": 200, "//none": 404} {
 			reply := must(http.Get("http://" + s.Addr + path))
@@ -26,6 +27,7 @@ func TestPlainHTTPSuitsScripts(t *testing.T) {
 }
 
 func TestHalfClosedHealthRequestIsAnswered(t *testing.T) {
+	t.Parallel()
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		// etcd may cancel its check, and then answers that it is not healthy.
 		want := `"health":`

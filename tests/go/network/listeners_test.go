@@ -38,6 +38,7 @@ func inOwnNetwork(t *testing.T, test func()) {
 }
 
 func TestAnyAddressServesBothFamilies(t *testing.T) {
+	t.Parallel()
 	inOwnNetwork(t, func() {
 		for _, all := range []string{"0.0.0.0", "[::]"} {
 			s := start(t, "--listen-client-urls=http://$ADDR,http://"+all+":2001",
@@ -77,6 +78,7 @@ func read(t *testing.T, addr string, config *tls.Config) codes.Code {
 }
 
 func TestSharedAddressKeepsTheRulesOfEachScheme(t *testing.T) {
+	t.Parallel()
 	flags, root, anonymous := tlsFlags(t)
 	socket := filepath.Join(t.TempDir(), "s")
 	s := start(t, append(flags, "--host-whitelist=localhost", "--grpc-keepalive-min-time=1h",
@@ -101,6 +103,7 @@ func TestSharedAddressKeepsTheRulesOfEachScheme(t *testing.T) {
 }
 
 func TestSharedAddressForGRPCAloneServesOnlyTLS(t *testing.T) {
+	t.Parallel()
 	flags, root, _ := tlsFlags(t)
 	shared := harness.FreeAddr()
 	start(t, append(flags, "--listen-client-http-urls="+harness.FreeURL(),
@@ -110,6 +113,7 @@ func TestSharedAddressForGRPCAloneServesOnlyTLS(t *testing.T) {
 }
 
 func TestSetMemberLocalAddrChoosesTheSourceOfPeerConnections(t *testing.T) {
+	t.Parallel()
 	inOwnNetwork(t, func() {
 		socket, alias := must(unix.Socket(unix.AF_INET, unix.SOCK_DGRAM, 0)), must(unix.NewIfreq("lo:1"))
 		defer unix.Close(socket)

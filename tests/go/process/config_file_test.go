@@ -81,6 +81,7 @@ func observeSettings(t *testing.T, binary string, file []byte, addr string) stri
 }
 
 func TestGeneratedFilesGiveTheSettingsOfEtcd(t *testing.T) {
+	t.Parallel()
 	etcd := os.Getenv(harness.ReferenceEnv)
 	if etcd == "" {
 		t.Fatalf("%s is not set: no etcd to compare with", harness.ReferenceEnv)
@@ -95,6 +96,7 @@ func TestGeneratedFilesGiveTheSettingsOfEtcd(t *testing.T) {
 }
 
 func TestFileThatWouldLoseSettingsIsRefusedWithTheCause(t *testing.T) {
+	t.Parallel()
 	if !harness.Shared(t).IsCastd() {
 		t.Skip("etcd reads a part of some of these files")
 	}

@@ -46,6 +46,7 @@ func run(t *testing.T, env []string, args ...string) exitResult {
 }
 
 func TestVersionFlagPrintsVersion(t *testing.T) {
+	t.Parallel()
 	s := harness.Shared(t)
 	for _, flag := range []string{"--version", "-version"} {
 		got := run(t, nil, flag)
@@ -58,6 +59,7 @@ func TestVersionFlagPrintsVersion(t *testing.T) {
 }
 
 func TestHelpListsFlags(t *testing.T) {
+	t.Parallel()
 	got := run(t, nil, "--help")
 	harness.Equal(t, "exit", got.exit, 0)
 	for _, flag := range []string{"--name", "--data-dir", "--listen-client-urls", "--quota-backend-bytes", "--max-request-bytes", "--auto-compaction-retention"} {
@@ -69,6 +71,7 @@ func TestHelpListsFlags(t *testing.T) {
 
 // Exit codes and error texts are etcd's.
 func TestInvalidConfigurationExitsWithError(t *testing.T) {
+	t.Parallel()
 	listen := []string{"--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls=http://127.0.0.1:1"}
 	cases := []struct {
 		name string
@@ -154,6 +157,7 @@ func settings(t *testing.T) (client string, flags, env []string, file string) {
 }
 
 func TestFlagsEnvironmentAndFileAreEquivalent(t *testing.T) {
+	t.Parallel()
 	check := func(t *testing.T, addr string) {
 		harness.Equal(t, "name", member(t, addr).Name, "chosen")
 		put := func(key string) *pb.RequestOp {
@@ -202,6 +206,7 @@ func TestFlagsEnvironmentAndFileAreEquivalent(t *testing.T) {
 }
 
 func TestLogLinesAreJSON(t *testing.T) {
+	t.Parallel()
 	harness.Shared(t).RequireVersion(t, "3.6") // older versions also write plain text
 	addr, flags, _, _ := settings(t)
 	l := launch(t, addr, nil, flags...)
@@ -224,6 +229,7 @@ func TestLogLinesAreJSON(t *testing.T) {
 
 // After a clean stop the process kills itself with the same signal, as etcd does.
 func TestSignalEndsProcess(t *testing.T) {
+	t.Parallel()
 	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		t.Run(signal.String(), func(t *testing.T) {
 			addr, flags, _, _ := settings(t)
@@ -237,6 +243,7 @@ func TestSignalEndsProcess(t *testing.T) {
 }
 
 func TestDataDirectoryIsPrivate(t *testing.T) {
+	t.Parallel()
 	s := harness.Start(t)
 	for _, part := range []string{"member/wal", "member/snap"} {
 		info, err := os.Stat(filepath.Join(s.DataDir(), part))
@@ -258,6 +265,7 @@ func TestDataDirectoryIsPrivate(t *testing.T) {
 // When a service manager starts the new process before the old one has exited, the new
 // one waits for the lock of the data directory, like etcd.
 func TestSecondProcessWaitsForDataDirectory(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	addr, flags, _, _ := settings(t)
 	second := exec.Command(os.Getenv(harness.BinaryEnv), append(flags, "--data-dir="+s.DataDir())...)
@@ -276,6 +284,7 @@ func TestSecondProcessWaitsForDataDirectory(t *testing.T) {
 }
 
 func TestInvalidDataDirectoryExitsWithError(t *testing.T) {
+	t.Parallel()
 	addr, flags, _, _ := settings(t)
 	file := filepath.Join(t.TempDir(), "a-file")
 	harness.Fatal(t, os.WriteFile(file, nil, 0o600))

@@ -24,6 +24,7 @@ func wantAnswerAfterHalfClose(t *testing.T, addr, request, part string) {
 }
 
 func TestHalfClosedRequestIsAnswered(t *testing.T) {
+	t.Parallel()
 	s := harness.Shared(t)
 	s.RequireVersion(t, "3.6")
 	for _, version := range []string{"HTTP/1.0", "HTTP/1.1\r\nHost: localhost"} {
@@ -37,6 +38,7 @@ func TestHalfClosedRequestIsAnswered(t *testing.T) {
 }
 
 func TestHalfClosedGatewayRequestIsAnswered(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	if !s.IsCastd() {
 		t.Skip("castd only: etcd cancels the call")
@@ -52,6 +54,7 @@ func TestHalfClosedGatewayRequestIsAnswered(t *testing.T) {
 }
 
 func TestConnectionWithTruncatedBodyIsClosed(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	for path, body := range map[string]string{
 		"/kv/put":          `{"key":"aw==","value":"dg=="}`,
@@ -69,6 +72,7 @@ func TestConnectionWithTruncatedBodyIsClosed(t *testing.T) {
 }
 
 func TestWatchEndsWhenItsClientClosesTheConnection(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	conn := sendPost(t, s, "/watch", `{"create_request":{"key":"aw=="}}`)
 	// Unread data would turn the end of the connection into a reset.
@@ -85,6 +89,7 @@ func TestWatchEndsWhenItsClientClosesTheConnection(t *testing.T) {
 
 // Otherwise the client that has gone would get the lock, and keep it until its lease ends.
 func TestWaitForLockEndsWhenItsClientClosesTheConnection(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t, harness.FastFlags...)
 	c := s.Client(t)
 	awaitCandidates := func(count int64) {
@@ -108,6 +113,7 @@ func TestWaitForLockEndsWhenItsClientClosesTheConnection(t *testing.T) {
 
 // The client may have gone, and may have written a newer value at another member.
 func TestHalfClosedWriteDoesNotWaitForALeader(t *testing.T) {
+	t.Parallel()
 	c := harness.StartCluster(t, 2, "--enable-v2")
 	s, peer := c.Members[0], c.Members[1]
 	if !s.IsCastd() {

@@ -245,6 +245,7 @@ func startWatch(t *testing.T, s *harness.Server, call transport, fields string) 
 }
 
 func TestEventOfAnySizeIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransports(t, func(t *testing.T, s *harness.Server, call transport) {
 		c, next := s.Client(t), startWatch(t, s, call, `"key":"aw=="`)
 		for _, size := range valueSizes() {
@@ -255,6 +256,7 @@ func TestEventOfAnySizeIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestDeletionOfMegabytesIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransports(t, func(t *testing.T, s *harness.Server, call transport) {
 		c := s.Client(t)
 		putBulk(t, c)
@@ -267,6 +269,7 @@ func TestDeletionOfMegabytesIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestEachFragmentIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransports(t, func(t *testing.T, s *harness.Server, call transport) {
 		c := s.Client(t)
 		putBulk(t, c)
@@ -284,6 +287,7 @@ func TestEachFragmentIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestEachResponseWithHistoryIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransports(t, func(t *testing.T, s *harness.Server, call transport) {
 		putBulk(t, s.Client(t))
 		next := startWatch(t, s, call, bulkRange+`,"start_revision":1`)
@@ -298,6 +302,7 @@ func TestEachResponseWithHistoryIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestObservedLeaderIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransportsWithOneRequest(t, func(t *testing.T, s *harness.Server, call transport) {
 		// The oldest key under the election's name leads.
 		c := s.Client(t)
@@ -312,6 +317,7 @@ func TestObservedLeaderIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestUnaryResponseIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransportsWithOneRequest(t, func(t *testing.T, s *harness.Server, call transport) {
 		c := s.Client(t)
 		for _, size := range []int{24 << 10, 1_000_000} {
@@ -325,6 +331,7 @@ func TestUnaryResponseIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestEachPartOfSnapshotIsOneChunkOrFrame(t *testing.T) {
+	t.Parallel()
 	onBothTransportsWithOneRequest(t, func(t *testing.T, s *harness.Server, call transport) {
 		putBulk(t, s.Client(t))
 		next, hash, size := call(t, s, "/maintenance/snapshot", `{}`), sha256.New(), 0
@@ -338,6 +345,7 @@ func TestEachPartOfSnapshotIsOneChunkOrFrame(t *testing.T) {
 }
 
 func TestKeepAlivesAreAnsweredInOrderWithOneChunkOrFrameEach(t *testing.T) {
+	t.Parallel()
 	onBothTransports(t, func(t *testing.T, s *harness.Server, call transport) {
 		// Over HTTP/1, etcd drops the part of a body that it has not read before its first response.
 		count := 30

@@ -91,6 +91,7 @@ const gatewayCases = `
 
 // The answers of the gateway are those of etcd 3.7, key order aside.
 func TestGatewayAnswersAsEtcd(t *testing.T) {
+	t.Parallel()
 	reference, s := harness.StartReference(t), harness.StartAlone(t)
 	for line := range strings.Lines(strings.TrimSpace(gatewayCases)) {
 		path, body, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -167,6 +168,7 @@ func receive(t testing.TB, conn *websocket.Conn, part string) string {
 }
 
 func TestWebSocketWatches(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	conn := dialWebSocket(t, s, "/watch")
 	send(t, conn, `{"create_request":{"key":"YQ==","watch_id":"1"}}`)
@@ -193,6 +195,7 @@ func TestWebSocketWatches(t *testing.T) {
 
 // Browsers send the token of a WebSocket as its subprotocol.
 func TestWebSocketAuthenticates(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t)
 	for _, step := range [][2]string{
 		{"/auth/user/add", `{"name":"root","password":"pw"}`},
@@ -218,6 +221,7 @@ func TestWebSocketAuthenticates(t *testing.T) {
 
 // Hosts and origins are compared with etcd's answers.
 func TestHostsAndOriginsAreChecked(t *testing.T) {
+	t.Parallel()
 	flags := []string{"--cors=http://a.example:80", "--host-whitelist=a.example,127.0.0.1"}
 	servers := []*harness.Server{harness.StartAlone(t, flags...)}
 	if os.Getenv(harness.ReferenceEnv) != "" {

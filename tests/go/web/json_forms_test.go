@@ -89,6 +89,7 @@ func exactAnswer(t *testing.T, s *harness.Server, path, body string) string {
 }
 
 func TestFormsOfJSONValuesAreReadAsByEtcd(t *testing.T) {
+	t.Parallel()
 	etcd, s := harness.StartReference(t, harness.FastFlags...), harness.StartAlone(t, harness.FastFlags...)
 	compare := func(t *testing.T, path, body string) {
 		harness.Equal(t, path+" "+body, exactAnswer(t, s, path, body), exactAnswer(t, etcd, path, body))

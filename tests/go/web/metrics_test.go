@@ -119,6 +119,7 @@ func readMetrics(t testing.TB, addr string) metrics {
 }
 
 func TestMetricsHaveTypesOfEtcd(t *testing.T) {
+	t.Parallel()
 	s := harness.Start(t)
 	c, ctx := s.Client(t), harness.Context(t, testTimeout)
 	_, err := c.Put(ctx, "a", "1")
@@ -142,6 +143,7 @@ func TestMetricsHaveTypesOfEtcd(t *testing.T) {
 }
 
 func TestMetricsCountRequests(t *testing.T) {
+	t.Parallel()
 	s := harness.StartAlone(t) // other members' requests would be counted too
 	c, ctx := s.Client(t), harness.Context(t, testTimeout)
 	before := readMetrics(t, s.Addr)

@@ -55,6 +55,7 @@ const (
 )
 
 func TestHealthWithoutAlarms(t *testing.T) {
+	t.Parallel()
 	s := harness.Shared(t)
 	onBothListeners(t, s, func(t *testing.T, addr string) {
 		for _, query := range []string{"", "?serializable=true", "?serializable=false", "?exclude=NOSPACE", "?exclude=NOSPACE&exclude=CORRUPT", "?unknown=1"} {
@@ -67,6 +68,7 @@ func TestHealthWithoutAlarms(t *testing.T) {
 }
 
 func TestAlarmMakesServerUnhealthy(t *testing.T) {
+	t.Parallel()
 	s := harness.Start(t)
 	ctx := harness.Context(t, testTimeout)
 	alarm := func(action pb.AlarmRequest_AlarmAction, kind pb.AlarmType) {
@@ -104,6 +106,7 @@ func sortedChecks(body string) string {
 }
 
 func TestLivezAndReadyzListTheirChecks(t *testing.T) {
+	t.Parallel()
 	s := harness.Shared(t)
 	s.RequireVersion(t, "3.6")
 	onBothListeners(t, s, func(t *testing.T, addr string) {
@@ -132,6 +135,7 @@ func TestLivezAndReadyzListTheirChecks(t *testing.T) {
 }
 
 func TestVersionIsServedToClients(t *testing.T) {
+	t.Parallel()
 	s := harness.Shared(t)
 	s.WaitForOwnVersion(t, testTimeout)
 	got := get(t, s.Addr, "/version")
@@ -149,6 +153,7 @@ func TestVersionIsServedToClients(t *testing.T) {
 }
 
 func TestDebugVarsHasVariablesOfEtcd(t *testing.T) {
+	t.Parallel()
 	s := harness.Shared(t)
 	got := get(t, s.Addr, "/debug/vars")
 	harness.Equal(t, "code", got.code, 200)
