@@ -20,7 +20,7 @@ use super::value::Value;
 use super::{checks, gates};
 use castd_client::Credentials;
 use castd_tls::TlsOptions;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -356,10 +356,13 @@ fn data_dir(settings: &Settings) -> PathBuf {
     }
 }
 
-/// Whether the WAL directory contains a WAL file, written by castd or by etcd. An unreadable
+pub(super) fn wal_dir(settings: &Settings) -> PathBuf {
+    dedicated_wal_dir(settings).unwrap_or_else(|| data_dir(settings).join("member/wal"))
+}
+
+/// Whether the directory contains a WAL file, written by castd or by etcd. An unreadable
 /// directory counts as empty here. A later step of the startup reports that error.
-pub(super) fn has_data(settings: &Settings) -> bool {
-    let dir = dedicated_wal_dir(settings).unwrap_or_else(|| data_dir(settings).join("member/wal"));
+pub(crate) fn has_wal(dir: &Path) -> bool {
     let Ok(entries) = dir.read_dir() else { return false };
     let mut files = entries.flatten();
     files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))

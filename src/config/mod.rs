@@ -30,6 +30,7 @@ mod url;
 mod value;
 mod yaml;
 
+pub(crate) use assemble::has_wal;
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
 pub use castd_common::ETCD_VERSION;
 pub use castd_common::go::{GoDuration, parse_duration};
@@ -88,6 +89,8 @@ pub struct System<'a> {
     /// Returns the host's default address. The member advertises this address if it listens on
     /// `0.0.0.0` and no advertised URL is configured.
     pub default_host: &'a dyn Fn() -> io::Result<IpAddr>,
+    /// Tells whether a directory contains a WAL file.
+    pub has_wal: &'a dyn Fn(&Path) -> bool,
 }
 
 /// Reads the configuration. `args` begins with the program name.
@@ -95,12 +98,16 @@ pub fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Outcome {
-    let system = System { read_file: &|path| std::fs::read(path), default_host: &default_host };
+    let system = System {
+        read_file: &|path| std::fs::read(path),
+        default_host: &default_host,
+        has_wal: &has_wal,
+    };
     load_with(args, env, &system)
 }
 
-/// Reads the configuration, and uses `system` to read the file and to find the host's default
-/// address. [`load`] calls this function with the real operating system.
+/// Reads the configuration, and uses `system` for all that it needs to know about the host.
+/// [`load`] calls this function with the real operating system.
 pub fn load_with(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -247,7 +254,7 @@ impl Loader<'_> {
             },
         }
         self.notices.extend(settings.resolve_aliases()?);
-        let has_data = assemble::has_data(&settings);
+        let has_data = (self.system.has_wal)(&assemble::wal_dir(&settings));
         clear_unwanted_defaults(&mut settings);
         self.raise_raft_timeouts(&mut settings);
         self.log = checks::logging(&settings)?;

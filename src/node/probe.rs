@@ -163,7 +163,11 @@ fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
     };
     // The default host only affects the advertised URLs, which the health check does not use. So
     // any address will do.
-    let system = System { read_file: &read_file, default_host: &|| Ok(Ipv4Addr::LOCALHOST.into()) };
+    let system = System {
+        read_file: &read_file,
+        default_host: &|| Ok(Ipv4Addr::LOCALHOST.into()),
+        has_wal: &config::has_wal,
+    };
     let variables = read_nul_separated(process, "environ")?;
     let variables = variables.iter().filter_map(|variable| variable.to_str()?.split_once('='));
     let variables = variables.map(|(name, value)| (name.into(), value.into()));

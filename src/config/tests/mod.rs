@@ -28,7 +28,7 @@ fn load(args: &[&str], env: &[(&str, &str)], file: &str) -> Outcome {
         Some("/etc/castd.yml") => Ok(file.as_bytes().to_vec()),
         _ => Err(io::Error::from_raw_os_error(2)),
     };
-    let system = System { read_file: &read_file, default_host: &|| Ok(HOST) };
+    let system = System { read_file: &read_file, default_host: &|| Ok(HOST), has_wal: &|_| false };
     let args = std::iter::once("castd").chain(args.iter().copied()).map(Into::into);
     let env = env.iter().map(|(key, value)| ((*key).into(), (*value).into()));
     load_with(args, env, &system)
