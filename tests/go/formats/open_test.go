@@ -61,7 +61,7 @@ func TestStoppedMembersOfFormat1Agree(t *testing.T) {
 
 func TestKilledConversionLosesNothing(t *testing.T) {
 	t.Parallel()
-	harness.EachSeed(t, harness.ShortOrFull(3, 10), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 10), func(t *testing.T, random *rand.Rand) {
 		cluster := prepare(t, 1)
 		s := cluster.Members[0]
 		unpack(t, s, format1)

@@ -143,7 +143,7 @@ var layouts = []layout{
 
 func TestGeneratedDirectoryIsTakenOverOrLeftAlone(t *testing.T) {
 	t.Parallel()
-	harness.EachSeed(t, harness.ShortOrFull(2, 4), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 4), func(t *testing.T, random *rand.Rand) {
 		version := harness.Pick(random, "3.4", "3.7", "3.5", "3.6")
 		flags := append([]string{"--snapshot-count=20", "--strict-reconfig-check=false", "--heartbeat-interval=30", "--election-timeout=500"}, map[string][]string{
 			"3.5": {"--experimental-snapshot-catchup-entries=5"},

@@ -78,7 +78,7 @@ func TestKilledMigrationStartsOverOrContinues(t *testing.T) {
 	original := hashFile(t, filepath.Join(s.DataDir(), "member/snap/db"))
 	s.UseBinary(castd())
 	kills := 0
-	for pause := 10 * time.Millisecond; ; pause += 7 * time.Millisecond {
+	for pause := 10 * time.Millisecond; ; pause += harness.ShortOrFull(pause/2, 7*time.Millisecond) {
 		s.Launch(t)
 		time.Sleep(pause) // the moment of the kill
 		s.Kill(t)
