@@ -8,7 +8,7 @@
 main(_) ->
     {ok, _} = application:ensure_all_started(eetcd),
     "http://" ++ Host = os:getenv("ENDPOINT"),
-    {ok, _} = eetcd:open(c, [Host]),
+    {ok, _} = eetcd:open(c, [Host], [{connect_timeout, ?TIMEOUT_MS}], tcp, []),
     Tests = [
         {error_texts, fun error_texts/0},
         {small_events, fun() -> watch(<<"/small/">>, 10) end},
