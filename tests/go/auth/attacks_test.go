@@ -19,6 +19,8 @@ import (
 const (
 	// attackMemoryMax is how much more memory an attack may cost the server.
 	attackMemoryMax = 100 << 20
+	// responseBudget is the memory that a large machine sets aside for responses: see docs/LIMITS.md.
+	responseBudget = 256 << 20
 	// attackBytes is how much each attack tries to send.
 	attackBytes = 256 << 20
 )
@@ -29,14 +31,15 @@ func TestAttackedServerServesOthersWithBoundedMemory(t *testing.T) {
 		name string
 		// run attacks one of the two addresses until it is done or rejected. Connections
 		// that it leaves open are closed when the test ends.
-		run func(t *testing.T, plain, tls string)
+		run       func(t *testing.T, plain, tls string)
+		memoryMax float64
 	}{
-		{"half handshakes", halfHandshakes},
-		{"endless header of HTTP/1", endlessHeader},
-		{"endless headers of HTTP/2", endlessContinuation},
-		{"token of a megabyte", largeToken},
-		{"requests that are reset at once", rapidReset},
-		{"responses that are not read", tinyWindows},
+		{"half handshakes", halfHandshakes, attackMemoryMax},
+		{"endless header of HTTP/1", endlessHeader, attackMemoryMax},
+		{"endless headers of HTTP/2", endlessContinuation, attackMemoryMax},
+		{"token of a megabyte", largeToken, attackMemoryMax},
+		{"requests that are reset at once", rapidReset, attackMemoryMax},
+		{"responses that are not read", tinyWindows, attackMemoryMax + responseBudget},
 	}
 	for _, attack := range attacks {
 		t.Run(attack.name, func(t *testing.T) {
@@ -52,7 +55,7 @@ func TestAttackedServerServesOthersWithBoundedMemory(t *testing.T) {
 			harness.Fatal(t, err)
 			more := s.Metric(t, "process_resident_memory_bytes") - before
 			t.Logf("%.0f MiB more memory", more/(1<<20))
-			if more > attackMemoryMax {
+			if more > attack.memoryMax {
 				t.Errorf("%.0f bytes more memory", more)
 			}
 		})
