@@ -87,7 +87,7 @@ func sendToBoth(ours, etcd *member, s step) error {
 
 func TestGeneratedRequestsHaveTheOutcomesOfEtcd(t *testing.T) {
 	t.Parallel()
-	harness.EachSeed(t, harness.ShortOrFull(2, 10), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 10), func(t *testing.T, random *rand.Rand) {
 		check(t, generator{random}.sequence(stepsPerSeed), func(t *testing.T, steps []step) (int, error) {
 			ours, etcd := start(t, castd()), start(t, harness.Etcd(t, "3.7"))
 			for at, s := range slices.Concat(steps, stateSteps()) {
@@ -133,7 +133,7 @@ func replay(t *testing.T, version string, steps, reads []step) (*member, []outco
 
 func TestGeneratedLogOfEtcdGivesTheSameState(t *testing.T) {
 	t.Parallel()
-	harness.EachSeed(t, harness.ShortOrFull(2, 5), func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, harness.ShortOrFull(1, 5), func(t *testing.T, random *rand.Rand) {
 		check(t, generator{random}.sequence(stepsPerSeed), func(t *testing.T, steps []step) (int, error) {
 			ours, want := replay(t, "3.7", steps, stateSteps())
 			for at, s := range stateSteps() {

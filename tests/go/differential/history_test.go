@@ -329,8 +329,7 @@ func runHistory(t *testing.T, g generator, release string) {
 
 func TestGeneratedHistoryKeepsAllMembersEqual(t *testing.T) {
 	t.Parallel()
-	newest := harness.ShortOrFull([]string{"3.7"}, harness.MixedVersions)
-	for _, release := range slices.Concat(newest, harness.OlderReleases()) {
+	for _, release := range slices.Concat(harness.MixedVersions, harness.OlderReleases()) {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()
 			harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {
