@@ -146,6 +146,8 @@ macro_rules! with_error_table {
             // is certainly not applied, so etcd's client retries it.
             NeverProposed, DeadlineExceeded, "context deadline exceeded";
             DeadlineExceeded, DeadlineExceeded, "etcdserver: context deadline exceeded";
+            // Not in etcd.
+            DirectoryLost, Unavailable, "castd: this member refuses writes: its data directory is gone";
         }
     };
 }

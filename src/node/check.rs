@@ -528,7 +528,7 @@ fn check_program(
 /// Fetches the member list from the first peer URL that answers. Tries the members stored in etcd's
 /// database, then this member's own URLs, then `--initial-cluster`.
 ///
-/// Returns `None` if the whole cluster is stopped: the database lists members, but every connection
+/// Returns `None` if the whole cluster is stopped: this member has data, but every connection
 /// is refused.
 async fn find_cluster(
     config: &Config,
@@ -539,7 +539,9 @@ async fn find_cluster(
         stored_cluster(config).into_iter().flat_map(|cluster| cluster.members.into_values());
     let stored_urls = stored_members.flat_map(|member| member.peer_urls);
     let mut urls: Vec<Url> = stored_urls.flat_map(|url| Url::parse(&url)).collect();
-    let mut have_all_stopped = !urls.is_empty();
+    let has_castd_data =
+        !has_etcd_data(&config.snap_dir())? && wal_writer::exists(&config.wal_dir())?;
+    let mut have_all_stopped = has_castd_data || !urls.is_empty();
     let configured = config.initial_cluster.members().values().flatten();
     for url in config.advertise_peer_urls.iter().chain(configured) {
         if !urls.contains(url) {

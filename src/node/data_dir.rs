@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castd_actors::pinned::{self, DirReplaced, PinnedDir};
+use castd_actors::pinned::PinnedDir;
 use rustix::fs::{FlockOperation, flock};
 
 use super::exchange::{self, FileError, exists};
@@ -14,10 +14,6 @@ use super::owner::AsOwner;
 
 /// Time between attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often to check whether an open directory was replaced, for example by a mount on its path.
-/// See [`pinned`].
-const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The temporary name of the directory `member` while a snapshot is being restored into it.
 pub(crate) const RESTORING: &str = "member.restoring";
@@ -103,7 +99,7 @@ impl DataDir {
         builder.recursive(true).mode(0o700);
         builder.create(member_dir).map_err(failed("create", member_dir))?;
         warn_about_permissions(data_dir);
-        let pinned = vec![PinnedDir::open(member_dir).map_err(failed("open", member_dir))?];
+        let pinned = vec![PinnedDir::open(member_dir, None).map_err(failed("open", member_dir))?];
         let path = member_dir.join("lock");
         let lock = OpenOptions::new()
             .create(true)
@@ -119,28 +115,18 @@ impl DataDir {
         }
     }
 
-    /// Adds `dir` to the directories that [`wait_for_replacement`] watches, and keeps it open.
-    /// Watching the data directory is not enough, because `dir` may be on another file system.
-    pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
-        self.pinned.push(PinnedDir::open(dir).map_err(exchange::failed("open", dir))?);
+    /// Keeps `dir` open, to detect that it is replaced or lost. It must always have a file whose name
+    /// ends in `needed_suffix`. Watching the data directory is not enough, because `dir` may be on
+    /// another file system.
+    pub(super) fn pin(&mut self, dir: &Path, needed_suffix: &'static str) -> Result<(), FileError> {
+        let pinned = PinnedDir::open(dir, Some(needed_suffix));
+        self.pinned.push(pinned.map_err(exchange::failed("open", dir))?);
         Ok(())
     }
 
     /// The lock file.
     pub(super) fn lock_file(&self) -> &File {
         &self.lock
-    }
-}
-
-/// Waits until one of the directories that the member keeps open is replaced, for example by a
-/// mount on its path. The member must then stop. Otherwise it would keep writing to its open WAL in
-/// the old directory, and these writes would be missing after a restart.
-pub(super) async fn wait_for_replacement() -> DirReplaced {
-    loop {
-        tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
-        if let Ok(Some(replaced)) = tokio::task::spawn_blocking(pinned::find_replaced).await {
-            return replaced;
-        }
     }
 }
 

@@ -149,7 +149,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
 }
 
 /// Returns a function for `map_err` that adds `action` and `path` to an I/O error.
-pub(super) fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> FileError {
+pub(crate) fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> FileError {
     let path = path.to_path_buf();
     move |source| FileError { action, path: path.clone(), source }
 }

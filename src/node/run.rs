@@ -9,8 +9,8 @@ use castd_actors::cluster_monitor::{InitialCheckError, Quarantine};
 use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
 use castd_actors::framework::named_arbiter;
 use castd_actors::peer_transport::Dialer;
-use castd_actors::pinned::DirReplaced;
-use castd_actors::wal_writer::{self, WalError};
+use castd_actors::pinned::{DirLost, DirReplaced};
+use castd_actors::wal_writer;
 use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
 use castd_common::os::{notify_ready, notify_stopping};
 use castd_common::signals::signal;
@@ -24,7 +24,7 @@ use super::actor_settings::{
     actor_system_config, monitor_settings, peer_config, value_cache, wal_options,
 };
 use super::bootstrap::{bootstrap_or_join, check_supported};
-use super::data_dir::{DataDir, DataDirError, find_data_nearby, wait_for_replacement};
+use super::data_dir::{DataDir, DataDirError, find_data_nearby};
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::join::{self, JoinError};
@@ -37,7 +37,7 @@ use super::replayed_tokens::Absence;
 use super::startup::Startup;
 use super::tls::TlsError;
 use super::vitals::{Sampler, Vitals};
-use super::{descriptors, tls, v2_expiry};
+use super::{descriptors, dir_watch, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
@@ -69,6 +69,9 @@ pub enum RunError {
     /// over it.
     #[error(transparent)]
     DirReplaced(#[from] DirReplaced),
+    /// A directory with the member's data was deleted, moved or forbidden.
+    #[error("{0}; put it back, or replace this member with 'castd join'")]
+    DirLost(#[from] DirLost),
     /// etcd's data cannot be migrated to castd's format.
     #[error(transparent)]
     Migration(#[from] MigrationError),
@@ -154,13 +157,6 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     if needs_migration && stopped.is_err() {
         log_program_to_start(&snap_dir, &wal_dir);
     }
-    if let Err(RunError::Open(OpenError::Wal(error))) = &stopped
-        && !matches!(error, WalError::NoSpace { .. } | WalError::OtherFormat { .. })
-    {
-        tracing::warn!(
-            "if the log is damaged or incomplete, move this member's data away and start it with 'castd join'"
-        );
-    }
     // If a full disk has caused the error, add advice for the operator.
     stopped.map_err(|error| match disk.advice(&error.to_string()) {
         // The advice states the space that a normal start needs. A migration needs more, and
@@ -226,9 +222,8 @@ async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason,
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
     let opened = open_data(&config, &plan, &registry, bootstrap)?;
-    // Pinning a directory lets `wait_for_replacement` detect a volume that is mounted over it.
-    data_dir.pin(&config.snap_dir())?;
-    data_dir.pin(&config.wal_dir())?;
+    data_dir.pin(&config.snap_dir(), "manifest")?;
+    data_dir.pin(&config.wal_dir(), ".wal")?;
     if is_restart {
         absence.set_log_end(opened.log.last());
     }
@@ -259,9 +254,9 @@ async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason,
             running.stop();
             return Err(error);
         }
-        replaced = wait_for_replacement() => {
+        error = dir_watch::watch(&actors, &config) => {
             running.stop();
-            return Err(replaced.into());
+            return Err(error);
         }
     };
 

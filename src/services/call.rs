@@ -313,6 +313,7 @@ fn is_proposal_failure(error: Error) -> bool {
             | Error::Stopped
             | Error::TooManyRequests
             | Error::Canceled
+            | Error::DirectoryLost
     )
 }
 

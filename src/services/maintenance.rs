@@ -45,6 +45,9 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     if raft.leader == MemberId::NONE {
         errors.push(Error::NoLeader.to_string());
     }
+    if raft.is_directory_lost {
+        errors.push(Error::DirectoryLost.to_string());
+    }
     if raft.is_stalled {
         errors.push(DISK_STALLED.to_owned());
     }

@@ -648,13 +648,15 @@ struct CheckpointToMvcc {
 
 impl CheckpointEvents for CheckpointToMvcc {
     fn written(&mut self, checkpoint: CheckpointWritten) {
-        tracing::info!(
-            applied_index = checkpoint.applied_index.get(),
-            took = ?checkpoint.took,
-            bytes_written = checkpoint.bytes_written,
-            files = checkpoint.files,
-            "wrote a checkpoint"
-        );
+        if !checkpoint.is_abandoned {
+            tracing::info!(
+                applied_index = checkpoint.applied_index.get(),
+                took = ?checkpoint.took,
+                bytes_written = checkpoint.bytes_written,
+                files = checkpoint.files,
+                "wrote a checkpoint"
+            );
+        }
         self.mvcc.send_blocking(MvccMessage::CheckpointWritten(checkpoint));
     }
 

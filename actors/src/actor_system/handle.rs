@@ -495,8 +495,12 @@ impl ActorSystem {
     /// contain such revisions. Reads and writes continue meanwhile.
     ///
     /// # Errors
-    /// [`Error::NoRoomToDefragment`], [`Error::TooManyRequests`], [`Error::Stopped`].
+    /// [`Error::NoRoomToDefragment`], [`Error::DirectoryLost`],
+    /// [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn defragment(&self) -> Result<(), Error> {
+        if self.raft_status().is_directory_lost {
+            return Err(Error::DirectoryLost);
+        }
         self.shared.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
         // Each `Scrub` message makes Mvcc do one short step of the rewrite.
         loop {

@@ -116,7 +116,7 @@ impl Actor for CheckpointWriter {
         self.inbox.stats().record_busy_time(started);
         match result {
             Ok(checkpoint) => {
-                // A checkpoint is abandoned if the disk has no room for it.
+                // A checkpoint is abandoned if the disk has no room for it, or its directory is lost.
                 if checkpoint.is_abandoned {
                     self.metrics.add_failure();
                 } else {

@@ -8,6 +8,7 @@ use raft::eraftpb::{Entry, HardState};
 
 use crate::LogIndex;
 use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions, StoreError};
+use crate::damage::WAYS_OUT;
 use crate::wal_writer::{self, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
 /// Why a member's data cannot be opened.
@@ -20,9 +21,7 @@ pub enum OpenError {
     #[error(transparent)]
     Wal(#[from] WalError),
     /// The content of a checkpoint is invalid.
-    #[error(
-        "the checkpoint in {dir} cannot be read: {reason}; restore a snapshot, or move this member's data away and start it with 'castd join'"
-    )]
+    #[error("the checkpoint in {dir} cannot be read: {reason}; {WAYS_OUT}")]
     State {
         /// The checkpoint's directory.
         dir: PathBuf,

@@ -10,6 +10,8 @@ mod offline;
 mod open;
 #[cfg(test)]
 mod open_tests;
+mod read_only;
+mod salvage;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 
@@ -21,3 +23,5 @@ pub use offline::{BlockFileFailure, catch_block_file_failure, open_stopped};
 #[cfg(any(test, feature = "sim"))]
 use open::open_in;
 pub use open::{InitialState, Opened, has_checkpoint, open};
+pub use read_only::{MemberFiles, repeat_while_changing};
+pub use salvage::{LostWrites, Salvaged};

@@ -14,10 +14,10 @@ use super::open::{InitialState, Opened, open};
 use crate::apply_loop::{ApplyCore, Committed, CommittedEntry};
 use crate::checkpointer::{Reclaim, StoreError};
 use crate::cluster::ClusterState;
-use crate::mvcc::{Origin, StoreMeta};
+use crate::mvcc::{Origin, Store, StoreMeta};
 use crate::snapshot::Export;
 use crate::wal_writer::{Identity, WalOptions};
-use crate::{ClusterId, EntryId, LogIndex, MemberId};
+use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
 
 /// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;
@@ -67,13 +67,39 @@ pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError
     // data.
     let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
+    let force_new = false;
+    open(WalOptions::new(wal_dir), snap_dir, tool_cache(), identity, &initial_state, force_new)
+}
+
+/// The value cache of a tool.
+pub(super) fn tool_cache() -> Arc<ValueCache> {
     // If a block file cannot be read or written, unwind the stack. `catch_block_file_failure`
     // catches the unwinding and returns an error.
     let fail = |reason: &str| resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
     // The cache has size 0, because a tool reads each stored value only once.
-    let values = Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)));
-    let force_new = false;
-    open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, force_new)
+    Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)))
+}
+
+/// Applies `entries` to the cluster's state and the store, as ApplyLoop and Mvcc do in a running
+/// member.
+pub(super) fn apply_entries(
+    core: &mut ApplyCore,
+    store: &mut Store,
+    entries: &[Entry],
+) -> Result<(), String> {
+    for chunk in entries.chunks(BATCH_ENTRIES) {
+        let entries =
+            chunk.iter().cloned().map(|entry| CommittedEntry { entry, reply: None }).collect();
+        // `plan` applies the changes to the cluster's state, and returns the operations for the
+        // store.
+        let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
+        for operation in plan.batch.operations {
+            // Ignore the result: no client waits for it, and a refused operation has no effect.
+            let _ = store.apply(operation.kind, &operation.access, None, &mut Vec::new());
+        }
+        store.finish_batch();
+    }
+    Ok(())
 }
 
 impl Opened {
@@ -139,21 +165,6 @@ impl Opened {
         Ok((Export::new(meta, Arc::new(view)), hard_state, pending))
     }
 
-    /// Applies all entries of the log, and returns the resulting state. As with
-    /// `--force-new-cluster`, entries beyond the commit index on disk are applied too, because that
-    /// index may lag behind writes that were acknowledged to clients.
-    ///
-    /// # Errors
-    /// When the log cannot be read, or the member has not received its first snapshot.
-    pub fn into_backup(mut self) -> Result<Export, String> {
-        if self.applied == LogIndex::ZERO {
-            return Err("this member has not joined its cluster yet, so it has no data".to_owned());
-        }
-        let (_, pending) = self.apply_committed()?;
-        self.apply(&pending)?;
-        self.into_export().map(|(export, ..)| export)
-    }
-
     /// Applies the committed entries. Returns raft's hard state, and the remaining entries, which
     /// are not known to be committed.
     fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
@@ -177,24 +188,13 @@ impl Opened {
         Ok((state.hard_state, pending))
     }
 
-    /// Applies `entries` to the cluster's state and the store, as ApplyLoop and Mvcc do in a
-    /// running member.
     fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
         self.store.set_block_files(self.checkpoints.block_files());
         let mut core = ApplyCore::new(std::mem::take(&mut self.cluster));
-        for chunk in entries.chunks(BATCH_ENTRIES) {
-            let entries =
-                chunk.iter().cloned().map(|entry| CommittedEntry { entry, reply: None }).collect();
-            // `plan` applies the changes to the cluster's state, and returns the operations for the
-            // store.
-            let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
-            for operation in plan.batch.operations {
-                // Ignore the result: no client waits for it, and a refused operation has no effect.
-                let _ = self.store.apply(operation.kind, &operation.access, None, &mut Vec::new());
-            }
-            self.store.finish_batch();
-            self.applied = plan.batch.index;
-            self.applied_term = plan.batch.term;
+        apply_entries(&mut core, &mut self.store, entries)?;
+        if let Some(last) = entries.last() {
+            self.applied = LogIndex::new(last.index);
+            self.applied_term = Term::new(last.term);
         }
         self.cluster = core.cluster().as_ref().clone();
         self.leases = self.store.lease_meta();

@@ -18,6 +18,7 @@ use crate::checkpointer::{
     CheckpointInfo, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
 };
 use crate::cluster::ClusterState;
+use crate::damage::WAYS_OUT;
 use crate::log_entry::decode_request;
 use crate::mvcc::{LeaseMeta, LogBlock, Origin, Store, StoreMeta};
 use crate::raft_node::LogStore;
@@ -26,9 +27,6 @@ use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// Maximum number of checkpoint blocks that are read from disk but not yet loaded into the store.
 const BLOCKS_AHEAD: usize = 64;
-
-/// The advice that ends the error messages about a missing log or checkpoint.
-const IF_LOST: &str = "if it is lost, move this member's data away and start it with 'castd join'";
 
 /// How a member starts if its data directory is empty.
 #[derive(Clone, Debug)]
@@ -128,7 +126,7 @@ pub(crate) fn open_in(
     if checkpoints.current().is_none() {
         if dir.has_wal()? {
             return Err(OpenError::Mismatch(format!(
-                "{} has a log, but there is no checkpoint in {}; {IF_LOST}",
+                "{} has a log, but there is no checkpoint in {}; {WAYS_OUT}",
                 dir.wal_dir().display(),
                 snap_dir.display()
             )));
@@ -230,7 +228,7 @@ fn mark_log_created(
 }
 
 /// The last entry that a checkpoint covers.
-fn last_entry(checkpoint: &CheckpointInfo) -> EntryId {
+pub(super) fn last_entry(checkpoint: &CheckpointInfo) -> EntryId {
     EntryId { index: checkpoint.applied_index, term: checkpoint.applied_term }
 }
 
@@ -246,7 +244,7 @@ fn build_store(blocks: &Receiver<LogBlock>, compact_revision: i64) -> Store {
 
 /// Loads the current checkpoint. This thread reads its blocks, while a second thread builds the
 /// store from them.
-fn load_checkpoint(
+pub(super) fn load_checkpoint(
     checkpoints: &mut dyn CheckpointStore,
     dir: &Path,
 ) -> Result<(Store, StoreMeta, CheckpointInfo), OpenError> {
@@ -290,7 +288,7 @@ fn open_wal(
             // The member had a log and has lost it. Creating a new log would be unsafe, because the
             // member would forget its votes and the entries that it has acknowledged.
             Origin::Log | Origin::Installed => Err(OpenError::Mismatch(format!(
-                "the checkpoint covers the log up to index {index}, but there is no log in {}; {IF_LOST}",
+                "the checkpoint covers the log up to index {index}, but there is no log in {}: check --wal-dir; {WAYS_OUT}",
                 dir.wal_dir().display()
             ))),
         };
@@ -302,13 +300,19 @@ fn open_wal(
         Origin::Initial | Origin::Installed => dir.open_wal_at_snapshot(&marker)?,
     };
     check_log(dir.wal_dir(), &recovered, &marker, identity)?;
+    if let Some(torn_tail) = &recovered.cut {
+        tracing::warn!(
+            path = %torn_tail.path.display(), offset = torn_tail.offset, bytes = torn_tail.bytes,
+            detail = torn_tail.detail,
+            "truncated a torn write at the end of the log; it was never acknowledged"
+        );
+    }
     Ok((wal, Log { hard_state: recovered.hard_state, entries: recovered.entries }))
 }
 
 /// Checks that the log and the checkpoint belong together: they must have the same member, the same
-/// cluster, and the same term at the checkpoint's index. Also warns if recovery has truncated a
-/// torn write at the end of the log.
-fn check_log(
+/// cluster, and the same term at the checkpoint's index.
+pub(super) fn check_log(
     dir: &Path,
     recovered: &Recovered,
     checkpoint: &SnapshotMarker,
@@ -316,7 +320,7 @@ fn check_log(
 ) -> Result<(), OpenError> {
     if recovered.identity != identity {
         return Err(OpenError::Mismatch(format!(
-            "the log in {} belongs to member {} of cluster {}, the checkpoint to member {} of cluster {}",
+            "the log in {} belongs to member {} of cluster {}, the checkpoint to member {} of cluster {}: check --wal-dir; {WAYS_OUT}",
             dir.display(),
             recovered.identity.member_id,
             recovered.identity.cluster_id,
@@ -330,18 +334,11 @@ fn check_log(
         && term != checkpoint.term
     {
         return Err(OpenError::Mismatch(format!(
-            "entry {} is of term {term} in the log in {}, and of term {} in the checkpoint",
+            "entry {} is of term {term} in the log in {}, and of term {} in the checkpoint; {WAYS_OUT}",
             checkpoint.index,
             dir.display(),
             checkpoint.term,
         )));
-    }
-    if let Some(torn_tail) = &recovered.cut {
-        tracing::warn!(
-            path = %torn_tail.path.display(), offset = torn_tail.offset, bytes = torn_tail.bytes,
-            detail = torn_tail.detail,
-            "truncated a torn write at the end of the log; it was never acknowledged"
-        );
     }
     Ok(())
 }

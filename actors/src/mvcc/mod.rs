@@ -31,11 +31,11 @@ mod actor_tests;
 
 pub use castd_storage::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
 pub use castd_storage::mvcc::{
-    Allowance, Applied, BLOCK_BYTES, DbSizes, DeferredPairs, DeferredRanges, EventFilter, HashKv,
-    KeyBudget, KeyMemory, LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LeaseMeta, LogBlock,
-    MessagePlan, OperationKind, OperationName, Origin, Outcome, PIECE_BYTES, Piece, PieceLimits,
-    Position, RangeSummary, ReadError, Record, RecordSize, ScrubProgress, Store, StoreMeta, View,
-    Writes,
+    Allowance, Applied, BLOCK_BYTES, DamagedValues, DbSizes, DeferredPairs, DeferredRanges,
+    EventFilter, HashKv, KeyBudget, KeyMemory, LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LeaseMeta,
+    LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome, PIECE_BYTES, Piece,
+    PieceLimits, Position, RangeSummary, ReadError, Record, RecordSize, ScrubProgress, Store,
+    StoreMeta, View, Writes,
 };
 pub use castd_storage::{KeyRange, Revision};
 

@@ -213,6 +213,9 @@ impl<S> RaftCore<S> {
                 RaftMessage::SetQuarantined(is_quarantined) => {
                     self.quarantine = is_quarantined.then(|| Quarantine::new(self.now));
                 }
+                RaftMessage::SetDirectoryLost(is_lost) => {
+                    self.proposals.is_directory_lost = is_lost
+                }
                 RaftMessage::Progress { reply } => {
                     // The client may be gone; ignore the error.
                     let _ = reply.send(replication_progress(&self.node.raft));
@@ -835,6 +838,7 @@ impl<S> RaftCore<S> {
             is_repeating_removal: self.removal.is_pending(),
             is_stalled: self.slow_disks.own.is_stalled(),
             is_left_behind: self.slow_disks.is_left_behind(&self.node.raft),
+            is_directory_lost: self.proposals.is_directory_lost,
             ..self.status.next(&self.node.raft, leader, self.applied)
         };
         if next.leader_changes > self.status.leader_changes {

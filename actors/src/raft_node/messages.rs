@@ -34,6 +34,8 @@ pub enum RaftMessage {
     /// Start (`true`) or end (`false`) this member's quarantine. A quarantined member's data may be
     /// wrong, so it avoids leading and sends no snapshots.
     SetQuarantined(bool),
+    /// Report that the only voter's data directory is gone (`true`) or back (`false`).
+    SetDirectoryLost(bool),
     /// Report how far the other members have replicated the log.
     Progress {
         /// Receives the id of every peer, with the last log index that the peer is known to have.

@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use castd_proto::etcdserverpb::internal_raft_request::Op;
 use foldhash::HashMap;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Raft, RawNode, StateRole};
@@ -27,7 +28,7 @@ use super::settings::RaftSettings;
 use super::tick::Tick;
 use super::typed::TypedRaft;
 use crate::framework::{Error, InjectedFault, is_injected};
-use crate::log_entry::proposal_id;
+use crate::log_entry::{decode_request, proposal_id};
 use crate::mvcc::Reply;
 use crate::{LogIndex, MemberId, Term};
 
@@ -126,6 +127,8 @@ pub(super) struct Proposals {
     /// The term of a leader whose process seems to have ended. [`Self::fail_sent_to_gone_leader`]
     /// fails the proposals that were lost with that leader, and clears this field.
     gone_term: Option<Term>,
+    /// Whether writes are refused, because no later start would find them.
+    pub(super) is_directory_lost: bool,
 }
 
 impl Proposals {
@@ -141,6 +144,7 @@ impl Proposals {
             returning: BTreeMap::new(),
             ended_term: Term::ZERO,
             gone_term: None,
+            is_directory_lost: false,
         }
     }
 
@@ -154,6 +158,10 @@ impl Proposals {
         now: Tick,
         had_leader: bool,
     ) {
+        if self.refuses(&entry) {
+            reply.send(Err(Error::DirectoryLost));
+            return;
+        }
         let stage = Stage::Queued;
         self.pending.insert(id, Pending { reply, since: now, had_leader, only_in_term, stage });
         self.enqueue(Queued { entry, since: now, origin: Origin::Own(id) });
@@ -189,6 +197,9 @@ impl Proposals {
     /// Queues proposals that another member forwarded, unless too many are queued.
     fn add_forwarded(&mut self, entries: Vec<Entry>, forwarder: Forwarder, now: Tick) {
         for entry in entries {
+            if self.refuses(&entry) {
+                continue;
+            }
             let bytes = entry_bytes(&entry);
             if self.forwarded_bytes + bytes > self.forwarded_bytes_max {
                 tracing::warn!("dropped a forwarded proposal: too many wait for a leader");
@@ -197,6 +208,19 @@ impl Proposals {
             self.forwarded_bytes += bytes;
             self.enqueue(Queued { entry, since: now, origin: Origin::Peer(forwarder) });
         }
+    }
+
+    /// A backup needs a login, and a keep-alive may need a lease checkpoint, so these pass.
+    fn refuses(&self, entry: &Entry) -> bool {
+        if !self.is_directory_lost {
+            return false;
+        }
+        let is_needed = entry.entry_type() == EntryType::EntryNormal
+            && matches!(
+                decode_request(entry.data.clone()),
+                Ok((_, Op::Authenticate(_) | Op::LeaseCheckpoint(_)))
+            );
+        !is_needed
     }
 
     fn enqueue(&mut self, queued: Queued) {

@@ -49,6 +49,8 @@ pub struct RaftStatus {
     pub is_stalled: bool,
     /// Whether this member is stalled while the other members commit entries.
     pub is_left_behind: bool,
+    /// Whether this member refuses writes, because it is the only voter and its directory is gone.
+    pub is_directory_lost: bool,
 }
 
 impl Published<RaftStatus> {

@@ -183,6 +183,10 @@ impl<E: WalEvents> WalWriter<E> {
 impl<E: WalEvents> Actor for WalWriter<E> {
     const NAME: &'static str = "wal_writer";
 
+    fn start(&mut self, _: &mut Context<Self>) {
+        self.wal.remove_left_overs();
+    }
+
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(first) = context.take_one(&self.inbox) else { return };
         if let Err(error) = self.serve(first, context) {

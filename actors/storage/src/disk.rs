@@ -70,6 +70,10 @@ pub trait DiskFile: Send + Sync {
     fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)
     }
+    /// Declares this file, at `path`, to be the segment that the log writes; see [`pinned`].
+    fn set_open_segment(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
     /// Makes all written data durable.
     fn sync_data(&mut self) -> io::Result<()>;
 }
@@ -163,6 +167,12 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        // A rename that has succeeded must become durable, even if the directory has moved since.
+        if !self.unsafe_no_fsync
+            && let Some(synced) = pinned::sync_watched(dir)
+        {
+            return synced;
+        }
         pinned::check(dir)?;
         if self.unsafe_no_fsync { Ok(()) } else { File::open(dir)?.sync_all() }
     }
@@ -241,6 +251,11 @@ impl DiskFile for RealFile {
 
     #[cfg(not(target_os = "linux"))]
     fn reserve(&mut self, _bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn set_open_segment(&self, path: &Path) -> io::Result<()> {
+        pinned::set_open_segment(path, &self.file.metadata()?);
         Ok(())
     }
 

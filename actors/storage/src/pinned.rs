@@ -5,17 +5,33 @@
 //! with the directory that the path leads to now. Each operation that takes a path calls [`check`]
 //! first. Operations on open files need no check, because a mount or a rename does not redirect
 //! them.
+//!
+//! A pinned directory can also be *lost*: deleted, emptied, moved away or forbidden. The open files
+//! may then be the last copy of the data, so the log and the checkpoints do not end the process
+//! over it. They go on without new files, and the caller of [`find_lost`] decides what follows.
 
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
+
+/// `rm -r` can make an operation fail this long before the directory counts as lost.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(1);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pinned directories. The list is global, because a mount affects the whole process.
 static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
+
+/// The path and the inode of the file that the log writes, by the log's directory.
+static OPEN_SEGMENTS: Mutex<BTreeMap<PathBuf, (PathBuf, u64)>> = Mutex::new(BTreeMap::new());
 
 /// Error: the path of a pinned directory now leads to a different directory.
 #[derive(Debug, thiserror::Error)]
@@ -24,10 +40,26 @@ static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
 )]
 pub struct DirReplaced(PathBuf);
 
+/// Error: a new process would not find the files of a pinned directory.
+#[derive(Debug, thiserror::Error)]
+pub enum DirLost {
+    /// The directory was deleted or moved.
+    #[error("the data directory is gone: {0} was deleted or moved")]
+    Missing(PathBuf),
+    /// The directory's files were deleted or moved.
+    #[error("the data directory is gone: files in {0} were deleted, moved or replaced")]
+    Emptied(PathBuf),
+    /// This process may no longer use the directory.
+    #[error("the data directory is gone: permission denied for {0}")]
+    Forbidden(PathBuf),
+}
+
 #[derive(Debug)]
 struct OpenDir {
     path: PathBuf,
     file: File,
+    /// The directory is lost unless the name of one of its files ends in this text.
+    needed_suffix: Option<&'static str>,
 }
 
 impl OpenDir {
@@ -40,6 +72,49 @@ impl OpenDir {
         let found = self.path.metadata()?;
         Ok(found.dev() != opened.dev() || found.ino() != opened.ino())
     }
+
+    /// Other errors, such as a lack of descriptors, say nothing about the directory.
+    fn loss(&self) -> Option<DirLost> {
+        use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+        let path = self.path.clone();
+        match self.is_replaced().map_err(|error| error.kind()) {
+            Ok(false) if self.is_forbidden() => Some(DirLost::Forbidden(path)),
+            Ok(false) if self.is_emptied() || self.lacks_open_segment() => {
+                Some(DirLost::Emptied(path))
+            }
+            Ok(true) if self.is_deleted() => Some(DirLost::Missing(path)),
+            Err(NotFound | NotADirectory) => Some(DirLost::Missing(path)),
+            Err(PermissionDenied) => Some(DirLost::Forbidden(path)),
+            _ => None,
+        }
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|opened| opened.nlink() == 0)
+    }
+
+    fn is_forbidden(&self) -> bool {
+        let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+        accessat(CWD, &self.path, rights, AtFlags::EACCESS) == Err(Errno::ACCESS)
+    }
+
+    /// A copy of the segment does not count, because the log's writes do not reach it.
+    fn lacks_open_segment(&self) -> bool {
+        let current = || OPEN_SEGMENTS.lock().get(&self.path).cloned();
+        let Some((path, inode)) = current() else { return false };
+        let is_missing = match path.metadata() {
+            Ok(found) => found.ino() != inode,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        // The log may have moved on, and released the segment.
+        is_missing && current() == Some((path, inode))
+    }
+
+    fn is_emptied(&self) -> bool {
+        let Some(suffix) = self.needed_suffix else { return false };
+        let Ok(mut files) = self.path.read_dir() else { return false };
+        files.all(|file| file.is_ok_and(|it| !it.file_name().to_string_lossy().ends_with(suffix)))
+    }
 }
 
 /// A directory that stays pinned until this value is dropped.
@@ -50,11 +125,14 @@ pub struct PinnedDir {
 
 impl PinnedDir {
     /// Opens the directory at `path` and pins it, so that [`check`] can detect when it is replaced.
+    /// With `needed_suffix`, [`find_lost`] watches the directory too, and expects a file whose name
+    /// ends in that text.
     ///
     /// # Errors
     /// When the directory cannot be opened.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        let dir = Arc::new(OpenDir { path: path.to_owned(), file: File::open(path)? });
+    pub fn open(path: &Path, needed_suffix: Option<&'static str>) -> io::Result<Self> {
+        let dir =
+            Arc::new(OpenDir { path: path.to_owned(), file: File::open(path)?, needed_suffix });
         PINNED.lock().push(Arc::clone(&dir));
         Ok(Self { dir })
     }
@@ -86,6 +164,56 @@ pub fn find_replaced() -> Option<DirReplaced> {
     Some(DirReplaced(dir.path.clone()))
 }
 
+/// Makes the directory of `path` count as lost unless `path` leads to `segment`.
+pub(crate) fn set_open_segment(path: &Path, segment: &Metadata) {
+    if let Some(dir) = path.parent() {
+        OPEN_SEGMENTS.lock().insert(dir.to_owned(), (path.to_owned(), segment.ino()));
+    }
+}
+
+/// Syncs a watched directory, wherever it is now. Returns `None` for other directories.
+pub(crate) fn sync_watched(path: &Path) -> Option<io::Result<()>> {
+    watched(path).map(|dir| dir.file.sync_all())
+}
+
+/// Finds a watched directory that is lost.
+pub fn find_lost() -> Option<DirLost> {
+    pinned_dirs().iter().filter(|dir| dir.needed_suffix.is_some()).find_map(|dir| dir.loss())
+}
+
+/// Whether `dir` belongs to a running member that has lost one of its directories.
+pub(crate) fn is_lost(dir: &Path) -> bool {
+    is_watched(dir) && find_lost().is_some()
+}
+
+/// Whether a running member's operation in `dir` has failed because its files were taken away.
+/// They may be back already.
+pub(crate) fn is_caused_by_loss(dir: &Path, error: &(dyn Error + 'static)) -> bool {
+    if !is_watched(dir) {
+        return false;
+    }
+    let cause: Option<&io::Error> = error.source().unwrap_or(error).downcast_ref();
+    if cause.is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound) {
+        return true;
+    }
+    let started = Instant::now();
+    while started.elapsed() < REMOVAL_TIME_MAX {
+        if find_lost().is_some() {
+            return true;
+        }
+        std::thread::sleep(REMOVAL_CHECK_INTERVAL);
+    }
+    false
+}
+
+pub(crate) fn is_watched(path: &Path) -> bool {
+    watched(path).is_some()
+}
+
+fn watched(path: &Path) -> Option<Arc<OpenDir>> {
+    pinned_dirs().into_iter().find(|dir| dir.path == path && dir.needed_suffix.is_some())
+}
+
 /// Returns a copy of the list of pinned directories. With a copy, callers do not hold the lock
 /// during system calls, which may hang on a stalled disk.
 fn pinned_dirs() -> Vec<Arc<OpenDir>> {
@@ -106,7 +234,7 @@ mod tests {
         let file = dir.join("manifest");
         let disk = RealDisk { unsafe_no_fsync: true };
         disk.create_dir(&dir).unwrap();
-        let pinned = PinnedDir::open(&dir).unwrap();
+        let pinned = PinnedDir::open(&dir, None).unwrap();
         disk.create(&file).unwrap();
 
         fs::rename(&dir, root.path().join("hidden")).unwrap();

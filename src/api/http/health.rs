@@ -74,6 +74,10 @@ async fn check(
     if !serializable && actors.raft_status().is_stalled {
         return Err("DISK STALLED".to_owned());
     }
+    // A restart would discard the last copy of the data.
+    if !serializable && actors.raft_status().is_directory_lost {
+        return Err("DATA DIRECTORY GONE".to_owned());
+    }
     if !serializable && actors.raft_status().leader == MemberId::NONE {
         return Err("RAFT NO LEADER".to_owned());
     }

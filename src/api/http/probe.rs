@@ -4,6 +4,7 @@ use axum::Router;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use castd_actors::Error;
 use castd_actors::cluster_monitor::Quarantine;
 use castd_proto::etcdserverpb::AlarmType;
 use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
@@ -39,6 +40,9 @@ impl Check {
     async fn run(self, http: &HttpServices) -> Result<(), String> {
         let services = &http.services;
         match self {
+            Self::DataCorruption if services.actors.raft_status().is_directory_lost => {
+                Err(Error::DirectoryLost.to_string())
+            }
             Self::DataCorruption => {
                 let view = services.actors.view();
                 let corrupt = AlarmType::Corrupt as i32;

@@ -100,10 +100,13 @@ pub(super) enum SnapshotCommand {
         /// The member's WAL directory, if it has a dedicated one.
         #[arg(long, value_name = "string")]
         wal_dir: Option<PathBuf>,
+        /// Save what damaged files still have. Exits with 3 if keys or writes are or may be lost.
+        #[arg(long)]
+        salvage: bool,
     },
     /// Restores a snapshot to a new data directory.
     Restore(Restore),
-    /// Prints a snapshot's hash, revision, key count and size, and checks all of its pages.
+    /// Prints a snapshot's hash, revision, key count and size, and checks its pages and SHA-256.
     #[command(alias = "s")]
     Status {
         /// The snapshot.

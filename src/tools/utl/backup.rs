@@ -10,17 +10,20 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::damage::WAYS_OUT;
+use castd_actors::data_dir::repeat_while_changing;
 use castd_common::cli::Backup;
 use castd_common::cli::{Failure, Progress, non_empty};
-use castd_common::os::sync_parent;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use castd_common::os::{raise_open_files_limit, sync_parent};
 
 use super::stopped_member::StoppedMember;
-use crate::node::existing;
+use crate::node::{FileError, existing, failed};
 
-const ATTEMPTS_MAX: u32 = 10;
+/// These names come and go with each checkpoint, or belong to root.
+const NOT_COPIED: [&str; 3] = ["stage", "manifest.tmp", "lost+found"];
 
 /// Copies the member's files. The copy gets its final name only when it is complete.
 pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
@@ -36,7 +39,7 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     copy_consistently(&source, &partial, wal_dir).map_err(|error| {
         let from = options.data_dir.display();
         let to = options.backup_dir.display();
-        Failure::new(1, format!("cannot copy {from} to {to}: {}", error.text))
+        Failure::new(1, format!("cannot copy {from} to {to}: {error}"))
     })?;
     fs::rename(partial.join("member"), &member_dir)?;
     fs::remove_dir(&partial)?;
@@ -45,33 +48,26 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
 
 /// Copies the member's files to a new data directory, and checks the copy by opening it. Retries if
 /// the copy fails or is inconsistent. If all attempts fail, removes the incomplete copy.
-pub(super) fn copy_consistently(
+fn copy_consistently(
     source: &StoppedMember,
     data_dir: &Path,
     wal_dir: Option<&PathBuf>,
-) -> Result<StoppedMember, Failure> {
-    // Raise the limit of open files, because all source files are held open at the same time. An
-    // error is ignored here: if the limit is too low, opening a file fails later.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-
+) -> Result<(), String> {
+    // All source files are held open at the same time.
+    raise_open_files_limit();
     let _progress = Progress::spinner("copying");
     let target = StoppedMember::new(data_dir, wal_dir);
-    let mut attempts = 0;
-    while let Err(error) = copy_member(source, &target) {
+    repeat_while_changing(|| {
+        let Err(error) = copy_member(source, &target) else { return Ok(()) };
         // Errors are ignored, because the failed attempt may not have created these directories.
         let _ = fs::remove_dir_all(&target.wal_dir);
         let _ = fs::remove_dir_all(data_dir);
-        attempts += 1;
-        if attempts == ATTEMPTS_MAX {
-            return Err(error);
-        }
-    }
-    Ok(target)
+        Err(error.text)
+    })
 }
 
-/// Makes one attempt to copy the checkpoint (the store's files) and the WAL. Then opens the copy to
-/// check that it is consistent.
+/// Makes one attempt to copy the checkpoint (the store's files) and the WAL. Then opens the copy
+/// and reads all its values.
 fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Failure> {
     // Open the checkpoint's files before the WAL's files, so that the copied WAL reaches at least
     // the checkpoint's index.
@@ -81,28 +77,56 @@ fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Fai
     // Copy the WAL before the checkpoint, because the member overwrites a WAL segment when it
     // recycles the segment.
     for (mut file, path) in wal_files.into_iter().chain(checkpoint_files) {
-        let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-        io::copy(&mut file, &mut copy)?;
-        copy.sync_all()?;
-        sync_parent(&path)?;
+        copy_file(&mut file, &path).map_err(failed("copy", &path))?;
     }
-    target.open(Duration::ZERO).map(drop)
+    // The damaged copy is removed, so the error names the original.
+    check_copy(target).map_err(|mut error| {
+        for (copy, original) in
+            [(&target.snap_dir, &source.snap_dir), (&target.wal_dir, &source.wal_dir)]
+        {
+            let prefix = |dir: &Path| dir.join("").display().to_string();
+            error.text = error.text.replace(&prefix(copy), &prefix(original));
+        }
+        error
+    })
+}
+
+fn check_copy(copy: &StoppedMember) -> Result<(), Failure> {
+    let (_lock, opened) = copy.open(Duration::ZERO)?;
+    let view = opened.store.view(opened.applied, opened.applied_term, Arc::default());
+    match view.find_damaged_values().files.first() {
+        Some(file) => {
+            Err(Failure::new(1, format!("a value in {} is damaged; {WAYS_OUT}", file.display())))
+        }
+        None => Ok(()),
+    }
+}
+
+fn copy_file(file: &mut File, to: &Path) -> io::Result<()> {
+    let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
+    io::copy(file, &mut copy)?;
+    copy.sync_all()?;
+    sync_parent(to)
 }
 
 /// Opens all files under `from`, recursively, so that they stay readable even if the member deletes
 /// them. Returns each open file with its destination path under `to`. Also creates the destination
 /// directories.
-fn open_files(from: &Path, to: &Path) -> io::Result<Vec<(File, PathBuf)>> {
-    DirBuilder::new().recursive(true).mode(0o700).create(to)?;
-    sync_parent(to)?;
+fn open_files(from: &Path, to: &Path) -> Result<Vec<(File, PathBuf)>, FileError> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(to);
+    created.and_then(|()| sync_parent(to)).map_err(failed("create", to))?;
     let mut files = Vec::new();
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
+    for entry in fs::read_dir(from).map_err(failed("list", from))? {
+        let entry = entry.map_err(failed("list", from))?;
+        if NOT_COPIED.iter().any(|name| entry.file_name() == *name) {
+            continue;
+        }
+        let path = entry.path();
         let copy = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            files.extend(open_files(&entry.path(), &copy)?);
+        if entry.file_type().map_err(failed("stat", &path))?.is_dir() {
+            files.extend(open_files(&path, &copy)?);
         } else {
-            files.push((File::open(entry.path())?, copy));
+            files.push((File::open(&path).map_err(failed("open", &path))?, copy));
         }
     }
     Ok(files)

@@ -7,6 +7,7 @@
 mod args;
 mod backup;
 mod export;
+mod save;
 mod snapshot;
 mod stopped_member;
 
@@ -67,8 +68,11 @@ fn execute(cli: args::Cli) -> Result<(), Failure> {
             restore(&options)
         }
         Some(Command::Snapshot {
-            command: Some(SnapshotCommand::Save { filename, data_dir, wal_dir }),
-        }) => StoppedMember::new(&data_dir, wal_dir.as_ref()).save(&filename, cli.timeout),
+            command: Some(SnapshotCommand::Save { filename, data_dir, wal_dir, salvage }),
+        }) => {
+            let member = StoppedMember::new(&data_dir, wal_dir.as_ref());
+            if salvage { save::salvage(&member, &filename) } else { save::save(&member, &filename) }
+        }
         Some(Command::Backup(options)) => backup(&options),
         Some(Command::Hashkv { filename, rev }) => snapshot::hashkv(&filename, rev, format?),
         Some(Command::Defrag { data_dir, wal_dir }) => {

@@ -2,19 +2,18 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use castd_actors::actor_system::create;
 use castd_actors::block_file::{BlockFiles, MayWait};
-use castd_actors::etcd::{EtcdDatabase, EtcdError, ImportedMember, ImportedStore, read_store};
+use castd_actors::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
 use castd_actors::mvcc::Record;
-use castd_actors::snapshot::Export;
 use castd_actors::wal_writer::WalOptions;
-use castd_actors::{ClusterState, EtcdVersion, Identity, LogIndex, Term};
+use castd_actors::{ClusterState, Identity, LogIndex, Term};
 use castd_bbolt::Database;
 use castd_common::cli::Restore;
 use castd_common::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
@@ -109,6 +108,7 @@ impl SnapshotStatus {
                 Ok::<_, Failure>(())
             })?;
         }
+        check_hash(path, !has_hash(fs::metadata(path)?.len()))?;
         Ok(Self { hash, revision, keys: keys.len(), entries, bytes: database.bytes(), version })
     }
 
@@ -124,24 +124,6 @@ impl SnapshotStatus {
             column("TOTAL SIZE", "Size", "totalSize", json!(bytes), human_bytes(bytes)),
         ]
     }
-}
-
-/// Writes a snapshot, with its SHA-256 at the end, and syncs it.
-pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
-    let version = export.meta().cluster.version.clone().unwrap_or_default();
-    // Use the format of etcd 3.7, or of the cluster version if that is lower.
-    let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
-    let progress = Progress::new("saving", database.bytes());
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    let mut file = BufWriter::with_capacity(1 << 20, file);
-    let mut digest = Context::new(&SHA256);
-    database.write(|bytes| {
-        digest.update(bytes);
-        progress.add(bytes.len() as u64);
-        file.write_all(bytes)
-    })?;
-    file.write_all(digest.finish().as_ref())?;
-    file.into_inner()?.sync_all()
 }
 
 /// Runs `castutl hashkv`, which prints the hash of a snapshot's history up to `revision`.
@@ -290,6 +272,10 @@ fn text_of(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
+fn has_hash(file_bytes: u64) -> bool {
+    file_bytes % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64
+}
+
 /// Checks the SHA-256 at the end of the file. If `skip` is set, only checks that the file can be
 /// opened.
 fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
@@ -300,8 +286,7 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     if skip {
         return Ok(());
     }
-    let has_hash = length % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64;
-    if !has_hash {
+    if !has_hash(length) {
         return Err(Failure::new(1, "snapshot missing hash but --skip-hash-check=false"));
     }
     let mut digest = Context::new(&SHA256);

@@ -1,19 +1,15 @@
 //! Commands for the data directory of a stopped castd member.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{Opened, Quarantine, open_stopped};
-use castd_actors::wal_writer::exists;
+use castd_actors::damage::WAYS_OUT;
+use castd_actors::wal_writer;
 use castd_common::cli::{Failure, Progress, non_empty};
-use castd_common::os::sync_parent;
 
-use super::backup::copy_consistently;
-use super::snapshot;
-use crate::node::{AsOwner, DataDir, DataDirError, has_etcd_data};
+use crate::node::{AsOwner, DataDir, DataDirError, exists, failed, has_etcd_data};
 
 /// The pause between two attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -100,69 +96,39 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// Runs `snapshot save`, which writes a snapshot to `path`. If the member is running, its files
-    /// are first copied to a temporary directory next to `path`, and the snapshot is made from that
-    /// copy.
-    pub(super) fn save(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
-        self.check()?;
-        // Only a running member holds the lock on its data directory.
-        let is_running =
-            matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_)));
-        if !is_running {
-            return self.save_stopped(path, timeout);
-        }
-        let copy_dir = path.with_added_extension("castutl-copy");
-        let failed = |reason: String| {
-            let dir = copy_dir.display();
-            Failure::new(
-                1,
-                format!("cannot copy the files of the running member to {dir}: {reason}"),
-            )
-        };
-        // Remove the copy that an interrupted run may have left. An error is ignored, because
-        // usually there is no such copy.
-        let _ = fs::remove_dir_all(&copy_dir);
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&copy_dir)
-            .map_err(|error| failed(error.to_string()))?;
-        let copy = copy_consistently(self, &copy_dir, None).map_err(|error| failed(error.text))?;
-        let saved = copy.save_stopped(path, timeout);
-        fs::remove_dir_all(&copy_dir)?;
-        saved
-    }
-
-    /// Saves a snapshot from files that no running member uses. The snapshot file gets its final
-    /// name only when it is complete.
-    fn save_stopped(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
-        let (_lock, opened) = self.open(timeout)?;
-        let export = opened.into_backup().map_err(|reason| Failure::new(1, reason))?;
-        let part = path.with_added_extension("part");
-        if let Err(error) = snapshot::write(&part, export).and_then(|()| fs::rename(&part, path)) {
-            // An error is ignored, because the file may not have been created.
-            let _ = fs::remove_file(&part);
-            return Err(Failure::new(1, format!("{}: {error}", path.display())));
-        }
-        sync_parent(path)?;
-        println!("Snapshot saved at {}", path.display());
-        Ok(())
-    }
-
     /// Checks that the data directory and the WAL directory contain a castd member's data.
     pub(super) fn check(&self) -> Result<(), Failure> {
+        self.check_data_dir()?;
+        if wal_writer::exists(&self.wal_dir)? {
+            return Ok(());
+        }
+        let mut text = format!(
+            "{} has no log of castd; if the member has a dedicated WAL directory, add --wal-dir",
+            self.wal_dir.display()
+        );
+        if exists(&self.snap_dir)? {
+            text += &format!(". If the log is lost: {WAYS_OUT}");
+        }
+        Err(Failure::new(1, text))
+    }
+
+    /// Checks that the data directory exists, and does not belong to etcd.
+    pub(super) fn check_data_dir(&self) -> Result<(), Failure> {
         if has_etcd_data(&self.snap_dir)? {
             let text = format!("{} belongs to etcd: use etcdutl", self.data_dir.display());
             return Err(Failure::new(1, text));
         }
-        if !self.data_dir.try_exists()? {
+        if !exists(&self.data_dir)? {
             return Err(Failure::new(1, format!("{} does not exist", self.data_dir.display())));
         }
-        if !exists(&self.wal_dir)? {
-            let text = format!(
-                "{} has no log of castd; if the member has a dedicated WAL directory, add --wal-dir",
-                self.wal_dir.display()
-            );
-            return Err(Failure::new(1, text));
+        Ok(())
+    }
+
+    pub(super) fn warn_of_quarantine(&self) -> Result<(), Failure> {
+        let quarantine =
+            Quarantine::read(&self.snap_dir).map_err(failed("read", &self.snap_dir))?;
+        if let Some(error) = quarantine.error() {
+            tracing::warn!("{error}");
         }
         Ok(())
     }
@@ -172,9 +138,7 @@ impl StoppedMember {
     pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
         let lock = self.lock(timeout)?;
-        if let Some(error) = Quarantine::read(&self.snap_dir)?.error() {
-            tracing::warn!("{error}");
-        }
+        self.warn_of_quarantine()?;
         // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
         Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::WaitPolicy;
 use super::cache::{PartId, ValueCache};
+use crate::damage::WAYS_OUT;
 use crate::disk::{Disk, DiskFile, RealDisk};
 
 const PREFIX: &str = "blocks-";
@@ -295,6 +296,14 @@ impl Place {
         self.read(0..bytes, wait, is_valid)
     }
 
+    /// Reads a byte range of the block's values. Unlike the other reads, it verifies nothing, and
+    /// returns its error.
+    pub(crate) fn read_unchecked(&self, range: Range<usize>) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; range.len()];
+        self.file.file.read_at(&mut bytes, self.at.values_offset + range.start as u64)?;
+        Ok(bytes)
+    }
+
     /// Adds all values of the block to the cache, as one entry.
     pub(crate) fn cache_values(&self, values: Bytes) {
         self.file.cache.insert(self.all_values_id(), values);
@@ -368,8 +377,7 @@ impl Place {
             Err(error) => error.to_string(),
         };
         cache.fail(&format!(
-            "cannot read {} bytes at byte {offset} of {}: {reason}; restore a snapshot into a new \
-             data directory, or move this member's data away and start it with 'castd join'",
+            "cannot read {} bytes at byte {offset} of {}: {reason}; {WAYS_OUT}",
             range.len(),
             path.display()
         ))

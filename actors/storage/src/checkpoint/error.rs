@@ -3,11 +3,15 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::damage::{WAYS_OUT, with_advice};
+
+const MISSING: &str = "it is missing";
+
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// A file operation failed.
-    #[error("checkpoint: cannot {action} {}: {source}", path.display())]
+    #[error("checkpoint: cannot {action} {}: {}", path.display(), with_advice(source))]
     Io {
         /// The operation that failed, as a verb such as `create` or `read`.
         action: &'static str,
@@ -18,8 +22,7 @@ pub enum StoreError {
     },
     /// The manifest is damaged.
     #[error(
-        "checkpoint manifest {} is damaged: {reason}; restore a snapshot into a new data \
-         directory, or move this member's data away and start it with 'castd join'",
+        "checkpoint manifest {} is damaged: {reason}; {WAYS_OUT}",
         path.display()
     )]
     ManifestDamaged {
@@ -44,8 +47,7 @@ pub enum StoreError {
     },
     /// A volume (the checkpoint's sled database) or a block file is missing or damaged.
     #[error(
-        "checkpoint volume {}{} is damaged: {reason}; restore a snapshot into a new data \
-         directory, or move this member's data away and start it with 'castd join'",
+        "checkpoint volume {}{} is damaged: {reason}; {WAYS_OUT}",
         volume.display(),
         block.map(|n| format!(", block {n}")).unwrap_or_default()
     )]
@@ -61,9 +63,7 @@ pub enum StoreError {
     /// sled returned an error or panicked. This happened either while it created a database, or
     /// while it read a database whose files had valid checksums.
     #[error(
-        "checkpoint volume {}: sled failed: {reason}; if this happens at start, restore a \
-         snapshot into a new data directory, or move this member's data away and \
-         start it with 'castd join'",
+        "checkpoint volume {}: sled failed: {reason}; if this happens at start: {WAYS_OUT}",
         volume.display()
     )]
     Engine {
@@ -95,6 +95,14 @@ impl StoreError {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         let Self::Io { source, .. } = self else { return false };
         matches!(source.kind(), StorageFull | QuotaExceeded)
+    }
+
+    pub(crate) fn missing(path: &Path) -> Self {
+        Self::damaged(path, None, MISSING)
+    }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        matches!(self, Self::VolumeDamaged { reason, .. } if reason == MISSING)
     }
 
     pub(crate) fn damaged(volume: &Path, block: Option<u32>, reason: impl Into<String>) -> Self {

@@ -44,7 +44,7 @@ mod tests;
 pub use block::fuzz_block;
 pub use error::StoreError;
 pub use manifest::fuzz_manifest;
-pub use sled_store::{SledStore, SledStoreOptions};
+pub use sled_store::{ReadOnly, SledStore, SledStoreOptions};
 pub use store::{
     CheckpointInfo, CheckpointJob, CheckpointStore, CheckpointWritten, LoadVisitor, Reclaim,
 };

@@ -1,6 +1,6 @@
 //! The checkpoint store for production, which uses the real file system and sled.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::StoreError;
@@ -34,6 +34,15 @@ impl Default for SledStoreOptions {
     }
 }
 
+/// How a tool reads a checkpoint that it must not change.
+#[derive(Clone, Debug)]
+pub struct ReadOnly {
+    /// A writable directory for sled's scratch files, for systems without a temporary directory.
+    pub scratch_dir: PathBuf,
+    /// Whether to ignore damage in sled's configuration file, which has no data.
+    pub is_salvage: bool,
+}
+
 /// A [`CheckpointStore`] that uses sled 0.34. The sled database holds the location of each block,
 /// and the state that is not in records, such as leases and members. Only one process may open the
 /// store, so the caller must hold the lock of the data directory.
@@ -51,16 +60,42 @@ impl SledStore {
         options: SledStoreOptions,
         cache: Arc<ValueCache>,
     ) -> Result<Self, StoreError> {
+        Self::open_with(dir, options, cache, None)
+    }
+
+    /// Opens the checkpoint in `dir` only to load it. Changes nothing there, and needs no lock.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub fn open_to_read(
+        dir: &Path,
+        read_only: ReadOnly,
+        cache: Arc<ValueCache>,
+    ) -> Result<Self, StoreError> {
+        Self::open_with(dir, SledStoreOptions::default(), cache, Some(read_only))
+    }
+
+    fn open_with(
+        dir: &Path,
+        options: SledStoreOptions,
+        cache: Arc<ValueCache>,
+        read_only: Option<ReadOnly>,
+    ) -> Result<Self, StoreError> {
         let SledStoreOptions { file_bytes, rewrite_bytes, is_paced } = options;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk { unsafe_no_fsync: false });
         let checkpoints = CheckpointDir::new(Arc::clone(&disk), dir);
-        checkpoints.create()?;
+        let open = if read_only.is_some() {
+            VolumeStore::open_to_read
+        } else {
+            checkpoints.create()?;
+            VolumeStore::open
+        };
         let limits = Limits { file_bytes, rewrite_bytes, files_max: cache.files_max };
         let file_options = BlockFilesOptions { file_bytes, is_paced };
         let files =
             BlockFiles::new(disk, dir, cache, file_options).map_err(StoreError::io("list", dir))?;
-        let volumes = Box::new(SledVolumes { root: dir.to_owned() });
-        VolumeStore::open(checkpoints, volumes, Arc::new(files), limits).map(Self)
+        let volumes = Box::new(SledVolumes { root: dir.to_owned(), read_only });
+        open(checkpoints, volumes, Arc::new(files), limits).map(Self)
     }
 }
 

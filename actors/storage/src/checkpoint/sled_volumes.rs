@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::StoreError;
 use super::scratch::{self, CONF, DB, ScratchDir};
+use super::sled_store::ReadOnly;
 use super::volume::{
     CONF_BYTES_MAX, Checksum, NewVolume, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, VolumeEntry,
     VolumeFiles, VolumeLayout, VolumeVisitor, Volumes, check_file, name_of, read_pieces,
@@ -29,6 +30,7 @@ const MEMORY_DIR: &str = "/dev/shm";
 #[derive(Debug)]
 pub(super) struct SledVolumes {
     pub(super) root: PathBuf,
+    pub(super) read_only: Option<ReadOnly>,
 }
 
 impl SledVolumes {
@@ -49,7 +51,9 @@ impl Volumes for SledVolumes {
 
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError> {
         let dir = self.dir_of(entry.number);
-        check_conf(entry, &dir)?;
+        if !self.read_only.as_ref().is_some_and(|read_only| read_only.is_salvage) {
+            check_conf(entry, &dir)?;
+        }
         // Copies the database to a scratch directory, and opens the copy.
         let open_copy = |scratch: Result<ScratchDir, StoreError>| {
             let scratch = scratch?;
@@ -57,14 +61,16 @@ impl Volumes for SledVolumes {
             let engine = Engine::open(&scratch, entry.segment_bytes, &dir)?;
             Ok::<_, StoreError>((engine, scratch))
         };
-        let (engine, _scratch) = match open_copy(ScratchDir::create(&self.root)) {
-            Err(error) if error.is_disk_full() => {
+        let open_in = |dir: &Path| open_copy(ScratchDir::create_private(dir));
+        let open_elsewhere =
+            || open_in(Path::new(MEMORY_DIR)).or_else(|_| open_in(&std::env::temp_dir()));
+        let (engine, _scratch) = match &self.read_only {
+            Some(read_only) => open_elsewhere().or_else(|_| open_in(&read_only.scratch_dir))?,
+            None => match open_copy(ScratchDir::create(&self.root)) {
                 // A member must be able to start on a full disk, so try other file systems.
-                let elsewhere = [PathBuf::from(MEMORY_DIR), std::env::temp_dir()];
-                let open_in = |dir: &PathBuf| open_copy(ScratchDir::create_private(dir)).ok();
-                elsewhere.iter().find_map(open_in).ok_or(error)?
-            }
-            opened => opened?,
+                Err(error) if error.is_disk_full() => open_elsewhere().or(Err(error))?,
+                opened => opened?,
+            },
         };
         // Rebind the engine, so that it is dropped before the scratch directory.
         let mut engine = engine;
@@ -301,7 +307,7 @@ fn copy_db(entry: &VolumeEntry, dir: &Path, scratch: &ScratchDir) -> Result<(), 
 /// Opens a file of a volume. These files are never opened for writing.
 fn open_to_read(path: &Path) -> Result<File, StoreError> {
     File::open(path).map_err(|e| match e.kind() {
-        std::io::ErrorKind::NotFound => StoreError::damaged(path, None, "it is missing"),
+        std::io::ErrorKind::NotFound => StoreError::missing(path),
         _ => StoreError::io("open", path)(e),
     })
 }

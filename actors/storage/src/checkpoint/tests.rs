@@ -311,7 +311,7 @@ fn check_damaged(dir: &Path, expected: HashKv) -> Result<(), String> {
         Ok(found) => assert_eq!(found, expected),
         Err(text) => {
             assert!(text.contains(dir.to_str().unwrap()), "{text}");
-            assert!(text.contains("restore a snapshot"), "{text}");
+            assert!(text.contains(crate::damage::WAYS_OUT), "{text}");
             return Err(text);
         }
     }

@@ -23,7 +23,7 @@ use super::volume::{self, VolumeEntry, Volumes};
 use crate::block_file::{BlockFile, BlockFiles, Place};
 use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
-use crate::{LogIndex, Revision, Term};
+use crate::{LogIndex, Revision, Term, pinned};
 
 /// If the values that are not on disk yet exceed this size, a checkpoint is written at full speed
 /// instead of pausing between writes. The reason is that these values occupy memory until the
@@ -72,9 +72,8 @@ struct NewFiles {
 }
 
 impl VolumeStore {
-    /// Opens the checkpoint in `dir`, and creates `dir` if necessary. Reads the manifest and the
-    /// locations of the blocks, and removes files that a crash has left behind.
-    pub(crate) fn open(
+    /// Reads the manifest in `dir` and the locations of the blocks, and opens the block files.
+    pub(super) fn open_to_read(
         dir: CheckpointDir,
         volumes: Box<dyn Volumes>,
         files: Arc<BlockFiles>,
@@ -97,11 +96,22 @@ impl VolumeStore {
             #[cfg(test)]
             crash_after: None,
         };
-        store.volumes.remove_temporary()?;
-        manifest::remove_temporary(&store.dir)?;
         if let Some(found) = found {
             store.use_manifest(found)?;
         }
+        Ok(store)
+    }
+
+    /// Opens the checkpoint in `dir`, and removes files that a crash has left behind.
+    pub(crate) fn open(
+        dir: CheckpointDir,
+        volumes: Box<dyn Volumes>,
+        files: Arc<BlockFiles>,
+        limits: Limits,
+    ) -> Result<Self, StoreError> {
+        let mut store = Self::open_to_read(dir, volumes, files, limits)?;
+        store.volumes.remove_temporary()?;
+        manifest::remove_temporary(&store.dir)?;
         let highest_on_disk = store.volumes_on_disk()?.last().copied();
         let highest_listed = store.listed_volumes().map(|volume| volume.number).max();
         store.next_number = highest_on_disk.max(highest_listed).unwrap_or(0) + 1;
@@ -148,7 +158,7 @@ impl VolumeStore {
     fn open_file(&self, number: u64) -> Result<Arc<BlockFile>, StoreError> {
         let path = self.files.path(number);
         self.files.open(number).map_err(|error| match error.kind() {
-            std::io::ErrorKind::NotFound => StoreError::damaged(&path, None, "it is missing"),
+            std::io::ErrorKind::NotFound => StoreError::missing(&path),
             _ => StoreError::io("open", &path)(error),
         })
     }
@@ -281,6 +291,49 @@ impl VolumeStore {
         }
         self.crash_point()?;
         Ok(entry)
+    }
+
+    fn is_caused_by_loss(&self, error: &StoreError) -> bool {
+        let dir = self.dir.root();
+        (error.is_missing() && pinned::is_watched(dir)) || pinned::is_caused_by_loss(dir, error)
+    }
+
+    fn write_and_commit(
+        &mut self,
+        job: &CheckpointJob,
+        started: Instant,
+    ) -> Result<CheckpointWritten, StoreError> {
+        let Some(NewFiles { saved, files, manifest, manifest_bytes }) =
+            self.write_what_fits(job)?
+        else {
+            return Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) });
+        };
+        let is_new = |file: &&Arc<BlockFile>| !self.listed.contains_key(&file.number);
+        let new_files: Vec<&Arc<BlockFile>> = files.values().filter(is_new).collect();
+        let files_written = new_files.len();
+        let file_bytes = new_files.iter().map(|file| file.bytes).sum::<u64>();
+        let volume_bytes: u64 = manifest.volumes.iter().map(VolumeEntry::disk_bytes).sum();
+        self.commit(manifest)?;
+        self.manifest_bytes = manifest_bytes;
+        let previous_files = std::mem::replace(&mut self.listed, files);
+        self.meta = job.meta.clone();
+        let took = started.elapsed();
+        self.remove_unlisted(&previous_files)?;
+        // Keep the removed files open until their last reader is done.
+        for file in previous_files.into_values() {
+            if !self.listed.contains_key(&file.number) {
+                self.removed.push(file);
+            }
+        }
+        self.close_removed_files();
+        self.crash_point()?;
+        Ok(CheckpointWritten {
+            bytes_written: file_bytes + volume_bytes + manifest_bytes,
+            took,
+            files_written,
+            saved,
+            ..self.report_current(started)
+        })
     }
 
     /// Writes the files of a checkpoint. If the disk is full, an optional job is abandoned and the
@@ -442,37 +495,19 @@ impl CheckpointStore for VolumeStore {
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
         let started = Instant::now();
         self.check_job(job)?;
-        let Some(NewFiles { saved, files, manifest, manifest_bytes }) =
-            self.write_what_fits(job)?
-        else {
-            return Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) });
-        };
-        let is_new = |file: &&Arc<BlockFile>| !self.listed.contains_key(&file.number);
-        let new_files: Vec<&Arc<BlockFile>> = files.values().filter(is_new).collect();
-        let files_written = new_files.len();
-        let file_bytes = new_files.iter().map(|file| file.bytes).sum::<u64>();
-        let volume_bytes: u64 = manifest.volumes.iter().map(VolumeEntry::disk_bytes).sum();
-        self.commit(manifest)?;
-        self.manifest_bytes = manifest_bytes;
-        let previous_files = std::mem::replace(&mut self.listed, files);
-        self.meta = job.meta.clone();
-        let took = started.elapsed();
-        self.remove_unlisted(&previous_files)?;
-        // Keep the removed files open until their last reader is done.
-        for file in previous_files.into_values() {
-            if !self.listed.contains_key(&file.number) {
-                self.removed.push(file);
+        // An urgent job saves an installed snapshot, without which the log cannot go on.
+        if job.is_urgent {
+            return self.write_and_commit(job, started);
+        }
+        if !pinned::is_lost(self.dir.root()) {
+            match self.write_and_commit(job, started) {
+                Err(error) if self.is_caused_by_loss(&error) => {
+                    tracing::warn!(%error, "abandoned a checkpoint whose files were taken away");
+                }
+                written => return written,
             }
         }
-        self.close_removed_files();
-        self.crash_point()?;
-        Ok(CheckpointWritten {
-            bytes_written: file_bytes + volume_bytes + manifest_bytes,
-            took,
-            files_written,
-            saved,
-            ..self.report_current(started)
-        })
+        Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) })
     }
 
     fn close_removed_files(&mut self) {

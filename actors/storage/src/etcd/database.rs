@@ -15,7 +15,7 @@ use super::v2_bucket;
 use crate::block_file::MayWait;
 use crate::cluster::{Alarm, SeparatelyEncoded};
 use crate::log_entry::MemberJson;
-use crate::mvcc::{LeaseMeta, StoreMeta, View};
+use crate::mvcc::{DamagedValues, LeaseMeta, StoreMeta, View};
 use crate::snapshot::Export;
 use crate::{EtcdVersion, MemberId};
 
@@ -39,6 +39,7 @@ pub struct EtcdDatabase {
     meta: StoreMeta,
     view: Arc<View>,
     version: EtcdVersion,
+    damaged: DamagedValues,
 }
 
 /// The key-value pairs of a bbolt bucket that is small enough to build in memory.
@@ -47,8 +48,17 @@ type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 impl EtcdDatabase {
     /// Returns a writer for a backup of the state, in the database format of etcd `version`.
     pub fn writer(export: Export, version: EtcdVersion) -> Writer<Self> {
+        Self::writer_without(export, version, DamagedValues::default())
+    }
+
+    /// Like [`Self::writer`], but leaves out the records whose values are lost.
+    pub fn writer_without(
+        export: Export,
+        version: EtcdVersion,
+        damaged: DamagedValues,
+    ) -> Writer<Self> {
         let (meta, view) = export.into_parts();
-        Writer::new(Self { meta, view, version })
+        Writer::new(Self { meta, view, version, damaged })
     }
 
     /// Returns a writer for the database of a member that will run etcd `version`. Unlike a backup,
@@ -56,7 +66,7 @@ impl EtcdDatabase {
     pub(super) fn member_writer(export: Export, version: EtcdVersion) -> Writer<Self> {
         let (mut meta, view) = export.into_parts();
         meta.cluster.v2 = SeparatelyEncoded::default();
-        Writer::new(Self { meta, view, version })
+        Self::writer(Export::new(meta, view), version)
     }
 
     /// Builds the content of etcd's bucket `meta`.
@@ -189,7 +199,8 @@ impl Buckets for EtcdDatabase {
         match bucket {
             KEYS => {
                 let mut value = Vec::new();
-                for record in self.view.compacted_records(MayWait::writer()) {
+                let records = self.view.readable_records(&self.damaged, MayWait::writer());
+                for record in records.filter(|record| self.view.survives_compaction(record)) {
                     value.clear();
                     record.database_value().encode_raw(&mut value);
                     visit(&record.database_key(), &value)?;

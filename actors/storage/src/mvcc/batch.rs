@@ -14,6 +14,7 @@ use super::checkpoint::SavedBlocks;
 use super::record::Record;
 use super::store::Store;
 use crate::block_file::BlockFiles;
+use crate::pinned;
 
 /// A batch is written to a block file once its records hold more than this many *derived* bytes:
 /// bytes that were copied from the store, and not from a raft entry.
@@ -78,6 +79,8 @@ impl Store {
         let is_urgent = true;
         match SavedBlocks::write(files, self.log.blocks_from(first_revision), is_urgent) {
             Ok(saved) => self.blocks_saved(&saved),
+            // The records stay in memory.
+            Err(error) if pinned::is_caused_by_loss(files.dir(), &error) => {}
             Err(error) => files.fail_write(&error),
         }
     }

@@ -185,6 +185,24 @@ impl Block {
         }
     }
 
+    /// Reads the block's values from the disk, and returns the slots of those that are unreadable
+    /// or have a wrong checksum.
+    pub(super) fn damaged_slots(&self) -> Vec<usize> {
+        let Some(place) = self.place() else { return Vec::new() };
+        let all = place.read_unchecked(0..self.values_bytes());
+        let is_intact = |slot: usize| {
+            let is_valid =
+                |value: &[u8]| record::checked_value(self.revision(slot), value).is_some();
+            let range = self.value_range(slot);
+            match &all {
+                Ok(all) => is_valid(&all[range]),
+                // A bad sector need not cost the other values.
+                Err(_) => place.read_unchecked(range).is_ok_and(|value| is_valid(&value)),
+            }
+        };
+        (0..self.len()).filter(|slot| !is_intact(*slot)).collect()
+    }
+
     /// The record at index `slot`, with its value taken from `values`. `values` must be the buffer
     /// that [`Self::values`] returned for this block.
     pub fn record_in(&self, slot: usize, values: &Bytes) -> Record {

@@ -292,14 +292,12 @@ impl View {
         self.log.blocks_from(Revision::ZERO)
     }
 
-    /// The records that etcd would keep after compacting to this view's compact revision: all later
-    /// records, the records that are visible at that revision, and the deletions at that revision.
-    pub(crate) fn compacted_records(&self, wait: MayWait) -> impl Iterator<Item = Record> {
+    /// Whether etcd would keep `record` after compacting to this view's compact revision. It keeps all
+    /// later records, the records that are visible at that revision, and the deletions at that revision.
+    pub(crate) fn survives_compaction(&self, record: &Record) -> bool {
         let compacted = self.compact_revision;
-        self.records_from(Revision::ZERO, wait).filter(move |record| {
-            record.revision.main > compacted
-                || (record.is_tombstone() && record.revision.main == compacted)
-                || self.is_found_at(record, compacted)
-        })
+        record.revision.main > compacted
+            || (record.is_tombstone() && record.revision.main == compacted)
+            || self.is_found_at(record, compacted)
     }
 }

@@ -236,7 +236,7 @@ impl RevisionLog {
 
     /// Iterates over the blocks that may contain revisions from `from` on. Prefetches the values of
     /// the next [`BLOCKS_AHEAD`] blocks as it advances.
-    fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
+    pub(super) fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
         let mut blocks = self.blocks_from(from).enumerate();
         let mut ahead = self.blocks_from(from);
         let mut prefetched = 0;

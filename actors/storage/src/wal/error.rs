@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::LogIndex;
+use crate::damage::{WAYS_OUT, with_advice};
 
 /// Why the log could not be created, opened, written or synced. Never retry the operation.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +18,7 @@ pub enum WalError {
         path: PathBuf,
     },
     /// A file operation failed.
-    #[error("{action} WAL file {} failed: {source}", path.display())]
+    #[error("{action} WAL file {} failed: {}", path.display(), with_advice(source))]
     Io {
         /// The operation that failed.
         action: &'static str,
@@ -27,7 +28,7 @@ pub enum WalError {
         source: io::Error,
     },
     /// Data is damaged or missing, although it is known to have been synced or acknowledged.
-    #[error("WAL file {} is damaged at offset {offset}: {detail}", path.display())]
+    #[error("WAL file {} is damaged at offset {offset}: {detail}; {WAYS_OUT}", path.display())]
     Damaged {
         /// The damaged file.
         path: PathBuf,
@@ -51,7 +52,7 @@ pub enum WalError {
         supported: u32,
     },
     /// A segment between the first and the last is missing.
-    #[error("WAL segment {sequence:016x} is missing from {}", dir.display())]
+    #[error("WAL segment {sequence:016x} is missing from {}; {WAYS_OUT}", dir.display())]
     MissingSegment {
         /// The directory of the log.
         dir: PathBuf,
@@ -61,7 +62,7 @@ pub enum WalError {
     /// The log ends before an index that is known to be committed, although no record is damaged.
     #[error(
         "WAL file {} ends at offset {offset} with index {last}, but {needed_by} needs index \
-         {needed}: acknowledged entries are lost",
+         {needed}: acknowledged entries are lost; {WAYS_OUT}",
         path.display()
     )]
     EndsTooEarly {
@@ -79,7 +80,7 @@ pub enum WalError {
     /// Entries are missing between the end of the checkpoint and the start of the log.
     #[error(
         "the WAL in {} begins at index {first}, but the checkpoint ends at {after}: the entries \
-         between them are lost",
+         between them are lost; {WAYS_OUT}",
         dir.display()
     )]
     StartsTooLate {

@@ -15,8 +15,8 @@ use super::record::{
 use super::segment::{self, PAGE_BYTES};
 use super::segment_pool::SegmentAllocator;
 use super::segment_writer::{RecordStart, SegmentWriter};
-use crate::LogIndex;
 use crate::disk::Disk;
+use crate::{LogIndex, pinned};
 
 /// Consecutive entries share one record, called a batch. A batch takes no more entries once its
 /// payload has reached this size.
@@ -29,6 +29,8 @@ const PREPARE_AFTER_BYTES: u64 = 1 << 20;
 const HARD_STATE_BYTES_MAX: u64 = 64;
 /// Space reserved for the metadata and the hard state at the start of a segment.
 const HEAD_BYTES_MAX: u64 = 256;
+/// Without its directory, the log lets its last segment grow in steps of this size.
+const GROWTH_BYTES: u64 = 1 << 20;
 
 /// Options of the log.
 #[derive(Clone, Debug)]
@@ -82,6 +84,8 @@ pub(super) struct ClosedSegment {
 pub(super) struct LogState {
     /// The segments before the current segment, oldest first.
     pub(super) closed: VecDeque<ClosedSegment>,
+    /// Old segments that are no part of the log, such as those of an earlier copy of the directory.
+    pub(super) left_overs: Vec<PathBuf>,
     /// The last index in the log.
     pub(super) last_index: LogIndex,
     /// The highest index in the current segment.
@@ -118,6 +122,7 @@ impl Wal {
     ) -> Result<Self, WalError> {
         let state = LogState {
             closed: VecDeque::new(),
+            left_overs: Vec::new(),
             last_index: LogIndex::ZERO,
             max_index: LogIndex::ZERO,
             hard_state: HardState::default(),
@@ -174,6 +179,22 @@ impl Wal {
     /// The last index in the log.
     pub fn last_index(&self) -> LogIndex {
         self.state.last_index
+    }
+
+    /// Removes the old segments that recovery has ignored. Call this only after a successful start.
+    pub fn remove_left_overs(&mut self) {
+        for path in std::mem::take(&mut self.state.left_overs) {
+            let removed = self.disk.remove(&path);
+            let path = path.display();
+            match removed {
+                Ok(()) => {
+                    tracing::warn!(%path, "removed a left-over or damaged WAL segment that the checkpoint covers")
+                }
+                Err(error) => {
+                    tracing::warn!(%path, %error, "cannot remove a left-over WAL segment")
+                }
+            }
+        }
     }
 
     /// Number of segments in use.
@@ -339,7 +360,7 @@ impl Wal {
     fn put_hard_state(&mut self, new: HardState) -> Result<(), WalError> {
         self.close_batch()?;
         if self.writer.free_bytes() < HARD_STATE_BYTES_MAX {
-            self.roll(HARD_STATE_BYTES_MAX)?;
+            self.roll_or_grow(HARD_STATE_BYTES_MAX)?;
         }
         put_hard_state(&mut self.writer, &new)?;
         self.state.hard_state = new;
@@ -399,27 +420,43 @@ impl Wal {
     /// state.
     fn ensure_space(&mut self, bytes: u64) -> Result<(), WalError> {
         let needed = bytes + HARD_STATE_BYTES_MAX;
-        if self.writer.free_bytes() < needed { self.roll(needed) } else { Ok(()) }
+        if self.writer.free_bytes() < needed { self.roll_or_grow(needed) } else { Ok(()) }
     }
 
-    /// Syncs the current segment and starts the next segment, with space for at least `bytes`
-    /// bytes.
-    pub(super) fn roll(&mut self, bytes: u64) -> Result<(), WalError> {
+    /// Makes room for `bytes` bytes. The log must go on while its directory is lost, because a client
+    /// cannot log in and save a snapshot without it.
+    fn roll_or_grow(&mut self, bytes: u64) -> Result<(), WalError> {
+        self.flush()?;
+        if !pinned::is_lost(&self.options.dir) {
+            match self.roll(bytes) {
+                Err(error) if pinned::is_caused_by_loss(&self.options.dir, &error) => {}
+                rolled => return rolled,
+            }
+        }
+        self.writer.capacity += bytes.next_multiple_of(GROWTH_BYTES);
+        Ok(())
+    }
+
+    /// Writes and syncs the buffered records, but no new commit index.
+    fn flush(&mut self) -> Result<(), WalError> {
         self.close_batch()?;
         self.writer.write()?;
-        if self.writer.is_dirty() {
-            self.writer.sync()?;
-        }
+        if self.writer.is_dirty() { self.writer.sync() } else { Ok(()) }
+    }
+
+    /// Starts the next segment, with space for at least `bytes` bytes. The current segment must be
+    /// synced.
+    pub(super) fn roll(&mut self, bytes: u64) -> Result<(), WalError> {
         assert!(!self.is_dirty(), "a new segment would hide a torn end of this one");
         let needed = (bytes + HEAD_BYTES_MAX).next_multiple_of(PAGE_BYTES);
         let spare = self.allocator.allocate(needed)?;
         let sequence = self.writer.sequence + 1;
-        let next = SegmentWriter::new(spare.file, spare.path, sequence, spare.bytes);
-        let previous = std::mem::replace(&mut self.writer, next);
-        write_head(&mut self.writer, self.identity, previous.chain, &self.state)?;
+        let mut next = SegmentWriter::new(spare.file, spare.path, sequence, spare.bytes);
+        write_head(&mut next, self.identity, self.writer.chain, &self.state)?;
         let name = segment::name(sequence, self.state.last_index + 1);
         let path = self.options.dir.join(name);
-        install(self.disk.as_ref(), &self.options, &mut self.writer, path)?;
+        install(self.disk.as_ref(), &self.options, &mut next, path)?;
+        let previous = std::mem::replace(&mut self.writer, next);
         // The new segment has no entries yet, so `take` resets `max_index` to 0.
         let max_index = std::mem::take(&mut self.state.max_index);
         self.state.closed.push_back(ClosedSegment { path: previous.path, max_index });
@@ -468,6 +505,7 @@ fn install(
 ) -> Result<(), WalError> {
     disk.rename(&writer.path, &path).map_err(|e| WalError::io("renaming", &writer.path, e))?;
     writer.path = path;
+    writer.make_current()?;
     let dir = &options.dir;
     disk.sync_dir(dir).map_err(|e| WalError::io("syncing the directory of", dir, e))
 }

@@ -49,6 +49,9 @@
 //! Otherwise the invalid record begins the torn tail of a group whose fdatasync never returned. The
 //! tail is overwritten with zeros, synced, and reported as [`TornTail`].
 //!
+//! Only the newest chain of intact segments counts, if it continues the checkpoint. Older segments
+//! are then *left-overs*, whether they are damaged or come from an earlier copy of the directory.
+//!
 //! **Limitation**: damage in the *last* group of the log looks exactly like a torn write, even if
 //! its fdatasync had returned. Such damage is detected only if the hard state of an earlier group,
 //! or the checkpoint, needs the lost entries. No other group is ever dropped without an error.
@@ -56,9 +59,11 @@
 mod codec;
 mod error;
 mod log;
+mod reader;
 mod record;
 mod recovery;
 mod replay;
+mod salvage;
 mod segment;
 mod segment_pool;
 mod segment_writer;
@@ -68,8 +73,10 @@ mod tests;
 
 pub use error::WalError;
 pub use log::{Append, Wal, WalOptions};
+pub use reader::fuzz_segment;
 pub use record::{Identity, SnapshotMarker};
 pub use recovery::{
-    Recovered, TornTail, create_on, exists, exists_on, fuzz_segment, open_at_snapshot_on, open_on,
+    Recovered, TornTail, create_on, exists, exists_on, open_at_snapshot_on, open_on, read_on,
 };
+pub use salvage::{LogLoss, SalvagedLog, salvage_on};
 pub use segment_pool::{SegmentAllocator, SegmentPool, SpareSegment};

@@ -240,6 +240,19 @@ pub(super) fn read_at(
     Ok(Record { kind: Kind::from_byte(kind_byte), epoch, group_start, payload, crc, next })
 }
 
+/// Whether the bytes at `offset` are a record's header, which looks unwritten only because its kind,
+/// sequence or epoch is damaged.
+pub(super) fn is_damaged_header(segment: &[u8], sequence: u64, epoch: u32, offset: u64) -> bool {
+    let rest = segment.get(offset as usize..).unwrap_or_default();
+    let Some(mut header) = rest.first_chunk::<HEADER_BYTES>().copied() else { return false };
+    header[5..8].copy_from_slice(&sequence.to_le_bytes()[..3]);
+    header[8..12].copy_from_slice(&epoch.to_le_bytes());
+    [Kind::Entries, Kind::HardState, Kind::Snapshot].into_iter().any(|kind| {
+        header[4] = kind as u8;
+        header.ends_with(&header_checksum(sequence, offset, &header).to_le_bytes())
+    })
+}
+
 /// Returns `chain` extended by one record's checksum. A segment's chain is a checksum over the
 /// checksums of all its records.
 pub(super) fn extend_chain(chain: u32, crc: u32) -> u32 {

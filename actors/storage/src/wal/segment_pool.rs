@@ -8,6 +8,7 @@ use std::time::Instant;
 use super::WalError;
 use super::segment::{SPARE_SUFFIX, TEMPORARY_SUFFIX};
 use crate::disk::{Disk, DiskFile, leave_disk_to_log};
+use crate::pinned;
 
 /// Size of each write that fills a new segment with zeros.
 const FILL_BYTES: usize = 1 << 20;
@@ -117,6 +118,22 @@ impl SegmentPool {
         Ok(bytes == self.segment_bytes)
     }
 
+    /// Keeps the segment as a spare if possible, and otherwise removes it. Each call syncs the
+    /// directory, so that segments disappear from the disk in order. Without that sync, a power
+    /// failure could leave a gap between the remaining segments.
+    fn keep_or_remove(&mut self, path: &Path) -> Result<(), WalError> {
+        if self.is_reusable(path)? {
+            let file = self.disk.open(path).map_err(|e| WalError::io("opening", path, e))?;
+            file.forget_cache();
+            let spare = self.next_path(SPARE_SUFFIX);
+            self.disk.rename(path, &spare).map_err(|e| WalError::io("renaming", path, e))?;
+            self.ready.push(spare);
+        } else {
+            self.disk.remove(path).map_err(|e| WalError::io("removing", path, e))?;
+        }
+        self.sync_dir()
+    }
+
     /// Returns a new, numbered path in the log's directory that ends in `suffix`.
     fn next_path(&mut self, suffix: &str) -> PathBuf {
         let path = self.dir.join(format!("{:016x}{suffix}", self.next_number));
@@ -195,19 +212,11 @@ impl SegmentAllocator for SegmentPool {
         Ok(SpareSegment { path, file, bytes })
     }
 
-    /// Keeps the segment as a spare if possible, and otherwise removes it. Each call syncs the
-    /// directory, so that segments disappear from the disk in order. Without that sync, a power
-    /// failure could leave a gap between the remaining segments.
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
-        if self.is_reusable(&path)? {
-            let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;
-            file.forget_cache();
-            let spare = self.next_path(SPARE_SUFFIX);
-            self.disk.rename(&path, &spare).map_err(|e| WalError::io("renaming", &path, e))?;
-            self.ready.push(spare);
-        } else {
-            self.disk.remove(&path).map_err(|e| WalError::io("removing", &path, e))?;
+        match self.keep_or_remove(&path) {
+            // If the file comes back, it is removed after the next start.
+            Err(error) if pinned::is_caused_by_loss(&self.dir, &error) => Ok(()),
+            recycled => recycled,
         }
-        self.sync_dir()
     }
 }

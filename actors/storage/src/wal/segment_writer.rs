@@ -87,7 +87,15 @@ impl SegmentWriter {
         writer.written = writer.buffer.len();
         writer.chain = chain;
         writer.synced = offset;
+        writer.make_current()?;
         Ok(writer)
+    }
+
+    /// Lets the member notice if this segment is deleted or replaced.
+    pub(super) fn make_current(&self) -> Result<(), WalError> {
+        self.file
+            .set_open_segment(&self.path)
+            .map_err(|e| WalError::io("inspecting", &self.path, e))
     }
 
     /// File offset of the next record.
@@ -165,8 +173,7 @@ impl SegmentWriter {
         Ok(staged as u64)
     }
 
-    /// Makes all written records durable. `fdatasync` is enough, because the file size does not
-    /// change.
+    /// Makes all written records durable.
     pub(super) fn sync(&mut self) -> Result<(), WalError> {
         assert_eq!(self.staged_bytes(), 0, "a sync must cover all records in the buffer");
         self.file.sync_data().map_err(|e| WalError::io("syncing", &self.path, e))?;

@@ -54,7 +54,7 @@ impl World {
         let process = match started {
             Ok(Ok(process)) => process,
             Ok(Err(reason)) => return self.start_failed(id, &reason),
-            Err(panic) if is_corrupted && panic.contains("restore a snapshot") => {
+            Err(panic) if is_corrupted && panic.contains(castd_actors::damage::WAYS_OUT) => {
                 return self.start_failed(id, &panic);
             }
             Err(panic) => {

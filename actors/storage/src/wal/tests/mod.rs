@@ -3,6 +3,7 @@
 mod damage;
 mod history;
 mod rules;
+mod salvage;
 
 use std::path::PathBuf;
 use std::sync::Arc;

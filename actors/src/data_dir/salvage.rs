@@ -1,0 +1,113 @@
+//! Finds the newest state that the damaged files of a member still have.
+
+use bytes::Bytes;
+use castd_storage::wal::{LogLoss, SalvagedLog, salvage_on};
+
+use super::directories::OpenError;
+use super::offline::{BlockFileFailure, catch_block_file_failure};
+use super::read_only::{Checkpoint, DISK, MemberFiles, State};
+use crate::LogIndex;
+use crate::mvcc::{DamagedValues, View};
+use crate::snapshot::Export;
+use crate::wal_writer::WalError;
+
+/// A state that was read from damaged files.
+#[derive(Debug)]
+pub struct Salvaged {
+    /// The state. It must be written without the `damaged` values.
+    pub export: Export,
+    /// The values that cannot be read.
+    pub damaged: DamagedValues,
+    /// Whether the state was compacted at its revision, because values are lost.
+    pub has_lost_history: bool,
+    /// The keys whose current value is lost, in order.
+    pub lost_keys: Vec<Bytes>,
+    /// Why the state may not be the member's newest.
+    pub lost_writes: Option<LostWrites>,
+}
+
+/// Why a replay has ended before the end of the log, or may have.
+#[derive(Debug, thiserror::Error)]
+pub enum LostWrites {
+    /// The next entry cannot be read.
+    #[error(transparent)]
+    Log(LogLoss),
+    /// The next entry may never have been committed.
+    #[error("a damaged part of the log may have replaced entry {0}")]
+    Replaced(LogIndex),
+    /// The outcome of the next entry is unknown.
+    #[error("log entry {0} compares or keeps a damaged value")]
+    NeedsValue(LogIndex),
+    /// The next entry cannot be decoded.
+    #[error("log {0}")]
+    Invalid(String),
+}
+
+impl LostWrites {
+    /// Whether the log is known to have had further entries.
+    pub fn is_certain(&self) -> bool {
+        !matches!(self, Self::Log(LogLoss::Tail(_) | LogLoss::Missing(_)))
+    }
+}
+
+impl MemberFiles<'_> {
+    /// Loads the checkpoint, and replays the log as far as its outcome is certain.
+    ///
+    /// # Errors
+    /// When the checkpoint's members, users or keys cannot be read, or a file cannot be opened.
+    pub fn salvage(&self) -> Result<Salvaged, OpenError> {
+        let (checkpoint, log) = self.open_damaged()?;
+        let mut state = self.load(checkpoint)?;
+        let damaged = state.view().find_damaged_values();
+        let (mut view, lost_writes) = replay(&mut state, log);
+        // The compaction also keeps a key without its current value from showing an older value.
+        let has_lost_history = view.lost_records(&damaged).next().is_some();
+        if has_lost_history {
+            view = view.without_history();
+        }
+        let mut lost_keys = Vec::from_iter(view.lost_records(&damaged).map(|record| record.key));
+        lost_keys.sort_unstable();
+        let export = state.into_export(view);
+        Ok(Salvaged { export, damaged, has_lost_history, lost_keys, lost_writes })
+    }
+
+    fn open_damaged(&self) -> Result<(Checkpoint, SalvagedLog), OpenError> {
+        let is_salvage = true;
+        let checkpoint = match self.open(is_salvage) {
+            Ok((checkpoint, log)) if log.cut.is_none() => {
+                return Ok((
+                    checkpoint,
+                    SalvagedLog { entries: log.entries, ..SalvagedLog::default() },
+                ));
+            }
+            Ok((checkpoint, _)) => checkpoint,
+            Err(OpenError::Wal(error)) if !matches!(error, WalError::OtherFormat { .. }) => {
+                self.open_checkpoint(is_salvage)?
+            }
+            Err(error) => return Err(error),
+        };
+        let log = salvage_on(&DISK, self.wal_dir, checkpoint.identity, checkpoint.last)?;
+        Ok((checkpoint, log))
+    }
+}
+
+/// Returns the view after the last entry that was applied completely.
+///
+/// An entry that needs a damaged value fails when it reads that value. The view from before the
+/// entry is immutable, so it has no part of that entry. Such an entry grants and revokes no lease.
+fn replay(state: &mut State, log: SalvagedLog) -> (View, Option<LostWrites>) {
+    for entry in log.entries {
+        let before = state.view();
+        let index = LogIndex::new(entry.index);
+        // Nobody replaces the entries of an only voter.
+        if log.doubtful_from.is_some_and(|from| from <= index) && !state.is_only_voter() {
+            return (before, Some(LostWrites::Replaced(index)));
+        }
+        match catch_block_file_failure(|| Ok(state.apply(&[entry]))) {
+            Ok(Ok(())) => {}
+            Ok(Err(reason)) => return (before, Some(LostWrites::Invalid(reason))),
+            Err(BlockFileFailure { .. }) => return (before, Some(LostWrites::NeedsValue(index))),
+        }
+    }
+    (state.view(), log.loss.map(LostWrites::Log))
+}

@@ -1,0 +1,21 @@
+//! The advice that ends each error about damaged data.
+
+use std::io;
+
+/// The ways out of damaged data, from the way that loses least.
+pub const WAYS_OUT: &str = "if the other members have a quorum, replace this member: move its data \
+    away and start it with 'castd join'; otherwise restore a backup, or save what is readable with \
+    'castutl snapshot save --data-dir DIR --salvage FILE'";
+
+/// The part of [`WAYS_OUT`] that does not apply once a salvage has failed.
+pub const SALVAGE_ADVICE: &str =
+    ", or save what is readable with 'castutl snapshot save --data-dir DIR --salvage FILE'";
+
+/// Formats the error of a file, with the ways out if the medium has failed.
+pub(crate) fn with_advice(error: &io::Error) -> String {
+    if error.raw_os_error() == Some(libc::EIO) {
+        format!("{error}; {WAYS_OUT}")
+    } else {
+        error.to_string()
+    }
+}

@@ -1,0 +1,121 @@
+//! `snapshot save`, which writes a snapshot from the files of a stopped or running member. It only
+//! reads these files.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use castd_actors::EtcdVersion;
+use castd_actors::checkpointer::StoreError;
+use castd_actors::damage::SALVAGE_ADVICE;
+use castd_actors::data_dir::{MemberFiles, OpenError, Salvaged};
+use castd_actors::etcd::EtcdDatabase;
+use castd_actors::mvcc::DamagedValues;
+use castd_actors::snapshot::Export;
+use castd_common::cli::{Failure, Progress};
+use castd_common::os::{raise_open_files_limit, sync_parent};
+
+use super::stopped_member::StoppedMember;
+use crate::node::failed;
+
+/// The exit code of a salvage that has saved a snapshot, in which keys or writes may be missing.
+const PARTIAL: u8 = 3;
+
+/// Saves the member's whole state, or fails.
+pub(super) fn save(member: &StoppedMember, path: &Path) -> Result<(), Failure> {
+    member.check()?;
+    let export = prepare(member, path)?.read()?;
+    write_atomically(path, export, DamagedValues::default())
+}
+
+/// Saves the newest state that is readable, and prints what is lost.
+pub(super) fn salvage(member: &StoppedMember, path: &Path) -> Result<(), Failure> {
+    member.check_data_dir()?;
+    let files = prepare(member, path)?;
+    let progress = Progress::spinner("reading");
+    let salvaged = files.salvage().map_err(|error| refusal(&error))?;
+    drop(progress);
+    let report = describe(&salvaged).join("\n");
+    let Salvaged { export, damaged, lost_keys, lost_writes, .. } = salvaged;
+    write_atomically(path, export, damaged)?;
+    writeln!(io::stdout(), "{report}")?;
+    if lost_keys.is_empty() && lost_writes.is_none() {
+        writeln!(io::stdout(), "The state is whole, as far as the files show")?;
+        Ok(())
+    } else {
+        writeln!(io::stdout(), "The state is partial")?;
+        Err(Failure::new(PARTIAL, ""))
+    }
+}
+
+fn prepare<'a>(member: &'a StoppedMember, output: &'a Path) -> Result<MemberFiles<'a>, Failure> {
+    // All block files are open at the same time.
+    raise_open_files_limit();
+    member.warn_of_quarantine()?;
+    let scratch_dir = output.parent().unwrap_or(output);
+    Ok(MemberFiles { snap_dir: &member.snap_dir, wal_dir: &member.wal_dir, scratch_dir })
+}
+
+fn refusal(error: &OpenError) -> Failure {
+    let cause = error.to_string().replace(SALVAGE_ADVICE, "");
+    let text = match error {
+        OpenError::Checkpoint(StoreError::OtherFormat { .. }) => cause,
+        OpenError::Checkpoint(_) | OpenError::State { .. } => {
+            format!("the members, users or keys cannot be read: {cause}")
+        }
+        OpenError::Wal(_) | OpenError::Mismatch(_) => cause,
+    };
+    Failure::new(1, format!("nothing is salvaged: {text}"))
+}
+
+fn describe(salvaged: &Salvaged) -> Vec<String> {
+    let view = salvaged.export.view();
+    let revision = view.revision();
+    let mut lines = vec![format!("Reached revision {revision}")];
+    for file in &salvaged.damaged.files {
+        lines.push(format!("Damaged values in {}", file.display()));
+    }
+    if salvaged.has_lost_history {
+        lines.push(format!("Lost: the history before revision {revision}"));
+    }
+    for key in &salvaged.lost_keys {
+        lines.push(format!("Lost: key \"{}\"", key.escape_ascii()));
+    }
+    if let Some(cause) = &salvaged.lost_writes {
+        let verdict = if cause.is_certain() { "Lost" } else { "May be lost" };
+        lines.push(format!("{verdict}: all later writes, because {cause}"));
+    }
+    lines
+}
+
+/// The file gets its final name only when it is complete.
+fn write_atomically(path: &Path, export: Export, damaged: DamagedValues) -> Result<(), Failure> {
+    let part = path.with_added_extension("part");
+    if let Err(error) = write(&part, export, damaged).and_then(|()| fs::rename(&part, path)) {
+        // An error is ignored, because the file may not have been created.
+        let _ = fs::remove_file(&part);
+        return Err(Failure::new(1, format!("{}: {error}", path.display())));
+    }
+    sync_parent(path).map_err(failed("sync the directory of", path))?;
+    Ok(writeln!(io::stdout(), "Snapshot saved at {}", path.display())?)
+}
+
+/// Writes a snapshot, with its SHA-256 at the end, and syncs it.
+fn write(path: &Path, export: Export, damaged: DamagedValues) -> io::Result<()> {
+    let version = export.meta().cluster.version.clone().unwrap_or_default();
+    // Use the format of etcd 3.7, or of the cluster version if that is lower.
+    let database = EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged);
+    let progress = Progress::new("saving", database.bytes());
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let mut file = BufWriter::with_capacity(1 << 20, file);
+    let mut digest = Context::new(&SHA256);
+    database.write(|bytes| {
+        digest.update(bytes);
+        progress.add(bytes.len() as u64);
+        file.write_all(bytes)
+    })?;
+    file.write_all(digest.finish().as_ref())?;
+    file.into_inner()?.sync_all()
+}

@@ -1,0 +1,114 @@
+package files
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const gone = "data directory is gone"
+
+// writeUntilRefused runs the script during large writes, and returns the last acknowledged revision.
+// The first write after the script needs a new segment of the log, and is due for a checkpoint.
+func writeUntilRefused(t *testing.T, client *clientv3.Client, shell *harness.Shell, script string) (revision int64) {
+	t.Helper()
+	ctx := harness.Context(t, limit)
+	for i := range 500 {
+		if i == 30 {
+			shell.Run(t, script)
+		}
+		put, err := client.Put(ctx, "large", string(make([]byte, 1_100_000)))
+		if err != nil {
+			harness.Matches(t, err.Error(), gone)
+			return revision
+		}
+		revision = put.Header.Revision
+	}
+	t.Fatal("no write is refused")
+	return 0
+}
+
+func wantPage(t *testing.T, s *harness.Server, path string, code int) {
+	t.Helper()
+	harness.Eventually(t, limit, path, func() error {
+		reply, err := s.Get(path)
+		if err == nil && reply.Code != code {
+			err = fmt.Errorf("%d: %s", reply.Code, reply.Body)
+		}
+		return err
+	})
+}
+
+func TestOnlyVoterWithoutItsFilesRefusesWritesAndSavesThem(t *testing.T) {
+	t.Parallel()
+	for name, script := range map[string]string{
+		"deleted":     "until rm -r $DATA; do :; done",
+		"recreated":   "until rm -r $DATA; do :; done; mkdir -p $DATA/member/{wal,snap}",
+		"copied back": "cp $DATA/member/wal/*.wal .; mv *.wal $DATA/member/wal",
+		"emptied":     "rm $DATA/member/wal/*.wal",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s, shell := start(t)
+			shell.Run(t, "castctl put small saved")
+			checkpoint(t, s)
+			s.EnableAuth(t)
+			revision := writeUntilRefused(t, s.ClientAs(t, "root"), shell, script)
+			wantPage(t, s, "/readyz", http.StatusServiceUnavailable)
+			wantPage(t, s, "/health", http.StatusServiceUnavailable)
+			wantPage(t, s, "/livez", http.StatusOK)
+			wantPage(t, s, "/health?serializable=true", http.StatusOK)
+			save := "castctl --endpoints=" + s.URL() + " snapshot save backup.db"
+			// The second advice comes after the time at which other members exit.
+			harness.Eventually(t, limit, "the advice is repeated", func() error {
+				if count := strings.Count(s.Log(t), save); count < 2 {
+					return fmt.Errorf("%d times", count)
+				}
+				return nil
+			})
+			status := shell.Run(t, "unset ETCDCTL_ENDPOINTS; "+save+" --user root:x; castutl snapshot status backup.db")
+			harness.Matches(t, status.Stdout, fmt.Sprintf(", %d, 2, ", revision))
+			s.Stop(t)
+		})
+	}
+}
+
+func TestOnlyVoterWhoseDirectoryReturnsKeepsAllWrites(t *testing.T) {
+	t.Parallel()
+	for name, scripts := range map[string][2]string{
+		"moved":     {"mv $DATA $DATA.away", "mv $DATA.away $DATA"},
+		"forbidden": {"chmod 0 $DATA", "chmod 700 $DATA"},
+		"read-only": {"chmod 500 $DATA/member/wal", "chmod 700 $DATA/member/wal"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s, shell := start(t)
+			// Without the capabilities of root.
+			s.RestartThrough(t, `exec unshare --map-user=1 --map-group=1 "$@"`)
+			revision := writeUntilRefused(t, s.Client(t), shell, scripts[0])
+			shell.Run(t, scripts[1])
+			wantPage(t, s, "/readyz", http.StatusOK)
+			shell.Run(t, "castctl put later 1")
+			s.Kill(t)
+			s.Restart(t)
+			harness.Matches(t, shell.Run(t, "castctl get later -w json").Stdout, fmt.Sprintf(`"mod_revision":%d,`, revision+1))
+		})
+	}
+}
+
+func TestLeaderWithoutItsDirectoryExits(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	leader := c.Leader(t)
+	shell := c.Shell(t, "DATA="+leader.DataDir())
+	shell.Run(t, "mv $DATA $DATA.away")
+	harness.Equal(t, "exit code", leader.WaitForExit(t).ExitCode(), 1)
+	leader.WaitForLog(t, gone+": "+leader.DataDir())
+	shell.WaitFor(t, "castctl put k v")
+	shell.Run(t, "mv $DATA.away $DATA")
+	leader.Restart(t)
+}
