@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use castd_actors::auth::AuthState;
 use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::data_dir::{MemberFiles, OpenError};
 use castd_actors::etcd::{
     EtcdError, StoredHistory, estimate_key_memory, read_cluster, read_identity,
 };
@@ -57,6 +58,8 @@ enum Problem {
     Etcd(#[from] EtcdError),
     #[error(transparent)]
     Wal(#[from] WalError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
     #[error(transparent)]
     Peer(#[from] PeerError),
     #[error("{0}: {1}")]
@@ -229,12 +232,14 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         let member_id = read_identity(&wal_dir)?.member_id;
         Ok(format!("{dir} has etcd's data of member {member_id}"))
     } else if wal_writer::exists(&wal_dir)? {
-        // The directory has castd's data. A quarantine marks that data as possibly corrupt.
+        MemberFiles { snap_dir: &snap_dir, wal_dir: &wal_dir, scratch_dir: &config.data_dir }
+            .check()?;
+        // A quarantine marks castd's data as possibly corrupt.
         let quarantine =
             Quarantine::read(&snap_dir).map_err(|error| Problem::File(snap_dir, error))?;
         match quarantine.error() {
             Some(error) => Err(Problem::Quarantine(error)),
-            None => Ok(format!("{dir} has data of castd")),
+            None => Ok(format!("{dir} has data of castd; its keys and values were not read")),
         }
     } else if config.initial_cluster_state == ClusterState::Existing {
         Ok(format!("{dir} has no data: castd will join as a new member"))

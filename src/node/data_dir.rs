@@ -99,7 +99,7 @@ impl DataDir {
         builder.recursive(true).mode(0o700);
         builder.create(member_dir).map_err(failed("create", member_dir))?;
         warn_about_permissions(data_dir);
-        let pinned = vec![PinnedDir::open(member_dir, None).map_err(failed("open", member_dir))?];
+        let pinned = vec![PinnedDir::open(member_dir).map_err(failed("open", member_dir))?];
         let path = member_dir.join("lock");
         let lock = OpenOptions::new()
             .create(true)
@@ -115,12 +115,10 @@ impl DataDir {
         }
     }
 
-    /// Keeps `dir` open, to detect that it is replaced or lost. It must always have a file whose name
-    /// ends in `needed_suffix`. Watching the data directory is not enough, because `dir` may be on
-    /// another file system.
-    pub(super) fn pin(&mut self, dir: &Path, needed_suffix: &'static str) -> Result<(), FileError> {
-        let pinned = PinnedDir::open(dir, Some(needed_suffix));
-        self.pinned.push(pinned.map_err(exchange::failed("open", dir))?);
+    /// Keeps `dir` open, to detect that it is replaced or lost. Watching the data directory is not
+    /// enough, because `dir` may be on another file system.
+    pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
+        self.pinned.push(PinnedDir::watch(dir).map_err(exchange::failed("open", dir))?);
         Ok(())
     }
 

@@ -35,6 +35,7 @@ pub(super) async fn watch(actors: &ActorSystem, config: &Config) -> RunError {
             if lost_since.take().is_some() {
                 actors.raft().set_directory_lost(false).await;
                 tracing::info!("the data directory is back");
+                next_advice = Instant::now();
             }
             continue;
         };

@@ -222,8 +222,8 @@ async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason,
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
     let opened = open_data(&config, &plan, &registry, bootstrap)?;
-    data_dir.pin(&config.snap_dir(), "manifest")?;
-    data_dir.pin(&config.wal_dir(), ".wal")?;
+    data_dir.pin(&config.snap_dir())?;
+    data_dir.pin(&config.wal_dir())?;
     if is_restart {
         absence.set_log_end(opened.log.last());
     }

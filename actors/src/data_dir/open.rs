@@ -304,7 +304,7 @@ fn open_wal(
         tracing::warn!(
             path = %torn_tail.path.display(), offset = torn_tail.offset, bytes = torn_tail.bytes,
             detail = torn_tail.detail,
-            "truncated a torn write at the end of the log; it was never acknowledged"
+            "truncated a torn write at the end of the log; unless the file is damaged, it was never acknowledged"
         );
     }
     Ok((wal, Log { hard_state: recovered.hard_state, entries: recovered.entries }))

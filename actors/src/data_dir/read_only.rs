@@ -9,6 +9,7 @@ use std::sync::Arc;
 use castd_storage::checkpoint::ReadOnly;
 use castd_storage::wal::read_on;
 use raft::eraftpb::Entry;
+use tracing::subscriber::NoSubscriber;
 
 use super::directories::OpenError;
 use super::offline::{apply_entries, tool_cache};
@@ -92,6 +93,15 @@ impl MemberFiles<'_> {
         Ok(state.into_export(view))
     }
 
+    /// Checks the log, and that the checkpoint has all its files. Reads no keys and no values.
+    ///
+    /// # Errors
+    /// When a start would fail over these files.
+    pub fn check(&self) -> Result<(), OpenError> {
+        let is_salvage = false;
+        self.open(is_salvage).map(drop)
+    }
+
     /// Opens the checkpoint, and reads the log that continues it.
     pub(super) fn open(&self, is_salvage: bool) -> Result<(Checkpoint, Recovered), OpenError> {
         repeat_while_changing(|| {
@@ -115,16 +125,16 @@ impl MemberFiles<'_> {
         let read_only = ReadOnly { scratch_dir: self.scratch_dir.to_owned(), is_salvage };
         let files = SledStore::open_to_read(self.snap_dir, read_only, tool_cache())?;
         let info = files.current().ok_or_else(missing)?;
-        if info.applied_index == LogIndex::ZERO {
-            let text = "this member has not joined its cluster yet, so it has no data";
-            return Err(OpenError::Mismatch(text.to_owned()));
-        }
         let meta = StoreMeta::from_bytes(&info.meta).map_err(|e| unreadable(e.to_string()))?;
         let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
         Ok(Checkpoint { files, identity, last: last_entry(&info), origin: meta.origin })
     }
 
     pub(super) fn load(&self, mut checkpoint: Checkpoint) -> Result<State, OpenError> {
+        if checkpoint.last.index == LogIndex::ZERO {
+            let text = "this member has not joined its cluster yet, so it has no data";
+            return Err(OpenError::Mismatch(text.to_owned()));
+        }
         let (store, mut meta, _) = load_checkpoint(&mut checkpoint.files, self.snap_dir)?;
         let core = ApplyCore::new(std::mem::take(&mut meta.cluster));
         Ok(State { meta, store, core, applied: checkpoint.last })
@@ -133,6 +143,8 @@ impl MemberFiles<'_> {
 
 impl State {
     pub(super) fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
+        // Messages such as "added a user" would read as if the tool changed the member.
+        let _silence = tracing::subscriber::set_default(NoSubscriber::new());
         apply_entries(&mut self.core, &mut self.store, entries)?;
         if let Some(last) = entries.last() {
             self.applied = EntryId { index: LogIndex::new(last.index), term: Term::new(last.term) };

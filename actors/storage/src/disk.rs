@@ -8,11 +8,12 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::direct_io::DirectWriter;
-use crate::pinned;
+use crate::pinned::{self, NeededFile};
 use crate::space::Space;
 
 /// A file system: the operations that take a path.
@@ -35,6 +36,9 @@ pub trait Disk: Send + Sync {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Makes all creations, renames and removals of files in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+    /// Declares the files in `dir` that the next start needs, so that their loss is noticed. A file
+    /// must leave this list before it is removed.
+    fn set_needed(&self, _dir: &Path, _files: Vec<NeededFile>) {}
     /// Free disk space for `dir` in bytes; `None` if it is not known.
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
@@ -70,9 +74,9 @@ pub trait DiskFile: Send + Sync {
     fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)
     }
-    /// Declares this file, at `path`, to be the segment that the log writes; see [`pinned`].
-    fn set_open_segment(&self, _path: &Path) -> io::Result<()> {
-        Ok(())
+    /// The file's inode; `None` if it is not known.
+    fn inode(&self) -> Option<u64> {
+        None
     }
     /// Makes all written data durable.
     fn sync_data(&mut self) -> io::Result<()>;
@@ -177,6 +181,10 @@ impl Disk for RealDisk {
         if self.unsafe_no_fsync { Ok(()) } else { File::open(dir)?.sync_all() }
     }
 
+    fn set_needed(&self, dir: &Path, files: Vec<NeededFile>) {
+        pinned::set_needed(dir, files);
+    }
+
     fn free_bytes(&self, dir: &Path) -> Option<u64> {
         Space::of(dir).ok().flatten().map(|space| space.free_bytes)
     }
@@ -254,9 +262,8 @@ impl DiskFile for RealFile {
         Ok(())
     }
 
-    fn set_open_segment(&self, path: &Path) -> io::Result<()> {
-        pinned::set_open_segment(path, &self.file.metadata()?);
-        Ok(())
+    fn inode(&self) -> Option<u64> {
+        self.file.metadata().ok().map(|metadata| metadata.ino())
     }
 
     fn forget_cache(&self) {

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::fs::{Access, AtFlags, CWD, accessat, statat};
 use rustix::io::Errno;
 
 /// `rm -r` can make an operation fail this long before the directory counts as lost.
@@ -30,8 +30,22 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The pinned directories. The list is global, because a mount affects the whole process.
 static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
 
-/// The path and the inode of the file that the log writes, by the log's directory.
-static OPEN_SEGMENTS: Mutex<BTreeMap<PathBuf, (PathBuf, u64)>> = Mutex::new(BTreeMap::new());
+/// The files without which a start would fail or lose writes, by their directory.
+static NEEDED: Mutex<BTreeMap<PathBuf, Arc<[NeededFile]>>> = Mutex::new(BTreeMap::new());
+
+/// A file that the next start needs.
+#[derive(Debug, PartialEq, Eq)]
+pub struct NeededFile {
+    pub(crate) path: PathBuf,
+    /// Set for a file that is being written, because the writes would not reach a copy of it.
+    pub(crate) inode: Option<u64>,
+}
+
+impl From<PathBuf> for NeededFile {
+    fn from(path: PathBuf) -> Self {
+        Self { path, inode: None }
+    }
+}
 
 /// Error: the path of a pinned directory now leads to a different directory.
 #[derive(Debug, thiserror::Error)]
@@ -43,12 +57,9 @@ pub struct DirReplaced(PathBuf);
 /// Error: a new process would not find the files of a pinned directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirLost {
-    /// The directory was deleted or moved.
-    #[error("the data directory is gone: {0} was deleted or moved")]
+    /// The directory or one of its files is not there.
+    #[error("the data directory is gone: {0} was deleted, moved or replaced")]
     Missing(PathBuf),
-    /// The directory's files were deleted or moved.
-    #[error("the data directory is gone: files in {0} were deleted, moved or replaced")]
-    Emptied(PathBuf),
     /// This process may no longer use the directory.
     #[error("the data directory is gone: permission denied for {0}")]
     Forbidden(PathBuf),
@@ -58,8 +69,8 @@ pub enum DirLost {
 struct OpenDir {
     path: PathBuf,
     file: File,
-    /// The directory is lost unless the name of one of its files ends in this text.
-    needed_suffix: Option<&'static str>,
+    /// Whether [`find_lost`] checks the directory.
+    is_watched: bool,
 }
 
 impl OpenDir {
@@ -77,20 +88,13 @@ impl OpenDir {
     fn loss(&self) -> Option<DirLost> {
         use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
         let path = self.path.clone();
-        match self.is_replaced().map_err(|error| error.kind()) {
-            Ok(false) if self.is_forbidden() => Some(DirLost::Forbidden(path)),
-            Ok(false) if self.is_emptied() || self.lacks_open_segment() => {
-                Some(DirLost::Emptied(path))
-            }
-            Ok(true) if self.is_deleted() => Some(DirLost::Missing(path)),
+        match self.path.metadata().map_err(|error| error.kind()) {
+            Ok(_) if self.is_forbidden() => Some(DirLost::Forbidden(path)),
+            Ok(_) => self.find_missing_file().map(DirLost::Missing),
             Err(NotFound | NotADirectory) => Some(DirLost::Missing(path)),
             Err(PermissionDenied) => Some(DirLost::Forbidden(path)),
-            _ => None,
+            Err(_) => None,
         }
-    }
-
-    fn is_deleted(&self) -> bool {
-        self.file.metadata().is_ok_and(|opened| opened.nlink() == 0)
     }
 
     fn is_forbidden(&self) -> bool {
@@ -98,22 +102,21 @@ impl OpenDir {
         accessat(CWD, &self.path, rights, AtFlags::EACCESS) == Err(Errno::ACCESS)
     }
 
-    /// A copy of the segment does not count, because the log's writes do not reach it.
-    fn lacks_open_segment(&self) -> bool {
-        let current = || OPEN_SEGMENTS.lock().get(&self.path).cloned();
-        let Some((path, inode)) = current() else { return false };
-        let is_missing = match path.metadata() {
-            Ok(found) => found.ino() != inode,
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        };
-        // The log may have moved on, and released the segment.
-        is_missing && current() == Some((path, inode))
+    fn find_missing_file(&self) -> Option<PathBuf> {
+        let needed = || NEEDED.lock().get(&self.path).cloned().unwrap_or_default();
+        let files = needed();
+        // The member itself may have removed a file since the first list was made.
+        let missing = files.iter().find(|file| self.lacks(file) && needed().contains(file))?;
+        Some(missing.path.clone())
     }
 
-    fn is_emptied(&self) -> bool {
-        let Some(suffix) = self.needed_suffix else { return false };
-        let Ok(mut files) = self.path.read_dir() else { return false };
-        files.all(|file| file.is_ok_and(|it| !it.file_name().to_string_lossy().ends_with(suffix)))
+    /// Looks into the directory that was opened, even if its path now leads elsewhere.
+    fn lacks(&self, file: &NeededFile) -> bool {
+        let name = file.path.strip_prefix(&self.path).unwrap_or(&file.path);
+        match statat(&self.file, name, AtFlags::empty()) {
+            Ok(found) => file.inode.is_some_and(|inode| inode != found.st_ino),
+            Err(error) => error == Errno::NOENT,
+        }
     }
 }
 
@@ -125,16 +128,25 @@ pub struct PinnedDir {
 
 impl PinnedDir {
     /// Opens the directory at `path` and pins it, so that [`check`] can detect when it is replaced.
-    /// With `needed_suffix`, [`find_lost`] watches the directory too, and expects a file whose name
-    /// ends in that text.
     ///
     /// # Errors
     /// When the directory cannot be opened.
-    pub fn open(path: &Path, needed_suffix: Option<&'static str>) -> io::Result<Self> {
-        let dir =
-            Arc::new(OpenDir { path: path.to_owned(), file: File::open(path)?, needed_suffix });
+    pub fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self::pin(OpenDir { path: path.to_owned(), file: File::open(path)?, is_watched: false }))
+    }
+
+    /// Like [`Self::open`], and lets [`find_lost`] watch the directory.
+    ///
+    /// # Errors
+    /// When the directory cannot be opened.
+    pub fn watch(path: &Path) -> io::Result<Self> {
+        Ok(Self::pin(OpenDir { path: path.to_owned(), file: File::open(path)?, is_watched: true }))
+    }
+
+    fn pin(dir: OpenDir) -> Self {
+        let dir = Arc::new(dir);
         PINNED.lock().push(Arc::clone(&dir));
-        Ok(Self { dir })
+        Self { dir }
     }
 }
 
@@ -164,11 +176,9 @@ pub fn find_replaced() -> Option<DirReplaced> {
     Some(DirReplaced(dir.path.clone()))
 }
 
-/// Makes the directory of `path` count as lost unless `path` leads to `segment`.
-pub(crate) fn set_open_segment(path: &Path, segment: &Metadata) {
-    if let Some(dir) = path.parent() {
-        OPEN_SEGMENTS.lock().insert(dir.to_owned(), (path.to_owned(), segment.ino()));
-    }
+/// Makes `dir` count as lost unless it has all these files.
+pub(crate) fn set_needed(dir: &Path, files: Vec<NeededFile>) {
+    NEEDED.lock().insert(dir.to_owned(), files.into());
 }
 
 /// Syncs a watched directory, wherever it is now. Returns `None` for other directories.
@@ -178,7 +188,7 @@ pub(crate) fn sync_watched(path: &Path) -> Option<io::Result<()>> {
 
 /// Finds a watched directory that is lost.
 pub fn find_lost() -> Option<DirLost> {
-    pinned_dirs().iter().filter(|dir| dir.needed_suffix.is_some()).find_map(|dir| dir.loss())
+    pinned_dirs().iter().filter(|dir| dir.is_watched).find_map(|dir| dir.loss())
 }
 
 /// Whether `dir` belongs to a running member that has lost one of its directories.
@@ -211,7 +221,7 @@ pub(crate) fn is_watched(path: &Path) -> bool {
 }
 
 fn watched(path: &Path) -> Option<Arc<OpenDir>> {
-    pinned_dirs().into_iter().find(|dir| dir.path == path && dir.needed_suffix.is_some())
+    pinned_dirs().into_iter().find(|dir| dir.path == path && dir.is_watched)
 }
 
 /// Returns a copy of the list of pinned directories. With a copy, callers do not hold the lock
@@ -234,7 +244,7 @@ mod tests {
         let file = dir.join("manifest");
         let disk = RealDisk { unsafe_no_fsync: true };
         disk.create_dir(&dir).unwrap();
-        let pinned = PinnedDir::open(&dir, None).unwrap();
+        let pinned = PinnedDir::open(&dir).unwrap();
         disk.create(&file).unwrap();
 
         fs::rename(&dir, root.path().join("hidden")).unwrap();

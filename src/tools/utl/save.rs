@@ -86,6 +86,8 @@ fn describe(salvaged: &Salvaged) -> Vec<String> {
     if let Some(cause) = &salvaged.lost_writes {
         let verdict = if cause.is_certain() { "Lost" } else { "May be lost" };
         lines.push(format!("{verdict}: all later writes, because {cause}"));
+        let state = if view.cluster().auth.is_enabled() { "on" } else { "OFF" };
+        lines.push(format!("Check users, passwords and roles after the restore: authentication is {state} in this snapshot"));
     }
     lines
 }

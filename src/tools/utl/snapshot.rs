@@ -108,7 +108,12 @@ impl SnapshotStatus {
                 Ok::<_, Failure>(())
             })?;
         }
-        check_hash(path, !has_hash(fs::metadata(path)?.len()))?;
+        if has_hash(fs::metadata(path)?.len()) {
+            let skip = false;
+            check_hash(path, skip)?;
+        } else {
+            tracing::warn!("the values are not verified: the file has no SHA-256, or is truncated");
+        }
         Ok(Self { hash, revision, keys: keys.len(), entries, bytes: database.bytes(), version })
     }
 

@@ -56,9 +56,10 @@ func TestSecondCopyOverTheFirstStarts(t *testing.T) {
 	harness.Equal(t, "value", shell.Run(t, "castctl get k; test ! -e "+first).Stdout, "k\nnew\n")
 }
 
-func TestCheckOfAStoppedOnlyMemberPasses(t *testing.T) {
+func TestCheckOfAStoppedOnlyMemberPassesUnlessFilesAreMissing(t *testing.T) {
 	t.Parallel()
 	s, shell := start(t)
 	s.Stop(t)
 	harness.Matches(t, shell.Run(t, "castd check "+strings.Join(s.Flags(), " ")).Stdout, "castd can start here")
+	harness.Matches(t, shell.Try(t, "rm -r $DATA/member/snap/vol-*; castd check "+strings.Join(s.Flags(), " ")).Stdout, waysOut)
 }

@@ -149,7 +149,7 @@ func (p *past) checkSalvage(t *testing.T, shell *harness.Shell, mayBeEarlier boo
 	harness.Equal(t, "the directory", shell.Run(t, list).Stdout, before)
 	if result.Code != 0 && result.Code != partial {
 		harness.Equal(t, "exit code", result.Code, 1)
-		harness.Matches(t, result.Stderr, "manifest|/db is damaged|blocks-.*(in the keys|it is missing|fill whole buffer)")
+		harness.Matches(t, result.Stderr, "manifest|/db is damaged|blocks-.*(in the keys|it is missing|is truncated)")
 		harness.Matches(t, result.Stderr, "members, users or keys cannot be read.*replace this member.*restore a backup\n")
 		return
 	}

@@ -49,6 +49,8 @@ func TestOnlyVoterWithoutItsFilesRefusesWritesAndSavesThem(t *testing.T) {
 		"deleted":     "until rm -r $DATA; do :; done",
 		"recreated":   "until rm -r $DATA; do :; done; mkdir -p $DATA/member/{wal,snap}",
 		"copied back": "cp $DATA/member/wal/*.wal .; mv *.wal $DATA/member/wal",
+		"set aside":   "rm $DATA/member/snap/blocks-*; mv $DATA $DATA.old; mkdir -p $DATA/member/{wal,snap}",
+		"one block":   "rm $DATA/member/snap/blocks-*",
 		"emptied":     "rm $DATA/member/wal/*.wal",
 	} {
 		t.Run(name, func(t *testing.T) {

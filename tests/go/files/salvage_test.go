@@ -16,7 +16,7 @@ func TestSalvageEndsOnlyBeforeAnEntryThatNeedsTheDamagedValue(t *testing.T) {
 	compare := []clientv3.Cmp{clientv3.Compare(clientv3.Value("k").WithPrefix(), "=", "other")}
 	ops := func(ops ...clientv3.Op) []clientv3.Op { return ops }
 	const named = `Lost: key "k\\x1b"\n`
-	const stopped = "revision 4\n.*" + named + "Lost: all later writes.*compares or keeps"
+	const stopped = "revision 4\n.*" + named + "Lost: all later writes.*compares or keeps.*authentication is OFF"
 	for name, c := range map[string]struct {
 		op           clientv3.Op
 		report, keys string

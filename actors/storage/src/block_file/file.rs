@@ -247,6 +247,9 @@ impl Place {
     /// Reads and verifies the block's key part: everything except the values. Only needed at
     /// startup, because key parts stay in memory.
     pub(crate) fn read_keys(&self) -> io::Result<Bytes> {
+        if self.at.keys_offset.saturating_add(self.at.keys_bytes.into()) > self.file.bytes {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file is truncated"));
+        }
         let mut keys = vec![0; self.at.keys_bytes as usize];
         self.file.file.read_at(&mut keys, self.at.keys_offset)?;
         if crc32c::crc32c(&keys) == self.at.keys_crc {

@@ -51,6 +51,11 @@ impl CheckpointDir {
         self.disk.sync_dir(&self.dir).map_err(StoreError::io("fsync", &self.dir))
     }
 
+    /// Declares the files that the next start needs; see [`Disk::set_needed`].
+    pub(super) fn set_needed(&self, paths: Vec<PathBuf>) {
+        self.disk.set_needed(&self.dir, paths.into_iter().map(Into::into).collect());
+    }
+
     /// The length of a file in bytes.
     pub(super) fn file_bytes(&self, name: &str) -> Result<u64, StoreError> {
         let path = self.path(name);

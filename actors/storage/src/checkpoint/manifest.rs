@@ -26,7 +26,7 @@ const FORMAT_WITH_BLOCKS: u32 = 2;
 const CRC_BYTES: usize = 4;
 /// A sanity limit for the size of a manifest. Real manifests are far smaller.
 const PAYLOAD_BYTES_MAX: usize = 1 << 30;
-const NAME: &str = "manifest";
+pub(super) const NAME: &str = "manifest";
 const TEMPORARY_NAME: &str = "manifest.tmp";
 
 /// A manifest that was read from the disk. The variant tells which format it has.

@@ -16,6 +16,7 @@ use super::dir::CheckpointDir;
 use super::directory::{BlockEntry, Directory};
 use super::manifest::{self, Found, Manifest};
 use super::plan::{FileUse, Limits, files_to_rewrite};
+use super::scratch::{CONF, DB};
 use super::store::{
     CheckpointInfo, CheckpointJob, CheckpointStore, CheckpointWritten, LoadVisitor,
 };
@@ -123,6 +124,7 @@ impl VolumeStore {
             // removed, and before the raft log is reset to the manifest's index.
             store.dir.sync()?;
             store.manifest_bytes = manifest::file_bytes(&store.dir)?;
+            store.declare_needed_files();
             store.remove_unlisted(&BTreeMap::new())?;
         }
         Ok(store)
@@ -166,6 +168,16 @@ impl VolumeStore {
     /// The volumes (sled databases) that the current manifest lists.
     fn listed_volumes(&self) -> impl Iterator<Item = &VolumeEntry> {
         self.manifest.iter().flat_map(|manifest| &manifest.volumes)
+    }
+
+    fn declare_needed_files(&self) {
+        let mut paths = vec![self.dir.path(manifest::NAME)];
+        for volume in self.listed_volumes() {
+            let dir = self.dir.path(&volume::name_of(volume.number));
+            paths.extend([dir.join(DB), dir.join(CONF)]);
+        }
+        paths.extend(self.listed.values().map(|file| file.path.clone()));
+        self.dir.set_needed(paths);
     }
 
     fn volumes_on_disk(&self) -> Result<BTreeSet<u64>, StoreError> {
@@ -318,6 +330,7 @@ impl VolumeStore {
         let previous_files = std::mem::replace(&mut self.listed, files);
         self.meta = job.meta.clone();
         let took = started.elapsed();
+        self.declare_needed_files();
         self.remove_unlisted(&previous_files)?;
         // Keep the removed files open until their last reader is done.
         for file in previous_files.into_values() {

@@ -91,6 +91,13 @@ pub enum WalError {
         /// The index of the last entry that the checkpoint includes.
         after: LogIndex,
     },
+    /// A segment repeats indexes that the segments before it have committed.
+    #[error(
+        "WAL file {} and the files before it are of two histories, as from before and after a \
+         restore: compare their dates, and move those of the old history away",
+        .0.display()
+    )]
+    TwoHistories(PathBuf),
     /// A new log cannot be created, because the directory already contains a log.
     #[error("a WAL exists in {}", .0.display())]
     Exists(PathBuf),

@@ -148,7 +148,7 @@ impl Wal {
         writer: SegmentWriter,
         state: LogState,
     ) -> Self {
-        Self {
+        let wal = Self {
             disk,
             allocator,
             options,
@@ -158,7 +158,14 @@ impl Wal {
             state,
             open_batch: None,
             is_next_prepared: false,
-        }
+        };
+        wal.declare_needed_files();
+        wal
+    }
+
+    fn declare_needed_files(&self) {
+        let closed = self.state.closed.iter().map(|segment| segment.path.clone().into());
+        self.disk.set_needed(&self.options.dir, closed.chain([self.writer.as_needed()]).collect());
     }
 
     /// Starts a new epoch, and writes and syncs a hard state in that epoch. The epoch is a counter
@@ -331,6 +338,7 @@ impl Wal {
                     !self.is_dirty(),
                     "a segment is released before the records that replace it are synced"
                 );
+                self.declare_needed_files();
                 self.allocator.recycle(segment.path)?;
             }
         }
@@ -461,6 +469,7 @@ impl Wal {
         let max_index = std::mem::take(&mut self.state.max_index);
         self.state.closed.push_back(ClosedSegment { path: previous.path, max_index });
         self.is_next_prepared = false;
+        self.declare_needed_files();
         Ok(())
     }
 }
@@ -505,7 +514,6 @@ fn install(
 ) -> Result<(), WalError> {
     disk.rename(&writer.path, &path).map_err(|e| WalError::io("renaming", &writer.path, e))?;
     writer.path = path;
-    writer.make_current()?;
     let dir = &options.dir;
     disk.sync_dir(dir).map_err(|e| WalError::io("syncing the directory of", dir, e))
 }

@@ -52,7 +52,8 @@ pub enum LogLoss {
 /// Reads what is left of the log of the member `identity`, after its `checkpoint`.
 ///
 /// # Errors
-/// When the directory or a segment exists, but cannot be opened.
+/// When the directory or a segment exists, but cannot be opened. Also when segments of two
+/// histories are mixed.
 pub fn salvage_on(
     disk: &dyn Disk,
     dir: &Path,
@@ -71,12 +72,12 @@ pub fn salvage_on(
         chain: 0,
         last_index: LogIndex::ZERO,
         term: checkpoint.term,
-        commit: checkpoint.index,
+        commit: LogIndex::ZERO,
         commit_at_gap: None,
     };
     for (sequence, path) in &segments {
         let bytes = read_pages(disk, path).map_err(|e| WalError::io("reading", path, e))?;
-        reader.read(path, *sequence, &bytes);
+        reader.read(path, *sequence, &bytes)?;
     }
     reader.close_gap(reader.term);
     let first = reader.next_index();
@@ -119,7 +120,7 @@ struct GapReader {
 }
 
 impl GapReader {
-    fn read(&mut self, path: &Path, sequence: u64, bytes: &[u8]) {
+    fn read(&mut self, path: &Path, sequence: u64, bytes: &[u8]) -> Result<(), WalError> {
         let previous_chain = std::mem::take(&mut self.chain);
         let head = record::read_at(bytes, sequence, 0, 0).ok();
         let metadata = head.and_then(|head| record::decode_metadata(head.payload).ok());
@@ -130,7 +131,10 @@ impl GapReader {
             let owner = Identity { cluster_id: metadata.cluster_id, member_id: metadata.member_id };
             if owner != self.identity {
                 self.log.loss = Some(LogLoss::Missing(path.to_owned()));
-                return;
+                return Ok(());
+            }
+            if metadata.first_index <= self.commit {
+                return Err(WalError::TwoHistories(path.to_owned()));
             }
             self.version = metadata.version;
             self.discard_from(metadata.first_index);
@@ -144,6 +148,7 @@ impl GapReader {
         if !is_end_readable {
             self.note_gap(path);
         }
+        Ok(())
     }
 
     /// Returns the offset after the last valid record.
@@ -223,7 +228,7 @@ impl GapReader {
             && last.index > commit.get()
             && last.term != term.get()
         {
-            self.log.doubtful_from.get_or_insert(commit + 1);
+            self.log.doubtful_from.get_or_insert(commit.max(self.checkpoint.index) + 1);
         }
     }
 

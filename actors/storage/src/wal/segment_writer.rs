@@ -6,6 +6,7 @@ use super::WalError;
 use super::record::{self, HEADER_BYTES, Kind, Position};
 use super::segment::PAGE_BYTES;
 use crate::disk::DiskFile;
+use crate::pinned::NeededFile;
 
 /// After each write, the buffer's capacity is reduced to at most this size.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -87,15 +88,11 @@ impl SegmentWriter {
         writer.written = writer.buffer.len();
         writer.chain = chain;
         writer.synced = offset;
-        writer.make_current()?;
         Ok(writer)
     }
 
-    /// Lets the member notice if this segment is deleted or replaced.
-    pub(super) fn make_current(&self) -> Result<(), WalError> {
-        self.file
-            .set_open_segment(&self.path)
-            .map_err(|e| WalError::io("inspecting", &self.path, e))
+    pub(super) fn as_needed(&self) -> NeededFile {
+        NeededFile { path: self.path.clone(), inode: self.file.inode() }
     }
 
     /// File offset of the next record.

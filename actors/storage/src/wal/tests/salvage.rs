@@ -106,4 +106,7 @@ fn runs_of_two_histories_are_refused() {
     disk.set_content(&files[0], restored.content(&files[0]).unwrap()).unwrap();
     disk.remove(&files[1]).unwrap();
     assert!(matches!(try_open(&disk, 6), Err(WalError::MissingSegment { .. })));
+    let checkpoint = EntryId { index: LogIndex::new(1), term: Term::new(1) };
+    let salvaged = salvage_on(&disk, &options(4096).dir, IDENTITY, checkpoint);
+    assert!(matches!(salvaged, Err(WalError::TwoHistories(path)) if path == files[2]));
 }
