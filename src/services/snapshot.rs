@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use castd_actors::data_dir::Salvaged;
 use castd_actors::etcd::EtcdDatabase;
-use castd_actors::mvcc::View;
+use castd_actors::mvcc::{DamagedValues, View};
 use castd_actors::snapshot::Export;
 use castd_actors::{Code, EtcdVersion};
 use castd_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -76,7 +77,12 @@ pub(crate) async fn snapshot(
         // A view is 'scrubbed' if its compaction has finished freeing records.
         let finished_compact_revision = view.is_scrubbed().then(|| view.compact_revision());
         let transfer = services.backups.begin(finished_compact_revision, key_bytes(view));
-        let work = move |_| send(export, &chunks, &transfer);
+        let is_last_copy = services.actors.raft_status().is_directory_lost;
+        let work = move |_| {
+            let (export, damaged) =
+                if is_last_copy { salvage(&export) } else { (export, DamagedValues::default()) };
+            send(export, damaged, &chunks, &transfer)
+        };
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
         match result {
@@ -101,6 +107,19 @@ pub(crate) async fn snapshot(
     let task = tokio::spawn(sending);
     let failure = stream::once(task).filter_map(|joined| ready(joined.ok().flatten()));
     Ok(ReceiverStream::new(received).chain(failure).boxed())
+}
+
+/// Leaves damaged values out of the backup of a member whose directory is gone. Reading them would
+/// end the process, which has the last copy of all other data.
+fn salvage(export: &Export) -> (Export, DamagedValues) {
+    let salvaged = Salvaged::of(export);
+    if salvaged.has_lost_history {
+        tracing::error!("values are damaged: the snapshot has no history");
+    }
+    for key in &salvaged.lost_keys {
+        tracing::error!(key = %key.escape_ascii(), "values are damaged: the snapshot lacks this key");
+    }
+    (salvaged.export, salvaged.damaged)
 }
 
 /// Waits until there is a free thread and enough memory for another backup. While it waits, it ends
@@ -145,7 +164,12 @@ fn key_bytes(view: &View) -> u64 {
 
 /// Converts `export` to an etcd database file, and sends the file in chunks, followed by its
 /// SHA-256. Returns the size of the file.
-fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Interruption> {
+fn send(
+    export: Export,
+    damaged: DamagedValues,
+    chunks: &Chunks,
+    transfer: &Transfer,
+) -> Result<u64, Interruption> {
     let send_response = |response: SnapshotResponse| {
         let sending = transfer.wait_for(chunks.send(Ok(response)));
         match futures::executor::block_on(sending) {
@@ -156,7 +180,7 @@ fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Int
     };
     let version = export.meta().cluster.version.clone().unwrap_or_default();
     // Use the format of etcd 3.7, or of the cluster version if that is lower.
-    let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
+    let database = EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged);
     let total_bytes = database.bytes();
     tracing::info!({ "total-bytes" = total_bytes }, "sending database snapshot to client");
     let mut remaining_bytes = total_bytes;

@@ -1,5 +1,7 @@
 //! Finds the newest state that the damaged files of a member still have.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use castd_storage::wal::{LogLoss, SalvagedLog, salvage_on};
 
@@ -7,7 +9,7 @@ use super::directories::OpenError;
 use super::offline::{BlockFileFailure, catch_block_file_failure};
 use super::read_only::{Checkpoint, DISK, MemberFiles, State};
 use crate::LogIndex;
-use crate::mvcc::{DamagedValues, View};
+use crate::mvcc::{DamagedValues, StoreMeta, View};
 use crate::snapshot::Export;
 use crate::wal_writer::WalError;
 
@@ -24,6 +26,24 @@ pub struct Salvaged {
     pub lost_keys: Vec<Bytes>,
     /// Why the state may not be the member's newest.
     pub lost_writes: Option<LostWrites>,
+}
+
+impl Salvaged {
+    /// Reads all values of `export`, and finds what must be left out. Blocks the thread.
+    pub fn of(export: &Export) -> Self {
+        let mut view = export.view().clone();
+        let damaged = view.find_damaged_values();
+        // The compaction also keeps a key without its current value from showing an older value.
+        let has_lost_history = view.lost_records(&damaged).next().is_some();
+        if has_lost_history {
+            view = view.without_history();
+        }
+        let mut lost_keys = Vec::from_iter(view.lost_records(&damaged).map(|record| record.key));
+        lost_keys.sort_unstable();
+        let meta = StoreMeta { compact_revision: view.compact_revision(), ..export.meta().clone() };
+        let export = Export::new(meta, Arc::new(view));
+        Self { export, damaged, has_lost_history, lost_keys, lost_writes: None }
+    }
 }
 
 /// Why a replay has ended before the end of the log, or may have.
@@ -58,17 +78,8 @@ impl MemberFiles<'_> {
     pub fn salvage(&self) -> Result<Salvaged, OpenError> {
         let (checkpoint, log) = self.open_damaged()?;
         let mut state = self.load(checkpoint)?;
-        let damaged = state.view().find_damaged_values();
-        let (mut view, lost_writes) = replay(&mut state, log);
-        // The compaction also keeps a key without its current value from showing an older value.
-        let has_lost_history = view.lost_records(&damaged).next().is_some();
-        if has_lost_history {
-            view = view.without_history();
-        }
-        let mut lost_keys = Vec::from_iter(view.lost_records(&damaged).map(|record| record.key));
-        lost_keys.sort_unstable();
-        let export = state.into_export(view);
-        Ok(Salvaged { export, damaged, has_lost_history, lost_keys, lost_writes })
+        let (view, lost_writes) = replay(&mut state, log);
+        Ok(Salvaged { lost_writes, ..Salvaged::of(&state.into_export(view)) })
     }
 
     fn open_damaged(&self) -> Result<(Checkpoint, SalvagedLog), OpenError> {

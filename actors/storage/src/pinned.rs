@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rustix::fs::{Access, AtFlags, CWD, accessat, statat};
+use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, openat, statat};
 use rustix::io::Errno;
 
 /// `rm -r` can make an operation fail this long before the directory counts as lost.
@@ -39,11 +39,13 @@ pub struct NeededFile {
     pub(crate) path: PathBuf,
     /// Set for a file that is being written, because the writes would not reach a copy of it.
     pub(crate) inode: Option<u64>,
+    /// Set for a small file whose earlier versions had the same name.
+    pub(crate) content: Option<Vec<u8>>,
 }
 
 impl From<PathBuf> for NeededFile {
     fn from(path: PathBuf) -> Self {
-        Self { path, inode: None }
+        Self { path, inode: None, content: None }
     }
 }
 
@@ -110,11 +112,22 @@ impl OpenDir {
         Some(missing.path.clone())
     }
 
+    fn has_other_content(&self, file: &NeededFile, name: &Path) -> bool {
+        let Some(content) = &file.content else { return false };
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+        let Ok(opened) = openat(&self.file, name, flags, Mode::empty()) else { return false };
+        let mut found = Vec::new();
+        File::from(opened).read_to_end(&mut found).is_ok() && found != *content
+    }
+
     /// Looks into the directory that was opened, even if its path now leads elsewhere.
     fn lacks(&self, file: &NeededFile) -> bool {
         let name = file.path.strip_prefix(&self.path).unwrap_or(&file.path);
         match statat(&self.file, name, AtFlags::empty()) {
-            Ok(found) => file.inode.is_some_and(|inode| inode != found.st_ino),
+            Ok(found) => {
+                file.inode.is_some_and(|inode| inode != found.st_ino)
+                    || self.has_other_content(file, name)
+            }
             Err(error) => error == Errno::NOENT,
         }
     }

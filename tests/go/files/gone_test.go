@@ -114,3 +114,17 @@ func TestLeaderWithoutItsDirectoryExits(t *testing.T) {
 	shell.Run(t, "mv $DATA.away $DATA")
 	leader.Restart(t)
 }
+
+func TestLastCopyIsSavedWithoutItsDamagedValue(t *testing.T) {
+	t.Parallel()
+	s, shell := start(t)
+	shell.Run(t, "castctl put a VALUE; castctl put b 1; cp $DATA/member/snap/manifest older")
+	checkpoint(t, s)
+	s.Stop(t)
+	shell.Run(t, damageValue("VALUE", "$DATA/member/snap/blocks-*"))
+	s.Restart(t)
+	shell.Run(t, "cp older $DATA/member/snap/manifest")
+	wantPage(t, s, "/readyz", http.StatusServiceUnavailable)
+	harness.Matches(t, shell.Run(t, "castctl snapshot save s.db; castutl snapshot status s.db").Stdout, ", 3, 1, ")
+	s.WaitForLog(t, "the snapshot lacks this key")
+}

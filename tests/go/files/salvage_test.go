@@ -64,6 +64,7 @@ func TestManualSalvagesAMember(t *testing.T) {
 	steps := harness.Guide(t, "docs/DAMAGE.md", "Salvage a member", "/var/lib/etcd/default", s.DataDir(),
 		"10.0.0.1:2380", s.PeerAddr, "chown -R etcd:", "ls")
 	harness.Fatal(t, steps[0].Check(shell.Try(t, steps[0].Commands).Stdout))
+	shell.Run(t, "mkdir $DATA/lost+found")
 	shell.Follow(t, steps[1])
 	s.Restart(t)
 	harness.Equal(t, "keys", shell.Run(t, "castctl get /app/ --prefix").Stdout, "/app/other\n2\n")

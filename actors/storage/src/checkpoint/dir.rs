@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::StoreError;
 use crate::disk::Disk;
+use crate::pinned::NeededFile;
 
 /// A directory on a disk.
 #[derive(Clone)]
@@ -52,15 +53,8 @@ impl CheckpointDir {
     }
 
     /// Declares the files that the next start needs; see [`Disk::set_needed`].
-    pub(super) fn set_needed(&self, paths: Vec<PathBuf>) {
-        self.disk.set_needed(&self.dir, paths.into_iter().map(Into::into).collect());
-    }
-
-    /// The length of a file in bytes.
-    pub(super) fn file_bytes(&self, name: &str) -> Result<u64, StoreError> {
-        let path = self.path(name);
-        let length = self.disk.open_to_read(&path).and_then(|file| file.len());
-        length.map_err(StoreError::io("stat", &path))
+    pub(super) fn set_needed(&self, files: Vec<NeededFile>) {
+        self.disk.set_needed(&self.dir, files);
     }
 
     /// The content of a file; `None` if it does not exist.

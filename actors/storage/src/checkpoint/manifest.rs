@@ -137,17 +137,12 @@ pub(super) fn read(dir: &CheckpointDir) -> Result<Option<Found>, StoreError> {
     })
 }
 
-/// Size of the current manifest in bytes.
-pub(super) fn file_bytes(dir: &CheckpointDir) -> Result<u64, StoreError> {
-    dir.file_bytes(NAME)
-}
-
-/// Writes and syncs the next manifest as a temporary file, and returns its size in bytes.
-pub(super) fn write_temporary(dir: &CheckpointDir, next: &Manifest) -> Result<u64, StoreError> {
+/// Writes and syncs the next manifest as a temporary file, and returns its content.
+pub(super) fn write_temporary(dir: &CheckpointDir, next: &Manifest) -> Result<Vec<u8>, StoreError> {
     let bytes = encode(next).map_err(StoreError::Caller)?;
     dir.remove(TEMPORARY_NAME)?;
     dir.write(TEMPORARY_NAME, &bytes)?;
-    Ok(bytes.len() as u64)
+    Ok(bytes)
 }
 
 /// Renames the temporary file to be the manifest, and syncs the directory to make that durable.

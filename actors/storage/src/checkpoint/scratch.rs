@@ -14,6 +14,7 @@
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +35,8 @@ static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 pub(super) struct ScratchDir {
     /// The parent directory of `dir`. It contains nothing else, and is removed on drop.
     parent: PathBuf,
+    /// Keeps the path `dir` valid.
+    _open_parent: File,
     dir: PathBuf,
     db: File,
 }
@@ -62,13 +65,20 @@ impl ScratchDir {
     /// possible, the file is kept in memory instead of on disk.
     fn create_in(parent: PathBuf) -> Result<Self, StoreError> {
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let dir = parent.join(number.to_string());
+        let name = format!("sled-{number}");
+        let dir = parent.join(&name);
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
         let path = dir.join(DB);
         let db = file_in_memory(&path)
             .or_else(|_| File::options().read(true).write(true).create_new(true).open(&path))
             .map_err(StoreError::io("create", &path))?;
-        Ok(Self { parent, dir, db })
+        // sled creates all missing parents of its path, and so would create a moved data directory
+        // anew. A path through the descriptor moves with the directory.
+        let open_parent = File::open(&parent).map_err(StoreError::io("open", &parent))?;
+        let by_descriptor =
+            PathBuf::from(format!("/proc/self/fd/{}/{name}", open_parent.as_raw_fd()));
+        let dir = if by_descriptor.metadata().is_ok() { by_descriptor } else { dir };
+        Ok(Self { parent, _open_parent: open_parent, dir, db })
     }
 
     /// The directory for sled.
@@ -153,7 +163,6 @@ pub(super) fn remove(dir: &Path) -> Result<(), StoreError> {
 /// Creates an in-memory file (a memfd), and a symbolic link to it at `path`.
 #[cfg(target_os = "linux")]
 fn file_in_memory(path: &Path) -> io::Result<File> {
-    use std::os::fd::AsRawFd;
     let flags = rustix::fs::MemfdFlags::CLOEXEC;
     let file = File::from(rustix::fs::memfd_create("castd-checkpoint", flags)?);
     std::os::unix::fs::symlink(format!("/proc/self/fd/{}", file.as_raw_fd()), path)?;
@@ -169,4 +178,16 @@ fn file_in_memory(path: &Path) -> io::Result<File> {
 #[cfg(not(target_os = "linux"))]
 fn file_in_memory(_path: &Path) -> io::Result<File> {
     Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(test)]
+#[test]
+fn sled_does_not_create_a_moved_directory_anew() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("snap");
+    std::fs::create_dir(&dir).unwrap();
+    let scratch = ScratchDir::create(&dir).unwrap();
+    std::fs::rename(&dir, root.path().join("moved")).unwrap();
+    sled::Config::new().path(scratch.dir()).temporary(true).open().unwrap();
+    assert!(!dir.try_exists().unwrap());
 }

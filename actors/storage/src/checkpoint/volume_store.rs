@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -24,12 +24,16 @@ use super::volume::{self, VolumeEntry, Volumes};
 use crate::block_file::{BlockFile, BlockFiles, Place};
 use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
-use crate::{LogIndex, Revision, Term, pinned};
+use crate::pinned::{self, NeededFile};
+use crate::{LogIndex, Revision, Term};
 
 /// If the values that are not on disk yet exceed this size, a checkpoint is written at full speed
 /// instead of pausing between writes. The reason is that these values occupy memory until the
 /// checkpoint is done.
 const UNSAVED_BYTES_MAX: u64 = 40 << 20;
+
+/// How often an urgent checkpoint is tried while its directory is lost.
+const LOST_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The implementation of [`CheckpointStore`]. It works with any [`Volumes`] backend: sled, or plain
 /// files on a simulated disk. Only one process at a time may open the store's directory.
@@ -69,7 +73,7 @@ struct NewFiles {
     /// All block files of the checkpoint, including the files that earlier checkpoints wrote.
     files: BTreeMap<u64, Arc<BlockFile>>,
     manifest: Manifest,
-    manifest_bytes: u64,
+    manifest_file: Vec<u8>,
 }
 
 impl VolumeStore {
@@ -123,8 +127,9 @@ impl VolumeStore {
             // may not be durable yet. It must be durable before the previous checkpoint's files are
             // removed, and before the raft log is reset to the manifest's index.
             store.dir.sync()?;
-            store.manifest_bytes = manifest::file_bytes(&store.dir)?;
-            store.declare_needed_files();
+            let manifest_file = store.dir.read(manifest::NAME)?;
+            store.manifest_bytes = manifest_file.as_ref().map_or(0, |file| file.len() as u64);
+            store.declare_needed_files(manifest_file);
             store.remove_unlisted(&BTreeMap::new())?;
         }
         Ok(store)
@@ -170,14 +175,16 @@ impl VolumeStore {
         self.manifest.iter().flat_map(|manifest| &manifest.volumes)
     }
 
-    fn declare_needed_files(&self) {
-        let mut paths = vec![self.dir.path(manifest::NAME)];
+    /// `manifest_file` is the manifest's content, or `None` while the manifest is being replaced.
+    fn declare_needed_files(&self, manifest_file: Option<Vec<u8>>) {
+        let path = self.dir.path(manifest::NAME);
+        let mut files = vec![NeededFile { path, inode: None, content: manifest_file }];
         for volume in self.listed_volumes() {
             let dir = self.dir.path(&volume::name_of(volume.number));
-            paths.extend([dir.join(DB), dir.join(CONF)]);
+            files.extend([dir.join(DB).into(), dir.join(CONF).into()]);
         }
-        paths.extend(self.listed.values().map(|file| file.path.clone()));
-        self.dir.set_needed(paths);
+        files.extend(self.listed.values().map(|file| file.path.clone().into()));
+        self.dir.set_needed(files);
     }
 
     fn volumes_on_disk(&self) -> Result<BTreeSet<u64>, StoreError> {
@@ -315,8 +322,7 @@ impl VolumeStore {
         job: &CheckpointJob,
         started: Instant,
     ) -> Result<CheckpointWritten, StoreError> {
-        let Some(NewFiles { saved, files, manifest, manifest_bytes }) =
-            self.write_what_fits(job)?
+        let Some(NewFiles { saved, files, manifest, manifest_file }) = self.write_what_fits(job)?
         else {
             return Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) });
         };
@@ -325,12 +331,14 @@ impl VolumeStore {
         let files_written = new_files.len();
         let file_bytes = new_files.iter().map(|file| file.bytes).sum::<u64>();
         let volume_bytes: u64 = manifest.volumes.iter().map(VolumeEntry::disk_bytes).sum();
+        self.declare_needed_files(None);
         self.commit(manifest)?;
+        let manifest_bytes = manifest_file.len() as u64;
         self.manifest_bytes = manifest_bytes;
         let previous_files = std::mem::replace(&mut self.listed, files);
         self.meta = job.meta.clone();
         let took = started.elapsed();
-        self.declare_needed_files();
+        self.declare_needed_files(Some(manifest_file));
         self.remove_unlisted(&previous_files)?;
         // Keep the removed files open until their last reader is done.
         for file in previous_files.into_values() {
@@ -409,9 +417,9 @@ impl VolumeStore {
             volumes: vec![self.write_directory(&directory, &job.view)?],
             meta: Vec::new(),
         };
-        let manifest_bytes = manifest::write_temporary(&self.dir, &manifest)?;
+        let manifest_file = manifest::write_temporary(&self.dir, &manifest)?;
         self.crash_point()?;
-        Ok(NewFiles { saved, files, manifest, manifest_bytes })
+        Ok(NewFiles { saved, files, manifest, manifest_file })
     }
 
     /// Returns a [`CheckpointWritten`] for the current checkpoint, in which the counts of written
@@ -508,19 +516,24 @@ impl CheckpointStore for VolumeStore {
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
         let started = Instant::now();
         self.check_job(job)?;
-        // An urgent job saves an installed snapshot, without which the log cannot go on.
-        if job.is_urgent {
-            return self.write_and_commit(job, started);
-        }
-        if !pinned::is_lost(self.dir.root()) {
-            match self.write_and_commit(job, started) {
-                Err(error) if self.is_caused_by_loss(&error) => {
-                    tracing::warn!(%error, "abandoned a checkpoint whose files were taken away");
+        loop {
+            if !pinned::is_lost(self.dir.root()) {
+                match self.write_and_commit(job, started) {
+                    Err(error) if self.is_caused_by_loss(&error) => {
+                        tracing::warn!("the files of an unfinished checkpoint were taken away");
+                    }
+                    written => return written,
                 }
-                written => return written,
             }
+            if !job.is_urgent {
+                return Ok(CheckpointWritten {
+                    is_abandoned: true,
+                    ..self.report_current(started)
+                });
+            }
+            // The log cannot go on without an installed snapshot. If the loss lasts, the member exits.
+            std::thread::sleep(LOST_RETRY_INTERVAL);
         }
-        Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) })
     }
 
     fn close_removed_files(&mut self) {

@@ -92,7 +92,7 @@ impl SegmentWriter {
     }
 
     pub(super) fn as_needed(&self) -> NeededFile {
-        NeededFile { path: self.path.clone(), inode: self.file.inode() }
+        NeededFile { path: self.path.clone(), inode: self.file.inode(), content: None }
     }
 
     /// File offset of the next record.
