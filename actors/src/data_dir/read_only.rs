@@ -1,7 +1,8 @@
 //! Reads the state of a stopped or running member, without a lock and without changing a file.
 //!
 //! A checkpoint's files never change, and stay readable once they are open. So only opening them and
-//! reading the log can collide with a running member. That looks like damage, and is repeated.
+//! reading the log can collide with a running member. A collision looks like damage, so a failed
+//! attempt is repeated.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub struct MemberFiles<'a> {
     pub snap_dir: &'a Path,
     /// The directory of the log.
     pub wal_dir: &'a Path,
-    /// A writable directory, for systems without a temporary directory.
+    /// Holds sled's scratch files if neither `/dev/shm` nor the temporary directory is writable.
     pub scratch_dir: &'a Path,
 }
 

@@ -210,7 +210,8 @@ impl Proposals {
         }
     }
 
-    /// A backup needs a login, and a keep-alive may need a lease checkpoint, so these pass.
+    /// Whether `entry` is refused because the data directory is gone. Logins and lease checkpoints
+    /// are allowed, because backups and keep-alives need them.
     fn refuses(&self, entry: &Entry) -> bool {
         if !self.is_directory_lost {
             return false;

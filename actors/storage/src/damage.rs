@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// The ways out of damaged data, from the way that loses least.
+/// How to recover from damaged data. The option that loses no data comes first.
 pub const WAYS_OUT: &str = "if the other members have a quorum, replace this member: move its data \
     away and start it with 'castd join'; otherwise restore a backup, or save what is readable with \
     'castutl snapshot save --data-dir DIR --salvage FILE'";

@@ -37,9 +37,9 @@ static NEEDED: Mutex<BTreeMap<PathBuf, Arc<[NeededFile]>>> = Mutex::new(BTreeMap
 #[derive(Debug, PartialEq, Eq)]
 pub struct NeededFile {
     pub(crate) path: PathBuf,
-    /// Set for a file that is being written, because the writes would not reach a copy of it.
+    /// The expected inode. Set for the open WAL segment, because writes would not reach a copy.
     pub(crate) inode: Option<u64>,
-    /// Set for a small file whose earlier versions had the same name.
+    /// The expected content. Set for the manifest, because an older manifest has the same name.
     pub(crate) content: Option<Vec<u8>>,
 }
 
@@ -86,7 +86,7 @@ impl OpenDir {
         Ok(found.dev() != opened.dev() || found.ino() != opened.ino())
     }
 
-    /// Other errors, such as a lack of descriptors, say nothing about the directory.
+    /// Returns why the directory is lost. Unrelated errors, such as `EMFILE`, do not count.
     fn loss(&self) -> Option<DirLost> {
         use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
         let path = self.path.clone();

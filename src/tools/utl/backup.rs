@@ -22,7 +22,7 @@ use castd_common::os::{raise_open_files_limit, sync_parent};
 use super::stopped_member::StoppedMember;
 use crate::node::{FileError, existing, failed};
 
-/// These names come and go with each checkpoint, or belong to root.
+/// A checkpoint's temporary files, and `lost+found`, which only root can read.
 const NOT_COPIED: [&str; 3] = ["stage", "manifest.tmp", "lost+found"];
 
 /// Copies the member's files. The copy gets its final name only when it is complete.

@@ -28,7 +28,7 @@ impl View {
             for slot in block.damaged_slots() {
                 damaged.files.extend(block.place().map(|place| place.file.path.clone()));
                 damaged.blocks.insert(block.first());
-                // An empty value is known by its length.
+                // If the value is empty, only its checksum is damaged, and nothing is lost.
                 if block.value_bytes(slot) > 0 {
                     damaged.lost.insert(block.revision(slot));
                 }

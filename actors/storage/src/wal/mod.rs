@@ -54,7 +54,8 @@
 //!
 //! **Limitation**: damage in the *last* group of the log looks exactly like a torn write, even if
 //! its fdatasync had returned. Such damage is detected only if the hard state of an earlier group,
-//! or the checkpoint, needs the lost entries. No other group is ever dropped without an error.
+//! or the checkpoint, needs the lost entries. An earlier group is dropped without an error only if
+//! all later groups are destroyed too.
 
 mod codec;
 mod error;

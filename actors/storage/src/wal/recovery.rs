@@ -164,7 +164,7 @@ pub fn read_on(
     read_log(disk, dir, after_index, snapshot_term).map(|found| found.recovered)
 }
 
-/// Opens a log that was read for writing.
+/// Erases the torn tail of a log that [`read_log`] has read, and opens the log for writing.
 fn resume(
     disk: Arc<dyn Disk>,
     options: WalOptions,

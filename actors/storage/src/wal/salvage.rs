@@ -24,7 +24,7 @@ pub struct SalvagedLog {
     pub entries: Vec<Entry>,
     /// Another leader may have replaced the entries from this index on.
     pub doubtful_from: Option<LogIndex>,
-    /// What follows `entries`.
+    /// Why later entries are lost, or may be. `None` if `entries` reaches the end of the log.
     pub loss: Option<LogLoss>,
 }
 
@@ -115,7 +115,7 @@ struct GapReader {
     /// The term in the last readable hard state.
     term: Term,
     commit: LogIndex,
-    /// The commit index before the first gap since the last entries.
+    /// The commit index at the start of the current gap. `None` once entries have followed the gap.
     commit_at_gap: Option<LogIndex>,
 }
 
@@ -221,7 +221,7 @@ impl GapReader {
         }
     }
 
-    /// Judges the uncommitted entries before a gap, by the `term` in which the log goes on.
+    /// Marks the uncommitted entries before a gap as doubtful if the log continues in another term.
     fn close_gap(&mut self, term: Term) {
         if let Some(commit) = self.commit_at_gap.take()
             && let Some(last) = self.log.entries.last()
