@@ -108,23 +108,29 @@ fn read_ahead<F: Future + Unpin>(
     limit: impl Fn() -> usize,
 ) -> impl Stream<Item = F::Output> {
     let mut futures = futures.fuse();
-    let mut queue = VecDeque::new();
+    let mut queue = VecDeque::<F>::new();
     stream::poll_fn(move |context| {
-        // The queue always accepts one future, even if the limit is 0.
-        while (queue.is_empty() || queue.len() < limit())
-            && let Poll::Ready(Some(future)) = futures.poll_next_unpin(context)
-        {
-            queue.push_back(future);
+        loop {
+            // Outputs come first. Reading can use up tokio's budget for the task, and the oldest
+            // future then stays pending for as long as there is more to read.
+            if let Some(oldest) = queue.front_mut() {
+                if let Poll::Ready(output) = oldest.poll_unpin(context) {
+                    queue.pop_front();
+                    return Poll::Ready(Some(output));
+                }
+                if queue.len() >= limit() {
+                    return Poll::Pending;
+                }
+            } else {
+                // An idle stream must not keep the memory of its largest burst.
+                queue.shrink_to(1);
+            }
+            match ready!(futures.poll_next_unpin(context)) {
+                Some(future) => queue.push_back(future),
+                None if queue.is_empty() => return Poll::Ready(None),
+                None => return Poll::Pending,
+            }
         }
-        let Some(oldest) = queue.front_mut() else {
-            // Free the queue's spare capacity, so that an idle stream does not keep the memory of
-            // its largest burst.
-            queue.shrink_to(1);
-            return if futures.is_done() { Poll::Ready(None) } else { Poll::Pending };
-        };
-        let output = ready!(oldest.poll_unpin(context));
-        queue.pop_front();
-        Poll::Ready(Some(output))
     })
 }
 
@@ -193,5 +199,16 @@ mod tests {
         first.send(0).unwrap();
         let outputs: Vec<i32> = outputs.map(Result::unwrap).collect().now_or_never().unwrap();
         assert_eq!(outputs, [0, 1, 2, 3, 4]);
+    }
+
+    #[tokio::test]
+    async fn read_ahead_yields_outputs_while_input_is_plentiful() {
+        let taken = AtomicUsize::new(0);
+        let futures = stream::repeat(())
+            .then(|()| tokio::task::consume_budget())
+            .map(|()| tokio::spawn(ready(taken.fetch_add(1, Relaxed))));
+        let mut outputs = read_ahead(futures.boxed(), || 8192);
+        assert_eq!(outputs.next().await.unwrap().unwrap(), 0);
+        assert!(taken.load(Relaxed) < 1000);
     }
 }

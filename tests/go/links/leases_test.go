@@ -68,7 +68,7 @@ func drawLeaseScenario(random *rand.Rand) leaseScenario {
 }
 
 // needsCPU tells whether the scenario must not run beside others. The Go client repeats unanswered keep-alives
-// twice a second, so a starved member, etcd too, gets eight times the load and cannot catch up.
+// twice a second, so a starved member gets eight times the load.
 func (s leaseScenario) needsCPU() bool { return s.hasSlowWrites || s.leases >= 2000 }
 
 func pathWithRoundTrip(ms int) harness.Path {
