@@ -11,6 +11,7 @@ use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
+use castd_actors::pinned;
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::WalOptions;
 use castd_common::logging::FATAL;
@@ -56,7 +57,14 @@ pub(super) fn value_cache(
 ) -> Result<Arc<ValueCache>, StartError> {
     let metrics = CacheMetrics::register(registry)?;
     let fatal = fatal(config);
-    let fail = move |reason: &str| fatal("storage", reason.to_owned());
+    let fail = move |reason: &str| {
+        if pinned::find_lost().is_some() {
+            // The process may have the last copy of all other values, so only the reader ends.
+            tracing::error!("a request has failed: it needs a damaged value");
+            std::panic::resume_unwind(Box::new(reason.to_owned()));
+        }
+        fatal("storage", reason.to_owned());
+    };
     let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail))
         .with_unsaved_bytes_max(plan.actors.unsaved_bytes)
         .with_files_max(plan.block_files);

@@ -171,14 +171,13 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let sync = |dir: &File| if self.unsafe_no_fsync { Ok(()) } else { dir.sync_all() };
         // A rename that has succeeded must become durable, even if the directory has moved since.
-        if !self.unsafe_no_fsync
-            && let Some(synced) = pinned::sync_watched(dir)
-        {
+        if let Some(synced) = pinned::with_watched(dir, sync) {
             return synced;
         }
         pinned::check(dir)?;
-        if self.unsafe_no_fsync { Ok(()) } else { File::open(dir)?.sync_all() }
+        sync(&File::open(dir)?)
     }
 
     fn set_needed(&self, dir: &Path, files: Vec<NeededFile>) {

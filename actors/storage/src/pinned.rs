@@ -11,21 +11,15 @@
 //! over it. They go on without new files, and the caller of [`find_lost`] decides what follows.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, openat, statat};
 use rustix::io::Errno;
-
-/// `rm -r` can make an operation fail this long before the directory counts as lost.
-const REMOVAL_TIME_MAX: Duration = Duration::from_secs(1);
-const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pinned directories. The list is global, because a mount affects the whole process.
 static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
@@ -194,9 +188,9 @@ pub(crate) fn set_needed(dir: &Path, files: Vec<NeededFile>) {
     NEEDED.lock().insert(dir.to_owned(), files.into());
 }
 
-/// Syncs a watched directory, wherever it is now. Returns `None` for other directories.
-pub(crate) fn sync_watched(path: &Path) -> Option<io::Result<()>> {
-    watched(path).map(|dir| dir.file.sync_all())
+/// Runs `work` on a watched directory, wherever it is now. Returns `None` for other directories.
+pub(crate) fn with_watched<T>(path: &Path, work: impl FnOnce(&File) -> T) -> Option<T> {
+    watched(path).map(|dir| work(&dir.file))
 }
 
 /// Finds a watched directory that is lost.
@@ -204,29 +198,23 @@ pub fn find_lost() -> Option<DirLost> {
     pinned_dirs().iter().filter(|dir| dir.is_watched).find_map(|dir| dir.loss())
 }
 
-/// Whether `dir` belongs to a running member that has lost one of its directories.
+/// Whether `dir` is watched and lost.
 pub(crate) fn is_lost(dir: &Path) -> bool {
-    is_watched(dir) && find_lost().is_some()
+    watched(dir).is_some_and(|dir| dir.loss().is_some())
 }
 
 /// Whether a running member's operation in `dir` has failed because its files were taken away.
-/// They may be back already.
-pub(crate) fn is_caused_by_loss(dir: &Path, error: &(dyn Error + 'static)) -> bool {
-    if !is_watched(dir) {
-        return false;
-    }
-    let cause: Option<&io::Error> = error.source().unwrap_or(error).downcast_ref();
-    if cause.is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound) {
-        return true;
-    }
-    let started = Instant::now();
-    while started.elapsed() < REMOVAL_TIME_MAX {
-        if find_lost().is_some() {
-            return true;
-        }
-        std::thread::sleep(REMOVAL_CHECK_INTERVAL);
-    }
-    false
+pub(crate) fn is_caused_by_loss(dir: &Path, error: &io::Error) -> bool {
+    // `rm -r` may not have reached a needed file yet.
+    let is_removed = error.kind() == io::ErrorKind::NotFound;
+    is_watched(dir) && is_path_error(error) && (is_removed || find_lost().is_some())
+}
+
+/// Whether the path has caused the error, and not the disk. Only such an operation may be repeated.
+pub(crate) fn is_path_error(error: &io::Error) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    matches!(error.kind(), NotFound | NotADirectory | PermissionDenied)
+        || error.get_ref().is_some_and(|cause| cause.is::<DirReplaced>())
 }
 
 pub(crate) fn is_watched(path: &Path) -> bool {
@@ -249,6 +237,20 @@ mod tests {
 
     use super::*;
     use crate::disk::{Disk, RealDisk};
+
+    #[test]
+    fn lost_directory_excuses_no_error_of_the_disk() {
+        let dir = tempfile::tempdir().unwrap().keep();
+        let is_excused = |errno: Errno| is_caused_by_loss(&dir, &errno.into());
+        assert!(!is_excused(Errno::NOENT));
+        let _pinned = PinnedDir::watch(&dir).unwrap();
+        assert!(is_excused(Errno::NOENT));
+        assert!(!is_excused(Errno::ACCESS));
+        fs::remove_dir(&dir).unwrap();
+        assert!(is_excused(Errno::ACCESS));
+        assert!(!is_excused(Errno::IO));
+        assert!(!is_excused(Errno::NOSPC));
+    }
 
     #[test]
     fn replaced_directory_refuses_each_operation_while_pinned() {

@@ -20,17 +20,17 @@ func TestHungDiskFailsReadinessButNotLiveness(t *testing.T) {
 	s := start(t, 1).Members[0]
 	harness.SetFsyncTime(harness.Hung, s)
 	startWrites(t, writeInterval, s)
-	waitForPage(t, s, "/health", http.StatusServiceUnavailable, "DISK STALLED")
-	waitForPage(t, s, "/readyz", http.StatusServiceUnavailable, "the disk is stalled")
-	waitForPage(t, s, "/livez", http.StatusOK, "ok")
-	waitForPage(t, s, "/health?serializable=true", http.StatusOK, "true")
+	s.WaitForPage(t, "/health", http.StatusServiceUnavailable, "DISK STALLED")
+	s.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "the disk is stalled")
+	s.WaitForPage(t, "/livez", http.StatusOK, "ok")
+	s.WaitForPage(t, "/health?serializable=true", http.StatusOK, "true")
 	status, err := s.Status()
 	harness.Fatal(t, err)
 	harness.Equal(t, "errors", fmt.Sprint(status.Errors), "[the disk is stalled]")
 
 	harness.SetFsyncTime(0, s)
-	waitForPage(t, s, "/health", http.StatusOK, "true")
-	waitForPage(t, s, "/readyz", http.StatusOK, "ok")
+	s.WaitForPage(t, "/health", http.StatusOK, "true")
+	s.WaitForPage(t, "/readyz", http.StatusOK, "ok")
 }
 
 func TestHungFollowerSendsWatchersAwayButRenewsLeases(t *testing.T) {
@@ -146,7 +146,7 @@ func TestLargeValuesShareTheFsyncsOfASlowDisk(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 	}
 	group.Wait()
-	waitForPage(t, s, "/metrics", http.StatusOK, fmt.Sprintf("\netcd_mvcc_put_total %d\n", puts+1))
+	s.WaitForPage(t, "/metrics", http.StatusOK, fmt.Sprintf("\netcd_mvcc_put_total %d\n", puts+1))
 	if count := s.Metric(t, fsyncs) - before; count > puts/2 {
 		t.Errorf("%d puts took %v fsyncs", puts, count)
 	}
@@ -189,5 +189,5 @@ func TestSlowLeaderOfEtcdsStaysUntilItIsCutOff(t *testing.T) {
 	if _, err := leader.SingleClient(t).KeepAliveOnce(harness.Context(t, requestTimeout), lease); err == nil {
 		t.Error("a leader without a majority has renewed a lease")
 	}
-	waitForPage(t, leader, "/metrics", http.StatusOK, "\netcd_server_is_leader 0")
+	leader.WaitForPage(t, "/metrics", http.StatusOK, "\netcd_server_is_leader 0")
 }

@@ -4,7 +4,6 @@ package disks
 import (
 	"context"
 	"fmt"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -100,16 +99,6 @@ func term(t testing.TB, s *harness.Server) (term uint64) {
 		return err
 	})
 	return term
-}
-
-func waitForPage(t testing.TB, s *harness.Server, path string, code int, text string) {
-	t.Helper()
-	harness.Eventually(t, limit, fmt.Sprintf("%s has status %d and %q", path, code, text), func() error {
-		if reply, err := s.Get(path); reply.Code != code || !strings.Contains(reply.Body, text) {
-			return fmt.Errorf("%v %v", reply, err)
-		}
-		return nil
-	})
 }
 
 // watchWithLeader watches a key, and requires a leader.

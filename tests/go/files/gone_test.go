@@ -32,17 +32,6 @@ func writeUntilRefused(t *testing.T, client *clientv3.Client, shell *harness.She
 	return 0
 }
 
-func wantPage(t *testing.T, s *harness.Server, path string, code int) {
-	t.Helper()
-	harness.Eventually(t, limit, path, func() error {
-		reply, err := s.Get(path)
-		if err == nil && reply.Code != code {
-			err = fmt.Errorf("%d: %s", reply.Code, reply.Body)
-		}
-		return err
-	})
-}
-
 func TestOnlyVoterWithoutItsFilesRefusesWritesAndSavesThem(t *testing.T) {
 	t.Parallel()
 	for name, script := range map[string]string{
@@ -60,10 +49,10 @@ func TestOnlyVoterWithoutItsFilesRefusesWritesAndSavesThem(t *testing.T) {
 			checkpoint(t, s)
 			s.EnableAuth(t)
 			revision := writeUntilRefused(t, s.ClientAs(t, "root"), shell, script)
-			wantPage(t, s, "/readyz", http.StatusServiceUnavailable)
-			wantPage(t, s, "/health", http.StatusServiceUnavailable)
-			wantPage(t, s, "/livez", http.StatusOK)
-			wantPage(t, s, "/health?serializable=true", http.StatusOK)
+			s.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "")
+			s.WaitForPage(t, "/health", http.StatusServiceUnavailable, "")
+			s.WaitForPage(t, "/livez", http.StatusOK, "")
+			s.WaitForPage(t, "/health?serializable=true", http.StatusOK, "")
 			save := "castctl --endpoints=" + s.URL() + " snapshot save backup.db"
 			// The second advice comes after the time at which other members exit.
 			harness.Eventually(t, limit, "the advice is repeated", func() error {
@@ -93,7 +82,7 @@ func TestOnlyVoterWhoseDirectoryReturnsKeepsAllWrites(t *testing.T) {
 			s.RestartThrough(t, `exec unshare --map-user=1 --map-group=1 "$@"`)
 			revision := writeUntilRefused(t, s.Client(t), shell, scripts[0])
 			shell.Run(t, scripts[1])
-			wantPage(t, s, "/readyz", http.StatusOK)
+			s.WaitForPage(t, "/readyz", http.StatusOK, "")
 			shell.Run(t, "castctl put later 1")
 			s.Kill(t)
 			s.Restart(t)
@@ -124,7 +113,9 @@ func TestLastCopyIsSavedWithoutItsDamagedValue(t *testing.T) {
 	shell.Run(t, damageValue("VALUE", "$DATA/member/snap/blocks-*"))
 	s.Restart(t)
 	shell.Run(t, "cp older $DATA/member/snap/manifest")
-	wantPage(t, s, "/readyz", http.StatusServiceUnavailable)
+	s.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "")
+	shell.Run(t, "! castctl get a --command-timeout 5s && ! castctl get a --rev 2 --command-timeout 5s")
+	s.WaitForLog(t, "needs a damaged value")
 	harness.Matches(t, shell.Run(t, "castctl snapshot save s.db; castutl snapshot status s.db").Stdout, ", 3, 1, ")
 	s.WaitForLog(t, "the snapshot lacks this key")
 }

@@ -412,6 +412,17 @@ func (s *Server) Get(path string) (Reply, error) {
 	return s.Request(http.MethodGet, path, "")
 }
 
+// WaitForPage waits until a page has the status code and contains the text.
+func (s *Server) WaitForPage(t testing.TB, path string, code int, text string) {
+	t.Helper()
+	Eventually(t, 2*time.Minute, fmt.Sprintf("%s has status %d and %q", path, code, text), func() error {
+		if reply, err := s.Get(path); reply.Code != code || !strings.Contains(reply.Body, text) {
+			return fmt.Errorf("%v %v", reply, err)
+		}
+		return nil
+	})
+}
+
 // Request is like Get, with any method and a body.
 func (s *Server) Request(method, path, content string) (Reply, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)

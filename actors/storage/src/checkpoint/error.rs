@@ -4,8 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::damage::{WAYS_OUT, with_advice};
-
-const MISSING: &str = "it is missing";
+use crate::pinned;
 
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -98,11 +97,15 @@ impl StoreError {
     }
 
     pub(crate) fn missing(path: &Path) -> Self {
-        Self::damaged(path, None, MISSING)
+        Self::damaged(path, None, "it is missing")
     }
 
-    pub(crate) fn is_missing(&self) -> bool {
-        matches!(self, Self::VolumeDamaged { reason, .. } if reason == MISSING)
+    /// Whether a write can fail with this error when its files are taken away.
+    pub(crate) fn may_be_loss(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => pinned::is_path_error(source),
+            _ => matches!(self, Self::VolumeDamaged { .. } | Self::Engine { .. }),
+        }
     }
 
     pub(crate) fn damaged(volume: &Path, block: Option<u32>, reason: impl Into<String>) -> Self {

@@ -32,7 +32,9 @@ use crate::{LogIndex, Revision, Term};
 /// checkpoint is done.
 const UNSAVED_BYTES_MAX: u64 = 40 << 20;
 
-/// How often an urgent checkpoint is tried while its directory is lost.
+/// `rm -r` can make a checkpoint fail before the directory counts as lost. So the checkpoint is
+/// repeated this often, before its error ends the member.
+const LOST_RETRIES_MAX: u32 = 8;
 const LOST_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The implementation of [`CheckpointStore`]. It works with any [`Volumes`] backend: sled, or plain
@@ -312,11 +314,6 @@ impl VolumeStore {
         Ok(entry)
     }
 
-    fn is_caused_by_loss(&self, error: &StoreError) -> bool {
-        let dir = self.dir.root();
-        (error.is_missing() && pinned::is_watched(dir)) || pinned::is_caused_by_loss(dir, error)
-    }
-
     fn write_and_commit(
         &mut self,
         job: &CheckpointJob,
@@ -516,22 +513,23 @@ impl CheckpointStore for VolumeStore {
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
         let started = Instant::now();
         self.check_job(job)?;
+        if !pinned::is_watched(self.dir.root()) {
+            return self.write_and_commit(job, started);
+        }
+        let mut retries = 0;
         loop {
-            if !pinned::is_lost(self.dir.root()) {
+            if pinned::find_lost().is_none() {
                 match self.write_and_commit(job, started) {
-                    Err(error) if self.is_caused_by_loss(&error) => {
-                        tracing::warn!("the files of an unfinished checkpoint were taken away");
-                    }
+                    Err(error) if error.may_be_loss() && retries < LOST_RETRIES_MAX => retries += 1,
                     written => return written,
                 }
-            }
-            if !job.is_urgent {
+            } else if !job.is_urgent {
+                // An urgent job waits, because the log cannot go on without an installed snapshot.
                 return Ok(CheckpointWritten {
                     is_abandoned: true,
                     ..self.report_current(started)
                 });
             }
-            // The log cannot go on without an installed snapshot. If the loss lasts, the member exits.
             std::thread::sleep(LOST_RETRY_INTERVAL);
         }
     }

@@ -437,7 +437,8 @@ impl Wal {
         self.flush()?;
         if !pinned::is_lost(&self.options.dir) {
             match self.roll(bytes) {
-                Err(error) if pinned::is_caused_by_loss(&self.options.dir, &error) => {}
+                Err(WalError::Io { source, .. })
+                    if pinned::is_caused_by_loss(&self.options.dir, &source) => {}
                 rolled => return rolled,
             }
         }

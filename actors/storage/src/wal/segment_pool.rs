@@ -215,7 +215,9 @@ impl SegmentAllocator for SegmentPool {
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
         match self.keep_or_remove(&path) {
             // If the file comes back, it is removed after the next start.
-            Err(error) if pinned::is_caused_by_loss(&self.dir, &error) => Ok(()),
+            Err(WalError::Io { source, .. }) if pinned::is_caused_by_loss(&self.dir, &source) => {
+                Ok(())
+            }
             recycled => recycled,
         }
     }
