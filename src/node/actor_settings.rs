@@ -8,6 +8,7 @@ use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig,
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
+use castd_actors::damage::WAYS_OUT;
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
@@ -60,8 +61,9 @@ pub(super) fn value_cache(
     let fail = move |reason: &str| {
         if pinned::find_lost().is_some() {
             // The process may have the last copy of all other values, so only the reader ends.
-            tracing::error!("a request has failed: it needs a damaged value");
-            std::panic::resume_unwind(Box::new(reason.to_owned()));
+            let error = reason.replace(WAYS_OUT, "save a snapshot before you stop this member");
+            tracing::error!(error, "a request has failed: it needs a damaged value");
+            std::panic::resume_unwind(Box::new(error));
         }
         fatal("storage", reason.to_owned());
     };

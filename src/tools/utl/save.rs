@@ -62,6 +62,11 @@ fn refusal(error: &OpenError) -> Failure {
     let cause = error.to_string().replace(SALVAGE_ADVICE, "");
     let text = match error {
         OpenError::Checkpoint(StoreError::OtherFormat { .. }) => cause,
+        OpenError::Checkpoint(StoreError::Io { source, .. })
+            if source.kind() == io::ErrorKind::PermissionDenied =>
+        {
+            cause
+        }
         OpenError::Checkpoint(_) | OpenError::State { .. } => {
             format!("the members, users or keys cannot be read: {cause}")
         }
