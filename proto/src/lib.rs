@@ -74,5 +74,11 @@ pub mod castdpb {
 /// revision in its `created` response.
 pub const RESUMABLE_CREATED_KEY: &str = "castd-resumable-created";
 
+/// Whether this version of etcd answers a progress request even while the watch is behind.
+pub fn answers_progress_early(version: &str) -> bool {
+    let numbers: Vec<u32> = version.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+    matches!(numbers[..], [3, ..4, _] | [3, 4, ..31] | [3, 5, ..13])
+}
+
 /// The action in the `DowngradeRequest` of `castctl upgrade`, which etcd does not know.
 pub const UPGRADE_ACTION: i32 = 100;

@@ -109,6 +109,15 @@ pub(super) fn max_connections(
     })
 }
 
+/// The limits for `grpc-proxy`, which keeps a member's reserve for its connections to `endpoints`.
+/// With a very low `limit`, it reserves half.
+pub(crate) fn max_proxy_connections(limit: Option<u64>, endpoints: usize) -> ConnectionLimits {
+    let limit = limit.unwrap_or(u64::MAX);
+    let reserved = (RESERVED + RESERVED_PER_MEMBER * endpoints as u64).min(limit / 2);
+    let clients = usize::try_from(limit - reserved).unwrap_or(usize::MAX);
+    ConnectionLimits { clients, metrics: METRICS, peers: 0 }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

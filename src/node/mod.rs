@@ -44,6 +44,7 @@ pub use check::{CheckReport, check};
 pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};
 pub use descriptors::TooFewDescriptors;
+pub(crate) use descriptors::max_proxy_connections;
 pub use exchange::FileError;
 pub(crate) use exchange::{existing, exists, failed};
 pub use in_place_export::ExportError;

@@ -6,16 +6,15 @@ mod tcp;
 
 use std::ffi::OsString;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
 
 use castd_client::srv;
 use castd_common::cli::{self, Failure};
 use castd_common::logging::{self, Level, LogConfig};
 use clap::{Args, Parser, Subcommand};
-use tokio::net::{TcpListener, TcpStream};
 
-use crate::server::{ACCEPT_BACKOFF, bind_tcp, set_tcp_options};
+use crate::server::bind_tcp;
 
 /// Whether the command line's first argument names a proxy.
 pub fn is_command(argument: &str) -> bool {
@@ -117,7 +116,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    castd_common::os::raise_open_files_limit();
+    let open_files = castd_common::os::raise_open_files_limit();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return cli::finish(Err(Failure::from(error))),
@@ -125,7 +124,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let result = runtime.block_on(async {
         match cli.command {
             Command::Gateway { command: Gateway::Start(options) } => tcp::run(options).await,
-            Command::GrpcProxy { command: GrpcProxy::Start(options) } => grpc::run(*options).await,
+            Command::GrpcProxy { command: GrpcProxy::Start(options) } => {
+                grpc::run(*options, open_files).await
+            }
         }
     });
     runtime.shutdown_background();
@@ -150,32 +151,11 @@ fn bind_first(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in addresses {
         match bind_tcp(*address, false) {
-            Ok(listener) => return TcpListener::from_std(listener),
+            Ok(listener) => return Ok(listener),
             Err(error) => last_error = error,
         }
     }
     Err(last_error)
-}
-
-/// Accepts connections forever, and runs `serve` for each connection in a separate task.
-async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    loop {
-        match listener.accept().await {
-            Ok((socket, _)) => {
-                // This call fails if the connection is already closed. The error is ignored,
-                // because the first read detects a closed connection too.
-                let _ = set_tcp_options(&socket);
-                tokio::spawn(serve(socket));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-            }
-        }
-    }
 }
 
 /// Waits for SIGINT or SIGTERM.

@@ -14,9 +14,10 @@ use clap::Args;
 use rand::Rng;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt, copy};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
-use super::{Servers, accept, listen, termination};
+use super::{Servers, listen, termination};
+use crate::server::{ACCEPT_BACKOFF, set_tcp_options};
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,7 +66,7 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
         next: AtomicUsize::new(0),
         retry_delay: options.retry_delay,
     });
-    let listener = listen(&options.listen_addr).await?;
+    let listener = TcpListener::from_std(listen(&options.listen_addr).await?)?;
     let addresses: Vec<&str> = gateway.members.iter().map(|member| &member.address[..]).collect();
     let address = listener.local_addr()?;
     let endpoints = Json::of(&addresses);
@@ -78,6 +79,27 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     tokio::select! {
         () = accept(listener, forward) => Ok(()),
         ended = termination() => Ok(ended?),
+    }
+}
+
+/// Accepts connections forever, and runs `serve` for each connection in a separate task.
+async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    loop {
+        match listener.accept().await {
+            Ok((socket, _)) => {
+                // This call fails if the connection is already closed. The error is ignored,
+                // because the first read detects a closed connection too.
+                let _ = set_tcp_options(&socket);
+                tokio::spawn(serve(socket));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+            }
+        }
     }
 }
 

@@ -1,41 +1,35 @@
-//! Serves a single connection: negotiates TLS and the HTTP version, and routes each request to its
-//! service.
+//! Serves a single connection: negotiates TLS and the HTTP version, and passes each request to a
+//! [`Handler`].
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use axum::Router;
-use castd_actors::mvcc::Withdrawal;
-use castd_actors::peer_transport::ASK_PATH;
 use castd_actors::peer_transport::http2::{self, SilenceLimits};
+use castd_actors::peer_transport::{ASK_PATH, PeerSettings, SILENCE_TIMEOUT};
 use castd_tls::Certificate;
-use futures::{FutureExt, TryFutureExt};
-use http::{Request, Response, Version};
+use http::{Request, Response};
 use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tonic::body::Body;
-use tonic::service::Routes;
-use tower::ServiceExt;
 
 use super::connection_limits::ConnectionPermit;
-use super::half_close::RequestBody;
 use super::listeners::{Role, Security};
 use super::options::ServerOptions;
 use super::send_window::SendWindow;
 use super::socket::Socket;
 use super::transport::Transport;
-use super::unread_body::DrainedBody;
-use crate::api::grpc::{self, ResponseFuture, WireBody, WireForm};
-use crate::api::http::ClientHttp;
+use crate::api::grpc::WireBody;
 use crate::api::json::WebSocketTask;
-use crate::services::{Phase, Services};
+use crate::services::Phase;
 
 /// The HTTP/2 flow control window of a connection, in bytes.
 ///
@@ -65,7 +59,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a client may take to send the first bytes of a connection, and to send the headers of
 /// each HTTP/1 request. The idle time before an HTTP/1 request counts towards this timeout.
-pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Replaces [`HEADER_TIMEOUT`] for metrics scrapers and peers, which need less time. Scrapers send
 /// their next request within a minute, and peers send only one HTTP/1 request per connection.
@@ -80,22 +74,79 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// same minimum.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The services and settings that all connections on one thread share.
-pub(super) struct ConnectionContext {
-    pub(super) services: Arc<Services>,
-    pub(super) client_http: ClientHttp,
-    pub(super) metrics_http: Router,
-    pub(super) peer_http: Router,
-    pub(super) peer_grpc: Routes,
-    pub(super) keepalive_min_time: Duration,
-    pub(super) client_silence: SilenceLimits,
-    pub(super) peer_silence: SilenceLimits,
-    pub(super) client_builder: auto::Builder<TokioExecutor>,
-    pub(super) peer_builder: auto::Builder<TokioExecutor>,
-    pub(super) metrics_builder: auto::Builder<TokioExecutor>,
+pub(crate) type HandlerResponse = Response<Either<WireBody, Body>>;
+
+/// Answers the requests of a server: a member, or `grpc-proxy`.
+pub(crate) trait Handler: Send + Sync + 'static {
+    /// What the handler keeps for each connection.
+    type State: Clone + Send + Sync + 'static;
+
+    /// Maximum total size of the HTTP/2 headers of a client's request.
+    const HEADER_LIST_BYTES_MAX: u32 = HEADER_LIST_BYTES_MAX;
+
+    /// `common_name` is that of the client's certificate.
+    fn connect(&self, remote: Option<SocketAddr>, common_name: Option<String>) -> Self::State;
+
+    fn respond(
+        self: &Arc<Self>,
+        connection: &Connection<Self::State>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<HandlerResponse, Infallible>> + Send + use<Self>;
+
+    /// Whether other tasks must run before the connection reads more requests.
+    fn is_flooded(_state: &Self::State) -> bool {
+        false
+    }
 }
 
-impl ConnectionContext {
+/// The state that all requests on one connection share.
+#[derive(Clone)]
+pub(crate) struct Connection<S> {
+    pub(super) role: Role,
+    pub(super) is_encrypted: bool,
+    pub(super) websocket: WebSocketTask,
+    pub(crate) transport: Transport,
+    pub(crate) state: S,
+}
+
+/// The handler and the settings that all connections of one worker share.
+pub(super) struct ConnectionContext<H> {
+    handler: Arc<H>,
+    phase: watch::Receiver<Phase>,
+    keepalive_min_time: Duration,
+    client_silence: SilenceLimits,
+    peer_silence: SilenceLimits,
+    client_builder: auto::Builder<TokioExecutor>,
+    peer_builder: auto::Builder<TokioExecutor>,
+    metrics_builder: auto::Builder<TokioExecutor>,
+}
+
+impl<H: Handler> ConnectionContext<H> {
+    /// The timeouts of incoming peer connections are derived from `peers`, the settings for outgoing
+    /// peer connections.
+    pub(super) fn new(
+        handler: Arc<H>,
+        phase: watch::Receiver<Phase>,
+        options: &ServerOptions,
+        peers: Option<&PeerSettings>,
+    ) -> Arc<Self> {
+        let peer_timeout = peers.map_or(SILENCE_TIMEOUT, |settings| settings.keepalive_timeout);
+        let (keepalive_interval, silence_max) = http2::called_timeouts(peer_timeout);
+        let http1_write = peers.map(|settings| settings.etcd.write_timeout);
+        let mut client_builder = client_builder(options);
+        client_builder.http2().max_header_list_size(H::HEADER_LIST_BYTES_MAX);
+        Arc::new(Self {
+            handler,
+            phase,
+            keepalive_min_time: options.keepalive_min_time,
+            client_silence: client_silence(options),
+            peer_silence: SilenceLimits { http2: Some(silence_max), http1_write },
+            client_builder,
+            peer_builder: peer_builder(keepalive_interval),
+            metrics_builder: metrics_builder(),
+        })
+    }
+
     fn builder(&self, role: Role) -> &auto::Builder<TokioExecutor> {
         match role {
             Role::Client | Role::GrpcOnly | Role::HttpOnly => &self.client_builder,
@@ -124,14 +175,14 @@ fn client_ping_interval(options: &ServerOptions) -> Option<Duration> {
 /// How long a client may stay silent, without even answering pings, before its connection is
 /// closed. hyper's own keepalive is not enough for this: it sends a GOAWAY frame before closing,
 /// and that write waits forever if the socket's buffer is full.
-pub(crate) fn client_silence(options: &ServerOptions) -> SilenceLimits {
+fn client_silence(options: &ServerOptions) -> SilenceLimits {
     let http2 = client_ping_interval(options).map(|interval| interval + options.keepalive_timeout);
     SilenceLimits { http2, http1_write: None }
 }
 
 /// The HTTP settings for client connections. The socket of each such connection must be wrapped by
 /// a [`Transport`].
-pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
+fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     let mut builder = builder(Role::Client);
     builder
         .http2()
@@ -143,7 +194,7 @@ pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExec
 }
 
 /// The HTTP settings for peer connections. The limits for clients do not apply to peers.
-pub(super) fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioExecutor> {
+fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioExecutor> {
     let mut builder = builder(Role::Peer);
     builder
         .http2()
@@ -156,7 +207,7 @@ pub(super) fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioE
 
 /// The HTTP settings for the metrics listeners. As in etcd, they serve only HTTP/1, because idle
 /// HTTP/2 connections would never time out.
-pub(super) fn metrics_builder() -> auto::Builder<TokioExecutor> {
+fn metrics_builder() -> auto::Builder<TokioExecutor> {
     builder(Role::Metrics).http1_only()
 }
 
@@ -201,12 +252,12 @@ fn last_phase(role: Role) -> Phase {
 /// Performs the TLS handshake, if the connection uses TLS. On a listener that allows both TLS and
 /// plain text, the client's first bytes decide. Returns the socket and the client's certificate, if
 /// any. Returns `None` if the handshake fails or times out.
-pub(super) async fn negotiate(
+pub(super) async fn negotiate<H: Handler>(
     socket: Socket,
     security: Security,
     role: Role,
     remote: Option<SocketAddr>,
-    context: &ConnectionContext,
+    context: &ConnectionContext<H>,
     permit: &ConnectionPermit,
 ) -> Option<(Socket, Option<Certificate>)> {
     let timeout = |limit| setup_timeout(limit, role, context, permit);
@@ -230,13 +281,13 @@ pub(super) async fn negotiate(
 
 /// Resolves when the server must stop waiting for a new connection to finish its setup. That is
 /// when [`preface_timeout`] expires, or when the member shuts down.
-fn setup_timeout(
+fn setup_timeout<H>(
     limit: Duration,
     role: Role,
-    context: &ConnectionContext,
+    context: &ConnectionContext<H>,
     permit: &ConnectionPermit,
-) -> impl Future<Output = ()> + Send + use<> {
-    let mut phase = context.services.phase();
+) -> impl Future<Output = ()> + Send + use<H> {
+    let mut phase = context.phase.clone();
     let timeout = preface_timeout(limit, permit.wanted());
     async move {
         tokio::select! {
@@ -259,24 +310,25 @@ enum EndReason {
 
 /// Serves a connection until the client closes it, the member shuts down, or the connection is
 /// evicted to make room for a new one.
-pub(super) async fn serve(
+pub(super) async fn serve<H: Handler>(
     socket: Socket,
     remote: Option<SocketAddr>,
     certificate: Option<Certificate>,
     role: Role,
-    shared: Arc<ConnectionContext>,
+    shared: Arc<ConnectionContext<H>>,
     permit: ConnectionPermit,
 ) {
-    let mut phase = shared.services.phase();
-    let mut shutdown_phase = shared.services.phase();
-    let context = Arc::clone(&shared);
+    let mut phase = shared.phase.clone();
+    let mut shutdown_phase = shared.phase.clone();
+    let handler = Arc::clone(&shared.handler);
     let common_name = certificate.map(|certificate| certificate.common_name);
     let websocket = WebSocketTask::default();
     let transport = Transport::new(SendWindow::of(&socket));
+    let state = handler.connect(remote, common_name);
     let connection = Connection {
         role,
         is_encrypted: socket.is_encrypted(),
-        services: Arc::new(shared.services.for_connection(remote, common_name)),
+        state: state.clone(),
         websocket: websocket.clone(),
         transport: transport.clone(),
     };
@@ -291,16 +343,23 @@ pub(super) async fn serve(
         {
             lease_request.notify_one();
         }
-        respond(&context, &connection, request)
+        handler.respond(&connection, request)
     });
     let timeout = preface_timeout(header_timeout(role), permit.wanted());
     let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };
     let io = transport.wrap(socket, timeout, silence, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
+    let serving = poll_fn(|context| {
+        // Polling `yield_now` once makes tokio wake this task again after other tasks have run.
+        if H::is_flooded(&state) && pin!(tokio::task::yield_now()).poll(context).is_pending() {
+            return Poll::Pending;
+        }
+        connection.as_mut().poll(context)
+    });
     let end_reason = tokio::select! {
         biased;
         // A connection error affects only this client, so it is ignored.
-        _ = connection.as_mut() => EndReason::HttpEnded,
+        _ = serving => EndReason::HttpEnded,
         _ = phase.wait_for(|phase| *phase > last_phase(role)) => EndReason::Shutdown,
         () = eviction => EndReason::Evicted,
     };
@@ -356,109 +415,6 @@ async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<A
         permit.wanted().await;
     })
     .await;
-}
-
-/// The state that all requests on one connection share.
-#[derive(Clone)]
-struct Connection {
-    role: Role,
-    is_encrypted: bool,
-    services: Arc<Services>,
-    websocket: WebSocketTask,
-    transport: Transport,
-}
-
-/// Answers one request. A client's gRPC call is served here, and any other request goes to
-/// [`respond_to_other`].
-fn respond(
-    context: &Arc<ConnectionContext>,
-    connection: &Connection,
-    request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<Either<WireBody, Body>>, Infallible>> + use<> {
-    if connection.role.serves_grpc() && grpc::is_grpc(&request) {
-        let wire_form = WireForm::of(&request);
-        let response = grpc::serve(Arc::clone(&connection.services), request);
-        // The error type is `Infallible`, so this only removes the `Result`.
-        let response = response.unwrap_or_else(|never| match never {});
-        let response = wire_form.apply(response);
-        return response.map(|response| Ok(response.map(Either::Left))).left_future();
-    }
-    let response = respond_to_other(context, connection, request);
-    response.map_ok(|response| response.map(Either::Right)).right_future()
-}
-
-/// Answers a request that is not a client's gRPC call.
-fn respond_to_other(
-    context: &Arc<ConnectionContext>,
-    connection: &Connection,
-    request: Request<Incoming>,
-) -> ResponseFuture {
-    if connection.role == Role::Peer && grpc::is_grpc(&request) {
-        let response = context.peer_grpc.clone().oneshot(request);
-        return Box::pin(response.map_ok(|response| response.map(Body::new)));
-    }
-    let context = Arc::clone(context);
-    let owned_connection = connection.clone();
-    let respond = move |request| respond_http(context, owned_connection, request);
-    Box::pin(connection.transport.serve_http(request, respond).map(Ok))
-}
-
-/// Answers a plain HTTP request, using the routes for the connection's role.
-async fn respond_http(
-    context: Arc<ConnectionContext>,
-    connection: Connection,
-    mut request: Request<RequestBody<DrainedBody>>,
-) -> Response<Body> {
-    let router = match connection.role {
-        Role::Client | Role::HttpOnly => {
-            request.extensions_mut().insert(connection.websocket);
-            let Connection { services, is_encrypted, .. } = connection;
-            return respond_to_client(&context.client_http, services, is_encrypted, request).await;
-        }
-        Role::Metrics => &context.metrics_http,
-        Role::Peer => &context.peer_http,
-        Role::GrpcOnly => return crate::api::http::not_found().map(Body::new),
-    };
-    let Ok(response) = router.clone().oneshot(request.map(axum::body::Body::new)).await;
-    response.map(Body::new)
-}
-
-/// Answers a client's HTTP request.
-///
-/// An HTTP/1 client may [close its half of the connection](super::half_close) while a request that
-/// changes data is pending. If the member then has no leader, the request's proposal is withdrawn,
-/// because the client may have disconnected and repeated the request at another member.
-async fn respond_to_client(
-    http: &ClientHttp,
-    mut services: Arc<Services>,
-    is_encrypted: bool,
-    request: Request<RequestBody<DrainedBody>>,
-) -> Response<Body> {
-    let withdrawal = Withdrawal::default();
-    let may_be_withdrawn = request.version() != Version::HTTP_2 && !request.method().is_safe();
-    let original_actors = if may_be_withdrawn {
-        // Give this request its own copy of `services`, so that `withdrawal` applies only to this
-        // request's proposals. Keep the original actor handle, to watch for the loss of the leader.
-        let withdrawable = services.actors.clone().with_withdrawal(withdrawal.clone());
-        let request_services = Arc::make_mut(&mut services);
-        Some(std::mem::replace(&mut request_services.actors, withdrawable))
-    } else {
-        None
-    };
-    let client_half_closed = request.body().hidden_end();
-    let withdrawing = async {
-        if let Some(actors) = &original_actors {
-            client_half_closed.await;
-            actors.wait_until_leaderless().await;
-            withdrawal.withdraw();
-        }
-        std::future::pending::<Infallible>().await
-    };
-    tokio::select! {
-        biased;
-        never = withdrawing => match never {},
-        response = http.serve(services, is_encrypted, request) => response,
-    }
 }
 
 #[cfg(test)]

@@ -177,7 +177,7 @@ fn log_rejection(role: Role, remote: Option<SocketAddr>, error: &io::Error) {
 
 /// Whether a handshake has failed only because the client has closed the connection, as a TCP
 /// health check does.
-pub(crate) fn is_abandoned(error: &io::Error) -> bool {
+fn is_abandoned(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }

@@ -105,9 +105,16 @@ impl Security {
 }
 
 /// The listeners of a member.
+#[derive(Default)]
 pub struct Listeners(pub(super) Vec<BoundListener>);
 
 impl Listeners {
+    /// Adds a socket that is already bound.
+    pub(crate) fn add(&mut self, role: Role, socket: TcpListener, tls: Option<Tls>) {
+        let security = tls.map_or(Security::Plain, Security::Tls);
+        self.0.push(BoundListener { role, socket: ListenerSocket::Tcp(socket), security });
+    }
+
     /// Binds every endpoint of `options`.
     ///
     /// # Errors

@@ -96,6 +96,12 @@ impl Cluster {
                 0 if response.canceled => {
                     return Err(Status::aborted(response.cancel_reason).into());
                 }
+                // An answer of an older etcd does not advance the watcher.
+                0 if response.watch_id < 0
+                    && response.header.unwrap_or_default().revision >= last =>
+                {
+                    break;
+                }
                 0 => response
                     .events
                     .iter()
@@ -112,9 +118,7 @@ impl Cluster {
     /// `Status` needs no permission, so an error counts as a newer release.
     async fn reports_progress_early(&self) -> bool {
         let version = self.call(StatusRequest {}).await.unwrap_or_default().version;
-        let numbers: Vec<u32> =
-            version.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
-        matches!(numbers[..], [3, ..4, _] | [3, 4, ..31] | [3, 5, ..13])
+        castd_proto::answers_progress_early(&version)
     }
 }
 

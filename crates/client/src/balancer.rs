@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 use tower::service_fn;
 
 use crate::cursor::{Cursor, PATIENCE, leave_if_slow};
+use crate::dialer::Dialer;
 use crate::endpoint::{Endpoint, HTTP2, Socket, first_reachable};
-use crate::link::{Link, Metadata, Route, channel_settings};
+use crate::link::channel_settings;
+use crate::route::{Metadata, Route};
 use crate::rpc::CallKind;
 use crate::status::{has_no_leader, is_for_another_member, is_member_failing};
-use crate::{ClientOptions, ConnectError};
+use crate::{ClientOptions, ConnectError, Error};
 
 /// How requests are spread over the endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +36,7 @@ pub(crate) struct Balancer {
     pub(crate) options: ClientOptions,
     policy: Policy,
     /// One for each endpoint, and at least one.
-    links: Arc<[Arc<Link>]>,
+    dialers: Arc<[Arc<Dialer>]>,
     /// For `Client::channel`. Each begins at one endpoint, and reconnects to any endpoint that answers.
     roaming_channels: Vec<Channel>,
     cursor: Cursor,
@@ -44,25 +47,25 @@ pub(crate) struct Balancer {
 impl Balancer {
     pub(crate) fn new(options: ClientOptions, policy: Policy) -> Result<Self, String> {
         let options = options.with_default_timeouts();
-        let link = |endpoint| Link::new(endpoint, &options).map(Arc::new);
-        let links: Arc<[Arc<Link>]> =
-            Endpoint::parse_all(&options)?.into_iter().map(link).collect::<Result<_, _>>()?;
-        let roaming = |first| roaming_channel(&links, first, &options);
-        let roaming_channels = (0..links.len()).map(roaming).collect::<Result<_, _>>()?;
+        let dialer = |endpoint| Dialer::new(endpoint, &options).map(Arc::new);
+        let dialers: Arc<[Arc<Dialer>]> =
+            Endpoint::parse_all(&options)?.into_iter().map(dialer).collect::<Result<_, _>>()?;
+        let roaming = |first| roaming_channel(&dialers, first, &options);
+        let roaming_channels = (0..dialers.len()).map(roaming).collect::<Result<_, _>>()?;
         let cursor = match policy {
-            Policy::InOrder => Cursor::first(links.len()),
-            Policy::Random | Policy::RoundRobin => Cursor::random(links.len()),
+            Policy::InOrder => Cursor::first(dialers.len()),
+            Policy::Random | Policy::RoundRobin => Cursor::random(dialers.len()),
         };
         tracing::debug!(endpoints = options.endpoints.join(","), "using endpoints");
-        Ok(Self { options, policy, links, roaming_channels, cursor, turns: AtomicUsize::new(0) })
+        Ok(Self { options, policy, dialers, roaming_channels, cursor, turns: AtomicUsize::new(0) })
     }
 
     /// A balancer for other endpoints. After a random start, it stays with the current endpoint if it can.
     pub(crate) fn with_endpoints(&self, endpoints: Vec<String>) -> Result<Self, String> {
         let other = Self::new(ClientOptions { endpoints, ..self.options.clone() }, self.policy)?;
-        let current = &self.current_link().endpoint.address;
+        let current = &self.current().endpoint.address;
         if self.policy != Policy::InOrder
-            && let Some(same) = other.links.iter().position(|it| it.endpoint.address == *current)
+            && let Some(same) = other.dialers.iter().position(|it| it.endpoint.address == *current)
         {
             other.cursor.select(same);
         }
@@ -70,26 +73,29 @@ impl Balancer {
     }
 
     pub(crate) fn endpoint_count(&self) -> usize {
-        self.links.len()
+        self.dialers.len()
     }
 
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.links.iter().map(|link| &*link.endpoint)
+        self.dialers.iter().map(|dialer| &*dialer.endpoint)
     }
 
-    pub(crate) fn current_link(&self) -> &Arc<Link> {
-        &self.links[self.cursor.position()]
+    pub(crate) fn current(&self) -> &Arc<Dialer> {
+        &self.dialers[self.cursor.position()]
     }
 
     pub(crate) fn roaming_channel(&self) -> Channel {
+        if let [only] = &self.dialers[..] {
+            return only.link().channel.clone();
+        }
         self.roaming_channels[self.cursor.position()].clone()
     }
 
-    /// Sends new requests to other members than that of `link`.
-    pub(crate) fn leave(&self, link: &Arc<Link>) {
-        let is_same = |own: &Arc<Link>| Arc::ptr_eq(&own.endpoint, &link.endpoint);
-        if let Some(position) = self.links.iter().position(is_same) {
-            self.links[position].leave_rotation();
+    /// Sends new requests to other members than that of `dialer`.
+    pub(crate) fn leave(&self, dialer: &Arc<Dialer>) {
+        let is_same = |own: &Arc<Dialer>| Arc::ptr_eq(own, dialer);
+        if let Some(position) = self.dialers.iter().position(is_same) {
+            dialer.link().set_in_rotation(false);
             self.cursor.leave(position);
         }
     }
@@ -103,9 +109,9 @@ impl Balancer {
         metadata: &Metadata,
         request: &impl Fn(Route) -> F,
     ) -> Result<T, Status> {
-        let count = self.links.len();
+        let count = self.dialers.len();
         if count == 1 {
-            return request(self.route(0, metadata.clone())).await;
+            return self.send_to(0, kind, metadata, request).await;
         }
         let mut checked = metadata.clone();
         checked.needs_leader |= kind != CallKind::Stream;
@@ -120,7 +126,7 @@ impl Balancer {
                 Attempt::Done(result) => return result,
                 Attempt::MoveOn(status) => status,
             };
-            self.leave(&route.link);
+            self.leave(&route.dialer);
             if leaderless.is_none() && has_no_leader(&status) {
                 leaderless = Some((position, status.clone()));
             }
@@ -135,19 +141,43 @@ impl Balancer {
         if metadata.needs_leader || kind == CallKind::Wait {
             return Err(no_leader);
         }
-        request(self.route(voter, metadata.clone())).await
+        self.send_to(voter, kind, metadata, request).await
+    }
+
+    /// Sends a request to one endpoint, and waits there however long it takes.
+    async fn send_to<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        position: usize,
+        kind: CallKind,
+        metadata: &Metadata,
+        request: &impl Fn(Route) -> F,
+    ) -> Result<T, Status> {
+        let dialer = &self.dialers[position];
+        loop {
+            if dialer.endpoint.backoff.is_active() {
+                dialer.reach().await?;
+            }
+            let route = dialer.route(metadata.clone());
+            let result = tokio::select! {
+                biased;
+                result = request(route.clone()) => result,
+                () = route.supervise(kind), if kind != CallKind::Wait => continue,
+            };
+            route.record(&result);
+            return result;
+        }
     }
 
     fn route(&self, position: usize, metadata: Metadata) -> Route {
-        Route { link: Arc::clone(&self.links[position]), metadata }
+        self.dialers[position].route(metadata)
     }
 
     fn first_position(&self, kind: CallKind, metadata: &Metadata) -> usize {
         let takes_turns = matches!(kind, CallKind::Write | CallKind::Repeatable);
         if self.policy == Policy::RoundRobin && takes_turns {
-            for _ in 0..self.links.len() {
-                let position = self.turns.fetch_add(1, Ordering::Relaxed) % self.links.len();
-                if self.links[position].is_in_rotation() {
+            for _ in 0..self.dialers.len() {
+                let position = self.turns.fetch_add(1, Ordering::Relaxed) % self.dialers.len();
+                if self.dialers[position].link().is_in_rotation() {
                     return position;
                 }
                 self.route(position, metadata.clone()).start_probe();
@@ -157,21 +187,32 @@ impl Balancer {
     }
 
     /// The current endpoint, or the next one at which a server answers.
-    pub(crate) async fn reach_any(&self) -> Result<&Link, ConnectError> {
-        Ok(&self.links[self.reach(self.cursor.position()).await?])
+    pub(crate) async fn reach_any(&self) -> Result<&Dialer, ConnectError> {
+        Ok(&self.dialers[self.reach(self.cursor.position()).await?])
+    }
+
+    /// As [`Self::reach_any`]. At the deadline, it returns the error that the back-off waits out.
+    pub(crate) async fn reach_by(&self, deadline: Instant) -> Result<(), Error> {
+        match timeout_at(deadline, self.reach_any()).await {
+            Ok(reached) => Ok(reached.map(drop)?),
+            Err(_) => {
+                let error = self.current().endpoint.backoff.last_error();
+                Err(error.map_or(Error::ClientTimeout, Error::Connect))
+            }
+        }
     }
 
     /// The first position from `first` on whose endpoint can be reached. Leaves the endpoints before it.
     async fn reach(&self, first: usize) -> Result<usize, ConnectError> {
-        if self.links[first].is_connected() {
+        if self.dialers[first].link().is_connected() {
             return Ok(first);
         }
-        let count = self.links.len();
-        let reach = |position: usize| self.links[position].reach();
+        let count = self.dialers.len();
+        let reach = |position: usize| self.dialers[position].reach();
         let (reached, ()) = Box::pin(first_reachable(first, count, reach)).await?;
         let mut skipped = first;
         while skipped != reached {
-            self.leave(&self.links[skipped]);
+            self.leave(&self.dialers[skipped]);
             skipped = (skipped + 1) % count;
         }
         Ok(reached)
@@ -188,16 +229,17 @@ impl Balancer {
         } else {
             tokio::select! {
                 biased;
-                result = leave_if_slow(request, || self.leave(&route.link)) => result,
+                result = leave_if_slow(request, || self.leave(&route.dialer)) => result,
                 silence = route.wait_for_silence(PATIENCE), if kind.is_repeatable() => {
                     return Attempt::MoveOn(silence);
                 }
             }
         };
+        route.record(&result);
         match result {
             Err(status) if is_for_another_member(&status) => Attempt::MoveOn(status),
             Err(status) if is_member_failing(&status) => {
-                self.leave(&route.link);
+                self.leave(&route.dialer);
                 Attempt::Done(Err(status))
             }
             result => Attempt::Done(result),
@@ -214,33 +256,30 @@ enum Attempt<T> {
 
 /// A channel that connects to the endpoint that it used last, or else to the next one that answers.
 fn roaming_channel(
-    links: &Arc<[Arc<Link>]>,
+    dialers: &Arc<[Arc<Dialer>]>,
     first: usize,
     options: &ClientOptions,
 ) -> Result<Channel, String> {
-    if let [only] = &links[..] {
-        return Ok(only.channel.clone());
-    }
-    let settings = channel_settings(&links[first].endpoint, options)?;
-    let links = Arc::clone(links);
+    let settings = channel_settings(&dialers[first].endpoint, options)?;
+    let dialers = Arc::clone(dialers);
     let newest = Arc::new(AtomicUsize::new(first));
-    let connector = service_fn(move |_| roam(Arc::clone(&links), Arc::clone(&newest)));
+    let connector = service_fn(move |_| roam(Arc::clone(&dialers), Arc::clone(&newest)));
     Ok(settings.connect_with_connector_lazy(connector))
 }
 
 async fn roam(
-    links: Arc<[Arc<Link>]>,
+    dialers: Arc<[Arc<Dialer>]>,
     newest: Arc<AtomicUsize>,
 ) -> Result<TokioIo<Box<dyn Socket>>, ConnectError> {
     let connect = |position: usize| {
-        let endpoint = Arc::clone(&links[position].endpoint);
+        let endpoint = Arc::clone(&dialers[position].endpoint);
         async move {
             endpoint.check().await?;
             endpoint.connect(HTTP2).await
         }
     };
     let first = newest.load(Ordering::Relaxed);
-    let (position, socket) = first_reachable(first, links.len(), connect).await?;
+    let (position, socket) = first_reachable(first, dialers.len(), connect).await?;
     newest.store(position, Ordering::Relaxed);
     Ok(TokioIo::new(socket))
 }

@@ -28,6 +28,8 @@ pub struct ClientBuilder {
     pub(crate) options: ClientOptions,
     #[cfg(feature = "tls")]
     tls: Option<castd_tls::TlsOptions>,
+    #[cfg(feature = "tls")]
+    pem_texts: castd_tls::MemoryFiles,
     pub(crate) namespace: Bytes,
     pub(crate) timeout: Duration,
     policy: Policy,
@@ -52,6 +54,8 @@ impl From<ClientOptions> for ClientBuilder {
             options,
             #[cfg(feature = "tls")]
             tls: None,
+            #[cfg(feature = "tls")]
+            pem_texts: castd_tls::MemoryFiles::default(),
             namespace: Bytes::new(),
             timeout: DEFAULT_TIMEOUT,
             policy: Policy::Random,
@@ -113,6 +117,21 @@ impl ClientBuilder {
         self
     }
 
+    /// As [`ca_file`](Self::ca_file), with the contents of the file.
+    #[cfg(feature = "tls")]
+    pub fn ca_pem(mut self, pem: impl AsRef<[u8]>) -> Self {
+        let name = self.pem_texts.add("<CA in memory>", pem.as_ref());
+        self.ca_file(name)
+    }
+
+    /// As [`certificate_files`](Self::certificate_files), with the contents of the files.
+    #[cfg(feature = "tls")]
+    pub fn certificate_pem(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
+        let certificate = self.pem_texts.add("<certificate in memory>", certificate.as_ref());
+        let key = self.pem_texts.add("<key in memory>", key.as_ref());
+        self.certificate_files(certificate, key)
+    }
+
     /// Returns the client once it has logged in, and a member has answered.
     ///
     /// # Errors
@@ -128,7 +147,11 @@ impl ClientBuilder {
         }
         let deadline = after(Instant::now(), client.timeout);
         let attempt = || async {
-            balancer.reach_any().await?;
+            if balancer.current().endpoint.backoff.is_active() {
+                balancer.reach_by(deadline).await?;
+            } else {
+                balancer.reach_any().await?;
+            }
             let probe = client.call_once(CallKind::Sticky, false, MemberListRequest::default());
             match by_deadline(deadline, probe).await {
                 // A learner still serves serializable reads.
@@ -164,8 +187,10 @@ impl ClientBuilder {
         let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
         let lacks_tls = options.tls.is_none() && options.endpoints.iter().any(is_secure);
         if self.tls.is_some() || lacks_tls {
-            let connector = castd_tls::Connector::new(&self.tls.clone().unwrap_or_default());
-            options.tls = Some(connector.map_err(Error::InvalidInput)?.into());
+            let tls = self.tls.clone().unwrap_or_default();
+            let connector = castd_tls::Connector::load_with(&tls, self.pem_texts.clone());
+            options.tls =
+                Some(connector.map_err(|error| Error::InvalidInput(error.to_string()))?.into());
         }
         Ok(options)
     }

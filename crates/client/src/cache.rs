@@ -29,6 +29,9 @@ impl Follow {
         let (sender, snapshots) = watch::channel(first);
         let updates = Task::spawn(async move {
             while let Some(change) = self.next().await {
+                if let Err(error) = &change {
+                    tracing::error!(%error, "a cache has ended, and gets no more changes");
+                }
                 sender.send_modify(|snapshot| snapshot.apply(change));
             }
         });
@@ -100,6 +103,7 @@ pub struct Snapshot {
     revision: i64,
     pairs: RedBlackTreeMapSync<Bytes, KeyValue>,
     interruption: Option<Error>,
+    is_ended: bool,
     last_reset: Option<Reset>,
     reset_count: u64,
 }
@@ -135,6 +139,11 @@ impl Snapshot {
         self.interruption.as_ref()
     }
 
+    /// Whether the [interruption](Self::interruption) is final. The cache then keeps these contents for ever.
+    pub fn is_ended(&self) -> bool {
+        self.is_ended
+    }
+
     /// How often the cache had to list its keys again.
     pub fn reset_count(&self) -> u64 {
         self.reset_count
@@ -165,7 +174,11 @@ impl Snapshot {
                 self.reset_count += 1;
                 self.interruption = Some(Error::WatchCanceled);
             }
-            Ok(Change::Interrupted(error)) | Err(error) => self.interruption = Some(error),
+            Ok(Change::Interrupted(error)) => self.interruption = Some(error),
+            Err(error) => {
+                self.interruption = Some(error);
+                self.is_ended = true;
+            }
         }
     }
 

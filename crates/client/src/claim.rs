@@ -195,7 +195,7 @@ impl Claim {
     }
 
     pub(crate) fn fence(&self) -> Compare {
-        is_created_at(&self.key, self.created)
+        is_created_at(&self.key, self.created).into_fence(&self.session.lease.client)
     }
 
     pub(crate) async fn set_value(&self, kind: CallKind, value: &[u8]) -> Result<()> {
@@ -301,7 +301,11 @@ async fn wait_for_event(client: &Client, key: &Bytes, revision: i64, filter: Fil
         filters: vec![filter.into()],
         ..WatchCreateRequest::default()
     };
-    let event = async { WatchStream::open_with_leader(client, request).await?.events().await };
+    let event = async {
+        let mut stream = WatchStream::open_with_leader(client, request).await?;
+        while stream.update().await?.events.is_empty() {}
+        Ok::<_, Error>(())
+    };
     if event.await.is_err() {
         sleep(RETRY_PAUSE).await;
     }

@@ -13,12 +13,14 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::balancer::{Balancer, Policy};
-use crate::link::Route;
 use crate::login::Login;
 use crate::retry::{DEFAULT_TIMEOUT, RETRY_PAUSE};
+use crate::route::{Metadata, Route};
 use crate::rpc::CallKind;
-use crate::status::{has_no_leader, is_unprocessed, unavailable_if_lost};
-use crate::{ClientOptions, Namespace, Rpc, StreamRpc, connect_error, is_connection_lost};
+use crate::status::{
+    excessive_size, has_no_leader, is_unprocessed, mark_in_doubt, unavailable_if_lost,
+};
+use crate::{ClientOptions, Error, Namespace, Rpc, StreamRpc, connect_error, is_connection_lost};
 
 /// How often a request is sent again after it has had no effect. Once is not enough: the new connection may
 /// be closing too, and etcd forgets a new token in a restart.
@@ -117,6 +119,7 @@ impl Client {
 
     /// For the generated clients in [`proto`](crate::proto), which know no namespace. After a lost
     /// connection, the channel connects to any endpoint that answers, even if its member has no leader.
+    /// While all endpoints back off, for up to two seconds, its requests fail at once.
     pub fn channel(&self) -> Channel {
         self.balancer().roaming_channel()
     }
@@ -129,9 +132,16 @@ impl Client {
     pub async fn member_channel(&self) -> Result<Channel, Status> {
         let balancer = self.balancer();
         if balancer.endpoint_count() == 1 {
-            return Ok(balancer.current_link().channel.clone());
+            let dialer = balancer.current();
+            if dialer.endpoint.backoff.is_active() {
+                // After a failure, the channel returns the same error.
+                let _ = dialer.reach().await;
+            }
+            let route = dialer.route(Metadata::default());
+            route.start_probe();
+            return Ok(route.link.channel.clone());
         }
-        let channel = balancer.reach_any().await?.channel.clone();
+        let channel = balancer.reach_any().await?.link().channel.clone();
         let client = self.clone();
         tokio::spawn(async move { client.on_healthy_member(CallKind::Sticky, Route::probe).await });
         Ok(channel)
@@ -142,7 +152,11 @@ impl Client {
     /// # Errors
     /// That of the login.
     pub async fn authenticated<T>(&self, message: T) -> Result<Request<T>, Status> {
-        Ok(self.metadata().await?.request(message))
+        let mut request = self.metadata().await?.request(message);
+        if let Some(token) = request.metadata_mut().get_mut("token") {
+            token.set_sensitive(true);
+        }
+        Ok(request)
     }
 
     /// Sends any request of etcd's API, and returns its response. It has no timeout.
@@ -161,7 +175,7 @@ impl Client {
     ///
     /// # Errors
     /// That of the server or the connection. After a lost connection, a write may have been carried
-    /// out.
+    /// out. Convert the status into an [`Error`] to [ask for that](Error::may_have_been_applied).
     pub async fn call<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
         let kind = message.kind();
         let waits_for_leader = kind == CallKind::Wait && !self.needs_leader;
@@ -178,6 +192,8 @@ impl Client {
                 sleep(RETRY_PAUSE).await;
             } else if may_repeat && is_connection_lost(&status) {
                 may_repeat = false;
+            } else if !kind.is_repeatable() && Error::from(status.clone()).leaves_doubt() {
+                return Err(mark_in_doubt(status));
             } else {
                 return Err(status);
             }
@@ -203,7 +219,15 @@ impl Client {
         }
         let request = |route: Route| route.unary(message.clone());
         let sent = self.send_as_user(kind, needs_leader, request).await;
-        let mut response = sent.map_err(unavailable_if_lost)?;
+        let mut response = sent.map_err(|status| {
+            // A proxy has the same error for a request and for a response that is too large.
+            let is_response = excessive_size(&status).is_some_and(|size| size != size_bytes);
+            if is_response && kind == CallKind::Write {
+                mark_in_doubt(status)
+            } else {
+                unavailable_if_lost(status)
+            }
+        })?;
         if has_namespace {
             R::strip_namespace(&mut response, &self.namespace);
         }

@@ -1,11 +1,10 @@
-//! The encoding of a call with one response.
+//! The encoding of messages.
 
 use std::marker::PhantomData;
 
+use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
-
-use crate::Rpc;
 
 /// The first size of each buffer. Most messages fit, and tonic's 8 KiB are much slower to allocate.
 const BUFFER_BYTES: usize = 512;
@@ -13,19 +12,21 @@ const BUFFER_BYTES: usize = 512;
 const YIELD_BYTES: usize = 32 * 1024;
 
 /// Protobuf, with small buffers.
-pub(crate) struct UnaryCodec<R>(PhantomData<R>);
+pub(crate) struct SmallCodec<Request, Response>(PhantomData<(Request, Response)>);
 
-impl<R> Default for UnaryCodec<R> {
+impl<Request, Response> Default for SmallCodec<Request, Response> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<R: Rpc> Codec for UnaryCodec<R> {
-    type Encode = R;
-    type Decode = R::Response;
-    type Encoder = ProstEncoder<R>;
-    type Decoder = ProstDecoder<R::Response>;
+impl<Request: Message + 'static, Response: Message + Default + 'static> Codec
+    for SmallCodec<Request, Response>
+{
+    type Encode = Request;
+    type Decode = Response;
+    type Encoder = ProstEncoder<Request>;
+    type Decoder = ProstDecoder<Response>;
 
     fn encoder(&mut self) -> Self::Encoder {
         ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, YIELD_BYTES))

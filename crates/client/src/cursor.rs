@@ -12,7 +12,7 @@ use crate::retry::random;
 /// When a request has had no response for this long, further requests go to the next endpoint.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 /// The same for a request whose caller gives up.
-const CANCEL_PATIENCE: Duration = Duration::from_millis(250);
+pub(crate) const CANCEL_PATIENCE: Duration = Duration::from_millis(250);
 
 /// A position in a list of endpoints.
 #[derive(Debug)]

@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryFutureExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::ClientOptions;
+use crate::backoff::Backoff;
 use crate::tls::Connector;
 
 /// The name of HTTP/2 in a TLS handshake.
@@ -27,7 +28,8 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Endpoint {
     pub(crate) address: Address,
     pub(crate) tls: Option<Arc<Connector>>,
-    connect_timeout: Duration,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) backoff: Backoff,
     /// A connection ends when TCP gets no acknowledgement for this long.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     ack_timeout: Option<Duration>,
@@ -132,6 +134,7 @@ impl Endpoint {
             address,
             tls: tls.cloned(),
             connect_timeout: options.connect_timeout,
+            backoff: Backoff::new(),
             // As in Go's client, the timeout of pings applies to all sent data.
             ack_timeout: has_pings.then_some(options.keepalive_timeout),
         })
@@ -165,19 +168,28 @@ impl Endpoint {
         &self,
         connecting: impl Future<Output = io::Result<T>>,
     ) -> Result<T, ConnectError> {
-        let error = match tokio::time::timeout(self.connect_timeout, connecting).await {
-            Ok(Ok(connected)) => return Ok(connected),
-            Ok(Err(error)) => error,
-            Err(_) => io::ErrorKind::TimedOut.into(),
-        };
+        // A channel tries to connect for each request in its queue.
+        if self.backoff.retry_at().is_some()
+            && let Some(error) = self.backoff.last_error()
+        {
+            return Err(error);
+        }
+        let outcome = tokio::time::timeout(self.connect_timeout, connecting).await;
+        outcome.unwrap_or(Err(io::ErrorKind::TimedOut.into())).map_err(|error| self.fail(&error))
+    }
+
+    /// Refuses new connections with this error, until the back-off has passed.
+    pub(crate) fn fail(&self, error: &io::Error) -> ConnectError {
         tracing::debug!(endpoint = %self.address, %error, "cannot connect");
-        Err(ConnectError {
+        let error = ConnectError {
             endpoint: self.address.to_string(),
             reason: error.to_string(),
             kind: error.kind(),
             #[cfg(feature = "tls")]
-            handshake_failure: castd_tls::HandshakeFailure::of(&error),
-        })
+            handshake_failure: castd_tls::HandshakeFailure::of(error),
+        };
+        self.backoff.record_failure(Some(error.clone()));
+        error
     }
 
     async fn open(&self, protocol: &str) -> io::Result<Box<dyn Socket>> {

@@ -3,7 +3,7 @@
 use castd_proto::Error as EtcdError;
 use tonic::{Code, Status};
 
-use crate::status::etcd_error;
+use crate::status::{etcd_error, in_doubt, mark_in_doubt};
 use crate::{ConnectError, connect_error, is_connection_lost};
 
 /// The result of a call.
@@ -81,7 +81,7 @@ macro_rules! error_enum {
                 let code = match error {
                     Error::Connect(error) => return error.into(),
                     Error::Status(status) => return status,
-                    Error::UnknownOutcome(cause) => return (*cause).into(),
+                    Error::UnknownOutcome(cause) => return mark_in_doubt((*cause).into()),
                     Error::ClientTimeout => return Error::NeverProposed.into(),
                     Error::InvalidInput(_) | Error::NotText(_) => Code::InvalidArgument,
                     Error::Unavailable(_) => Code::Unavailable,
@@ -111,10 +111,12 @@ impl Error {
 
     /// Marks the error of a write as an unknown outcome, unless the write was certainly refused.
     pub(crate) fn of_write(self) -> Self {
-        if self.is_interruption() || self.is_unexplained() {
-            return Self::UnknownOutcome(Box::new(self));
-        }
-        self
+        if self.leaves_doubt() { Self::UnknownOutcome(Box::new(self)) } else { self }
+    }
+
+    /// Whether a write with this error must be marked as an unknown outcome.
+    pub(crate) fn leaves_doubt(&self) -> bool {
+        self.is_interruption() || self.is_unexplained()
     }
 
     /// The cause of an unknown outcome, or else the error itself.
@@ -182,6 +184,9 @@ impl Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
+        if let Some(original) = in_doubt(&status) {
+            return Self::UnknownOutcome(Box::new(original.clone().into()));
+        }
         if let Some(error) = connect_error(&status) {
             return Self::Connect(error.clone());
         }
@@ -233,6 +238,7 @@ mod tests {
         ];
         for error in in_doubt.map(write_error) {
             assert!(error.may_have_been_applied() && !error.is_temporary(), "{error:?}");
+            assert!(Error::from(Status::from(error)).may_have_been_applied());
         }
     }
 

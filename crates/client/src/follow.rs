@@ -164,7 +164,9 @@ impl Stream for Follow {
         let running = self.running.take().unwrap_or_else(|| self.start());
         let updates = &mut self.running.insert(running).updates;
         let Some(update) = ready!(updates.poll_recv(context)?) else { return Poll::Ready(None) };
-        self.header = update.header;
+        if matches!(update.change, Change::Listed { .. } | Change::Events { .. }) {
+            self.header = update.header;
+        }
         Poll::Ready(Some(Ok(update.change)))
     }
 }

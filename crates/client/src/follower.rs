@@ -12,7 +12,7 @@ use crate::{Change, Client, Error, Event, EventType, KeyValue, Reset, Result};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A change, and the header of the newest list or events.
+/// A change, and the header that belongs to a list or to events.
 #[derive(Debug)]
 pub(crate) struct Update {
     pub(crate) change: Change,
@@ -22,7 +22,7 @@ pub(crate) struct Update {
 /// What the application has received. A restored cluster is recognized by disagreeing with it.
 #[derive(Debug, Default)]
 struct Received {
-    /// With the revision of the newest list or events. `None` before the first ones.
+    /// With the revision of the newest list, events or progress. `None` before the first ones.
     header: Option<ResponseHeader>,
     /// Number of keys at that revision. `None` if the stream began without a list.
     count: Option<i64>,
@@ -105,15 +105,24 @@ impl Follower {
             self.send(Change::Resumed).await;
         }
         loop {
-            match stream.events().await {
-                Ok(response) => self.pass_on(response).await,
-                // Old etcd releases give this reason for an expired token too. The next read tells them apart.
-                Err(error @ Error::PermissionDenied) => {
-                    return Err(Error::Unavailable(error.to_string()));
-                }
-                Err(error) => return Err(error),
+            let response = stream.update().await?;
+            if response.events.is_empty() {
+                self.advance(response.header.unwrap_or_default().revision, response.header);
+            } else {
+                self.pass_on(response).await;
             }
         }
+    }
+
+    /// Makes the next watch begin after `revision`. Returns false if it does so already.
+    fn advance(&mut self, revision: i64, header: Option<ResponseHeader>) -> bool {
+        if revision < self.request.start_revision {
+            return false;
+        }
+        self.request.start_revision = revision + 1;
+        let header = self.received.header.or(header).unwrap_or_default();
+        self.received.header = Some(ResponseHeader { revision, ..header });
+        true
     }
 
     async fn list(&mut self) -> Result<()> {
@@ -163,12 +172,9 @@ impl Follower {
         for events in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
             let revision = revision_of(&events[0]);
             // etcd's gRPC proxy may repeat events.
-            if revision < self.request.start_revision {
+            if !self.advance(revision, response.header) {
                 continue;
             }
-            self.request.start_revision = revision + 1;
-            let header = self.received.header.or(response.header).unwrap_or_default();
-            self.received.header = Some(ResponseHeader { revision, ..header });
             for event in events.iter() {
                 self.received.record(event);
             }

@@ -1,13 +1,16 @@
 //! Get, put and delete.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::namespace::widen_to_prefix;
-use crate::{Client, KeyValue, Result, SortOrder, SortTarget};
+use crate::{Client, Error, KeyValue, Result, SortOrder, SortTarget};
 
 pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
@@ -104,7 +107,7 @@ impl IntoFuture for Get {
 #[derive(Clone, Debug)]
 #[must_use = "it is sent when it is awaited"]
 pub struct Range {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) request: RangeRequest,
 }
 
@@ -190,7 +193,7 @@ impl IntoFuture for Range {
 #[derive(Clone, Debug)]
 #[must_use = "it is sent when it is awaited"]
 pub struct Put {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) request: PutRequest,
 }
 
@@ -199,6 +202,22 @@ impl Put {
     pub fn lease(mut self, id: i64) -> Self {
         self.request.lease = id;
         self
+    }
+
+    /// Sends the put with a new lease that nobody renews, so that the key is deleted after `ttl`. That is rounded
+    /// up to whole seconds, and the server may raise it to its minimum.
+    ///
+    /// # Errors
+    /// As for the put, or [`Error::InvalidInput`] if the put has another lease.
+    pub async fn ttl(self, ttl: Duration) -> Result<PutResponse> {
+        if self.request.lease != 0 || self.request.ignore_lease {
+            return Err(Error::InvalidInput("a put cannot have both a lease and a TTL".to_owned()));
+        }
+        let started = Instant::now();
+        let lease = self.client.grant(ttl).await?;
+        let client =
+            self.client.with_timeout(self.client.timeout.saturating_sub(started.elapsed()));
+        client.send(self.lease(lease.id).request).await
     }
 
     /// Returns the previous key and value.
@@ -239,7 +258,7 @@ impl IntoFuture for Put {
 #[derive(Clone, Debug)]
 #[must_use = "it is sent when it is awaited"]
 pub struct Delete {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) request: DeleteRangeRequest,
 }
 

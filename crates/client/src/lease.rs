@@ -1,5 +1,7 @@
 //! Leases that stay alive.
 
+use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
@@ -11,9 +13,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use crate::backoff::{DELAY_MAX, URGENT_DELAY};
+use crate::balancer::Balancer;
 use crate::cursor::PATIENCE;
-use crate::link::Route;
 use crate::retry::after;
+use crate::route::Route;
 use crate::rpc::CallKind;
 use crate::task::Task;
 use crate::{Client, is_connection_lost};
@@ -99,7 +103,7 @@ async fn renew(client: Client, id: i64, current: Option<Term>) -> Result<Option<
     let attempts = async {
         loop {
             let sent = Instant::now();
-            match client.keep_alive_once(id).await {
+            match client.renew_by(id, current.map_or(sent, Term::end)).await {
                 Ok(response) if response.ttl <= 0 => return Ok(None),
                 Ok(response) => {
                     return Ok(Some(Renewal { term: Term::new(sent, response.ttl), response }));
@@ -128,7 +132,16 @@ impl Client {
     /// # Errors
     /// That of the server or the connection.
     pub async fn keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        self.keep_alive_many(&[id]).await?.pop().ok_or_else(no_response)
+        self.renew_by(id, Instant::now()).await
+    }
+
+    /// Renews a lease that is known to live until `end`.
+    pub(crate) async fn renew_by(
+        &self,
+        id: i64,
+        end: Instant,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
+        self.renew_many_by(&[id], end).await?.pop().ok_or_else(no_response)
     }
 
     /// As [`Self::keep_alive_once`], for several leases on one stream. Returns the responses in the order
@@ -143,17 +156,38 @@ impl Client {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
+        self.renew_many_by(ids, Instant::now()).await
+    }
+
+    async fn renew_many_by(
+        &self,
+        ids: &[i64],
+        end: Instant,
+    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let balancer = self.balancer();
+        let mut hurrying = pin!(hurry_before(end, &balancer));
         let mut attempts = FuturesUnordered::new();
         loop {
-            let link = balancer.current_link();
+            let dialer = balancer.current();
             attempts.push(self.on_healthy_member(CallKind::Sticky, |route| renew_at(route, ids)));
             tokio::select! {
                 Some(result) = attempts.next() => return result,
+                never = &mut hurrying => match never {},
                 () = sleep(PATIENCE), if attempts.len() < balancer.endpoint_count() => {}
             }
-            balancer.leave(link);
+            balancer.leave(dialer);
         }
+    }
+}
+
+/// Keeps the back-off short from the time at which it could outlast a lease.
+async fn hurry_before(end: Instant, balancer: &Balancer) -> Infallible {
+    sleep(end.duration_since(Instant::now() + DELAY_MAX)).await;
+    loop {
+        for endpoint in balancer.endpoints() {
+            endpoint.backoff.hurry();
+        }
+        sleep(URGENT_DELAY).await;
     }
 }
 

@@ -14,7 +14,10 @@
 //! // The write succeeds only while this program holds the lock.
 //! let session = client.session(Duration::from_secs(10)).await?;
 //! let guard = session.lock("job").await?;
-//! client.txn().when([guard.fence()]).then([Op::put("result", "42")]).commit().await?;
+//! let result = client.txn().when([guard.fence()]).then([Op::put("result", "42")]).await?;
+//! if !result.succeeded() {
+//!     eprintln!("the lock was lost, and nothing was written");
+//! }
 //! session.close().await?;
 //!
 //! // A refused watch is an error. After a compaction, the keys are listed again.
@@ -54,6 +57,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backoff;
 mod balancer;
 mod builder;
 mod cache;
@@ -62,6 +66,7 @@ mod client;
 mod codec;
 mod credentials;
 mod cursor;
+mod dialer;
 mod election;
 mod endpoint;
 mod error;
@@ -75,7 +80,9 @@ mod lock;
 mod login;
 mod namespace;
 mod options;
+mod progress;
 mod retry;
+mod route;
 mod rpc;
 mod session;
 #[cfg(feature = "srv")]

@@ -108,7 +108,10 @@ impl List {
         self
     }
 
-    /// Reads at most this many keys in a page, and at least one. By default, pages grow to 2,000 keys or 8 MiB.
+    /// Reads at most this many keys in a page, and at least one. By default, pages grow to 2,000 keys.
+    ///
+    /// Servers limit a page only by its keys. The client aims at 8 MiB, judging by the previous page. So a page
+    /// is larger where large values follow small values, and only this method bounds its size.
     pub fn page_size(mut self, keys: u32) -> Self {
         self.page_keys_max = keys.max(1) as usize;
         self.request.limit = self.page_keys_max as i64;

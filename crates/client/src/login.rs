@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 
-use crate::link::{Metadata, Route};
+use crate::route::{Metadata, Route};
 use crate::rpc::CallKind;
 use crate::status::{etcd_error, is_token_rejected};
 use crate::task::Task;
@@ -35,7 +35,7 @@ impl Login {
     /// Uses `token` until a server rejects it. Without `credentials`, it never logs in.
     pub(crate) fn new(credentials: Option<Credentials>, token: Option<AsciiMetadataValue>) -> Self {
         let has_to_log_in = credentials.is_some() && token.is_none();
-        let token = if has_to_log_in { Token::Missing } else { Token::Known(token) };
+        let token = if has_to_log_in { Token::Missing } else { Token::Known(token.map(hidden)) };
         Self { credentials, token: Mutex::new(token), turn: tokio::sync::Mutex::default() }
     }
 
@@ -58,6 +58,12 @@ impl Login {
         }
         true
     }
+}
+
+/// Hides a token from `Debug`.
+fn hidden(mut token: AsciiMetadataValue) -> AsciiMetadataValue {
+    token.set_sensitive(true);
+    token
 }
 
 impl Client {
@@ -93,7 +99,7 @@ impl Client {
                 let invalid = |_| Status::internal("the server has returned an invalid token");
                 let token: AsciiMetadataValue =
                     response.into_inner().token.parse().map_err(invalid)?;
-                Ok(Some(token))
+                Ok(Some(hidden(token)))
             }
             Err(status) if etcd_error(&status) == Some(EtcdError::AuthNotEnabled) => Ok(None),
             Err(status) => Err(status),

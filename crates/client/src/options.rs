@@ -1,5 +1,6 @@
 //! The settings of connections.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::tls::Connector;
 /// let client = Client::new(ClientOptions { endpoints, ..ClientOptions::default() })?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ClientOptions {
     /// `host:port` with or without `http://` or `https://`, or the path of a socket after
     /// `unix:` or `unixs:`, with or without `//`.
@@ -38,6 +39,23 @@ pub struct ClientOptions {
     pub max_request_bytes: usize,
     /// Larger responses are an error.
     pub max_response_bytes: usize,
+}
+
+/// Leaves out the token.
+impl fmt::Debug for ClientOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientOptions")
+            .field("endpoints", &self.endpoints)
+            .field("tls", &self.tls)
+            .field("credentials", &self.credentials)
+            .field("connect_timeout", &self.connect_timeout)
+            .field("keepalive_interval", &self.keepalive_interval)
+            .field("keepalive_timeout", &self.keepalive_timeout)
+            .field("keepalive_while_idle", &self.keepalive_while_idle)
+            .field("max_request_bytes", &self.max_request_bytes)
+            .field("max_response_bytes", &self.max_response_bytes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for ClientOptions {

@@ -33,7 +33,11 @@ impl Client {
         // A member without a leader then refuses a write, instead of leaving its outcome unknown.
         let needs_leader = self.needs_leader || kind != CallKind::Sticky;
         let attempt = || async {
-            // A failed login leaves no doubt about a write.
+            // A failure of these two steps leaves no doubt about a write.
+            let balancer = self.balancer();
+            if balancer.current().endpoint.backoff.is_active() {
+                balancer.reach_by(deadline).await?;
+            }
             by_deadline(deadline, self.metadata()).await?;
             let call = self.call_once(kind, needs_leader, message.clone());
             match by_deadline(deadline, call).await {

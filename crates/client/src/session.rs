@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -24,10 +24,8 @@ impl Client {
     /// # Errors
     /// That of the server or the connection.
     pub async fn session(&self, ttl: Duration) -> Result<Session> {
-        let ttl = i64::try_from(whole_seconds(ttl)).map_err(|_| Error::LeaseTtlTooLarge)?;
         let mut sent = Instant::now();
-        // The lease of an attempt with an unknown outcome has no keys, and expires.
-        let granted = self.send_repeatable(LeaseGrantRequest { ttl, id: 0 }).await?;
+        let granted = self.grant(ttl).await?;
         // A slow grant has used up much of the time in which the lease is known to live.
         if Term::new(sent, granted.ttl).renew_at() < Instant::now() {
             sent = self.renew_new_lease(granted.id).await?;
@@ -44,6 +42,12 @@ impl Client {
         let (handle, all_dropped) = oneshot::channel();
         tokio::spawn(Arc::clone(&lease).maintain(term, all_dropped));
         Ok(Session { lease, _handle: Arc::new(handle) })
+    }
+
+    pub(crate) async fn grant(&self, ttl: Duration) -> Result<LeaseGrantResponse> {
+        let ttl = i64::try_from(whole_seconds(ttl)).map_err(|_| Error::LeaseTtlTooLarge)?;
+        // The lease of an attempt with an unknown outcome has no keys, and expires.
+        self.send_repeatable(LeaseGrantRequest { ttl, id: 0 }).await
     }
 
     /// Returns when the successful renewal was sent.
@@ -111,7 +115,10 @@ impl Session {
     /// # Errors
     /// That of the server or the connection. The revocation is then repeated as after a drop.
     pub async fn close(self) -> Result<()> {
-        self.lease.revoke().await
+        match self.lease.revoke().await {
+            Err(error) if error.is_temporary() => Err(Error::UnknownOutcome(Box::new(error))),
+            result => result,
+        }
     }
 }
 
@@ -187,15 +194,15 @@ impl Lease {
     }
 
     /// Renews the lease until the server no longer has it.
-    async fn renew(&self, term: Term) {
+    async fn renew(&self, mut term: Term) {
         let mut due = term.renew_at();
         loop {
             sleep_until(due).await;
             let sent = Instant::now();
-            match self.client.keep_alive_once(self.id).await {
+            match self.client.renew_by(self.id, safe_end(term)).await {
                 Ok(response) if response.ttl <= 0 => return,
                 Ok(response) => {
-                    let term = Term::new(sent, response.ttl);
+                    term = Term::new(sent, response.ttl);
                     self.valid_until.send_modify(|valid_until| extend(valid_until, term));
                     due = term.renew_at();
                 }

@@ -44,13 +44,34 @@ pub fn is_connection_lost(status: &Status) -> bool {
 }
 
 /// tonic reports broken streams as `Unknown` or `Internal`, most of them with their cause.
-fn is_broken_stream(status: &Status) -> bool {
+pub(crate) fn is_broken_stream(status: &Status) -> bool {
     has_cause(status) || TRUNCATED.iter().any(|text| status.message().starts_with(text))
 }
 
 /// Only a status that was made in this process has a cause.
 fn has_cause(status: &Status) -> bool {
-    std::error::Error::source(status).is_some()
+    std::error::Error::source(in_doubt(status).unwrap_or(status)).is_some()
+}
+
+/// The source of the status of a write with an unknown outcome. It has the original status.
+#[derive(Debug, thiserror::Error)]
+#[error("the write may or may not have been applied")]
+struct InDoubt(#[source] Status);
+
+pub(crate) fn mark_in_doubt(mut status: Status) -> Status {
+    status.set_source(Arc::new(InDoubt(status.clone())));
+    status
+}
+
+/// The original of a status from [`mark_in_doubt`].
+pub(crate) fn in_doubt(status: &Status) -> Option<&Status> {
+    cause::<InDoubt>(status).map(|mark| &mark.0)
+}
+
+/// The size in gRPC's error for a message that is too large.
+pub(crate) fn excessive_size(status: &Status) -> Option<usize> {
+    let (_, sizes) = status.message().split_once("message larger than max (")?;
+    sizes.split_once(" vs. ")?.0.parse().ok()
 }
 
 /// The error by its text. The code does not help, because etcd's gRPC proxy replaces it.

@@ -3,17 +3,23 @@
 use castd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
-use castd_proto::etcdserverpb::{self, RequestOp, TxnRequest, TxnResponse};
+use castd_proto::etcdserverpb::{self, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use futures_util::future::BoxFuture;
 
 use crate::kv::{copy, delete_request, get_request, put_request};
 use crate::namespace::widen_to_prefix;
-use crate::{Client, CompareOp, Delete, Get, KeyValue, Put, Range, Result};
+use crate::rpc::CallKind;
+use crate::{Client, CompareOp, Delete, Error, Get, KeyValue, Namespace, Put, Range, Result, Rpc};
 
 impl Client {
     /// Begins a transaction.
     pub fn txn(&self) -> Txn {
-        Txn { client: self.clone(), request: TxnRequest::default() }
+        Txn {
+            client: self.clone(),
+            request: TxnRequest::default(),
+            is_mixed: false,
+            has_fence: false,
+        }
     }
 }
 
@@ -36,24 +42,49 @@ impl Client {
 pub struct Txn {
     client: Client,
     pub(crate) request: TxnRequest,
+    /// A part belongs to another namespace than the client.
+    is_mixed: bool,
+    has_fence: bool,
+}
+
+/// The namespace for which the keys of an operation are meant.
+#[derive(Clone, Debug)]
+enum Origin {
+    /// The namespace of whichever transaction gets the operation.
+    Unbound,
+    Client(Namespace),
+    /// A nested transaction with parts of several namespaces.
+    Mixed,
 }
 
 impl Txn {
     /// Adds comparisons. The transaction succeeds if all of them hold.
     pub fn when(mut self, comparisons: impl IntoIterator<Item = Compare>) -> Self {
-        self.request.compare.extend(comparisons.into_iter().map(|it| it.0));
+        for comparison in comparisons {
+            if let Some(namespace) = comparison.fence_namespace {
+                self.has_fence = true;
+                self.is_mixed |= namespace != self.client.namespace;
+            }
+            self.request.compare.push(comparison.message);
+        }
         self
     }
 
     /// Adds operations for the case that all comparisons hold.
     pub fn then(mut self, ops: impl IntoIterator<Item = impl Into<Op>>) -> Self {
-        self.request.success.extend(ops.into_iter().map(request_op));
+        for op in ops {
+            let op = self.admit(op.into());
+            self.request.success.push(op);
+        }
         self
     }
 
     /// Adds operations for the case that a comparison does not hold.
     pub fn otherwise(mut self, ops: impl IntoIterator<Item = impl Into<Op>>) -> Self {
-        self.request.failure.extend(ops.into_iter().map(request_op));
+        for op in ops {
+            let op = self.admit(op.into());
+            self.request.failure.push(op);
+        }
         self
     }
 
@@ -61,8 +92,40 @@ impl Txn {
     ///
     /// # Errors
     /// That of the server or the connection. A comparison that does not hold is no error.
-    pub async fn commit(self) -> Result<TxnResult> {
-        self.client.send(self.request).await.map(TxnResult)
+    /// [`Error::InvalidInput`] if an operation or a fence comes from a client with another namespace.
+    pub async fn commit(mut self) -> Result<TxnResult> {
+        if self.is_mixed {
+            let text = "an operation or a fence belongs to another namespace than its transaction";
+            return Err(Error::InvalidInput(text.to_owned()));
+        }
+        let has_added_read = self.make_linearizable();
+        let mut response = self.client.send(self.request).await?;
+        if has_added_read && !response.succeeded {
+            response.responses.pop();
+        }
+        Ok(TxnResult(response))
+    }
+
+    /// A member that lags answers alone, unless the transaction has a write or a linearizable read. That
+    /// is right only if the caller has asked for it, and never for a fence. Returns whether a read was added.
+    fn make_linearizable(&mut self) -> bool {
+        let Some(compared) = self.request.compare.first() else { return false };
+        let has_ops = !self.request.success.is_empty() || !self.request.failure.is_empty();
+        if self.request.kind() != CallKind::Sticky || has_ops && !self.has_fence {
+            return false;
+        }
+        let read = RangeRequest { count_only: true, ..get_request(&compared.key) };
+        self.request.failure.push(RequestOp { request: Some(Request::RequestRange(read)) });
+        true
+    }
+
+    fn admit(&mut self, op: Op) -> RequestOp {
+        self.is_mixed |= match op.origin {
+            Origin::Unbound => false,
+            Origin::Client(namespace) => namespace != self.client.namespace,
+            Origin::Mixed => true,
+        };
+        RequestOp { request: Some(op.request) }
     }
 
     /// As [`Self::commit`], for a transaction that has the same effect when it is repeated.
@@ -80,10 +143,6 @@ impl IntoFuture for Txn {
     }
 }
 
-fn request_op(op: impl Into<Op>) -> RequestOp {
-    RequestOp { request: Some(op.into().0) }
-}
-
 /// The result of a [`Txn`].
 ///
 /// ```
@@ -94,6 +153,7 @@ fn request_op(op: impl Into<Op>) -> RequestOp {
 /// # }
 /// ```
 #[derive(Clone, Debug)]
+#[must_use = "a comparison or a fence may not have held: check `succeeded`"]
 pub struct TxnResult(TxnResponse);
 
 impl TxnResult {
@@ -125,6 +185,7 @@ impl TxnResult {
 }
 
 /// An operation of a [`Txn`]. For one with options, convert a call of the client instead of awaiting it.
+/// That client must have the namespace of the transaction.
 ///
 /// ```
 /// # use castd_client::Op;
@@ -133,22 +194,25 @@ impl TxnResult {
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Op(Request);
+pub struct Op {
+    request: Request,
+    origin: Origin,
+}
 
 impl Op {
     /// Reads a key.
     pub fn get(key: impl AsRef<[u8]>) -> Self {
-        Self(Request::RequestRange(get_request(key)))
+        Self { request: Request::RequestRange(get_request(key)), origin: Origin::Unbound }
     }
 
     /// Writes a key.
     pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        Self(Request::RequestPut(put_request(key, value)))
+        Self { request: Request::RequestPut(put_request(key, value)), origin: Origin::Unbound }
     }
 
     /// Deletes a key.
     pub fn delete(key: impl AsRef<[u8]>) -> Self {
-        Self(Request::RequestDeleteRange(delete_request(key)))
+        Self { request: Request::RequestDeleteRange(delete_request(key)), origin: Origin::Unbound }
     }
 }
 
@@ -160,25 +224,36 @@ impl From<Get> for Op {
 
 impl From<Range> for Op {
     fn from(range: Range) -> Self {
-        Self(Request::RequestRange(range.request))
+        Self {
+            request: Request::RequestRange(range.request),
+            origin: Origin::Client(range.client.namespace),
+        }
     }
 }
 
 impl From<Put> for Op {
     fn from(put: Put) -> Self {
-        Self(Request::RequestPut(put.request))
+        Self {
+            request: Request::RequestPut(put.request),
+            origin: Origin::Client(put.client.namespace),
+        }
     }
 }
 
 impl From<Delete> for Op {
     fn from(delete: Delete) -> Self {
-        Self(Request::RequestDeleteRange(delete.request))
+        Self {
+            request: Request::RequestDeleteRange(delete.request),
+            origin: Origin::Client(delete.client.namespace),
+        }
     }
 }
 
 impl From<Txn> for Op {
     fn from(txn: Txn) -> Self {
-        Self(Request::RequestTxn(txn.request))
+        let origin =
+            if txn.is_mixed { Origin::Mixed } else { Origin::Client(txn.client.namespace) };
+        Self { request: Request::RequestTxn(txn.request), origin }
     }
 }
 
@@ -190,7 +265,11 @@ impl From<Txn> for Op {
 /// let has_no_jobs = Compare::missing("jobs/").prefix();
 /// ```
 #[derive(Clone, Debug)]
-pub struct Compare(etcdserverpb::Compare);
+pub struct Compare {
+    message: etcdserverpb::Compare,
+    /// Set for the fence of a lock or a leadership.
+    fence_namespace: Option<Namespace>,
+}
 
 impl Compare {
     /// The key exists.
@@ -231,15 +310,19 @@ impl Compare {
     /// The condition must hold for each key that begins with the key.
     #[must_use]
     pub fn prefix(mut self) -> Self {
-        widen_to_prefix(&mut self.0.key, &mut self.0.range_end);
+        widen_to_prefix(&mut self.message.key, &mut self.message.range_end);
         self
     }
 
     /// The condition must hold for each key of a range. See [`Get::range_end`].
     #[must_use]
     pub fn range_end(mut self, end: impl AsRef<[u8]>) -> Self {
-        self.0.range_end = copy(end);
+        self.message.range_end = copy(end);
         self
+    }
+
+    pub(crate) fn into_fence(self, owner: &Client) -> Self {
+        Self { fence_namespace: Some(owner.namespace.clone()), ..self }
     }
 
     fn new(key: impl AsRef<[u8]>, op: CompareOp, operand: TargetUnion) -> Self {
@@ -250,12 +333,13 @@ impl Compare {
             TargetUnion::Value(_) => CompareTarget::Value,
             TargetUnion::Lease(_) => CompareTarget::Lease,
         };
-        Self(etcdserverpb::Compare {
+        let message = etcdserverpb::Compare {
             key: copy(key),
             result: op.into(),
             target: target.into(),
             target_union: Some(operand),
             ..etcdserverpb::Compare::default()
-        })
+        };
+        Self { message, fence_namespace: None }
     }
 }

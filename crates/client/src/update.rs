@@ -15,12 +15,14 @@ use crate::{Client, Compare, CompareOp, Error, KeyValue, Op, Result};
 
 /// The longest pause after a conflict doubles from the first of these to the second.
 const CONFLICT_PAUSE_FIRST: Duration = Duration::from_millis(2);
-const CONFLICT_PAUSE_MAX: Duration = Duration::from_millis(128);
+const CONFLICT_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Replaces the value of a key by the result of `change`, and returns that result. `change` gets the
     /// current value, or `None` if the key does not exist. It runs again if another client has written the key
     /// meanwhile. The key keeps its lease.
+    ///
+    /// Of concurrent updates of one key, at most one succeeds in the time of a read and a write.
     ///
     /// ```no_run
     /// # async fn example(client: castd_client::Client) -> castd_client::Result<()> {
@@ -102,7 +104,8 @@ impl Conflicts {
         if Instant::now() >= self.deadline {
             return Err(Error::Conflict);
         }
-        sleep(self.pause_max * random() / u32::MAX).await;
+        let pause_max = self.pause_max.min(self.deadline - Instant::now());
+        sleep(pause_max * random() / u32::MAX).await;
         self.pause_max = CONFLICT_PAUSE_MAX.min(2 * self.pause_max);
         Ok(())
     }

@@ -6,6 +6,7 @@ use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::time::sleep;
 use tonic::Status;
 
+use crate::progress::is_progress;
 use crate::status::{has_no_leader, is_quarantined};
 use crate::task::Task;
 use crate::watch_stream::WatchStream;
@@ -55,7 +56,8 @@ impl Client {
 
 impl Watcher {
     /// The next response: the creation of the watch, events, or the end if `canceled` is set. After
-    /// a lost connection the watch is created again, and continues after the last event.
+    /// a lost connection the watch is created again, and continues after the last event or progress.
+    /// Progress is returned only with `progress_notify`, or after [`Self::request_progress`].
     ///
     /// # Cancel safety
     /// Safe to cancel in `select!`. No response is lost, and an attempt to connect goes on.
@@ -73,7 +75,9 @@ impl Watcher {
                     }
                     self.is_token_accepted = true;
                     self.advance(&response);
-                    return Ok(response);
+                    if self.is_wanted(&response) {
+                        return Ok(response);
+                    }
                 }
                 Err(status) if self.client.needs_leader && has_no_leader(&status) => {
                     // Another member may have a leader. Opening a stream tries all of them.
@@ -86,7 +90,7 @@ impl Watcher {
                     if let Some(stream) = self.stream.take()
                         && is_quarantined(&status)
                     {
-                        self.client.balancer().leave(&stream.route.link);
+                        self.client.balancer().leave(&stream.route.dialer);
                     }
                     self.opening = Some(self.open_after(RETRY_PAUSE));
                 }
@@ -106,10 +110,11 @@ impl Watcher {
         self.request.start_revision
     }
 
-    /// Asks for a response with the current revision, once all earlier events were sent.
+    /// Asks for a response with the current revision, once all earlier events were sent. etcd before
+    /// 3.4.31 and 3.5.13 may answer earlier, so its answer does not advance [`Self::next_revision`].
     pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
-            stream.request_progress();
+            stream.progress.request();
         }
     }
 
@@ -138,16 +143,23 @@ impl Watcher {
         self.stream.as_ref().is_some_and(|stream| stream.forget_rejected_token(response))
     }
 
+    fn is_wanted(&self, response: &WatchResponse) -> bool {
+        !is_progress(response)
+            || self.request.progress_notify
+            || self.stream.as_ref().is_some_and(|stream| stream.progress.take_answer(response))
+    }
+
     /// Moves the start of the next attempt after this response.
     fn advance(&mut self, response: &WatchResponse) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        let is_resumable =
-            !response.canceled && self.stream.as_ref().is_some_and(|it| it.is_created_resumable);
+        let Some(stream) = &self.stream else { return };
+        let is_resumable = !response.canceled && stream.is_created_resumable;
         let last = match response.events.last().and_then(|event| event.kv.as_ref()) {
             // The rest of the revision follows.
             Some(_) if response.fragment => return,
             Some(kv) => kv.mod_revision,
             None if response.created && self.request.start_revision > 0 && !is_resumable => return,
+            None if is_progress(response) && !stream.progress.is_trusted(response) => return,
             None => revision,
         };
         self.request.start_revision = self.request.start_revision.max(last + 1);

@@ -7,31 +7,34 @@ use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use futures_util::{StreamExt, stream};
 use http::uri::PathAndQuery;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-use tonic_prost::ProstCodec;
 
-use crate::link::Route;
+use crate::codec::SmallCodec;
+use crate::progress::{Progress, Server, is_progress};
 use crate::retry::{after, by_deadline};
+use crate::route::Route;
 use crate::rpc::CallKind;
-use crate::{Client, Error, Result};
-
-/// The most requests that wait to be sent.
-const REQUESTS_MAX: usize = 8;
+use crate::{Client, Error, Result, is_connection_lost};
 
 /// A member is probed when it has sent nothing for this long, on any stream of the connection.
 const QUIET_MAX: Duration = Duration::from_secs(3);
+
+/// An error within this time after the opening is the server's answer to the watch, and may be final. A later
+/// error only interrupts the watch.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// A stream with one watch. It ends with its connection.
 #[derive(Debug)]
 pub(crate) struct WatchStream {
     client: Client,
     pub(crate) route: Route,
-    requests: mpsc::Sender<WatchRequest>,
+    pub(crate) progress: Progress,
     responses: Streaming<WatchResponse>,
+    opened_at: Instant,
     _room: Option<OwnedSemaphorePermit>,
     /// The server has announced that the watch has no event up to the revision of `created`.
     pub(crate) is_created_resumable: bool,
@@ -55,9 +58,9 @@ impl WatchStream {
     ) -> Result<Self> {
         client.namespace.add_to_watch(&mut request);
         let client = &client.require_leader();
-        let open = |Route { link, metadata }| {
-            let (link, room) = link.reserve_watch();
-            let opening = Self::open_at(client, Route { link, metadata }, request.clone());
+        let open = |route: Route| {
+            let (link, room) = route.link.reserve_watch();
+            let opening = Self::open_at(client, Route { link, ..route }, request.clone());
             async move { Ok(Self { _room: Some(room), ..opening.await? }) }
         };
         let deadline = after(Instant::now(), client.timeout);
@@ -69,19 +72,25 @@ impl WatchStream {
         route: Route,
         request: WatchCreateRequest,
     ) -> Result<Self, Status> {
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        let create = RequestUnion::CreateRequest(request);
-        // There is room for it.
-        let _ = requests.try_send(WatchRequest { request_union: Some(create) });
-        let request = route.metadata.request(ReceiverStream::new(receiver));
+        let (mut progress, due) = Progress::new(route.link.progress_ticks());
+        let create =
+            RequestUnion::CreateRequest(WatchCreateRequest { progress_notify: true, ..request });
+        let progress_requests =
+            due.map(|()| RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        let requests = stream::iter([create]).chain(progress_requests);
+        let requests = requests.map(|request| WatchRequest { request_union: Some(request) });
+        let request = route.metadata.request(requests.boxed());
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let response = route.grpc().await?.streaming(request, path, ProstCodec::default()).await?;
+        let response = route.grpc().await?.streaming(request, path, SmallCodec::default()).await?;
+        let is_castd = response.metadata().contains_key(RESUMABLE_CREATED_KEY);
+        progress.set_server(Server::of(&route, is_castd).await);
         Ok(Self {
             client: client.clone(),
             route,
-            requests,
+            progress,
+            opened_at: Instant::now(),
             _room: None,
-            is_created_resumable: response.metadata().contains_key(RESUMABLE_CREATED_KEY),
+            is_created_resumable: is_castd,
             responses: response.into_inner(),
         })
     }
@@ -89,20 +98,30 @@ impl WatchStream {
     /// The next response. Safe to cancel.
     pub(crate) async fn message(&mut self) -> Result<WatchResponse, Status> {
         let ended = || Status::unavailable("the watch stream has ended");
-        let mut response = self.responses.message().await?.ok_or_else(ended)?;
+        let received = self.responses.message().await;
+        let received = received.map_err(|status| self.fail(status))?;
+        let mut response = received.ok_or_else(ended)?;
         self.client.namespace.strip_watch(&mut response);
         Ok(response)
     }
 
-    /// The next response with events. The end of the watch is an error, and so is a silent member.
-    pub(crate) async fn events(&mut self) -> Result<WatchResponse> {
+    fn fail(&self, status: Status) -> Status {
+        self.route.replace_if_unfit(&status);
+        if self.opened_at.elapsed() < ANSWER_TIME || is_connection_lost(&status) {
+            return status;
+        }
+        Status::unavailable(status.message())
+    }
+
+    /// The next response with events or progress. The end of the watch is an error, and so is a silent member.
+    pub(crate) async fn update(&mut self) -> Result<WatchResponse> {
         let route = self.route.clone();
         loop {
             let response = tokio::select! {
                 biased;
-                response = self.message() => response?,
+                response = self.message() => response.map_err(|status| stream_error(&status))?,
                 silence = route.wait_for_silence(QUIET_MAX) => {
-                    self.client.balancer().leave(&route.link);
+                    self.client.balancer().leave(&route.dialer);
                     return Err(silence.into());
                 }
             };
@@ -113,9 +132,9 @@ impl WatchStream {
                 return Err(Error::Unavailable(response.cancel_reason));
             }
             if response.canceled {
-                return Err(Status::aborted(response.cancel_reason).into());
+                return Err(stream_error(&self.fail(Status::aborted(response.cancel_reason))));
             }
-            if !response.events.is_empty() {
+            if !response.events.is_empty() || is_progress(&response) {
                 return Ok(response);
             }
         }
@@ -129,10 +148,14 @@ impl WatchStream {
         let reason = Status::unknown(&response.cancel_reason);
         self.client.login.forget_if_rejected(&self.route.metadata, &reason)
     }
+}
 
-    pub(crate) fn request_progress(&self) {
-        let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // Fails when the connection was lost, or when earlier requests wait to be sent.
-        let _ = self.requests.try_send(WatchRequest { request_union: Some(progress) });
+/// A proxy that cannot resume a watch quotes the member's reason. That reason need not be final.
+fn stream_error(status: &Status) -> Error {
+    match Error::from(status.clone()) {
+        // Old etcd releases give this reason for an expired token too. The next read tells them apart.
+        error @ Error::PermissionDenied => Error::Unavailable(error.to_string()),
+        error if error.is_temporary() || !is_connection_lost(status) => error,
+        _ => Error::Unavailable(status.message().to_owned()),
     }
 }

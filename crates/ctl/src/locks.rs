@@ -1,13 +1,15 @@
 //! `lock` and `elect`.
 
+use std::io;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_client::{Error, LockGuard, Session};
+use castd_client::{Client, Error, LockGuard, Session};
 use castd_common::cli::Failure;
 use castd_common::signals::signal;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::signal::unix::SignalKind;
 
 use super::Context;
@@ -17,6 +19,10 @@ use super::keys::print_range;
 
 /// TTL of a candidate's lease, and of a lock's without a positive `--ttl`.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
+
+/// The pause between failed renewals of a lost session doubles from the first of these to the second.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) async fn lock(global: &Global, ttl: i64, args: &[String]) -> Result<(), Failure> {
     let [name, command @ ..] = args else {
@@ -30,7 +36,9 @@ pub(super) async fn lock(global: &Global, ttl: i64, args: &[String]) -> Result<(
         let guard = wait(session.lock(name)).await?;
         match command {
             [] => hold(&context, session, guard.key()).await,
-            [program, args @ ..] => run_command(session, &guard, program, args).await,
+            [program, args @ ..] => {
+                run_command(&context.connection.client, session, &guard, program, args).await
+            }
         }
     })
     .await
@@ -121,6 +129,7 @@ async fn hold(context: &Context, session: &Session, key: &[u8]) -> Result<(), Fa
 
 /// Runs a command to its end. Signals do not end it earlier, so that it never runs without the lock.
 async fn run_command(
+    client: &Client,
     session: &Session,
     guard: &LockGuard,
     program: &str,
@@ -135,7 +144,7 @@ async fn run_command(
         status = child.wait() => status?,
         () = session.lost() => {
             eprintln!("Warning: session expired: others may take the lock");
-            child.wait().await?
+            renew_until_exit(client, session, &mut child).await?
         }
     };
     if status.success() {
@@ -143,4 +152,39 @@ async fn run_command(
     }
     let code = status.code().unwrap_or(1);
     Err(Failure::new(code as u8, format!("exit status {code}")))
+}
+
+/// A session is lost before its lease ends, and a restart or an election prolongs the lease. So the command
+/// may still have its lock.
+async fn renew_until_exit(
+    client: &Client,
+    session: &Session,
+    child: &mut Child,
+) -> io::Result<ExitStatus> {
+    let mut is_renewed = false;
+    let renewals = async {
+        let mut pause = RETRY_PAUSE_FIRST;
+        loop {
+            let ttl = client.keep_alive_once(session.id()).await.map(|response| response.ttl);
+            if !is_renewed && matches!(ttl, Ok(1..)) {
+                eprintln!("The lease was renewed after all: the lock is still held");
+            }
+            is_renewed = matches!(ttl, Ok(1..));
+            pause = match ttl {
+                Ok(..=0) => return,
+                Ok(ttl) => Duration::from_secs(ttl.unsigned_abs()) / 3,
+                Err(_) => RETRY_PAUSE_MAX.min(2 * pause),
+            };
+            tokio::time::sleep(pause).await;
+        }
+    };
+    let status = tokio::select! {
+        status = child.wait() => status,
+        () = renewals => child.wait().await,
+    };
+    if is_renewed {
+        // After an error the lease expires.
+        let _ = session.clone().close().await;
+    }
+    status
 }

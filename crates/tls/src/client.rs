@@ -15,7 +15,7 @@ use tokio_util::either::Either;
 
 use crate::TlsOptions;
 use crate::error::{HandshakeEof, LoadError};
-use crate::files::{self, Reloading};
+use crate::files::{self, MemoryFiles, Reloading};
 use crate::verify::ServerVerifier;
 
 /// A TCP connection with or without TLS.
@@ -50,12 +50,20 @@ impl Connector {
     /// # Errors
     /// When a file is missing or invalid.
     pub fn load(options: &TlsOptions) -> Result<Self, LoadError> {
+        Self::load_with(options, MemoryFiles::default())
+    }
+
+    /// Like [`Self::load`], but takes some of the files from `memory`.
+    ///
+    /// # Errors
+    /// When a file is missing or invalid.
+    pub fn load_with(options: &TlsOptions, memory: MemoryFiles) -> Result<Self, LoadError> {
         let key_pair = options.client.iter().chain(&options.server).next();
         let paths = key_pair.into_iter().flat_map(|files| [&files.certificate, &files.key]);
         let paths = paths.chain(&options.trusted_ca).cloned().collect();
         let server_name = options.server_name.clone();
         let options = options.clone();
-        let config = Arc::new(Reloading::new(paths, move || load(&options))?);
+        let config = Arc::new(Reloading::new(paths, move || load(&options, &memory))?);
         Ok(Self { config, server_name })
     }
 
@@ -108,17 +116,19 @@ fn with_reason(error: io::Error) -> io::Error {
     }
 }
 
-fn load(options: &TlsOptions) -> Result<ClientConfig, LoadError> {
+fn load(options: &TlsOptions, memory: &MemoryFiles) -> Result<ClientConfig, LoadError> {
     let provider = options.cipher_suites.provider();
     let versions = options.cipher_suites.versions(&provider);
-    let verifier = ServerVerifier::load(options, &provider)?;
+    let verifier = ServerVerifier::load(options, memory, &provider)?;
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
         .map_err(LoadError::Settings)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match options.client.iter().chain(&options.server).next() {
-        Some(files) => builder.with_client_cert_resolver(files::key_pair(files, &provider)?),
+        Some(files) => {
+            builder.with_client_cert_resolver(files::key_pair(files, memory, &provider)?)
+        }
         None => builder.with_no_client_auth(),
     };
     // As etcd's clients and members.

@@ -15,7 +15,7 @@ impl TlsOptions {
     pub fn expiries(&self, now: i64) -> Vec<(PathBuf, i64)> {
         let provider = self.cipher_suites.provider();
         let of_pair = |pair: &KeyPairFiles| {
-            files::key_pair(pair, &provider).ok()?;
+            files::key_pair(pair, &files::MemoryFiles::default(), &provider).ok()?;
             Some((pair.certificate.clone(), ends(&pair.certificate, now).into_iter().min()?))
         };
         let of_authorities = self.trusted_ca.as_ref().and_then(|path| {

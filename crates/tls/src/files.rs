@@ -1,5 +1,6 @@
 //! Files that may change while they are in use.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -88,9 +89,36 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, LoadError> {
     fs::read(path).map_err(|error| LoadError::Open { path: path.to_owned(), error })
 }
 
+/// Texts that stand in for files of [`TlsOptions`](crate::TlsOptions). `Debug` shows only their names.
+#[derive(Clone, Default)]
+pub struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
+
+impl MemoryFiles {
+    /// Returns the path that stands for `text` in the options and in errors.
+    pub fn add(&mut self, name: &str, text: &[u8]) -> PathBuf {
+        self.0.insert(name.into(), text.to_vec());
+        name.into()
+    }
+
+    /// Reads from the disk if `path` was not added.
+    pub(crate) fn read(&self, path: &Path) -> Result<Vec<u8>, LoadError> {
+        self.0.get(path).cloned().map_or_else(|| read(path), Ok)
+    }
+}
+
+impl std::fmt::Debug for MemoryFiles {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
 /// Reads all certificates of a file.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, LoadError> {
-    let mut blocks = pem::blocks(&read(path)?, path);
+    parse_certificates(&read(path)?, path)
+}
+
+fn parse_certificates(text: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, LoadError> {
+    let mut blocks = pem::blocks(text, path);
     blocks.retain(|block| block.label == "CERTIFICATE");
     if blocks.is_empty() {
         return Err(LoadError::NoCertificate(path.to_owned()));
@@ -101,10 +129,11 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 /// Reads a certificate with its chain, and its key.
 pub(crate) fn key_pair(
     files: &KeyPairFiles,
+    memory: &MemoryFiles,
     provider: &CryptoProvider,
 ) -> Result<Arc<SingleCertAndKey>, LoadError> {
-    let chain = certificates(&files.certificate)?;
-    let text = read(&files.key)?;
+    let chain = parse_certificates(&memory.read(&files.certificate)?, &files.certificate)?;
+    let text = memory.read(&files.key)?;
     let blocks = pem::blocks(&text, &files.key);
     let key = blocks
         .iter()

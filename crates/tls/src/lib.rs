@@ -24,6 +24,7 @@ pub use castd_tcp::{connect_tcp, connect_to_any, decode_zone, look_up};
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect};
 pub use error::{CipherSuiteError, HandshakeFailure, LoadError};
+pub use files::MemoryFiles;
 pub use self_signed::{create_self_signed, self_signed_files};
 pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};

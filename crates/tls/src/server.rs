@@ -130,7 +130,11 @@ fn load(
     } else {
         builder.with_no_client_auth()
     };
-    let mut config = builder.with_cert_resolver(files::key_pair(files, &provider)?);
+    let mut config = builder.with_cert_resolver(files::key_pair(
+        files,
+        &files::MemoryFiles::default(),
+        &provider,
+    )?);
     config.alpn_protocols = protocols.to_vec();
     config.ignore_client_order = true;
     if needs_certificate {

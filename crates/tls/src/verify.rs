@@ -15,7 +15,7 @@ use rustls::{
 };
 
 use crate::certificate::Certificate;
-use crate::files::{self, Reloading};
+use crate::files::{self, MemoryFiles, Reloading};
 use crate::x509::{Invalid, Parsed, Roots, Usage};
 use crate::{AllowedNames, LoadError, TlsOptions, pem};
 
@@ -58,9 +58,13 @@ struct Trust {
 }
 
 impl Trust {
-    fn load(options: &TlsOptions, provider: &CryptoProvider) -> Result<Self, LoadError> {
+    fn load(
+        options: &TlsOptions,
+        memory: &MemoryFiles,
+        provider: &CryptoProvider,
+    ) -> Result<Self, LoadError> {
         Ok(Self {
-            roots: load_roots(options.trusted_ca.as_deref())?,
+            roots: load_roots(options.trusted_ca.as_deref(), memory)?,
             algorithms: provider.signature_verification_algorithms,
             allowed_names: options.allowed_names.clone(),
         })
@@ -84,11 +88,11 @@ impl Trust {
 }
 
 /// The certificates of the file, or else of the system.
-fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, LoadError> {
+fn load_roots(trusted_ca: Option<&Path>, memory: &MemoryFiles) -> Result<Roots, LoadError> {
     let certificates = match trusted_ca {
         // etcd ignores the labels in this file.
         Some(path) => {
-            let blocks = pem::blocks(&files::read(path)?, path);
+            let blocks = pem::blocks(&memory.read(path)?, path);
             blocks.into_iter().map(|block| block.contents.into()).collect()
         }
         None => rustls_native_certs::load_native_certs().certs,
@@ -188,7 +192,7 @@ impl ClientVerifier {
         provider: &CryptoProvider,
         revoked: Option<RevocationList>,
     ) -> Result<Self, LoadError> {
-        let trust = Trust::load(options, provider)?;
+        let trust = Trust::load(options, &MemoryFiles::default(), provider)?;
         let root_subjects = trust.roots.subjects().cloned().map(Into::into).collect();
         Ok(Self { trust, root_subjects, revoked })
     }
@@ -248,13 +252,14 @@ pub(crate) struct ServerVerifier {
 impl ServerVerifier {
     pub(crate) fn load(
         options: &TlsOptions,
+        memory: &MemoryFiles,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, LoadError> {
         let algorithms = provider.signature_verification_algorithms;
         if options.skip_server_verification {
             return Ok(Self { algorithms, trust: None });
         }
-        Ok(Self { algorithms, trust: Some(Trust::load(options, provider)?) })
+        Ok(Self { algorithms, trust: Some(Trust::load(options, memory, provider)?) })
     }
 }
 

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use crate::services::Services;
 
-/// Selects the fields of a JSON error. Clients expect different fields depending on the cluster
+/// Selects the fields of a unary error. Clients expect different fields depending on the cluster
 /// version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ErrorFormat {
@@ -40,27 +40,26 @@ impl ErrorFormat {
 
     /// Encodes the error of a unary call as JSON.
     pub(super) fn unary(self, status: &Status) -> Vec<u8> {
-        self.encode(status, LegacyFields::Unary { error: status.message() })
+        let legacy = LegacyFields::Unary { error: status.message() };
+        encode(status, self.has_legacy_fields.then_some(legacy))
     }
+}
 
-    /// Encodes the error that ends a stream, as `{"error":{...}}`.
-    pub(super) fn stream(self, status: &Status) -> Vec<u8> {
-        let http = http_status(status.code());
-        let legacy = LegacyFields::Stream {
-            grpc_code: status.code().into(),
-            http_code: http.as_u16(),
-            http_status: http.canonical_reason().unwrap_or_default(),
-        };
-        [br#"{"error":"#, &self.encode(status, legacy)[..], b"}"].concat()
-    }
+/// Encodes the error that ends a stream, as `{"error":{...}}`. It has etcd 3.5's fields at any
+/// cluster version, because APISIX stops watching without them.
+pub(super) fn stream_error(status: &Status) -> Vec<u8> {
+    let http = http_status(status.code());
+    let legacy = LegacyFields::Stream {
+        grpc_code: status.code().into(),
+        http_code: http.as_u16(),
+        http_status: http.canonical_reason().unwrap_or_default(),
+    };
+    [br#"{"error":"#, &encode(status, Some(legacy))[..], b"}"].concat()
+}
 
-    /// Encodes `status` as a JSON object. Includes `legacy` only if the cluster version is below
-    /// 3.6.
-    fn encode(self, status: &Status, legacy: LegacyFields<'_>) -> Vec<u8> {
-        let legacy = self.has_legacy_fields.then_some(legacy);
-        let body = ErrorBody { legacy, code: status.code().into(), message: status.message() };
-        serde_json::to_vec(&body).expect("numbers and strings can be written")
-    }
+fn encode(status: &Status, legacy: Option<LegacyFields<'_>>) -> Vec<u8> {
+    let body = ErrorBody { legacy, code: status.code().into(), message: status.message() };
+    serde_json::to_vec(&body).expect("numbers and strings can be written")
 }
 
 /// The HTTP status code of a gRPC status code, as in grpc-gateway.

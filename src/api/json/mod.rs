@@ -41,7 +41,7 @@ use tonic::codegen::StdError;
 
 use crate::services::{Services, uploads};
 use call::{Framing, Responses};
-use errors::{ErrorFormat, http_status};
+use errors::{ErrorFormat, http_status, stream_error};
 use json_values::JsonValues;
 use routes::Route;
 use transcode::JsonPiece;
@@ -104,7 +104,7 @@ where
     let starting = Responses::start(route, services, &head.headers, values, framing);
     let mut responses = match uploads::release_after(reservation, missing_bytes, starting).await {
         Ok(responses) => responses,
-        Err(status) if route.is_stream() => return reject_stream(errors, &status),
+        Err(status) if route.is_stream() => return reject_stream(&status),
         Err(status) => return reject(errors, &status),
     };
     let first = responses.next().await;
@@ -120,7 +120,7 @@ where
         Ok(first) => {
             respond(StatusCode::OK, stream_body(route, errors, first, responses, chunk_writer))
         }
-        Err(status) => reject_stream(errors, &status),
+        Err(status) => reject_stream(&status),
     }
 }
 
@@ -211,7 +211,7 @@ fn format_piece(
     match response {
         Ok(piece) if route.is_stream() => piece.enclosed(r#"{"result":"#, "}"),
         Ok(piece) => piece,
-        Err(status) if route.is_stream() => JsonPiece::whole(errors.stream(&status)),
+        Err(status) if route.is_stream() => JsonPiece::whole(stream_error(&status)),
         Err(status) => JsonPiece::whole(errors.unary(&status)),
     }
 }
@@ -227,7 +227,7 @@ fn reject(errors: ErrorFormat, status: &Status) -> Response<Body> {
 }
 
 /// Builds the HTTP error response for a streaming call that failed before its first message.
-fn reject_stream(errors: ErrorFormat, status: &Status) -> Response<Body> {
-    let error = end_line(JsonPiece::whole(errors.stream(status)));
+fn reject_stream(status: &Status) -> Response<Body> {
+    let error = end_line(JsonPiece::whole(stream_error(status)));
     respond(http_status(status.code()), Full::new(error.text.into()))
 }

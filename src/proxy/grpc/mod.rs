@@ -19,20 +19,18 @@ mod serve;
 mod tls;
 mod watch;
 
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
 use castd_client::{ClientBuilder, ClientOptions, Namespace};
 use castd_common::cli::{Failure, Security};
-use castd_tls::{Acceptor, Certificate};
-use hyper_util::rt::TokioExecutor;
-use hyper_util::server::conn::auto;
-use tokio::net::TcpListener;
+use castd_tls::Certificate;
 
-use super::{accept, listen, termination};
+use super::{listen, termination};
 use crate::api::http::profile_routes;
-use crate::node::memory;
-use crate::server::{ServerOptions, client_builder, client_silence};
+use crate::node::{max_proxy_connections, memory};
+use crate::server::{Listeners, Role, ServerOptions, Tls, serve_with};
 use crate::services::uploads::Uploads;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
@@ -41,7 +39,7 @@ use metrics::Metrics;
 use options::CONNECT_TIMEOUT;
 pub(super) use options::Options;
 use ordering::ReadOrder;
-use serve::{Proxy, serve};
+use serve::Proxy;
 use tls::acceptor;
 use watch::WatchHub;
 
@@ -52,14 +50,8 @@ const CONNECTION_WAIT: Duration = Duration::from_secs(5);
 /// The limit on the total memory of all requests that the proxy has decompressed.
 const UPLOAD_BUDGET_BYTES: u64 = 128 << 20;
 
-/// The maximum size of a request's headers. It is only a quarter of a member's limit, because
-/// HTTP/2's Huffman coding can make headers almost four times as long when the proxy forwards them.
-/// If forwarded headers exceeded the member's limit, the member would close the proxy's connection,
-/// which all clients share.
-const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
-
 /// Runs the gRPC proxy until the process receives a termination signal.
-pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
+pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result<(), Failure> {
     options.drop_empty_values();
     options.warn_about_ignored();
     check_resolver_flags(&options)?;
@@ -79,6 +71,8 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         max_concurrent_streams: options.max_concurrent_streams,
         keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
         keepalive_timeout: options.grpc_keepalive_timeout,
+        keepalive_min_time: options.grpc_keepalive_min_time,
+        max_connections: max_proxy_connections(open_files, upstream.endpoints.len()),
         ..ServerOptions::default()
     };
     let proxy = Arc::new(Proxy {
@@ -99,32 +93,23 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
         uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
-        silence: client_silence(&server_options),
-        keepalive_min_time: options.grpc_keepalive_min_time,
     });
 
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
     let listener = listen(&options.listen_addr).await?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
-    let mut builder = client_builder(&server_options);
-    builder.http2().max_header_list_size(HEADER_LIST_BYTES_MAX);
-    // Builds the function that `accept` calls for each new connection.
-    let connection_handler = |builder: auto::Builder<TokioExecutor>, tls: Option<Arc<Acceptor>>| {
-        let proxy = Arc::clone(&proxy);
-        move |socket| serve(Arc::clone(&proxy), builder.clone(), tls.clone(), socket)
-    };
-    let metrics_port = metrics_listener(&options).await?;
-    let serve_metrics = async {
-        let Some((listener, tls)) = metrics_port else { return std::future::pending().await };
-        let http1_builder = auto::Builder::new(TokioExecutor::new()).http1_only();
-        accept(listener, connection_handler(http1_builder, tls)).await;
-    };
+    let mut listeners = Listeners::default();
+    // This role limits pings also with TLS. The proxy serves its pages in any role.
+    listeners.add(Role::GrpcOnly, listener, tls);
+    if let Some((listener, tls)) = metrics_listener(&options).await? {
+        listeners.add(Role::Metrics, listener, tls);
+    }
+    let _server =
+        serve_with(Arc::clone(&proxy), listeners, &proxy.metrics.registry, &server_options)?;
     tracing::info!(%address, "started gRPC proxy");
     castd_common::os::notify_ready();
     tokio::select! {
-        () = accept(listener, connection_handler(builder, tls.clone())) => Ok(()),
-        () = serve_metrics => Ok(()),
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
         () = advertised.register(client) => Ok(()),
         ended = termination() => Ok(ended?),
@@ -181,7 +166,7 @@ async fn upstream_options(options: &Options) -> Result<ClientOptions, Failure> {
 /// is `https`.
 async fn metrics_listener(
     options: &Options,
-) -> Result<Option<(TcpListener, Option<Arc<Acceptor>>)>, Failure> {
+) -> Result<Option<(TcpListener, Option<Tls>)>, Failure> {
     let Some(url) = &options.metrics_addr else { return Ok(None) };
     let (address, tls) = match url.split_once("://") {
         Some(("http", address)) => (address, None),

@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::proxy::Servers;
 
-/// Timeout for TLS handshakes, and for connecting to a member.
+/// Timeout for connecting to a member.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]

@@ -1,14 +1,10 @@
-//! Serves the connections of clients. Each request is either handled by the proxy itself or
+//! Serves the requests of clients. Each request is either handled by the proxy itself or
 //! forwarded to a member.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
-use std::pin::pin;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::Poll;
-use std::time::Duration;
 
-use castd_actors::peer_transport::http2::SilenceLimits;
 use castd_client::{Client, ClientOptions, Namespace, Rpc};
 use castd_common::go::with_go_text;
 use castd_proto::etcdserverpb::{
@@ -17,19 +13,13 @@ use castd_proto::etcdserverpb::{
 };
 use castd_proto::v3electionpb::CampaignRequest;
 use castd_proto::v3lockpb::LockRequest;
-use castd_tls::Acceptor;
 use futures::future::ready;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Request, Response};
 use http_body_util::{Either, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::service::service_fn as http_service;
-use hyper_util::rt::TokioExecutor;
-use hyper_util::server::conn::auto;
 use prost::Message;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::codec::BufferSettings;
 use tonic::metadata::GRPC_CONTENT_TYPE;
@@ -43,7 +33,6 @@ use super::cluster::Advertised;
 use super::keys::Keys;
 use super::lease::Leases;
 use super::metrics::Metrics;
-use super::options::CONNECT_TIMEOUT;
 use super::ordering::ReadOrder;
 use super::watch::WatchHub;
 use super::{pages, watch};
@@ -51,7 +40,7 @@ use crate::api::grpc::{
     Method, OneRequest, WireForm, announce_created_revision, created_revision, decompress, is_grpc,
     timeout, with_deadline, with_go_status,
 };
-use crate::server::{HEADER_TIMEOUT, Transport, is_abandoned};
+use crate::server::{Connection, Handler, HandlerResponse};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::services::uploads::Uploads;
 
@@ -60,6 +49,9 @@ use crate::services::uploads::Uploads;
 /// limit, tokio could keep running a flooded connection while its request tasks pile up in other
 /// run queues.
 const UNSTARTED_REQUESTS_MAX: usize = 512;
+
+/// The first size of a watch stream's buffer for requests. An idle stream keeps this buffer.
+const WATCH_BUFFER_BYTES: usize = 128;
 
 /// The state that the proxy needs to serve requests. All connections share one `Proxy`.
 pub(super) struct Proxy {
@@ -79,77 +71,56 @@ pub(super) struct Proxy {
     pub(super) max_request_bytes: usize,
     /// The memory budget for decompressed requests.
     pub(super) uploads: Uploads,
-    pub(super) silence: SilenceLimits,
-    pub(super) keepalive_min_time: Duration,
 }
 
-/// Serves one connection of a client, after a TLS handshake if `tls` is set.
-pub(super) async fn serve(
-    proxy: Arc<Proxy>,
-    builder: auto::Builder<TokioExecutor>,
-    tls: Option<Arc<Acceptor>>,
-    socket: TcpStream,
-) {
-    let Some(tls) = tls else { return serve_connection(proxy, builder, socket).await };
-    match tokio::time::timeout(CONNECT_TIMEOUT, tls.accept(socket)).await {
-        Ok(Ok((socket, _))) => serve_connection(proxy, builder, socket).await,
-        Ok(Err(error)) if is_abandoned(&error) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "rejected a connection"),
-        Err(_) => tracing::warn!("rejected a connection: TLS handshake timeout"),
+impl Handler for Proxy {
+    /// Counts the requests whose task has not started yet. Each such request holds a clone.
+    type State = Arc<()>;
+
+    /// The maximum size of a request's headers. It is only a quarter of a member's limit, because
+    /// HTTP/2's Huffman coding can make headers almost four times as long when the proxy forwards them.
+    /// If forwarded headers exceeded the member's limit, the member would close the proxy's connection,
+    /// which all clients share.
+    const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
+
+    fn connect(&self, _: Option<SocketAddr>, _: Option<String>) -> Self::State {
+        Arc::default()
     }
-}
 
-/// Serves the gRPC calls and the plain HTTP requests of one connection, until the connection
-/// closes.
-async fn serve_connection<S>(proxy: Arc<Proxy>, builder: auto::Builder<TokioExecutor>, socket: S)
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let transport = Transport::default();
-    let preface_timeout = tokio::time::sleep(HEADER_TIMEOUT);
-    let io = transport.wrap(socket, preface_timeout, proxy.silence, proxy.keepalive_min_time);
-    // Counts the requests whose task has not started yet. Each such request holds a clone of this
-    // `Arc`, so the reference count is the counter.
-    let unstarted = Arc::new(());
-    let service = http_service(|request| {
-        let proxy = Arc::clone(&proxy);
-        let unstarted = Arc::clone(&unstarted);
-        // The two branches have different future types and body types. Wrapping both in an `Either`
-        // gives them a common type.
+    fn respond(
+        self: &Arc<Self>,
+        connection: &Connection<Self::State>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<HandlerResponse, Infallible>> + Send + use<> {
+        let proxy = Arc::clone(self);
+        let unstarted = Arc::clone(&connection.state);
+        // Boxed, because the task of a stream would otherwise keep the memory of this future.
         let response = if is_grpc(&request) {
             let wire_form = WireForm::of(&request);
-            let response = wire_form.apply(proxy.respond(request));
-            response.map(|response| response.map(Either::Left)).left_future()
+            let response = wire_form.apply(proxy.serve_call(request));
+            response.map(|response| response.map(Either::Left)).boxed()
         } else {
             let serve_page = move |request: Request<_>| async move {
                 // `map(drop)` discards the request body, which no page needs.
                 pages::respond(&proxy, request.map(drop)).await
             };
-            let response = transport.serve_http(request, serve_page);
-            response.map(|response| response.map(Either::Right)).right_future()
+            let response = connection.transport.serve_http(request, serve_page);
+            response.map(|response| response.map(Either::Right)).boxed()
         };
         async move {
-            // The request's task has started, so the request no longer counts.
             drop(unstarted);
-            Ok::<_, Infallible>(response.await)
+            Ok(response.await)
         }
-    });
-    let mut connection = pin!(builder.serve_connection(io, service));
-    let serving = poll_fn(|context| {
-        let is_flooded = Arc::strong_count(&unstarted) > UNSTARTED_REQUESTS_MAX;
-        // Polling `yield_now` once makes tokio wake this task again after other tasks have run.
-        if is_flooded && pin!(tokio::task::yield_now()).poll(context).is_pending() {
-            return Poll::Pending;
-        }
-        connection.as_mut().poll(context)
-    });
-    // A connection error affects only this client, so it is ignored.
-    let _ = serving.await;
+    }
+
+    fn is_flooded(unstarted: &Self::State) -> bool {
+        Arc::strong_count(unstarted) > UNSTARTED_REQUESTS_MAX
+    }
 }
 
 impl Proxy {
     /// Serves one gRPC call: decompresses the request, and handles it within its deadline.
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
+    async fn serve_call(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
         // `share` holds this request's part of the `uploads` memory budget. That part is released
         // only after the request is answered.
         let share = Arc::default();
@@ -296,8 +267,10 @@ impl Proxy {
     /// Serves a client's `Watch` stream. The responses arrive already encoded, so this function
     /// builds the HTTP response itself.
     fn watch(&self, caller: Caller, request: Request<Body>) -> Response<Body> {
-        let decoder =
-            ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::default());
+        let decoder = ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::new(
+            WATCH_BUFFER_BYTES,
+            0,
+        ));
         let max_bytes = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
         // Which revision this client expects in the header of a `created` response.
         let created = created_revision(request.headers());

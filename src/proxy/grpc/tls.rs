@@ -1,18 +1,16 @@
 //! TLS configuration for the gRPC proxy's listeners.
 
-use std::sync::Arc;
-
 use castd_common::cli::Failure;
 use castd_tls::{Acceptor, CipherSuites, KeyPairFiles, TlsOptions, Version, create_self_signed};
 
 use super::options::Options;
+use crate::server::Tls;
+
+const HANDSHAKE_THREADS_MAX: usize = 8;
 
 /// Builds the TLS acceptor for client connections. The acceptor offers `protocols` through ALPN.
 /// Returns `None` if no certificate is configured and `--auto-tls` is off.
-pub(super) fn acceptor(
-    options: &Options,
-    protocols: &[&str],
-) -> Result<Option<Arc<Acceptor>>, Failure> {
+pub(super) fn acceptor(options: &Options, protocols: &[&str]) -> Result<Option<Tls>, Failure> {
     let key_pair = match (&options.cert_file, &options.key_file) {
         (Some(certificate), Some(key)) => {
             KeyPairFiles { certificate: certificate.clone(), key: key.clone() }
@@ -57,5 +55,7 @@ pub(super) fn acceptor(
         ..TlsOptions::default()
     };
     let acceptor = Acceptor::load(&tls, protocols)?;
-    Ok(Some(Arc::new(acceptor)))
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let checks_address = false;
+    Ok(Some(Tls::with_threads(acceptor, checks_address, cores.min(HANDSHAKE_THREADS_MAX))?))
 }

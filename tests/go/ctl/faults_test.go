@@ -137,6 +137,19 @@ func TestCastctlLockEndsWithItsLeaseWhenTheServerHangs(t *testing.T) {
 	}
 }
 
+func TestCastctlLockRenewsALeaseThatOutlivesItsSession(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	output := start(t, castctl(t, s, s.Addr, "lock", "--ttl=8", "l", "--", "sh", "-c", "while kill -0 $PPID; do [ $said ] || echo locked; said=1; sleep 1; done"))
+	output.waitForLines(1)
+	s.Kill(t)
+	output.waitForLines(2)
+	// The restart gives the lease a new TTL.
+	s.Restart(t)
+	output.waitForLines(3)
+	harness.Matches(t, output.String(), "session expired.*\n.*the lock is still held")
+}
+
 func TestCastctlLockKeepsWaitingAcrossARestart(t *testing.T) {
 	t.Parallel()
 	s := harness.StartAlone(t)

@@ -88,6 +88,14 @@ var subnets atomic.Uint32
 // have https.
 func StartNetwork(t testing.TB, path string, size int, seed int64, flags ...string) *Network {
 	t.Helper()
+	n := PrepareNetwork(t, path, size, seed, flags...)
+	n.StartAll(t)
+	return n
+}
+
+// PrepareNetwork is like StartNetwork, but does not start the members.
+func PrepareNetwork(t testing.TB, path string, size int, seed int64, flags ...string) *Network {
+	t.Helper()
 	c, err := prepareCluster(path, size, flags)
 	Fatal(t, err)
 	n := &Network{Cluster: c, subnet: byte(subnets.Add(1)), devices: map[byte]*os.File{}, routes: map[[2]byte]*route{}}
@@ -108,7 +116,6 @@ func StartNetwork(t testing.TB, path string, size int, seed int64, flags ...stri
 	for _, s := range c.Members {
 		s.setInitialCluster("new", c.Members...)
 	}
-	c.StartAll(t)
 	return n
 }
 

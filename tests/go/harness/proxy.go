@@ -23,6 +23,7 @@ type Proxy struct {
 	isBlocked     bool
 	delay         time.Duration
 	setupTime     time.Duration
+	accepted      int
 	bytesSent     int64
 	bytesReceived int64
 }
@@ -132,6 +133,13 @@ func (p *Proxy) SetSetupTime(each time.Duration) {
 	p.setupTime = each
 }
 
+// Accepted returns the number of connections that clients have made.
+func (p *Proxy) Accepted() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.accepted
+}
+
 // BytesSent returns the number of bytes sent to the server.
 func (p *Proxy) BytesSent() int64 {
 	p.mu.Lock()
@@ -159,6 +167,7 @@ func (p *Proxy) accept() {
 func (p *Proxy) connect(client net.Conn, target string) {
 	p.mu.Lock()
 	setupTime := p.setupTime
+	p.accepted++
 	p.mu.Unlock()
 	time.Sleep(setupTime)
 	server, err := net.Dial("tcp", target)

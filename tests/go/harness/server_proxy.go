@@ -15,6 +15,12 @@ func (s *Server) StartOwnProxy(t testing.TB) *Server {
 	return startServerProxy(t, s.binary, "grpc-proxy", []string{"--endpoints=" + s.Addr})
 }
 
+// StartProxyOf starts a gRPC proxy with this program in front of the members, with the TLS settings of the test run.
+func StartProxyOf(t testing.TB, path string, members ...*Server) *Server {
+	t.Helper()
+	return startServerProxy(t, path, "grpc-proxy", append([]string{"--endpoints=" + URLs(members...)}, security().proxyFlags...))
+}
+
 func startServerProxy(t testing.TB, path, command string, flags []string) *Server {
 	t.Helper()
 	s, err := prepare(path, command, flags)

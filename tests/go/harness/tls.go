@@ -2,6 +2,7 @@ package harness
 
 import (
 	"crypto/tls"
+	"crypto/x509"
 	"net/http"
 	"os"
 	"sync"
@@ -22,8 +23,9 @@ type Security struct {
 
 	dir string
 	// config is nil without TLS.
-	config *tls.Config
-	flags  []string
+	config     *tls.Config
+	flags      []string
+	proxyFlags []string
 }
 
 var security = sync.OnceValue(func() *Security {
@@ -57,6 +59,11 @@ func newSecurity() (*Security, error) {
 	if err != nil {
 		return nil, err
 	}
+	// A proxy refuses a certificate that names a user.
+	proxy, err := authority.Issue("proxy", func(c *x509.Certificate) { c.Subject.CommonName = "" })
+	if err != nil {
+		return nil, err
+	}
 	config, err := authority.ClientConfig(client)
 	if err != nil {
 		return nil, err
@@ -65,6 +72,10 @@ func newSecurity() (*Security, error) {
 		Scheme: "https",
 		CAFile: authority.CAFile, CertFile: client.CertFile, KeyFile: client.KeyFile,
 		dir: dir, config: config,
+		proxyFlags: []string{
+			"--cert-file=" + server.CertFile, "--key-file=" + server.KeyFile, "--trusted-ca-file=" + authority.CAFile,
+			"--cert=" + proxy.CertFile, "--key=" + proxy.KeyFile, "--cacert=" + authority.CAFile,
+		},
 		flags: []string{
 			"--cert-file=" + server.CertFile, "--key-file=" + server.KeyFile,
 			"--trusted-ca-file=" + authority.CAFile, "--client-cert-auth",

@@ -17,7 +17,12 @@ import (
 // hits one member and lasts for one step. After the last step, the answer is "done".
 func faultSchedule(t *testing.T, n *harness.Network, random *rand.Rand, afterFault func()) func(string) string {
 	var steps []func()
-	for _, kind := range random.Perm(4) {
+	kinds := 4
+	// etcd does not tell its clients of a hung disk.
+	if n.Members[0].IsCastd() {
+		kinds++
+	}
+	for _, kind := range random.Perm(kinds) {
 		member := random.Intn(len(n.Members))
 		s := n.Members[member]
 		fault := []struct {
@@ -28,6 +33,7 @@ func faultSchedule(t *testing.T, n *harness.Network, random *rand.Rand, afterFau
 			{"stop", func() { s.Stop(t) }, func() { s.Restart(t) }},
 			{"pause", func() { s.Pause(t) }, func() { s.Resume(t) }},
 			{"cut off", func() { n.Isolate(t, member, harness.Path{Loss: 1}) }, func() { n.Isolate(t, member, harness.Path{}) }},
+			{"hang the disk of", func() { harness.SetFsyncTime(harness.Hung, s) }, func() { harness.SetFsyncTime(0, s) }},
 		}[kind]
 		steps = append(steps, func() {
 			t.Logf("%s %s", fault.name, s.Name)
@@ -89,9 +95,15 @@ func compact(t *testing.T, clients []*clientv3.Client) {
 }
 
 func TestPromisesHoldWhileMembersFail(t *testing.T) {
+	eachFront(t, checkPromisesWhileMembersFail)
+}
+
+func checkPromisesWhileMembersFail(t *testing.T, startFront front) {
 	eachServer(t, harness.ShortOrFull(nil, []string{"3.7"}), func(t *testing.T, binary string) {
 		harness.EachSeed(t, harness.ShortOrFull(1, 5), func(t *testing.T, random *rand.Rand) {
-			n := harness.StartNetwork(t, binary, 3, random.Int63(), quickLogins...)
+			n := harness.PrepareNetwork(t, binary, 3, random.Int63(), quickLogins...)
+			n.StartOnSlowDisks(t)
+			endpoints := startFront(t, n.Cluster)
 			n.Members[0].EnableAuth(t)
 			n.WaitHealthy(t)
 			var clients []*clientv3.Client
@@ -117,7 +129,7 @@ func TestPromisesHoldWhileMembersFail(t *testing.T) {
 				}
 			})
 			schedule := faultSchedule(t, n, random, func() { compact(t, clients) })
-			drive(t, "faults", []string{"ENDPOINTS=" + harness.URLs(n.Members...), "LOGIN=root"}, schedule)
+			drive(t, "faults", []string{"ENDPOINTS=" + endpoints, "LOGIN=root"}, schedule)
 			if holds.Load() == 0 {
 				t.Error("the Go program has never held the lock")
 			}
@@ -128,7 +140,8 @@ func TestPromisesHoldWhileMembersFail(t *testing.T) {
 func TestV2ClientsFailOver(t *testing.T) {
 	eachServer(t, harness.ShortOrFull(nil, []string{"3.4"}), func(t *testing.T, binary string) {
 		harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {
-			n := harness.StartNetwork(t, binary, 3, random.Int63(), "--enable-v2")
+			n := harness.PrepareNetwork(t, binary, 3, random.Int63(), "--enable-v2")
+			n.StartOnSlowDisks(t)
 			drive(t, "v2", []string{"ENDPOINTS=" + harness.URLs(n.Members...)}, faultSchedule(t, n, random, func() {}))
 		})
 	})

@@ -35,6 +35,22 @@ func eachServer(t *testing.T, versions []string, test func(t *testing.T, binary 
 	}
 }
 
+// A front returns the endpoints through which clients reach a cluster.
+type front func(t *testing.T, c *harness.Cluster) string
+
+func eachFront(t *testing.T, test func(t *testing.T, startFront front)) {
+	t.Parallel()
+	for name, startFront := range map[string]front{
+		"members":     func(_ *testing.T, c *harness.Cluster) string { return harness.URLs(c.Members...) },
+		"one address": func(t *testing.T, c *harness.Cluster) string { return harness.StartBalancer(t, c).Addr },
+		"proxy": func(t *testing.T, c *harness.Cluster) string {
+			return harness.StartProxyOf(t, harness.ToolPath("castd"), c.Members...).URL()
+		},
+	} {
+		t.Run(name, func(t *testing.T) { test(t, startFront) })
+	}
+}
+
 // drive runs a scenario. Each line that the scenario prints asks for an action, whose result is the answer.
 func drive(t *testing.T, scenario string, env []string, act func(action string) string) {
 	t.Helper()

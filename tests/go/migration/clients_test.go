@@ -37,6 +37,10 @@ func TestGatewayErrorsKeepTheirFieldsAfterTheMove(t *testing.T) {
 			return fields
 		}
 		want := errors()
+		// APISIX needs the fields of etcd 3.5 at any version.
+		if version != "3.5" {
+			want.Stream.GRPCCode, want.Stream.HTTPCode, want.Stream.HTTPStatus = 3, 400, "Bad Request"
+		}
 		s.SwapToCastd(t)
 		harness.Equal(t, "errors at version "+version, errors(), want)
 	}

@@ -114,6 +114,9 @@ var changing = regexp.MustCompile(`[0-9]{15,}|127\.0\.0\.1:[0-9]+|"(name|peerURL
 // createdRevision is the revision in the header of a new watch, see docs/DIFFERENCES.md.
 var createdRevision = regexp.MustCompile(`("created":true.*)"revision":"[0-9]+",?`)
 
+// legacyFields are those of etcd 3.5 in the error of a stream, see docs/DIFFERENCES.md.
+var legacyFields = regexp.MustCompile(`"grpc_code":\d+,"http_code":\d+,"http_status":"[^"]*",`)
+
 // post returns the status and the answer, or the first lines of a stream.
 func post(t testing.TB, s *harness.Server, path, body string, lines int, statusOnly bool) string {
 	t.Helper()
@@ -135,6 +138,7 @@ func post(t testing.TB, s *harness.Server, path, body string, lines int, statusO
 		sorted, err := json.Marshal(value)
 		harness.Fatal(t, err)
 		line := changing.ReplaceAllString(string(sorted), "…")
+		line = legacyFields.ReplaceAllString(line, "")
 		answer += "\n" + createdRevision.ReplaceAllString(line, "$1")
 	}
 	return answer

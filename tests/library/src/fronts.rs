@@ -49,7 +49,7 @@ async fn many_caches_leave_room_for_calls(client: &Client) -> Result<()> {
 async fn list_adapts_to_a_slow_link(client: &Client) -> Result<()> {
     for batch in 0..10 {
         let put = |number| Op::put(format!("large/{batch}/{number}"), [0; 8000]);
-        client.txn().then((0..100).map(put)).await?;
+        assert!(client.txn().then((0..100).map(put)).await?.succeeded());
     }
     let slow = builder_of("SLOW").connect().await?.with_timeout(Duration::from_secs(3));
     let pairs: Vec<KeyValue> = slow.list("large/").try_collect().await?;

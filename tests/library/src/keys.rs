@@ -1,19 +1,26 @@
 //! Keys, transactions, lists and streams on one server. The user may only use the keys below `/app/`.
 
+use std::time::Duration;
+
 use castd_client::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use castd_client::{
-    Change, Client, Compare, CompareOp, Error, KeyValue, Namespace, Op, Result, SortOrder,
-    SortTarget,
+    Change, Client, ClientOptions, Compare, CompareOp, Error, KeyValue, Namespace, Op, Result,
+    SortOrder, SortTarget,
 };
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 
-use crate::support::{LONG_TTL, builder, count, despite_cancellation, in_time, number};
+use crate::support::{
+    LONG_TTL, builder, count, despite_cancellation, in_time, number, wait_for_count,
+};
 
 pub async fn run() -> Result<()> {
     let client = builder().namespace("/app/").connect().await?;
     calls_take_options(&client).await?;
     txn_runs_one_branch(&client).await?;
+    txn_refuses_parts_of_other_namespaces(&client).await?;
+    put_with_ttl_expires(&client).await?;
+    debug_output_has_no_token(&client).await?;
     list_stays_at_one_revision(&client).await?;
     concurrent_updates_lose_nothing(&client).await?;
     transaction_reads_one_revision(&client).await?;
@@ -64,14 +71,18 @@ async fn txn_runs_one_branch(client: &Client) -> Result<()> {
         Compare::lease("t/owner", CompareOp::NotEqual, 7),
     ];
     let nested = client.txn().when(holding).then([Op::put("t/inner", "")]);
-    client.txn().then([Op::from(nested), Op::delete("t/none")]).commit().await?;
+    assert!(
+        client.txn().then([Op::from(nested), Op::delete("t/none")]).commit().await?.succeeded()
+    );
     assert_eq!(count(client, "t/").await?, 2);
     Ok(())
 }
 
 async fn list_stays_at_one_revision(client: &Client) -> Result<()> {
     let names: Vec<String> = (0..100).map(|number| format!("l/{number:03}")).collect();
-    client.txn().then(names.iter().map(|name| Op::put(name, "v"))).commit().await?;
+    assert!(
+        client.txn().then(names.iter().map(|name| Op::put(name, "v"))).commit().await?.succeeded()
+    );
     for size in [1, 33, 99, 100, 101] {
         let pairs: Vec<KeyValue> = client.list("l/").page_size(size).try_collect().await?;
         assert_eq!(keys_of(&pairs), names, "pages of {size}");
@@ -103,7 +114,7 @@ async fn concurrent_updates_lose_nothing(client: &Client) -> Result<()> {
 
 async fn transaction_reads_one_revision(client: &Client) -> Result<()> {
     let write_both = |value| client.txn().then([Op::put("x", value), Op::put("y", value)]).commit();
-    write_both("1").await?;
+    assert!(write_both("1").await?.succeeded());
     let mut runs = 0;
     let sum = client.transaction(|tx| {
         runs += 1;
@@ -111,7 +122,7 @@ async fn transaction_reads_one_revision(client: &Client) -> Result<()> {
         async move {
             let x = number(tx.get("x").await?.as_deref());
             if is_first_run {
-                write_both("2").await?;
+                assert!(write_both("2").await?.succeeded());
             }
             assert_eq!(number(tx.get("y").await?.as_deref()), x);
             tx.put("sum", (2 * x).to_string());
@@ -134,7 +145,14 @@ async fn streams_survive_cancellation(client: &Client) -> Result<()> {
     assert!(matches!(&first, Some(Ok(Change::Listed { pairs, .. })) if pairs.is_empty()));
     assert!(despite_cancellation(async || watcher.next().await).await?.created);
     for value in ["1", "2", "3"] {
-        client.txn().then([Op::put("s/k", value), Op::put("s/l", value)]).commit().await?;
+        assert!(
+            client
+                .txn()
+                .then([Op::put("s/k", value), Op::put("s/l", value)])
+                .commit()
+                .await?
+                .succeeded()
+        );
         let change = despite_cancellation(async || changes.next().await).await;
         assert!(matches!(&change, Some(Ok(Change::Events { events, .. })) if events.len() == 2));
         let events = despite_cancellation(async || watcher.next().await).await?.events;
@@ -166,5 +184,56 @@ async fn errors_name_their_cause(client: &Client) -> Result<()> {
     }
     assert!(matches!(builder().user("ann", "wrong").connect().await, Err(Error::AuthFailed)));
     assert!(matches!(Client::builder(["ftp://a"]).connect().await, Err(Error::InvalidInput(_))));
+    Ok(())
+}
+
+async fn txn_refuses_parts_of_other_namespaces(client: &Client) -> Result<()> {
+    let tenant = client.with_namespace("/app/tenant/");
+    let guard = tenant.session(LONG_TTL).await?.lock("job").await?;
+    let foreign: [Op; 6] = [
+        tenant.get("k").into(),
+        tenant.put("k", "v").into(),
+        tenant.delete("").prefix().into(),
+        tenant.txn().then([Op::delete("k")]).into(),
+        client.txn().then([tenant.delete("k")]).into(),
+        client.txn().when([guard.fence()]).into(),
+    ];
+    for op in foreign {
+        for txn in [client.txn().then([op.clone()]), client.txn().otherwise([op])] {
+            assert!(matches!(txn.await, Err(Error::InvalidInput(_))));
+        }
+    }
+    let fenced = client.transaction(async |tx| {
+        tx.when([guard.fence()]);
+        Ok(())
+    });
+    assert!(matches!(fenced.await, Err(Error::InvalidInput(_))));
+
+    let check = tenant.txn().when([guard.fence()]);
+    assert!(check.clone().await?.succeeded());
+    guard.unlock().await?;
+    let response = check.await?.into_response();
+    assert!(!response.succeeded && response.responses.is_empty());
+    Ok(())
+}
+
+async fn put_with_ttl_expires(client: &Client) -> Result<()> {
+    let put = client.put("ttl/long", "v");
+    assert!(matches!(put.clone().lease(1).ttl(LONG_TTL).await, Err(Error::InvalidInput(_))));
+    put.ttl(LONG_TTL).await?;
+    client.put("ttl/short", "v").ttl(Duration::from_secs(8)).await?;
+    wait_for_count(client, "ttl/", 1).await;
+    assert!(client.get("ttl/long").await?.is_some());
+    Ok(())
+}
+
+async fn debug_output_has_no_token(client: &Client) -> Result<()> {
+    let request = client.authenticated(()).await?;
+    let token = request.metadata().get("token").expect("a token").to_str().expect("text");
+    let options = ClientOptions { token: Some(token.to_owned()), ..ClientOptions::default() };
+    let mut watcher = client.watch(WatchCreateRequest { key: "k".into(), ..Default::default() });
+    watcher.next().await?;
+    let all = (&request, watcher, client.with_token(token.parse().ok()), Client::new(options));
+    assert!(!format!("{all:?}").contains(token));
     Ok(())
 }

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use castd_client::proto::etcdserverpb::LeaseRevokeRequest;
+use castd_client::proto::etcdserverpb::PutRequest;
 use castd_client::{Client, Compare, Error, LockGuard, Observe, Result, Session};
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::support::{LONG_TTL, ask, builder, builder_of, count, in_time, wait_for_count};
+use crate::support::{
+    LONG_TTL, ask, builder, builder_of, count, eventually, in_time, wait_for_count,
+};
 
 pub async fn run() -> Result<()> {
     let client = builder().namespace("/app/").connect().await?;
@@ -166,12 +169,20 @@ pub async fn outages() -> Result<()> {
 
     ask("stall").await;
     let waiter = spawn_lock(&hasty, "late");
+    let raw = client.clone();
+    let raw = tokio::spawn(async move {
+        raw.call(PutRequest { key: "raw".into(), ..PutRequest::default() }).await
+    });
     let unknown = impatient.put("once", "v").await.expect_err("the relay stalls");
     assert!(unknown.may_have_been_applied(), "{unknown}");
     assert!(matches!(impatient.get("once").await, Err(Error::ClientTimeout)));
     in_time("the loss of the session", short.lost()).await;
 
     ask("block").await;
+    let status = raw.await.expect("no panic").expect_err("the connection is closed");
+    assert!(Error::from(status).may_have_been_applied());
+    let is_refused = async || matches!(impatient.put("never", "").await, Err(Error::Connect(_)));
+    eventually("a write in the back-off is known to be unsent", is_refused).await;
     drop(guard);
     assert_eq!(count(&direct, "held/").await?, 1);
     ask("resume").await;

@@ -5,6 +5,7 @@ mod faults;
 mod fronts;
 mod history;
 mod keys;
+mod lasting;
 mod locks;
 mod spread;
 mod support;
@@ -28,6 +29,9 @@ async fn main() -> Result<()> {
         "history" => history::run().await,
         "spread" => spread::run().await,
         "faults" => faults::run().await,
+        "quiet" => lasting::quiet_keys().await,
+        "lagging" => lasting::lagging_member().await,
+        "forbidden" => lasting::lost_permission().await,
         "v2" => v2::run().await,
         other => panic!("there is no scenario {other:?}"),
     }

@@ -20,7 +20,13 @@ pub fn builder_of(variable: &str) -> ClientBuilder {
     if let Some(ca) = setting("CA_FILE") {
         let certificate = setting("CERT_FILE").expect("a certificate beside the CA");
         let key = setting("KEY_FILE").expect("a key beside the CA");
-        builder = builder.ca_file(ca).certificate_files(certificate, key);
+        let read = |path| std::fs::read(path).expect("a readable file");
+        // So that both ways to pass certificates are tested.
+        builder = if variable == "DIRECT" {
+            builder.ca_pem(read(ca)).certificate_pem(read(certificate), read(key))
+        } else {
+            builder.ca_file(ca).certificate_files(certificate, key)
+        };
     }
     match setting("LOGIN") {
         Some(user) => builder.user(user, "x"),

@@ -154,6 +154,11 @@ impl Transport {
     async fn fetch(&self, position: usize, request: &Request) -> Result<http::Response<Bytes>> {
         let member = &self.members[position];
         let sent = member.http.request(self.encode(member, request)?).await;
+        match &sent {
+            Ok(_) => member.endpoint.backoff.reset(),
+            Err(error) if error.is_connect() => {}
+            Err(error) => _ = member.endpoint.fail(&std::io::Error::other(transport_error(error))),
+        }
         let (head, body) = sent.map_err(|error| transport_error(&error))?.into_parts();
         let body = body.collect().await.map_err(|error| Error::Unavailable(error.to_string()))?;
         Ok(http::Response::from_parts(head, body.to_bytes()))

@@ -92,14 +92,14 @@ impl DedicatedWatch {
     /// Creates a watch that begins at revision `start`, without waiting for its `created` response.
     fn new(hub: &WatchHub, key: &WatchKey, request: &WatchCreateRequest, start: i64) -> Box<Self> {
         let request = WatchCreateRequest { start_revision: start, ..request.clone() };
-        let watcher = key.caller.client(&hub.client).watch(request);
+        let watcher = hub.watch(&key.caller, request);
         Box::new(Self { watcher, created: None })
     }
 
-    async fn next(&mut self) -> Result<WatchResponse, Status> {
+    async fn next(&mut self, hub: &WatchHub) -> Result<WatchResponse, Status> {
         match self.created.take() {
             Some(created) => Ok(created),
-            None => self.watcher.next().await,
+            None => hub.next_response(&mut self.watcher).await,
         }
     }
 }
@@ -185,7 +185,7 @@ impl Feed {
                 Source::Dedicated(watch) => {
                     let is_connected = watch.watcher.is_connected();
                     let response = tokio::select! {
-                        response = watch.next() => response?,
+                        response = watch.next(&self.hub) => response?,
                         () = self.progress.notified(), if is_connected => {
                             watch.watcher.request_progress();
                             continue;
@@ -208,7 +208,8 @@ impl Feed {
                     let reached = self.hub.latest.lock().revision.min(self.next_revision - 1);
                     let client = self.key.caller.client(&self.hub.client);
                     let final_response =
-                        resume::check(&client, &self.request.key, response, reached).await?;
+                        Box::pin(resume::check(&client, &self.request.key, response, reached))
+                            .await?;
                     if let Some(final_response) = final_response {
                         return self.handle_dedicated_response(final_response).await;
                     }
@@ -230,7 +231,7 @@ impl Feed {
             // Do not send a progress notification for a revision before the watch's start. After a
             // reconnect, the client would resume from there, and get events that it did not ask
             // for.
-            let has_started = shared.next_revision >= self.next_revision;
+            let has_started = next_revision(response) >= self.next_revision;
             self.next_revision = self.next_revision.max(shared.next_revision);
             if self.request.progress_notify && has_started {
                 return Some(Item::Notification(encoded.clone(), last_revision));
@@ -263,7 +264,7 @@ impl Feed {
         self.next_revision = self.next_revision.max(next_revision(&response));
         if response.events.is_empty() && !response.canceled {
             // If the shared watch cannot be started, the feed keeps using the dedicated watch.
-            let _ = self.try_join_shared_watch().await;
+            let _ = Box::pin(self.try_join_shared_watch()).await;
             return Ok(Item::Progress(self.next_revision - 1));
         }
         self.hub.namespace.strip_watch(&mut response);

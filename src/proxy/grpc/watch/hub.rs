@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use castd_actors::watch_hub::CreatedRevision;
@@ -12,7 +12,7 @@ use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest
 use castd_proto::mvccpb::Event;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, oneshot};
 use tonic::Status;
 
 use super::resume;
@@ -20,8 +20,7 @@ use super::subscription::{Subscriber, Subscription, subscribe};
 use crate::proxy::grpc::caller::Caller;
 use crate::proxy::grpc::metrics::Metrics;
 
-/// How often a shared watch checks whether it still has clients.
-const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
+const DISTRUST_TIME: Duration = Duration::from_secs(1);
 
 /// Identifies a shared watch. Clients share a watch if their `WatchKey`s are equal.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -40,6 +39,7 @@ pub(in crate::proxy::grpc) struct WatchHub {
     /// puts this header into the responses that it builds itself, because Go clients need a header
     /// in every response.
     pub(super) latest: Mutex<ResponseHeader>,
+    distrusted_at: Mutex<Option<Instant>>,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -48,8 +48,9 @@ pub(in crate::proxy::grpc) struct WatchHub {
 #[derive(Default)]
 pub(super) struct SharedWatch {
     pub(super) position: Mutex<Position>,
-    /// This cell is set when a member has confirmed the creation of the watch.
-    started: OnceCell<()>,
+    /// This cell is set when a member has confirmed the creation of the watch. Dropping its sender ends
+    /// the task that follows the watch.
+    started: OnceCell<oneshot::Sender<()>>,
     /// Notifying this makes the watch send a progress request to the cluster.
     pub(super) progress: Arc<Notify>,
 }
@@ -103,6 +104,7 @@ impl WatchHub {
             namespace,
             shared: Mutex::default(),
             latest: Mutex::default(),
+            distrusted_at: Mutex::default(),
             metrics,
         })
     }
@@ -161,21 +163,48 @@ impl WatchHub {
         watch: &Arc<SharedWatch>,
         caller: Caller,
         request: WatchCreateRequest,
-    ) -> Result<(), Status> {
+    ) -> Result<oneshot::Sender<()>, Status> {
         let client = caller.client(&self.client);
         let key = request.key.clone();
         let (watcher, revision) = self.open(&caller, request).await?;
         *watch.position.lock() =
             Position { next_revision: revision + 1, subscribers: Some(Vec::new()) };
         let progress = Arc::clone(&watch.progress);
+        let (in_use, unused) = oneshot::channel();
         tokio::spawn(Arc::clone(self).follow(
             watcher,
             client,
             key,
             Arc::downgrade(watch),
             progress,
+            unused,
         ));
-        Ok(())
+        Ok(in_use)
+    }
+
+    /// A watch of the cluster. It always reports progress, so that its clients can resume after a compaction.
+    pub(super) fn watch(&self, caller: &Caller, request: WatchCreateRequest) -> Watcher {
+        caller.client(&self.client).watch(WatchCreateRequest { progress_notify: true, ..request })
+    }
+
+    /// The next response, except for progress that the watcher does not trust. Safe to cancel.
+    pub(super) async fn next_response(
+        &self,
+        watcher: &mut Watcher,
+    ) -> Result<WatchResponse, Status> {
+        loop {
+            let response = watcher.next().await?;
+            let is_progress = response.events.is_empty() && !response.created && !response.canceled;
+            if !is_progress || revision(&response) < watcher.next_revision() {
+                return Ok(response);
+            }
+            *self.distrusted_at.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Whether the member has just given an answer to a progress request that may be too early.
+    pub(super) fn distrusts_progress(&self) -> bool {
+        self.distrusted_at.lock().is_some_and(|at| at.elapsed() < DISTRUST_TIME)
     }
 
     /// Creates a watch of the cluster. Returns the watch, and the revision after which it begins.
@@ -184,7 +213,7 @@ impl WatchHub {
         caller: &Caller,
         request: WatchCreateRequest,
     ) -> Result<(Watcher, i64), Status> {
-        let mut watcher = caller.client(&self.client).watch(request);
+        let mut watcher = self.watch(caller, request);
         let created = watcher.next().await?;
         self.record_header(created.header);
         if created.canceled {
@@ -253,23 +282,16 @@ impl WatchHub {
         key: Bytes,
         watch: Weak<SharedWatch>,
         progress: Arc<Notify>,
+        mut unused: oneshot::Receiver<()>,
     ) {
-        // Resolves once no client uses the watch. The timer runs inside this future. If each tick
-        // were a branch of the `select!` below, it would cancel `watcher.next()`, and so interrupt
-        // a slow attempt to connect.
-        let mut unused = std::pin::pin!(async {
-            while watch.strong_count() > 0 {
-                tokio::time::sleep(UNUSED_INTERVAL).await;
-            }
-        });
         loop {
             let response = tokio::select! {
-                response = watcher.next() => response,
+                response = self.next_response(&mut watcher) => response,
                 () = progress.notified(), if watcher.is_connected() => {
                     watcher.request_progress();
                     continue;
                 }
-                () = &mut unused => return,
+                _ = &mut unused => return,
             };
             let Some(watch) = watch.upgrade() else { return };
             let response = match response {
@@ -278,7 +300,7 @@ impl WatchHub {
                 Ok(created) if created.created => {
                     self.record_header(created.header);
                     let reached = watch.position.lock().next_revision - 1;
-                    resume::check(&client, &key, created, reached).await
+                    Box::pin(resume::check(&client, &key, created, reached)).await
                 }
                 other => other.map(Some),
             };

@@ -178,7 +178,8 @@ impl Session {
         loop {
             tokio::select! {
                 request = requests.message(), if has_more_requests => match request? {
-                    Some(request) => self.handle(request).await?,
+                    // Boxed, so that an idle stream does not keep the memory of this future.
+                    Some(request) => Box::pin(self.handle(request)).await?,
                     None => has_more_requests = false,
                 },
                 Some((group_number, item)) = self.feed_items.next() => self.pass_on(group_number, item)?,
@@ -254,6 +255,11 @@ impl Session {
     /// Does nothing if any group has answered since the previous call. Otherwise, with many groups,
     /// the repeated requests would pile up faster than the member can answer them.
     fn retry_progress(&mut self) {
+        if self.hub.distrusts_progress() {
+            // The request stays unanswered, as at etcd's proxy.
+            self.flush_held_responses_if(|_| true);
+            self.progress = None;
+        }
         let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
         let previous_answers = answers_at_retry.replace(reached.len());
         let are_answers_arriving = previous_answers != Some(reached.len());
