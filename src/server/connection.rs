@@ -78,7 +78,7 @@ pub(crate) type HandlerResponse = Response<Either<WireBody, Body>>;
 
 /// Answers the requests of a server: a member, or `grpc-proxy`.
 pub(crate) trait Handler: Send + Sync + 'static {
-    /// What the handler keeps for each connection.
+    /// The handler's state for one connection.
     type State: Clone + Send + Sync + 'static;
 
     /// Maximum total size of the HTTP/2 headers of a client's request.

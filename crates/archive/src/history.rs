@@ -96,7 +96,7 @@ impl Cluster {
                 0 if response.canceled => {
                     return Err(Status::aborted(response.cancel_reason).into());
                 }
-                // An answer of an older etcd does not advance the watcher.
+                // With an old etcd, a progress response does not advance `next_revision`, so end here.
                 0 if response.watch_id < 0
                     && response.header.unwrap_or_default().revision >= last =>
                 {

@@ -13,7 +13,7 @@ const DELAY_GROWTH: f64 = 1.6;
 pub(crate) const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The longest delay while a lease may be about to end.
 pub(crate) const URGENT_DELAY: Duration = Duration::from_millis(200);
-/// An older failure does not count, because answers to the users of a plain channel go unnoticed.
+/// An older failure does not count, because successful calls on `Client::channel` do not reset the delay.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// A delay that grows with each failure of an endpoint, until the endpoint answers a request.

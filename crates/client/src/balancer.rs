@@ -38,6 +38,7 @@ pub(crate) struct Balancer {
     /// One for each endpoint, and at least one.
     dialers: Arc<[Arc<Dialer>]>,
     /// For `Client::channel`. Each begins at one endpoint, and reconnects to any endpoint that answers.
+    /// Empty with a single endpoint, whose link is used instead.
     roaming_channels: Vec<Channel>,
     cursor: Cursor,
     /// Number of requests that were sent round-robin.
@@ -51,7 +52,8 @@ impl Balancer {
         let dialers: Arc<[Arc<Dialer>]> =
             Endpoint::parse_all(&options)?.into_iter().map(dialer).collect::<Result<_, _>>()?;
         let roaming = |first| roaming_channel(&dialers, first, &options);
-        let roaming_channels = (0..dialers.len()).map(roaming).collect::<Result<_, _>>()?;
+        let roaming_count = if dialers.len() == 1 { 0 } else { dialers.len() };
+        let roaming_channels = (0..roaming_count).map(roaming).collect::<Result<_, _>>()?;
         let cursor = match policy {
             Policy::InOrder => Cursor::first(dialers.len()),
             Policy::Random | Policy::RoundRobin => Cursor::random(dialers.len()),
@@ -191,7 +193,7 @@ impl Balancer {
         Ok(&self.dialers[self.reach(self.cursor.position()).await?])
     }
 
-    /// As [`Self::reach_any`]. At the deadline, it returns the error that the back-off waits out.
+    /// As [`Self::reach_any`]. At the deadline, it returns the endpoint's last connection error.
     pub(crate) async fn reach_by(&self, deadline: Instant) -> Result<(), Error> {
         match timeout_at(deadline, self.reach_any()).await {
             Ok(reached) => Ok(reached.map(drop)?),

@@ -134,7 +134,7 @@ impl Client {
         if balancer.endpoint_count() == 1 {
             let dialer = balancer.current();
             if dialer.endpoint.backoff.is_active() {
-                // After a failure, the channel returns the same error.
+                // The error can be ignored: a request on the channel then fails with it.
                 let _ = dialer.reach().await;
             }
             let route = dialer.route(Metadata::default());

@@ -1,4 +1,4 @@
-//! The encoding of messages.
+//! A protobuf codec with smaller buffers than tonic's default.
 
 use std::marker::PhantomData;
 

@@ -71,12 +71,12 @@ impl Dialer {
             return self.endpoint.check().await;
         }
         self.endpoint.backoff.wait().await;
-        // The link itself connects, because a balancer may lead the next connection elsewhere.
+        // Probe on the link's own connection: a load balancer may send a separate one to another member.
         let route = self.route(Metadata::default());
         match timeout(self.attempt_timeout(), route.clone().probe()).await {
             Ok(Err(status)) => match connect_error(&status) {
                 Some(error) => Err(error.clone()),
-                // The check names the cause.
+                // `check` gives a clearer error, such as a TLS mismatch.
                 None if is_broken_stream(&status) => self.endpoint.check().await,
                 None => Ok(()),
             },

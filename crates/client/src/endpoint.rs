@@ -168,7 +168,7 @@ impl Endpoint {
         &self,
         connecting: impl Future<Output = io::Result<T>>,
     ) -> Result<T, ConnectError> {
-        // A channel tries to connect for each request in its queue.
+        // Fail at once during the back-off. tonic would otherwise dial once for each queued request.
         if self.backoff.retry_at().is_some()
             && let Some(error) = self.backoff.last_error()
         {

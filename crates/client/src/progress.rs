@@ -36,7 +36,7 @@ pub(crate) fn start_ticks() -> watch::Receiver<()> {
 /// How the server of a connection treats progress requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Server {
-    /// It answers only after all earlier events.
+    /// The server answers a progress request only after it has sent all earlier events.
     is_trusted: bool,
     /// etcd's proxy refuses progress requests, and castd's proxy makes its own.
     is_proxy: bool,
@@ -62,7 +62,7 @@ impl Server {
             Err(status) if is_token_rejected(&status) || is_broken_stream(&status) => {
                 return Err(status);
             }
-            // A proxy may read its list from keys.
+            // Only a proxy with `--resolver-prefix` needs a permission for this call.
             Err(status) => status.code() == Code::PermissionDenied,
         };
         if is_castd {
@@ -124,7 +124,8 @@ impl Progress {
         self.is_trusted || response.watch_id != ALL_WATCHES
     }
 
-    /// Whether this progress response may answer a request of the application. Call it once for each.
+    /// Returns whether the application has requested this progress response, and counts that request
+    /// as answered. Call this once per response.
     pub(crate) fn take_answer(&self, response: &WatchResponse) -> bool {
         if response.watch_id != ALL_WATCHES {
             return false;

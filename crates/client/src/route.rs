@@ -25,7 +25,7 @@ use crate::{Rpc, connect_error};
 /// A member counts as silent if it sends nothing for this long after a probe.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a request sends beside its message.
+/// The gRPC metadata of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metadata {
     /// Marked as sensitive, which hides it from `Debug`.
@@ -89,7 +89,7 @@ impl Route {
     pub(crate) fn record<T>(&self, result: &Result<T, Status>) {
         let backoff = &self.dialer.endpoint.backoff;
         match result {
-            // The endpoint has recorded this failure.
+            // `Endpoint::fail` has already added this failure to the back-off.
             Err(status) if connect_error(status).is_some() => {}
             Err(status) if is_broken_stream(status) => backoff.record_failure(None),
             Err(status) => {
@@ -124,7 +124,8 @@ impl Route {
     }
 
     async fn probe_with(mut self, request: impl Rpc) -> Result<(), Status> {
-        // Members log a warning for an expired token. A demand to log in is an answer too.
+        // Probes have no token, because members log a warning for an expired token. An authentication
+        // error still shows that the member is alive.
         self.metadata.token = None;
         match self.unary(request).await {
             Err(status) if is_connection_lost(&status) || is_for_another_member(&status) => {
@@ -136,10 +137,13 @@ impl Route {
 
     /// Probes the member in the background, unless it was probed a moment ago.
     pub(crate) fn start_probe(&self) {
-        self.start(Self::probe);
+        self.spawn_probe(Self::probe);
     }
 
-    fn start<F: Future<Output = Result<(), Status>> + Send + 'static>(&self, probe: fn(Self) -> F) {
+    fn spawn_probe<F: Future<Output = Result<(), Status>> + Send + 'static>(
+        &self,
+        probe: fn(Self) -> F,
+    ) {
         if !self.link.take_probe_turn() {
             return;
         }
@@ -170,7 +174,7 @@ impl Route {
                 self.start_probe();
             } else {
                 // A member with a hung disk refuses only requests for keys, and lets logins wait.
-                self.start(Self::probe_keys);
+                self.spawn_probe(Self::probe_keys);
             }
         }
     }

@@ -106,8 +106,9 @@ impl Txn {
         Ok(TxnResult(response))
     }
 
-    /// A member that lags answers alone, unless the transaction has a write or a linearizable read. That
-    /// is right only if the caller has asked for it, and never for a fence. Returns whether a read was added.
+    /// A transaction without a write or a linearizable read is served from the member's local data, which may
+    /// be stale. Adds a linearizable read if such a transaction has a fence, or only comparisons. Returns
+    /// whether the read was added.
     fn make_linearizable(&mut self) -> bool {
         let Some(compared) = self.request.compare.first() else { return false };
         let has_ops = !self.request.success.is_empty() || !self.request.failure.is_empty();
@@ -267,7 +268,7 @@ impl From<Txn> for Op {
 #[derive(Clone, Debug)]
 pub struct Compare {
     message: etcdserverpb::Compare,
-    /// Set for the fence of a lock or a leadership.
+    /// The namespace of the lock's or leader's key, if this comparison comes from `fence()`.
     fence_namespace: Option<Namespace>,
 }
 

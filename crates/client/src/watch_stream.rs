@@ -99,13 +99,14 @@ impl WatchStream {
     pub(crate) async fn message(&mut self) -> Result<WatchResponse, Status> {
         let ended = || Status::unavailable("the watch stream has ended");
         let received = self.responses.message().await;
-        let received = received.map_err(|status| self.fail(status))?;
+        let received = received.map_err(|status| self.handle_error(status))?;
         let mut response = received.ok_or_else(ended)?;
         self.client.namespace.strip_watch(&mut response);
         Ok(response)
     }
 
-    fn fail(&self, status: Status) -> Status {
+    /// After [`ANSWER_TIME`], turns the error into `Unavailable`, so that the watch is opened again.
+    fn handle_error(&self, status: Status) -> Status {
         self.route.replace_if_unfit(&status);
         if self.opened_at.elapsed() < ANSWER_TIME || is_connection_lost(&status) {
             return status;
@@ -132,7 +133,9 @@ impl WatchStream {
                 return Err(Error::Unavailable(response.cancel_reason));
             }
             if response.canceled {
-                return Err(stream_error(&self.fail(Status::aborted(response.cancel_reason))));
+                return Err(stream_error(
+                    &self.handle_error(Status::aborted(response.cancel_reason)),
+                ));
             }
             if !response.events.is_empty() || is_progress(&response) {
                 return Ok(response);

@@ -415,7 +415,7 @@ func (s *Server) Get(path string) (Reply, error) {
 // WaitForPage waits until a page has the status code and contains the text.
 func (s *Server) WaitForPage(t testing.TB, path string, code int, text string) {
 	t.Helper()
-	Eventually(t, 2*time.Minute, fmt.Sprintf("%s has status %d and %q", path, code, text), func() error {
+	Eventually(t, 90*time.Second, fmt.Sprintf("%s has status %d and %q", path, code, text), func() error {
 		if reply, err := s.Get(path); reply.Code != code || !strings.Contains(reply.Body, text) {
 			return fmt.Errorf("%v %v", reply, err)
 		}

@@ -20,6 +20,7 @@ use super::subscription::{Subscriber, Subscription, subscribe};
 use crate::proxy::grpc::caller::Caller;
 use crate::proxy::grpc::metrics::Metrics;
 
+/// After a progress response was skipped, the progress requests of clients are dropped for this long.
 const DISTRUST_TIME: Duration = Duration::from_secs(1);
 
 /// Identifies a shared watch. Clients share a watch if their `WatchKey`s are equal.
@@ -187,7 +188,8 @@ impl WatchHub {
         caller.client(&self.client).watch(WatchCreateRequest { progress_notify: true, ..request })
     }
 
-    /// The next response, except for progress that the watcher does not trust. Safe to cancel.
+    /// Returns the next response of `watcher`. Skips the progress responses that an old etcd may send
+    /// ahead of events. Safe to cancel.
     pub(super) async fn next_response(
         &self,
         watcher: &mut Watcher,
