@@ -2,12 +2,14 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use castd_launcher::{MemberConfig, ServerProcess, initial_cluster};
 use castd_proto::etcdserverpb::cluster_client::ClusterClient;
 use castd_proto::etcdserverpb::{Member, MemberListRequest};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Response, Status};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_castd");
 
@@ -122,4 +124,16 @@ pub fn start_members(cluster: &TestCluster, members: &[usize]) -> Vec<ServerProc
         members.iter().map(|n| cluster.start(*n, members, &[])).collect();
     started.iter_mut().for_each(ServerProcess::wait_until_ready);
     started
+}
+
+/// Repeats a call while it fails with `FailedPrecondition`.
+pub async fn once_allowed<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        match call().await {
+            Err(status)
+                if status.code() == Code::FailedPrecondition && Instant::now() < deadline => {}
+            result => return result.unwrap().into_inner(),
+        }
+    }
 }

@@ -16,7 +16,7 @@ use castd_proto::etcdserverpb::{
 };
 use tonic::Code;
 
-use cluster::{TestCluster, start_members};
+use cluster::{TestCluster, once_allowed, start_members};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promoted_learner_replaces_removed_member() {
@@ -43,9 +43,12 @@ async fn promoted_learner_replaces_removed_member() {
 
     let mut joined = cluster.start(3, &[0, 1, 2, 3], &["--initial-cluster-state", "existing"]);
     joined.wait_until_ready();
-    client.member_promote(MemberPromoteRequest { id }).await.unwrap();
+    // The leader may not have the learner's last acknowledgement yet.
+    once_allowed(async || client.member_promote(MemberPromoteRequest { id }).await).await;
     let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    let found = KvClient::new(cluster.channel(3).await).range(range).await.unwrap().into_inner();
+    // The learner may apply its promotion later than the member that has answered.
+    let mut promoted = KvClient::new(cluster.channel(3).await);
+    let found = once_allowed(async || promoted.range(range.clone()).await).await;
     assert_eq!(found.kvs[0].value, "v");
 
     let leaving = cluster.member_id(3, 0).await;
