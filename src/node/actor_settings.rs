@@ -9,6 +9,7 @@ use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::damage::WAYS_OUT;
+use castd_actors::data_dir::BlockFileFailure;
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
@@ -19,6 +20,7 @@ use castd_common::logging::FATAL;
 use prometheus::Registry;
 
 use super::descriptors;
+use super::dir_watch::PostponedDamage;
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
@@ -50,9 +52,10 @@ pub(super) fn wal_options(config: &Config) -> WalOptions {
 }
 
 /// Creates the cache of values that are saved on disk. A storage failure that the cache reports
-/// exits the process.
+/// exits the process. While the data directory is gone, it is recorded in `damage` instead.
 pub(super) fn value_cache(
     config: &Config,
+    damage: PostponedDamage,
     plan: &Plan,
     registry: &Registry,
 ) -> Result<Arc<ValueCache>, StartError> {
@@ -63,7 +66,8 @@ pub(super) fn value_cache(
             // The process may have the last copy of all other values, so only the reader ends.
             let error = reason.replace(WAYS_OUT, "save a snapshot before you stop this member");
             tracing::error!(error, "a request has failed: it needs a damaged value");
-            std::panic::resume_unwind(Box::new(error));
+            damage.get_or_init(|| reason.to_owned());
+            std::panic::resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
         }
         fatal("storage", reason.to_owned());
     };

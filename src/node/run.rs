@@ -1,12 +1,14 @@
 //! Starts a member, runs it, and stops it.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use actix_rt::ArbiterHandle;
 use castd_actors::actor_system::{Running, StartError, start};
+use castd_actors::block_file::ValueCache;
 use castd_actors::cluster_monitor::{InitialCheckError, Quarantine};
-use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
+use castd_actors::data_dir::{BlockFileFailure, InitialState, OpenError, Opened, open};
 use castd_actors::framework::named_arbiter;
 use castd_actors::peer_transport::Dialer;
 use castd_actors::pinned::{DirLost, DirReplaced};
@@ -25,6 +27,7 @@ use super::actor_settings::{
 };
 use super::bootstrap::{bootstrap_or_join, check_supported};
 use super::data_dir::{DataDir, DataDirError, find_data_nearby};
+use super::dir_watch::PostponedDamage;
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::join::{self, JoinError};
@@ -72,6 +75,9 @@ pub enum RunError {
     /// A directory with the member's data was deleted, moved or forbidden.
     #[error("{0}; put it back, or replace this member with 'castd join'")]
     DirLost(#[from] DirLost),
+    /// A stored value is damaged.
+    #[error(transparent)]
+    Damaged(#[from] BlockFileFailure),
     /// etcd's data cannot be migrated to castd's format.
     #[error(transparent)]
     Migration(#[from] MigrationError),
@@ -221,7 +227,9 @@ async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason,
     // While the data is read, this thread's CPU time shows that the start makes progress.
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
-    let opened = open_data(&config, &plan, &registry, bootstrap)?;
+    let damage = PostponedDamage::default();
+    let cache = value_cache(&config, Arc::clone(&damage), &plan, &registry)?;
+    let opened = open_data(&config, cache, bootstrap)?;
     data_dir.pin(&config.snap_dir())?;
     data_dir.pin(&config.wal_dir())?;
     if is_restart {
@@ -254,7 +262,7 @@ async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason,
             running.stop();
             return Err(error);
         }
-        error = dir_watch::watch(&actors, &config) => {
+        error = dir_watch::watch(&actors, &config, &damage) => {
             running.stop();
             return Err(error);
         }
@@ -324,7 +332,7 @@ async fn bootstrap_without_data(
     }
     // An unfinished `castd join` may have left a checkpoint without a WAL.
     if config.join.is_some()
-        && join::has_data(config, value_cache(config, plan, &Registry::new())?)?
+        && join::has_data(config, value_cache(config, Arc::default(), plan, &Registry::new())?)?
     {
         return Ok(None);
     }
@@ -354,8 +362,7 @@ async fn bootstrap_without_data(
 /// state. For a member that already has data, it is `None`.
 fn open_data(
     config: &Config,
-    plan: &Plan,
-    registry: &Registry,
+    cache: Arc<ValueCache>,
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<Opened, RunError> {
     let has_data = bootstrap.is_none();
@@ -372,14 +379,8 @@ fn open_data(
     }
     // If root runs the member, new files still get the owner of the existing data.
     let owner_guard = AsOwner::of(&config.snap_dir())?;
-    let opened = open(
-        wal_options(config),
-        &config.snap_dir(),
-        value_cache(config, plan, registry)?,
-        identity,
-        &initial_state,
-        force_new,
-    )?;
+    let opened =
+        open(wal_options(config), &config.snap_dir(), cache, identity, &initial_state, force_new)?;
     drop(owner_guard);
     check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
     Ok(opened)

@@ -30,11 +30,11 @@ const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 /// compacted revisions.
 const RECORDS_PER_SCRUB_STEP: usize = 100_000;
 
-/// A tool could not read or write a block file of a stopped member. Block files are the files of a
-/// checkpoint that hold the values.
+/// A block file could not be read or written. Block files are the files of a checkpoint that hold
+/// the values.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct BlockFileFailure(String);
+pub struct BlockFileFailure(pub String);
 
 /// Runs `work`, which uses data from [`open_stopped`]. If a block file cannot be read or written
 /// meanwhile, returns that failure as an error.

@@ -8,6 +8,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use crate::data_dir::BlockFileFailure;
+
 /// A handler for the failure of an actor. Its arguments are the actor's name and the reason. It
 /// must not return.
 pub type FatalReport = Arc<dyn Fn(&'static str, String) + Send + Sync>;
@@ -30,6 +32,9 @@ pub fn fail_stop<R>(actor: &'static str, fatal: &FatalReport, step: impl FnOnce(
 pub fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     if let Some(text) = panic.downcast_ref::<&str>() {
         return (*text).to_owned();
+    }
+    if let Some(failure) = panic.downcast_ref::<BlockFileFailure>() {
+        return failure.to_string();
     }
     match panic.downcast_ref::<String>() {
         Some(text) => text.clone(),

@@ -9,16 +9,18 @@ use tokio::sync::oneshot;
 
 use super::backpressure::{Backpressure, Hold};
 use super::checkpoint_schedule::CheckpointSchedule;
+use super::frozen::Frozen;
 use super::reply::ReplyBatch;
 use super::{
     Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, DeferredRanges, EventBatch,
-    LeaseChange, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin,
-    Outcome, QueryReply, Record, Reply, ScrubProgress, Store, View,
+    LeaseChange, LeaseMeta, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName,
+    Origin, Outcome, QueryReply, Record, Reply, ScrubProgress, Store, View,
 };
 use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointWritten, CheckpointerHandle};
 use crate::compactor::{CompactorMessage, HashRequest};
+use crate::data_dir::{BlockFileFailure, catch_block_file_failure};
 use crate::framework::{
     Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
 };
@@ -126,6 +128,9 @@ pub struct Mvcc {
     /// Messages that have arrived during a pause (see `hold`). The queue stays bounded, because
     /// each sender limits its number of unanswered messages.
     held: VecDeque<MvccMessage>,
+    /// The leases that were revoked since the last view was published, which still has their keys.
+    revoked_leases: Vec<LeaseMeta>,
+    frozen: Option<Frozen>,
     inbox: ThreadInbox<MvccMessage>,
 }
 
@@ -165,6 +170,8 @@ impl Mvcc {
             backpressure: Backpressure::new(settings.unsaved_bytes_max),
             hold: Hold::None,
             held: VecDeque::new(),
+            revoked_leases: Vec::new(),
+            frozen: None,
             inbox,
         }
     }
@@ -245,6 +252,33 @@ impl Mvcc {
         );
     }
 
+    /// Handles a message. An only voter survives a damaged value, unless the value cache ends the
+    /// process.
+    fn handle_or_freeze(&mut self, message: MvccMessage, context: &mut Context<Self>) {
+        let empty_batch = match &message {
+            MvccMessage::Apply(batch) => Some(batch.without_operations()),
+            _ => None,
+        };
+        let handled = catch_block_file_failure(|| {
+            self.handle(message, context);
+            Ok(())
+        });
+        let Err(BlockFileFailure(reason)) = handled else { return };
+        let view = self.view.get();
+        // Other voters would acknowledge the writes that a frozen member skips.
+        let voters = view.cluster().conf_state().voters;
+        assert!(voters == [self.identity.member_id.get()], "{reason}");
+
+        let mut meta = self.checkpoints.meta(&self.store, &view, Origin::Log);
+        meta.leases.append(&mut self.revoked_leases);
+        meta.leases.sort_by_key(|lease| lease.id);
+        meta.leases.dedup_by_key(|lease| lease.id);
+        let frozen = self.frozen.insert(Frozen { meta, raft: self.edges.raft.clone() });
+        if let Some(batch) = empty_batch.filter(|batch| batch.index > view.applied_index()) {
+            frozen.skip(batch, &self.view);
+        }
+    }
+
     fn handle(&mut self, message: MvccMessage, context: &mut Context<Self>) {
         match message {
             MvccMessage::Apply(batch) => {
@@ -307,6 +341,7 @@ impl Mvcc {
         let records = self.store.finish_batch();
         let view = Arc::new(self.store.view(index, term, cluster));
         self.view.set(Arc::clone(&view));
+        self.revoked_leases.clear();
         // The commit time also includes the time that the batch was held back for a checkpoint.
         let commit_time = ended.elapsed() + self.stalled_time;
         self.stalled_time = Duration::ZERO;
@@ -424,6 +459,13 @@ impl Mvcc {
         allowance: Option<&mut Allowance>,
         lease_changes: &mut Vec<LeaseChange>,
     ) -> Result<Outcome, Error> {
+        if let OperationKind::LeaseRevoke(request) = &kind
+            && let Some(lease) = self.store.leases().get(request.id)
+        {
+            let meta =
+                LeaseMeta { id: request.id, ttl_s: lease.ttl_s, remaining_s: lease.remaining_s };
+            self.revoked_leases.push(meta);
+        }
         let outcome = self.store.apply(kind, access, allowance, lease_changes);
         if matches!(outcome, Ok(Outcome::Compaction(_))) {
             self.compaction_start_times.push(Instant::now());
@@ -603,8 +645,16 @@ impl Actor for Mvcc {
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(message) = self.next_message(context) else { return };
         let started = Instant::now();
-        self.handle(message, context);
+        match (&self.frozen, message) {
+            (None, message) => self.handle_or_freeze(message, context),
+            (Some(_), MvccMessage::Stop) => context.stop(),
+            (Some(frozen), message) => frozen.handle(message, &self.view),
+        }
         self.inbox.stats().record_busy_time(started);
+        if self.frozen.is_some() {
+            self.hold = Hold::None;
+            return;
+        }
         let is_writing = self.checkpoints.is_writing();
         self.hold = self.backpressure.hold(self.store.unsaved_bytes(), is_writing, context.now());
     }

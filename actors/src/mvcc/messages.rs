@@ -96,6 +96,12 @@ pub struct ApplyBatch {
     pub operations: Vec<Operation>,
 }
 
+impl ApplyBatch {
+    pub(super) fn without_operations(&self) -> Self {
+        Self { cluster: Arc::clone(&self.cluster), operations: Vec::new(), ..*self }
+    }
+}
+
 /// One committed operation. It has a reply channel if it was proposed on this member.
 #[derive(Debug)]
 pub struct Operation {

@@ -16,6 +16,7 @@
 mod actor;
 mod backpressure;
 mod checkpoint_schedule;
+mod frozen;
 mod handle;
 mod messages;
 mod metrics;

@@ -3,6 +3,7 @@ package files
 import (
 	"fmt"
 	"net/http"
+	"os"
 	"strings"
 	"testing"
 
@@ -118,4 +119,36 @@ func TestLastCopyIsSavedWithoutItsDamagedValue(t *testing.T) {
 	s.WaitForLog(t, "needs a damaged value")
 	harness.Matches(t, shell.Run(t, "castctl snapshot save s.db; castutl snapshot status s.db").Stdout, ", 3, 1, ")
 	s.WaitForLog(t, "the snapshot lacks this key")
+}
+
+func TestLastCopySurvivesAWriteThatNeedsADamagedValue(t *testing.T) {
+	t.Parallel()
+	s, shell := start(t)
+	shell.Run(t, "castctl put a VALUE; castctl put b 1")
+	checkpoint(t, s)
+	s.EnableAuth(t)
+	s.Stop(t)
+	shell.Run(t, damageValue("VALUE", "$DATA/member/snap/blocks-*"))
+	s.Restart(t)
+	client := s.ClientAs(t, "root")
+	away := s.DataDir() + ".away"
+	harness.Eventually(t, limit, "the write arrives before the member notices the loss", func() error {
+		harness.Fatal(t, os.Rename(s.DataDir(), away))
+		half := clientv3.OpPut("half", "of a write")
+		_, err := client.Txn(harness.Context(t, limit)).Then(half, clientv3.OpPut("a", "", clientv3.WithIgnoreValue())).Commit()
+		harness.Equal(t, "the write succeeds", err == nil, false)
+		if !strings.Contains(err.Error(), gone) {
+			return nil
+		}
+		harness.Fatal(t, os.Rename(away, s.DataDir()))
+		s.WaitForPage(t, "/readyz", http.StatusOK, "")
+		return err
+	})
+	s.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "")
+	harness.Equal(t, "the first half", shell.Run(t, "castctl --user root:x get half").Stdout, "")
+	harness.Matches(t, shell.Run(t, "castctl --user root:x snapshot save s.db; castutl snapshot status s.db").Stdout, ", 3, 1, ")
+
+	harness.Fatal(t, os.Rename(away, s.DataDir()))
+	harness.Equal(t, "exit code", s.WaitForExit(t).ExitCode(), 1)
+	s.WaitForLog(t, "--salvage")
 }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use super::log::LogBlock;
 use super::record::Record;
 use super::view::View;
-use crate::Revision;
 use crate::block_file::MayWait;
+use crate::cluster::ClusterState;
+use crate::{LogIndex, Revision, Term};
 
 /// The damage in the values of a store.
 #[derive(Clone, Debug, Default)]
@@ -47,6 +49,12 @@ impl View {
     #[must_use]
     pub fn without_history(self) -> Self {
         Self { compact_revision: self.revision, is_scrubbed: false, ..self }
+    }
+
+    /// This view at a later log entry, without the writes in between.
+    #[must_use]
+    pub fn with_same_keys(&self, index: LogIndex, term: Term, cluster: Arc<ClusterState>) -> Self {
+        Self { applied_index: index, applied_term: term, cluster, ..self.clone() }
     }
 
     /// All records whose values are not lost, in revision order.
