@@ -92,6 +92,8 @@ pub struct Step<'a> {
     pub revision: i64,
     /// The last mark before the deletion, if an archive has one.
     pub time: Option<Timestamp>,
+    /// Whether the step deletes a key with a lease, which may be a held lock.
+    pub deletes_leased_key: bool,
     /// The value to write.
     pub(crate) value: Option<Slot>,
     /// The key's mod revision when the plan was made; 0 for a missing key.
@@ -107,6 +109,7 @@ impl<'a> Step<'a> {
             outcome,
             revision: value.revision,
             time: None,
+            deletes_leased_key: false,
             value: Some(value),
             guard: 0,
         }
@@ -164,9 +167,19 @@ impl<'a> Plan<'a> {
             };
             let outcome = if is_allowed { Outcome::Planned } else { Outcome::LeftAlone };
             let value = target.slot(key);
+            let deletes_leased_key = new.is_none() && old.as_ref().is_some_and(|it| it.lease != 0);
             let guard = old.map_or(0, |it| it.mod_revision);
             let revision = value.map_or(guard, |slot| slot.revision);
-            steps.push(Step { key, action, outcome, revision, time: None, value, guard });
+            steps.push(Step {
+                key,
+                action,
+                outcome,
+                revision,
+                time: None,
+                deletes_leased_key,
+                value,
+                guard,
+            });
         }
         Self::with_steps(cluster, steps, target).await
     }

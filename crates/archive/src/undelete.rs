@@ -296,7 +296,16 @@ impl Deletions {
                 Some(_) => Outcome::Planned,
                 None => Outcome::ValueLost,
             };
-            Step { key, action: Action::Recreate, outcome, revision, time, value, guard: 0 }
+            Step {
+                key,
+                action: Action::Recreate,
+                outcome,
+                revision,
+                time,
+                deletes_leased_key: false,
+                value,
+                guard: 0,
+            }
         };
         let found = self.found.iter().filter(|(key, _)| !self.vanished.contains_key(*key));
         let mut steps: Vec<Step<'a>> = found.map(|(key, deletion)| step(key, deletion)).collect();

@@ -85,7 +85,7 @@ func TestNamespaceReturnsAloneAndOnce(t *testing.T) {
 		revision := f.put("later", "v")
 		f.waitUntilArchived()
 		f.run("castctl compaction %d", revision)
-		matches(t, f.run(undeleteShop+"--archive $URL"), "deleted again: 1")
+		f.fails(undeleteShop+"--archive $URL", `deleted again: 1.*shop/b" was deleted again: .*--include-deleted-again`)
 		f.hasObjects("a bare shop")
 		f.fails("castctl undelete --kubernetes ns/typo --archive $URL", "check the name")
 	})

@@ -54,12 +54,12 @@ func TestRollbackDoesOnlyWhatItsFlagsAllow(t *testing.T) {
 		f.put("ended", "old", clientv3.WithLease(ended))
 		rollback := fmt.Sprint("castctl rollback '' --prefix --to-rev ", f.put("missing", "old", clientv3.WithLease(live)))
 		f.run("castctl lease revoke %x", ended)
-		undo := f.commit(clientv3.OpPut("changed", "new"), clientv3.OpPut("newer", "new"), clientv3.OpDelete("missing"))
+		undo := f.commit(clientv3.OpPut("changed", "new"), clientv3.OpPut("newer", "new", clientv3.WithLease(live)), clientv3.OpDelete("missing"))
 		for _, step := range [][3]string{
 			{"", "to recreate: 1.*--overwrite: 1.*--delete: 1.*lease has ended: 1.*not atomic", "changed new newer new"},
 			{"--apply", fmt.Sprintf("undo .* without --archive or --snapshot, with --at %d --delete;.*recreated: 1", undo), "changed new missing old newer new"},
 			{"--apply --overwrite -w json", `"action":"overwrite"[^}]*"done"`, "changed old missing old newer new"},
-			{"--apply --delete", "deleted: 1", "changed old missing old"},
+			{"--apply --delete", "newer.* 1 with a lease, as a held lock has.*deleted: 1", "changed old missing old"},
 			{"--apply --overwrite --delete", "nothing to write", "changed old missing old"},
 			{fmt.Sprint("--apply --overwrite --delete --to-rev ", undo), "Result", "changed new newer new"},
 		} {

@@ -59,7 +59,16 @@ func TestGeneratedAccidentsFollowTheRule(t *testing.T) {
 				want[key] = value
 			}
 		}
-		f.run("%s", undeleteShop+harness.Pick(random, fmt.Sprint("--at ", moment), "--snapshot past.db"))
+		result := f.shell.Try(t, undeleteShop+harness.Pick(random, fmt.Sprint("--at ", moment), "--snapshot past.db"))
+		code := 0
+		for key, value := range want {
+			isTerminating := strings.Contains(key, "/shop/") && strings.Contains(value, "deletionTimestamp")
+			harness.Equal(t, key+" is named", strings.Contains(result.Stderr, key+`" stays terminating`), isTerminating)
+			if isTerminating {
+				code = 1
+			}
+		}
+		harness.Equal(t, "exit code", result.Code, code)
 		harness.Equal(t, "objects", fmt.Sprint(f.valuesAt("/registry/", 0)), fmt.Sprint(want))
 	})
 }
@@ -84,7 +93,7 @@ func TestTerminatingNamespaceIsSavedBeforeItsContents(t *testing.T) {
 	for _, prefix := range []string{"rolebindings/", "persistentvolumeclaims/", "secrets/"} {
 		f.delete("/registry/" + prefix)
 	}
-	matches(t, f.run(undeleteShop), `deleted again: 3.*deleted later too:\s+--at \d+ is before the deletion of "rolebindings/admin"`)
+	f.fails(undeleteShop, `deleted again: 3.*deleted later too:\s+--at \d+ is before the deletion of "rolebindings/admin"`)
 }
 
 func TestPlanNamesWhatItsMomentMisses(t *testing.T) {
@@ -94,7 +103,7 @@ func TestPlanNamesWhatItsMomentMisses(t *testing.T) {
 	own := f.create("persistentvolumeclaims/shop/young")
 	f.terminate("namespaces/shop")
 	f.terminate("persistentvolumeclaims/shop/young")
-	f.fails("castctl undelete --kubernetes ns/first --kubernetes ns/shop", fmt.Sprintf(`only to revision %d.*shop/young" is younger`, own))
+	f.fails("castctl undelete --kubernetes ns/first --kubernetes ns/shop", fmt.Sprintf(`only to revision %d.*shop/young" stays terminating`, own))
 
 	f.put("/registry/persistentvolumeclaims/other/sealed", "k8s:enc:aescbc:v1:one:perhaps marked")
 	f.delete("/registry/persistentvolumeclaims/other/")
@@ -125,6 +134,8 @@ func TestBurstsOfALivingNamespaceBeginBeforeHelmsMark(t *testing.T) {
 			f.delete("/registry/configmaps/")
 			f.delete(release)
 			f.fails(undeleteShop, fmt.Sprintf(`--at %d is [^\n]*intended"\s+--at %d is [^\n]*web.v1", "jobs/hook", "serviceaccounts/hook", "configmaps/web"\s*$`, first, second))
+			f.waitUntilArchived()
+			f.fails(undeleteShop+"--archive $URL", `"configmaps/web" \(\d{4}-`)
 			f.shell.WaitFor(t, fmt.Sprintf("castctl undelete --kubernetes ns/shop --archive $URL --at %s | grep 'as of revision %d:'", at, second))
 		})
 	}
@@ -155,7 +166,7 @@ func TestSingleObjectsReturnWithTheirLastLivingValues(t *testing.T) {
 
 	f.fails(fmt.Sprint("castctl rollback /registry/persistentvolumeclaims/shop/data --apply --at ", gone-1), "was being deleted then")
 	f.fails("castctl undelete --kubernetes pvc/data", "check the name, --namespace")
-	matches(t, f.run("castctl undelete --kubernetes pvc/data -n shop"), "has kept its data.*--kubernetes persistentvolumes/files")
+	matches(t, f.run("castctl undelete --kubernetes pvc/data -n shop"), "If its disk still exists.*--kubernetes persistentvolumes/files")
 	output := f.run("castctl undelete --kubernetes pvc/data --kubernetes deployment/web --kubernetes pv/files -n shop --apply")
 	harness.Equal(t, "a warning in "+output, strings.Contains(output, "Warning"), false)
 	harness.Equal(t, "objects", fmt.Sprint(f.valuesAt("/registry/", 0)), fmt.Sprint(want))
@@ -242,4 +253,28 @@ func TestSnapshotOfAnotherKubernetesIsRefused(t *testing.T) {
 	f.put("/registry/namespaces/kube-system", object("other", ""))
 	f.fails(undeleteShop+"--snapshot past.db", "kube-system has another UID")
 	f.fails("castctl rollback /registry/namespaces/shop --snapshot past.db --apply", "kube-system has another UID")
+}
+
+func TestUpdateBackToTheOldValueIsNoUndelete(t *testing.T) {
+	f := single(t, "castd")
+	moment := f.create("namespaces/shop", "cronjobs/shop/billing")
+	f.put("/registry/cronjobs/shop/billing", object("billing", ""))
+	f.create("cronjobs/shop/billing")
+	f.delete("/registry/cronjobs/")
+	matches(t, f.run(undeleteShop+"--at %d", moment), `CronJob "shop/billing" may run again.*recreated: 1`)
+}
+
+func TestDeletionInAGapIsNotTakenForAnEarlierOne(t *testing.T) {
+	f := single(t, "castd")
+	archiver := f.startArchiver("")
+	f.create("secrets/shop/db")
+	f.delete("/registry/secrets/")
+	last := f.put("/registry/secrets/shop/db", object("current", ""))
+	f.waitUntilArchived()
+	archiver.kill()
+	f.delete("/registry/secrets/")
+	f.run("castctl compaction %d", f.put("later", ""))
+	const undelete = "castctl undelete --kubernetes secrets/db -n shop --archive $URL --apply"
+	f.fails(undelete, fmt.Sprintf("deleted in a gap.*--at %d ", last))
+	matches(t, f.run(undelete+" --at %d; castctl get /registry/secrets/shop/db", last), "current")
 }

@@ -33,6 +33,8 @@ const aliveObjects = `kubectl -n $NS get secrets,deployments,replicasets,pvc,con
 '{range .items[*]}{.metadata.name} {.metadata.uid} {.metadata.deletionTimestamp} {.status.phase}{"\n"}{end}' | grep -v kube-root-ca
 kubectl get namespace $NS -o jsonpath={.status.phase}; cat $NS/table`
 
+const withVolumes = controllers + ",persistentvolume-binder,pv-protection"
+
 type accident struct {
 	namespace, policy string
 	// prepare adds to the workload, and happen runs while the controllers do.
@@ -104,7 +106,6 @@ func (p *plane) forEach(script func(accident) string) []string {
 func TestGuideUndoesEachKindOfAccident(t *testing.T) {
 	p := startPlane(t, harness.StartCluster(t, 1))
 	p.start("castctl archive run --flush-interval 500ms file://" + p.shell.Dir + "/main")
-	const withVolumes = controllers + ",persistentvolume-binder,pv-protection"
 	stopControllers := p.start(withVolumes)
 	p.run("kubectl create secret generic elsewhere --from-literal password=secret")
 	p.forEach(func(a accident) string { return workload + a.prepare })

@@ -84,7 +84,7 @@ func (p *plane) wantShop(when string, want map[string]string) {
 // guide returns the commands of the manual, with these flags in place of its target.
 func (p *plane) guide(target string) string {
 	replacements := []string{"/var/lib/castd-archive", p.shell.Dir, "--kubernetes namespace/shop", target}
-	return harness.Guide(p.t, "docs/KUBERNETES.md", "I deleted objects", replacements...)[0].Commands
+	return harness.Guide(p.t, "docs/KUBERNETES.md", "I deleted objects", replacements...)[1].Commands
 }
 
 func (p *plane) undoDeletedNamespace() {

@@ -6,10 +6,12 @@ use std::fmt;
 
 use castd_proto::mvccpb::KeyValue;
 
+use super::history::Times;
 use super::object::Meta;
 use super::registry::{PODS, SECRETS};
 use super::warnings::name_list;
 use super::{Registry, Subject};
+use crate::Timestamp;
 
 /// Deletions with more revisions between them do not count as one burst.
 const GAP_REVISIONS_MAX: i64 = 500;
@@ -28,6 +30,7 @@ pub(super) struct Burst {
     /// The revision before the burst.
     pub(super) before: i64,
     last: i64,
+    time: Option<Timestamp>,
     pub(super) kinds: BTreeSet<String>,
     /// Each as `KIND/NAME`, in the order of their deletion.
     names: Vec<String>,
@@ -46,8 +49,12 @@ pub struct Bursts(pub(super) Vec<Burst>);
 
 impl fmt::Display for Bursts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Burst { before, names, .. } in &self.0[self.0.len().saturating_sub(LISTED_MAX)..] {
+        for Burst { before, time, names, .. } in &self.0[self.0.len().saturating_sub(LISTED_MAX)..]
+        {
             write!(f, "\n  --at {before} is before the deletion of {}", name_list(names))?;
+            if let Some(time) = time {
+                write!(f, " ({time})")?;
+            }
         }
         Ok(())
     }
@@ -71,6 +78,7 @@ pub(super) struct DeletionLog {
     /// The keys of a namespace that were seen with a controller. Controllers delete old Jobs and ReplicaSets, and
     /// a mistake begins with the deletion of the owner.
     controlled: HashSet<Key>,
+    pub(super) times: Times,
 }
 
 impl DeletionLog {
@@ -132,7 +140,14 @@ impl DeletionLog {
             let joins = |burst: &mut Burst| burst.reaches(revision) && created_at <= burst.before;
             let mut burst = bursts.pop_if(joins).unwrap_or_else(|| {
                 named.clear();
-                Burst { before: revision - 1, last: 0, kinds: BTreeSet::new(), names: Vec::new() }
+                let time = self.times.range(..=revision).next_back().and_then(|(_, time)| *time);
+                Burst {
+                    before: revision - 1,
+                    last: 0,
+                    time,
+                    kinds: BTreeSet::new(),
+                    names: Vec::new(),
+                }
             });
             burst.last = revision;
             if named.insert(key) {

@@ -41,13 +41,13 @@ impl Registry {
     }
 }
 
-impl Plan<'_> {
+impl<'a> Plan<'a> {
     /// Whether the plan writes an object of Kubernetes.
     pub fn writes_objects(&self) -> bool {
         self.planned_objects().next().is_some()
     }
 
-    fn planned_objects(&self) -> impl Iterator<Item = &Step<'_>> {
+    pub(super) fn planned_objects(&self) -> impl Iterator<Item = &Step<'a>> {
         let is_put = |step: &&Step<'_>| step.is_planned() && step.action != Action::Delete;
         self.steps.iter().filter(is_put).filter(|step| self.registry.contains(step.key))
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use castd_proto::mvccpb::KeyValue;
 
 use super::object::{Claim, Job, Meta, Service, ServiceSpec, Volume, decode, is_terminating};
-use super::registry::{CLAIMS, JOBS, SERVICES, VOLUMES};
+use super::registry::{CLAIMS, CRON_JOBS, JOBS, SERVICES, VOLUMES};
 use super::{Registry, Warning};
 use crate::{Action, Error, Plan, State};
 
@@ -34,9 +34,9 @@ impl<'a> ContentCheck<'a> {
                 holders.extend(allocations(&spec).map(|what| (what, registry.name(key))));
             }
             if resource == VOLUMES
-                && let Some(Volume { spec, status }) = decode(&live.read(slot)?.value)
-                && spec.reclaim_policy == "Delete"
-                && matches!(&*status.phase, "Released" | "Failed")
+                && let Some(volume) = decode::<Volume>(&live.read(slot)?.value)
+                && volume.is_reclaimable()
+                && volume.is_released()
             {
                 warnings.push(Warning::VolumeReleased(registry.name(key)));
             }
@@ -46,11 +46,15 @@ impl<'a> ContentCheck<'a> {
 
     pub(super) fn check(&mut self, action: Action, pair: &KeyValue) -> Result<(), Error> {
         let name = self.registry.name(&pair.key);
+        let resource = self.registry.path(&pair.key).resource;
+        if resource == CRON_JOBS {
+            self.warnings.push(Warning::CronJobRunsAgain(name.clone()));
+        }
         let Some(meta) = Meta::of(&pair.value) else {
             self.unchecked.entry(self.registry.kind(&pair.key)).or_default().push(name);
             return Ok(());
         };
-        match self.registry.path(&pair.key).resource {
+        match resource {
             SERVICES => {
                 if let Some(Service { spec }) = decode(&pair.value) {
                     self.check_service(action, &name, &spec);
@@ -94,26 +98,14 @@ impl<'a> ContentCheck<'a> {
         claim_uid: &str,
     ) -> Result<Option<Warning>, Error> {
         let key = self.registry.cluster_scoped_key(VOLUMES, &volume);
-        let spec_of = |pair: &KeyValue| decode::<Volume>(&pair.value).unwrap_or_default().spec;
-        let has_data = match self.live.get(&key)? {
-            Some(live) if !is_terminating(&live) => {
-                let holder = spec_of(&live).claim_ref.uid;
-                let is_taken = !holder.is_empty() && holder != claim_uid;
-                return Ok(is_taken.then_some(Warning::VolumeTaken { claim, volume }));
-            }
-            Some(_) => true,
-            None => self
-                .plan
-                .target
-                .get(&key)?
-                .is_some_and(|old| spec_of(&old).reclaim_policy == "Retain"),
-        };
-        if !has_data {
-            return Ok(Some(Warning::VolumeGone { claim, volume }));
+        if let Some(live) = self.live.get(&key)?.filter(|live| !is_terminating(live)) {
+            let holder = decode::<Volume>(&live.value).unwrap_or_default().spec.claim_ref.uid;
+            let is_taken = !holder.is_empty() && holder != claim_uid;
+            return Ok(is_taken.then_some(Warning::VolumeTaken { claim, volume }));
         }
         let position = self.plan.steps.binary_search_by_key(&&key[..], |step| step.key);
         let is_planned = position.is_ok_and(|position| self.plan.steps[position].is_planned());
-        Ok((!is_planned).then_some(Warning::VolumeRetained { claim, volume }))
+        Ok((!is_planned).then_some(Warning::VolumeDeleted { claim, volume }))
     }
 
     pub(super) fn finish(self) -> impl Iterator<Item = Warning> {

@@ -8,7 +8,9 @@ use std::time::Duration;
 use castd_proto::mvccpb::KeyValue;
 
 use super::object::is_terminating;
-use crate::{Archive, Chain, Change, Cluster, Error, KeyRange, Observer, Start, State, Target};
+use crate::{
+    Archive, Chain, Change, Cluster, Error, KeyRange, Observer, Start, State, Target, Timestamp,
+};
 
 /// The search of an archive begins with this much of its end, and widens fourfold.
 const SEARCH_SPAN_FIRST: Duration = Duration::from_mins(30);
@@ -17,6 +19,15 @@ pub(super) const LOOK_BACK_REVISIONS: i64 = 10_000;
 
 /// The changes of one key, by revision.
 pub(super) type Changes = BTreeMap<i64, KeyValue>;
+
+/// Each entry has the time of the changes from its revision up to the next entry, if that is known.
+pub(super) type Times = BTreeMap<i64, Option<Timestamp>>;
+
+struct Visited {
+    /// Whether all objects of the archive could be read.
+    is_complete: bool,
+    times: Times,
+}
 
 fn keep_in(changes: &mut Changes) -> impl FnMut(&KeyValue) -> Result<(), Error> {
     |pair| {
@@ -52,13 +63,32 @@ impl<'a, 'b> History<'a, 'b> {
         self.archive.is_some()
     }
 
-    /// The first revision of the cluster's history, or that of the archive's last `span` if that is earlier.
-    pub(super) fn recent_start(&self, span: Duration) -> i64 {
-        let Some(archive) = &self.archive else { return self.oldest };
-        let since = archive.end().time.minus(span);
+    /// Calls `visit` with each change in the cluster's history, and in the archive's last `span`.
+    pub(super) async fn visit_recent(
+        &mut self,
+        range: &KeyRange,
+        span: Duration,
+        mut visit: impl FnMut(&KeyValue) -> Result<(), Error>,
+    ) -> Result<Times, Error> {
+        self.visit_cluster(range, 1, &mut visit).await?;
+        let Some(archive) = &self.archive else { return Ok(Times::new()) };
+        let end = archive.end();
         let objects = archive.chains().iter().flat_map(Chain::objects);
-        let older = objects.map(|it| it.name.to).filter(|end| end.time < since);
-        older.map(|end| end.revision).max().unwrap_or(1).min(self.oldest)
+        let older = objects.map(|it| it.name.to).filter(|it| it.time < end.time.minus(span));
+        let first = older.map(|it| it.revision + 1).max().unwrap_or(1);
+        let mut times = self.visit_archive(range, Start::Revision(first), visit).await?.times;
+        times.insert(end.revision + 1, None);
+        Ok(times)
+    }
+
+    /// The revision up to which the archive continues from `revision` without a gap.
+    pub(super) fn last_before_gap(&self, revision: i64) -> i64 {
+        let spans = self.archive.iter().flat_map(Archive::chains).flat_map(|chain| chain.spans());
+        spans
+            .map(|span| span.last.revision)
+            .filter(|last| *last >= revision)
+            .min()
+            .unwrap_or(revision)
     }
 
     pub(super) async fn state(&mut self, range: &KeyRange, revision: i64) -> Result<State, Error> {
@@ -121,13 +151,11 @@ impl<'a, 'b> History<'a, 'b> {
         first: i64,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error>,
     ) -> Result<bool, Error> {
-        // The cluster is read first, because its next compaction does not wait for a long archive.
-        self.oldest = self.cluster.oldest_revision(range).await?;
-        self.cluster.visit_events(range, first.max(self.oldest), self.now, &mut visit).await?;
+        self.visit_cluster(range, first, &mut visit).await?;
         if first >= self.oldest {
             return Ok(true);
         }
-        self.visit_archive(range, Start::Revision(first), visit).await
+        Ok(self.visit_archive(range, Start::Revision(first), visit).await?.is_complete)
     }
 
     /// Whether the cluster and the archive together have all revisions from `first`.
@@ -141,15 +169,33 @@ impl<'a, 'b> History<'a, 'b> {
         next >= self.oldest
     }
 
-    /// Returns whether all objects could be read.
+    /// Call this before reading the archive, because the cluster's next compaction does not wait.
+    async fn visit_cluster(
+        &mut self,
+        range: &KeyRange,
+        first: i64,
+        visit: impl FnMut(&KeyValue) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.oldest = self.cluster.oldest_revision(range).await?;
+        self.cluster.visit_events(range, first.max(self.oldest), self.now, visit).await
+    }
+
     async fn visit_archive(
         &mut self,
         range: &KeyRange,
         start: Start,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error>,
-    ) -> Result<bool, Error> {
-        let Some(archive) = &mut self.archive else { return Ok(true) };
+    ) -> Result<Visited, Error> {
+        let mut visited = Visited { is_complete: true, times: Times::new() };
+        let Some(archive) = &mut self.archive else { return Ok(visited) };
+        let mut newest: i64 = 0;
         let mut visit_compacted = |change: Change<'_>| {
+            // A base repeats earlier changes without their times.
+            let is_repeated = change.time.is_none() && change.pair.mod_revision <= newest;
+            newest = newest.max(change.pair.mod_revision);
+            if !is_repeated && visited.times.values().next_back() != Some(&change.time) {
+                visited.times.insert(change.pair.mod_revision, change.time);
+            }
             if change.pair.mod_revision <= self.oldest {
                 visit(change.pair).map_err(std::io::Error::other)?;
             }
@@ -158,9 +204,10 @@ impl<'a, 'b> History<'a, 'b> {
         match archive.history(range, start, &mut visit_compacted).await {
             Err(error @ (Error::Gap { .. } | Error::Damaged { .. } | Error::NoBase(_))) => {
                 self.observer.note(&error.to_string());
-                Ok(false)
+                visited.is_complete = false;
             }
-            result => result.map(|()| true),
+            result => result?,
         }
+        Ok(visited)
     }
 }

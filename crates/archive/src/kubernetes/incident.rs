@@ -9,6 +9,7 @@ use super::bursts::DeletionLog;
 use super::history::{Changes, History, LOOK_BACK_REVISIONS};
 use super::object::{Meta, is_same_object, is_terminating};
 use super::registry::SECRETS;
+use super::retain::retain_volumes;
 use super::{Bursts, Registry, Subject, Warning};
 use crate::{Archive, Cluster, Error, Observer, State};
 
@@ -20,7 +21,7 @@ const BURSTS_SPAN: Duration = Duration::from_hours(24);
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Refusal {
     #[error(
-        "is still terminating, and the API server goes on deleting its objects: wait until it is gone, and repeat the command; if it stays, 'kubectl describe' names the finalizers that hold it"
+        "is still terminating, and the API server goes on deleting its objects: wait until it is gone, and repeat the command. If finalizers hold its objects, keep their operator stopped, and remove those finalizers"
     )]
     Terminating,
     #[error(
@@ -43,6 +44,10 @@ pub enum Refusal {
         "has no deletion in the cluster or the archive: check the name, --namespace and --kubernetes-prefix, which give the key {key:?}; older deletions need --snapshot, and those in a gap of the archive --at"
     )]
     NotInArchive { key: String },
+    #[error(
+        "was deleted in a gap of the history, so its last value is unknown: --at {0} brings back its value from before that gap"
+    )]
+    DeletedInGap(i64),
     #[error(
         "is encrypted or unreadable, so the start of its deletion is unknown: list its changes with 'history {0} --keys-only', and name the revision before that start in --at"
     )]
@@ -71,10 +76,12 @@ pub enum Moment {
 /// The subjects of an undelete, at the moment and now.
 #[derive(Debug)]
 pub struct Incident {
-    /// The keys of Kubernetes at the moment.
+    /// The keys of Kubernetes at the moment, but with the reclaim policy `Retain` in each volume.
     pub past: State,
     /// The keys of Kubernetes now.
     pub current: State,
+    /// The policies that `Retain` has replaced in `past`, by key.
+    pub(super) old_policies: HashMap<Vec<u8>, String>,
     pub(super) registry: Registry,
     pub(super) subjects: Vec<Subject>,
     /// The last revision at which each object of `past` was brought back, or was deleted after the subjects were.
@@ -107,6 +114,7 @@ impl Incident {
             current,
             end: 0,
             own_moments: Vec::new(),
+            bursts: HashMap::new(),
             warnings: Vec::new(),
         };
         let is_chosen = !matches!(moment, Moment::BeforeDeletion);
@@ -136,6 +144,8 @@ struct Search<'a, 'b> {
     end: i64,
     /// The revision before each subject's own deletion. Empty if the user has chosen the moment.
     own_moments: Vec<(Subject, i64)>,
+    /// The recent deletions in each subject that is alive, by the subject's key.
+    bursts: HashMap<Vec<u8>, Bursts>,
     warnings: Vec<Warning>,
 }
 
@@ -164,13 +174,25 @@ impl Search<'_, '_> {
     async fn last_deletion(&mut self, subject: &Subject) -> Result<i64, Error> {
         let key = subject.key(&self.registry);
         let live = self.live(subject)?;
-        let mut changes = self.history.changes_of(&key, None).await?;
+        let mut changes = match &live {
+            Some(live) if !is_terminating(live) => self.read_recent(subject).await?,
+            _ => self.history.changes_of(&key, None).await?,
+        };
+        if let (None, Some((&revision, newest))) = (&live, changes.last_key_value())
+            && newest.version > 0
+            && !is_terminating(newest)
+        {
+            return Err(refuse(
+                subject,
+                Refusal::DeletedInGap(self.history.last_before_gap(revision)),
+            ));
+        }
         changes.extend(live.clone().map(|live| (live.mod_revision, live)));
         let mut deletions = deletions(&changes);
         let last = match (deletions.pop(), &live) {
             (Some(last), None) => last,
             (Some(last), Some(live)) if last.is_incident_of(live) => last,
-            (_, Some(_)) => return Err(self.list_bursts(subject).await?),
+            (_, Some(_)) => return Err(self.list_bursts(subject)),
             _ if self.history.has_archive() => {
                 return Err(refuse(subject, Refusal::NotInArchive { key: text_of(&key) }));
             }
@@ -196,24 +218,37 @@ impl Search<'_, '_> {
         Ok(live)
     }
 
-    /// The error for a subject that exists, and whose moment the user has to choose.
-    async fn list_bursts(&mut self, subject: &Subject) -> Result<Error, Error> {
+    /// Reads the recent history once, for the bursts in a living subject. Returns the subject's own changes.
+    async fn read_recent(&mut self, subject: &Subject) -> Result<Changes, Error> {
+        let key = subject.key(&self.registry);
+        let mut changes = Changes::new();
         let mut log = DeletionLog::default();
         let range = self.registry.range();
-        let reading =
-            self.history.visit(&range, self.history.recent_start(BURSTS_SPAN), |change| {
-                log.record(&self.registry, std::slice::from_ref(subject), change);
-                Ok(())
-            });
-        reading.await?;
-        let bursts = log.bursts(&self.registry, |_, _| true);
-        let refusal =
-            if bursts.0.is_empty() { Refusal::NotDeleted } else { Refusal::Exists(bursts) };
-        Ok(refuse(subject, refusal))
+        let reading = self.history.visit_recent(&range, BURSTS_SPAN, |change| {
+            log.record(&self.registry, std::slice::from_ref(subject), change);
+            if change.key == key {
+                changes.insert(change.mod_revision, change.clone());
+            }
+            Ok(())
+        });
+        log.times = reading.await?;
+        self.bursts.insert(key, log.bursts(&self.registry, |_, _| true));
+        Ok(changes)
+    }
+
+    /// The error for a subject that exists, and whose moment the user has to choose.
+    fn list_bursts(&mut self, subject: &Subject) -> Error {
+        let refusal = match self.bursts.remove(&subject.key(&self.registry)) {
+            Some(bursts) if bursts.0.is_empty() => Refusal::NotDeleted,
+            Some(bursts) => Refusal::Exists(bursts),
+            None => Refusal::TerminatingCopy,
+        };
+        refuse(subject, refusal)
     }
 
     /// Reads the changes since the moment, and shortly before it unless the user has chosen it.
-    async fn finish(mut self, past: State, is_chosen: bool) -> Result<Incident, Error> {
+    async fn finish(mut self, mut past: State, is_chosen: bool) -> Result<Incident, Error> {
+        let old_policies = retain_volumes(&self.registry, &mut past)?;
         let mut first = past.revision.saturating_add(1);
         let mut live_subjects: Vec<KeyValue> = Vec::new();
         for subject in self.subjects.clone() {
@@ -230,6 +265,7 @@ impl Search<'_, '_> {
                 live_subjects.iter().map(|live| live.create_revision).fold(self.end, i64::max);
         }
         let mut restored_at: HashMap<Box<[u8]>, i64> = HashMap::new();
+        let mut first_deleted_at: HashMap<Box<[u8]>, i64> = HashMap::new();
         let mut log = DeletionLog::default();
         let range = self.registry.range();
         let reading = self.history.visit(&range, first, |change| {
@@ -239,6 +275,11 @@ impl Search<'_, '_> {
                 return Ok(());
             }
             let is_deletion = change.version == 0 || is_terminating(change);
+            // A creation follows a deletion, even if that lies in a gap.
+            if (is_deletion || change.version == 1) && past.slot(&change.key).is_some() {
+                let first = first_deleted_at.entry(change.key[..].into()).or_insert(revision);
+                *first = revision.min(*first);
+            }
             if is_deletion && revision > back_at || !is_deletion && is_restore(&past, change)? {
                 let last = restored_at.entry(change.key[..].into()).or_default();
                 *last = revision.max(*last);
@@ -257,6 +298,8 @@ impl Search<'_, '_> {
             Ok(())
         });
         let is_complete = reading.await? && self.history.covers(past.revision.saturating_add(1));
+        // An update can lead back to the old value without any deletion.
+        restored_at.retain(|key, at| first_deleted_at.get(key).is_some_and(|first| *first <= *at));
         if !is_complete && !live_subjects.is_empty() {
             self.warnings.push(Warning::Gap);
         }
@@ -264,7 +307,7 @@ impl Search<'_, '_> {
             self.suggest_other_moments(&log, &past);
         }
         let Self { registry, subjects, current, end, warnings, .. } = self;
-        Ok(Incident { past, current, registry, subjects, restored_at, end, warnings })
+        Ok(Incident { past, current, old_policies, registry, subjects, restored_at, end, warnings })
     }
 
     /// Returns the subject as it was at the moment, and records the end of its last deletion.
@@ -282,6 +325,12 @@ impl Search<'_, '_> {
                 Refusal::NotAlive { key: text_of(&key), revision: past.revision },
             ));
         };
+        let live_meta = live.as_ref().and_then(|live| Meta::of(&live.value));
+        let is_copy =
+            Meta::of(&old.value).zip(live_meta).is_some_and(|(old, live)| old.uid != live.uid);
+        if is_copy && !is_chosen {
+            return Err(self.list_bursts(subject));
+        }
         let changes = self.history.changes_of(&key, Some(past.revision)).await?;
         let unknown_end = if live.is_none() { self.history.oldest } else { 0 };
         self.end = self.end.max(deletions(&changes).last().map_or(unknown_end, |last| last.end));
@@ -297,7 +346,7 @@ impl Search<'_, '_> {
         if let Some(live) = live {
             let created = changes.get(&live.create_revision).unwrap_or(&live);
             if !is_same_object(&old, created) {
-                return Err(self.list_bursts(subject).await?);
+                return Err(self.list_bursts(subject));
             }
         }
         Ok(old)

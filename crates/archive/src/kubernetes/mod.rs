@@ -1,4 +1,5 @@
-//! What an undo must know about the keys and values of Kubernetes. Values are only read, never changed.
+//! What an undo must know about the keys and values of Kubernetes. The only field that it changes is the
+//! reclaim policy of a volume.
 //!
 //! The rule of an undelete: each object of a subject that was alive at one moment, and is now missing or
 //! terminating, gets the value that it had then. Alive means without a `deletionTimestamp`.
@@ -12,6 +13,8 @@
 //! | `bursts` | groups deletions, to suggest a moment |
 //! | `selection` | applies the rule |
 //! | `checks`, `contents`, `readability`, `warnings` | what each command checks before it writes objects |
+//! | `retain` | protects the volumes that come back |
+//! | `result` | the final check, which decides the exit code |
 //! | `confirmation` | checks that the written objects stay |
 //! | `order` | an order of writes that running controllers accept |
 
@@ -25,6 +28,8 @@ mod object;
 mod order;
 mod readability;
 mod registry;
+mod result;
+mod retain;
 mod selection;
 mod subject;
 mod warnings;
@@ -33,7 +38,7 @@ pub use bursts::Bursts;
 pub use incident::{Incident, Moment, Refusal};
 pub(crate) use order::sort_steps;
 pub use readability::Unreadable;
-pub use registry::Registry;
+pub use registry::{ObjectName, Registry};
 pub use selection::Omission;
 pub use subject::{InvalidSubject, Subject};
-pub use warnings::Warning;
+pub use warnings::{Danger, Warning};

@@ -8,7 +8,7 @@ use prost::Message;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny};
 
-const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+pub(super) const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 
 #[derive(Message)]
@@ -137,6 +137,10 @@ pub(super) struct VolumeSpec {
 #[derive(Deserialize, Message)]
 #[serde(default)]
 pub(super) struct ClaimReference {
+    #[prost(string, tag = "2")]
+    pub(super) namespace: String,
+    #[prost(string, tag = "3")]
+    pub(super) name: String,
     #[prost(string, tag = "4")]
     pub(super) uid: String,
 }
@@ -184,6 +188,25 @@ impl Job {
     pub(super) fn is_finished(&self) -> bool {
         let is_final = |it: &Condition| matches!(&*it.r#type, "Complete" | "Failed");
         self.status.conditions.iter().any(|it| is_final(it) && it.status == "True")
+    }
+}
+
+impl Volume {
+    /// Whether the data is destroyed when the volume is released.
+    pub(super) fn is_reclaimable(&self) -> bool {
+        matches!(&*self.spec.reclaim_policy, "Delete" | "Recycle")
+    }
+
+    pub(super) fn is_released(&self) -> bool {
+        matches!(&*self.status.phase, "Released" | "Failed")
+    }
+
+    /// `claim` is the living object that has the name of the volume's claim. A provisioner destroys a
+    /// released volume even if its claim is back.
+    pub(super) fn may_be_destroyed(&self, claim: Option<&Meta>) -> bool {
+        let uid = &self.spec.claim_ref.uid;
+        let has_lost_claim = !uid.is_empty() && claim.is_none_or(|claim| claim.uid != *uid);
+        self.is_reclaimable() && (self.is_released() || has_lost_claim)
     }
 }
 

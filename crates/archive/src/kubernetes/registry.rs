@@ -11,6 +11,7 @@ pub(super) const VOLUMES: &str = "persistentvolumes";
 pub(super) const SERVICES: &str = "services/specs";
 pub(super) const PODS: &str = "pods";
 pub(super) const JOBS: &str = "jobs";
+pub(super) const CRON_JOBS: &str = "cronjobs";
 pub(super) const SECRETS: &str = "secrets";
 
 /// The keys below an API server's `--etcd-prefix`.
@@ -27,6 +28,20 @@ pub(super) struct Path<'a> {
     pub(super) resource: &'a str,
     pub(super) namespace: Option<&'a str>,
     pub(super) name: &'a str,
+}
+
+/// An object in a message. It is displayed as its quoted key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectName {
+    key: String,
+    /// `KIND/NAME` and the namespace, as kubectl and `--kubernetes` take them.
+    pub(super) flags: String,
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.key)
+    }
 }
 
 impl Default for Registry {
@@ -71,6 +86,19 @@ impl Registry {
         }
     }
 
+    pub(super) fn object_name(&self, key: &[u8]) -> ObjectName {
+        let path = self.path(key);
+        let kind = if self.is_definition(key) { "crd".to_owned() } else { self.kind(key) };
+        let mut flags = format!("{kind}/{}", path.name);
+        if let Some(namespace) = path.namespace {
+            flags += &format!(" --namespace {namespace}");
+        }
+        ObjectName {
+            key: String::from_utf8_lossy(key).into_owned(),
+            flags: flags.escape_debug().to_string(),
+        }
+    }
+
     /// Whether the object is a role or a binding.
     pub fn is_permission(&self, key: &[u8]) -> bool {
         let resource = self.path(key).resource;
@@ -98,6 +126,15 @@ impl Registry {
             Some(Path { resource, namespace, name: name.unwrap_or(rest) })
         };
         parse().unwrap_or_default()
+    }
+
+    pub(super) fn key(&self, resource: &str, namespace: &str, name: &str) -> Vec<u8> {
+        self.cluster_scoped_key(resource, &format!("{namespace}/{name}"))
+    }
+
+    /// The keys of the object's namespace and definition.
+    pub(super) fn places_of(&self, key: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+        self.namespace_of(key).into_iter().chain([self.definition_of(key)])
     }
 
     /// The key of an object without a namespace.

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::object::{Meta, Owner, is_same_object, is_terminating};
-use super::registry::{CLAIMS, PODS, SECRETS};
+use super::registry::PODS;
 use super::subject::resource_of;
-use super::{Incident, Refusal, Subject, Warning};
+use super::{Danger, Incident, Refusal, Subject, Warning};
 use crate::state::Slot;
 use crate::{Action, Cluster, Error, Outcome, Plan, Step};
 
@@ -87,7 +87,6 @@ impl Incident {
             outcomes.extend(outcome.map(|outcome| (position, outcome)));
         }
         self.omit_orphans(&objects, &mut outcomes)?;
-        warnings.extend(self.younger_terminating_objects()?);
         let mut steps: Vec<Step<'a>> = Vec::new();
         for (position, outcome) in outcomes {
             let Object { key, slot, .. } = objects[position];
@@ -100,25 +99,19 @@ impl Incident {
         let mut plan = Plan::with_steps(cluster, steps, &self.past).await?;
         plan.registry = self.registry.clone();
         warnings.extend(plan.check_objects(&self.current).await?);
+        for danger in self.check_result(&plan, &self.current)? {
+            if let Danger::Volume(volume) = &danger {
+                warnings.remove(&Warning::VolumeReleased(volume.clone()));
+            }
+            warnings.insert(Warning::Danger(danger));
+        }
         Ok((plan, warnings))
     }
 
-    /// Names the objects that the deletion of a namespace has marked, and that did not exist at the moment.
-    fn younger_terminating_objects(&self) -> Result<Vec<Warning>, Error> {
-        let mut warnings = Vec::new();
-        for (key, slot) in self.current.entries() {
-            let is_younger =
-                self.past.slot(key).is_none() && self.registry.path(key).resource != PODS;
-            if is_younger
-                && let Some(namespace) =
-                    self.registry.namespace_of(key).filter(|it| self.is_subject(it))
-                && is_terminating(&self.current.read(slot)?)
-                && self.current.get(&namespace)?.is_none_or(|live| is_terminating(&live))
-            {
-                warnings.push(Warning::StaysTerminating(String::from_utf8_lossy(key).into_owned()));
-            }
-        }
-        Ok(warnings)
+    /// The keys of the moment that belong to the subjects.
+    pub(super) fn selected_keys(&self) -> Result<BTreeSet<&[u8]>, Error> {
+        let objects = self.objects()?;
+        Ok(self.select(&objects).into_iter().map(|position| objects[position].key).collect())
     }
 
     /// In the order of their keys.
@@ -163,11 +156,11 @@ impl Incident {
         Ok(objects)
     }
 
-    fn is_covered(&self, key: &[u8]) -> bool {
+    pub(super) fn is_covered(&self, key: &[u8]) -> bool {
         self.subjects.iter().any(|subject| subject.covers(&self.registry, key))
     }
 
-    fn is_subject(&self, key: &[u8]) -> bool {
+    pub(super) fn is_subject(&self, key: &[u8]) -> bool {
         self.subjects.iter().any(|subject| subject.key(&self.registry) == key)
     }
 
@@ -211,7 +204,9 @@ impl Incident {
         let hidden = self.other_missing(objects, selected).filter(|object| object.meta.is_none());
         let candidates =
             hidden.filter(|object| self.subjects.iter().any(|it| may_own(it, object.key)));
-        candidates.map(|object| self.unknown_owner(object)).collect()
+        candidates
+            .map(|object| Warning::UnknownOwner(self.registry.object_name(object.key)))
+            .collect()
     }
 
     /// Names the missing objects of the whole cluster that are often installed together with a namespace.
@@ -234,15 +229,6 @@ impl Incident {
         }
         let has_namespace = self.subjects.iter().any(|it| matches!(it, Subject::Namespace(_)));
         (has_namespace && !names.is_empty()).then_some(Warning::Outside(names))
-    }
-
-    fn unknown_owner(&self, object: &Object<'_>) -> Warning {
-        let path = self.registry.path(object.key);
-        let mut flags = format!("{}/{}", self.registry.kind(object.key), path.name);
-        if let Some(namespace) = path.namespace {
-            flags += &format!(" --namespace {namespace}");
-        }
-        Warning::UnknownOwner { key: object.key_text(), flags: flags.escape_debug().to_string() }
     }
 
     fn fate(&self, object: &Object<'_>) -> Result<Fate, Error> {
@@ -285,22 +271,17 @@ impl Incident {
         let is_subject = self.is_subject(object.key);
         let is_namespace = self.registry.is_namespace(object.key);
         let is_definition = self.registry.is_definition(object.key);
-        // The contents return into a new namespace or definition.
-        let is_irreplaceable =
-            path.resource == SECRETS || is_subject && !is_namespace && !is_definition;
         match outcome {
             None if fate == Fate::Hidden => Some(Warning::MayBeTerminating(object.key_text())),
-            Some(Outcome::LeftAlone) if path.resource == CLAIMS => {
-                let namespace = path.namespace.unwrap_or_default().to_owned();
-                Some(Warning::CopyOfClaim { namespace, name: path.name.to_owned() })
-            }
-            Some(Outcome::LeftAlone) if is_irreplaceable => Some(Warning::Copy(object.key_text())),
-            Some(Outcome::Omitted(_)) if is_subject => Some(Warning::LeftOut(object.key_text())),
             Some(Outcome::Planned) if is_namespace && !is_subject => {
                 Some(Warning::EmptyNamespace(path.name.to_owned()))
             }
             Some(Outcome::Planned) if is_definition && !is_subject => {
                 Some(Warning::EmptyDefinition(path.name.to_owned()))
+            }
+            Some(Outcome::Planned) => {
+                let policy = self.old_policies.get(object.key)?.clone();
+                Some(Warning::GetsRetain { volume: path.name.to_owned(), policy })
             }
             _ => None,
         }
@@ -353,11 +334,7 @@ impl Incident {
         let mut gone: Vec<usize> = Vec::new();
         for (position, object) in objects.iter().enumerate() {
             let is_gone = if is_planned(position) {
-                let places = [
-                    Some(self.registry.definition_of(object.key)),
-                    self.registry.namespace_of(object.key),
-                ];
-                places.iter().flatten().any(|place| deleted_places.contains(&place[..]))
+                self.registry.places_of(object.key).any(|place| deleted_places.contains(&place[..]))
             } else {
                 !object.dependents.is_empty()
                     && !matches!(self.fate(object)?, Fate::Alive | Fate::Hidden)

@@ -1,6 +1,6 @@
 //! What a plan tells its reader.
 
-use super::{Bursts, Unreadable};
+use super::{Bursts, ObjectName, Unreadable};
 
 /// A fact that needs a person's attention.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -17,17 +17,17 @@ pub enum Warning {
     #[error("the API server may become unable to list {kind:?}: {reason}")]
     Unreadable { kind: String, reason: Unreadable },
     #[error(
-        "the volume {0:?} is released and has the reclaim policy Delete: stop its provisioner now, and keep it stopped until the volume is bound again"
+        "the volume {0:?} is released, so its reclaim policy destroys it. If you need it, run: {patch}", patch = retain_command(.0)
     )]
     VolumeReleased(String),
     #[error(
-        "the volume {volume:?} of the claim {claim:?} is gone: unless its reclaim policy was Retain, delete the claim, create it again, and restore its data from a backup"
+        "the volume {volume:?} of the claim {claim:?} was deleted. If its disk still exists, as under the reclaim policy Retain, run 'undelete --kubernetes persistentvolumes/{}' before you start the controller managers. Otherwise the claim needs a new volume, and its data from a backup", .volume.escape_debug()
     )]
-    VolumeGone { claim: String, volume: String },
+    VolumeDeleted { claim: String, volume: String },
     #[error(
-        "the volume {volume:?} of the claim {claim:?} was deleted, but has kept its data, as under the reclaim policy Retain: bring it back with 'undelete --kubernetes persistentvolumes/{}' before you start the controller managers", .volume.escape_debug()
+        "the volume {volume:?} comes back with the reclaim policy Retain instead of {policy:?}: check that its disk still exists"
     )]
-    VolumeRetained { claim: String, volume: String },
+    GetsRetain { volume: String, policy: String },
     #[error(
         "the volume {volume:?} of the claim {claim:?} is now bound to another claim: free the volume, and remove its claimRef"
     )]
@@ -45,6 +45,10 @@ pub enum Warning {
     #[error("the Job {0:?} had not finished, and will run again")]
     JobRunsAgain(String),
     #[error(
+        "the CronJob {0:?} may run again, because it gets its old time of the last run: if that would do harm, suspend it until its next run is due"
+    )]
+    CronJobRunsAgain(String),
+    #[error(
         "these {kind:?} are encrypted or CBOR, so their owners, volumes, addresses and deletion marks were not checked: {}", name_list(.names)
     )]
     Unchecked { kind: String, names: Vec<String> },
@@ -57,9 +61,9 @@ pub enum Warning {
     #[error("the definition {0:?} comes back without its objects: undelete it next")]
     EmptyDefinition(String),
     #[error(
-        "{key:?} is gone too, but is encrypted or CBOR, so its owner is unknown: 'undelete --kubernetes {flags}' brings it back"
+        "{0} is gone too, but is encrypted or CBOR, so its owner is unknown: 'undelete --kubernetes {flags}' brings it back", flags = .0.flags
     )]
-    UnknownOwner { key: String, flags: String },
+    UnknownOwner(ObjectName),
     #[error(
         "objects of the kinds {kinds:?} were deleted just before, as by 'kubectl delete -f' or Helm: if that was part of the mistake, use --at {revision}"
     )]
@@ -72,10 +76,6 @@ pub enum Warning {
         "{subject} was deleted later, and has changed since this moment: an undelete of it alone goes back only to revision {revision}"
     )]
     LaterMoment { subject: String, revision: i64 },
-    #[error(
-        "{0:?} is younger than this moment, and stays terminating: save it with a later --at, or name it alone in --kubernetes"
-    )]
-    StaysTerminating(String),
     #[error("objects were deleted later too:{0}")]
     LaterDeletions(Bursts),
     #[error(
@@ -83,36 +83,66 @@ pub enum Warning {
     )]
     Gap,
     #[error(
-        "a copy with another UID stands in the place of {0:?}: if you need the original, delete the copy and repeat the command"
-    )]
-    Copy(String),
-    #[error(
-        "a copy with another UID stands in the place of the claim {name:?}. Deleting the copy can destroy its own volume, so first give that volume the reclaim policy Retain. For the original, then run 'kubectl -n {} delete pvc {} --wait=false', remove the copy's finalizers, and repeat the command", .namespace.escape_debug(), .name.escape_debug()
-    )]
-    CopyOfClaim { namespace: String, name: String },
-    #[error(
         "these objects outside the namespace are gone too: {}. Name those that belong to the mistake in further --kubernetes flags", name_list(.0)
     )]
     Outside(Vec<String>),
-    #[error("{0:?} does not come back, for the reason in the plan")]
-    LeftOut(String),
     #[error(
         "{0:?} was being deleted then, and is left out: 'undelete --kubernetes' brings back its last living value"
     )]
     WasTerminating(String),
+    #[error(transparent)]
+    Danger(Danger),
+}
+
+/// A finding of the final check, with the next step.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Danger {
+    #[error(
+        "the volume {0:?} is released or loses its claim, so its reclaim policy destroys it. Run now: {patch}", patch = retain_command(.0)
+    )]
+    Volume(String),
+    #[error(
+        "the volume {0:?} cannot be decoded, so its reclaim policy may destroy it. Once it exists, run: {patch}", patch = retain_command(.0)
+    )]
+    UnreadableVolume(String),
+    #[error(
+        "{0} cannot be decoded: check with kubectl that it is not terminating, and that its volume has the reclaim policy Retain"
+    )]
+    UnreadableClaim(ObjectName),
+    #[error(
+        "{0} stays terminating: save it with 'undelete --kubernetes {flags}', without --at", flags = .0.flags
+    )]
+    Terminating(ObjectName),
+    #[error(
+        "a copy with another UID stands in the place of {0}: if you need the original, delete the copy and repeat the command"
+    )]
+    Copy(ObjectName),
+    #[error(
+        "a copy with another UID stands in the place of the claim {0}. Deleting the copy can destroy its own volume, so first give that volume the reclaim policy Retain. For the original, then run 'kubectl delete {flags} --wait=false', remove the copy's finalizers, and repeat the command", flags = .0.flags
+    )]
+    CopyOfClaim(ObjectName),
+    #[error("{0} was deleted again: if you need it, add --include-deleted-again")]
+    DeletedAgain(ObjectName),
+    #[error(
+        "{0} cannot last without its owner, namespace or definition: undelete that object first, after deleting any copy of it, and repeat the command"
+    )]
+    Orphan(ObjectName),
+    #[error(
+        "{0} does not come back, for the reason in the plan: repeat the command, or create it again"
+    )]
+    LeftOut(ObjectName),
+}
+
+fn retain_command(volume: &str) -> String {
+    let patch = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+    format!("kubectl patch pv {} -p '{patch}'", volume.escape_debug())
 }
 
 impl Warning {
     /// Whether the command has to fail, after it has written the rest of its plan.
     pub fn is_failure(&self) -> bool {
-        matches!(
-            self,
-            Self::Copy(_)
-                | Self::CopyOfClaim { .. }
-                | Self::LeftOut(_)
-                | Self::StaysTerminating(_)
-                | Self::WasTerminating(_)
-        )
+        matches!(self, Self::Danger(_) | Self::WasTerminating(_))
     }
 }
 

@@ -1,6 +1,6 @@
 //! `undelete --kubernetes`: plans to bring back namespaces, definitions and single objects.
 
-use castd_archive::kubernetes::{Incident, Moment, Subject};
+use castd_archive::kubernetes::{Danger, Incident, Moment, Subject};
 use castd_archive::{Archive, Cluster, KeyRange, Target};
 use castd_common::cli::Failure;
 use serde_json::json;
@@ -55,7 +55,22 @@ pub(super) async fn run(
         },
         warnings,
     };
-    writer.run(&mut plan).await
+    if !options.writing.apply {
+        return writer.run(&mut plan).await;
+    }
+    let written = writer.write(&mut plan).await;
+    if plan.writes_objects() {
+        // The writes were refused or interrupted, so there is no result to check.
+        return written;
+    }
+    let live = cluster.current_state(&range, console).await.map_err(failure)?;
+    let dangers = incident.check_result(&plan, &live).map_err(failure)?;
+    let mut lines: Vec<String> = dangers.iter().map(Danger::to_string).collect();
+    if lines.is_empty() {
+        return written;
+    }
+    lines.extend(written.err().map(|failure| failure.text));
+    Err(Failure::new(1, lines.join("\n")))
 }
 
 fn subjects(options: &Undelete) -> Result<Vec<Subject>, Failure> {

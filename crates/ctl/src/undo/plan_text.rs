@@ -54,7 +54,7 @@ fn heading(step: &Step<'_>, layout: Layout<'_>) -> &'static str {
             "left out, because their controller replaces them"
         }
         (Outcome::Omitted(Omission::DeletedAgain), _) => {
-            "left out, because they were deleted again"
+            "left out without --include-deleted-again, because they were deleted again"
         }
         (Outcome::Omitted(Omission::Orphan), _) => {
             "left out until their owner, namespace or definition is back"
@@ -213,8 +213,12 @@ fn row_text(row: &[&Step<'_>], layout: Layout<'_>) -> String {
     if let Some((from, to)) = times.clone().min().zip(times.max()) {
         text += &format!(" ({})", span_text(from, to));
     }
-    match row.iter().filter(|step| step.is_planned() && step.lease() != 0).count() {
+    let has_lease = |step: &Step<'_>| step.lease() != 0 || step.deletes_leased_key;
+    match row.iter().filter(|step| step.is_planned() && has_lease(step)).count() {
         0 => text,
+        count if first.action == Action::Delete => {
+            format!("{text}, {count} with a lease, as a held lock has")
+        }
         count => format!("{text}, {count} with a lease"),
     }
 }

@@ -45,7 +45,8 @@ impl Writer<'_> {
         if lines.is_empty() { Ok(()) } else { Err(Failure::new(1, lines.join("\n"))) }
     }
 
-    async fn write(&self, plan: &mut Plan<'_>) -> Result<(), Failure> {
+    /// As [`Self::run`], but no warning makes it fail.
+    pub(super) async fn write(&self, plan: &mut Plan<'_>) -> Result<(), Failure> {
         let console = self.console;
         if !plan.steps.iter().any(Step::is_planned) {
             self.print_plan(&plan.steps)?;
@@ -174,6 +175,7 @@ fn step_json(step: &Step<'_>) -> Value {
         "action": action,
         "outcome": outcome,
         "error": error,
+        "deletes_leased_key": step.deletes_leased_key,
         "revision": step.revision,
         "time": step.time.map(|time| time.to_string()),
     })

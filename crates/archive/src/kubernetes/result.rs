@@ -1,0 +1,176 @@
+//! The final check of an undelete. It judges the objects as the undelete leaves them, whatever the
+//! accident was. The *target* is the subjects with their contents and dependents.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use super::object::{Claim, Meta, Owner, Volume, decode, is_terminating};
+use super::registry::{CLAIMS, PODS, SECRETS, VOLUMES};
+use super::subject::resource_of;
+use super::{Danger, Incident, Omission};
+use crate::{Error, Outcome, Plan, State, Step};
+
+/// An object after the undelete.
+struct Object {
+    /// `None` if the value cannot be decoded.
+    meta: Option<Meta>,
+    claim: Option<Claim>,
+    volume: Option<Volume>,
+}
+
+type Objects<'a> = BTreeMap<&'a [u8], Object>;
+
+impl Object {
+    fn is_terminating(&self) -> bool {
+        self.meta.as_ref().is_some_and(Meta::is_terminating)
+    }
+}
+
+impl Incident {
+    /// Names all that is lost or in danger if the steps that are still planned are written over `live`.
+    ///
+    /// # Errors
+    /// If a temporary file cannot be read.
+    pub fn check_result(&self, plan: &Plan<'_>, live: &State) -> Result<BTreeSet<Danger>, Error> {
+        let objects = self.objects_after(plan, live)?;
+        let selected = self.selected_keys()?;
+        let is_target = |key: &[u8]| selected.contains(key) || self.is_covered(key);
+        let needed = self.needed_keys(&objects, is_target);
+        let doomed = self.doomed_keys(&objects);
+        let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
+        for (&key, object) in &objects {
+            let resource = self.registry.path(key).resource;
+            let name = || self.registry.object_name(key);
+            let claim_ref = object.volume.as_ref().map(|volume| &volume.spec.claim_ref);
+            let claim_key = claim_ref.map(|it| self.registry.key(CLAIMS, &it.namespace, &it.name));
+            let matters = is_target(key)
+                || needed.contains(key)
+                || claim_key.as_deref().is_some_and(is_target);
+            if object.is_terminating()
+                && resource != PODS
+                && (matters || self.is_newly_marked(key)?)
+            {
+                dangers.insert(Danger::Terminating(name()));
+            }
+            if !matters {
+                continue;
+            }
+            let claim_key = claim_key.filter(|key| !doomed.contains(&key[..]));
+            let claim = claim_key.and_then(|key| objects.get(&key[..])?.meta.as_ref());
+            dangers.extend(match (resource, &object.volume) {
+                (VOLUMES, None) => Some(Danger::UnreadableVolume(self.registry.name(key))),
+                (VOLUMES, Some(volume)) if volume.may_be_destroyed(claim) => {
+                    Some(Danger::Volume(self.registry.name(key)))
+                }
+                (CLAIMS, _) if object.meta.is_none() => Some(Danger::UnreadableClaim(name())),
+                (CLAIMS, _) if doomed.contains(key) && !object.is_terminating() => {
+                    Some(Danger::Orphan(name()))
+                }
+                _ => None,
+            });
+        }
+        Ok(dangers)
+    }
+
+    fn objects_after<'a>(&self, plan: &Plan<'a>, live: &'a State) -> Result<Objects<'a>, Error> {
+        let present = live.entries().map(|(key, slot)| (key, live.read(slot)));
+        let planned = plan.planned_objects().map(|step| (step.key, plan.value_of(step)));
+        let mut objects = Objects::new();
+        for (key, pair) in present.chain(planned) {
+            let value = pair?.value;
+            let mut object = Object { meta: Meta::of(&value), claim: None, volume: None };
+            match self.registry.path(key).resource {
+                CLAIMS => object.claim = decode(&value),
+                VOLUMES => object.volume = decode(&value),
+                _ => {}
+            }
+            objects.insert(key, object);
+        }
+        Ok(objects)
+    }
+
+    /// The definitions and volumes of the target's objects.
+    fn needed_keys(
+        &self,
+        objects: &Objects<'_>,
+        is_target: impl Fn(&[u8]) -> bool,
+    ) -> HashSet<Vec<u8>> {
+        let keys = self.past.entries().map(|(key, _)| key).chain(objects.keys().copied());
+        let mut needed = HashSet::new();
+        for key in keys.filter(|key| is_target(key)) {
+            needed.insert(self.registry.definition_of(key));
+            if let Some(Object { claim: Some(claim), .. }) = objects.get(key) {
+                needed.insert(self.registry.cluster_scoped_key(VOLUMES, &claim.spec.volume_name));
+            }
+        }
+        needed
+    }
+
+    /// The objects that Kubernetes will delete: each is terminating, or loses its namespace, its
+    /// definition or all its owners.
+    fn doomed_keys<'a>(&self, objects: &Objects<'a>) -> HashSet<&'a [u8]> {
+        let mut doomed: HashSet<&[u8]> = HashSet::new();
+        loop {
+            let mut uids: HashSet<&str> = HashSet::new();
+            // An encrypted object hides its UID. Its resource or group, and its name, stand for it.
+            let mut hidden: HashSet<(&str, &str)> = HashSet::new();
+            for (key, object) in objects.iter().filter(|(key, _)| !doomed.contains(*key)) {
+                let path = self.registry.path(key);
+                match &object.meta {
+                    Some(meta) => uids.insert(&meta.uid),
+                    None => hidden.insert((first_segment(path.resource), path.name)),
+                };
+            }
+            let stays = |owner: &Owner| {
+                uids.contains(&*owner.uid)
+                    || hidden.contains(&(first_segment(&owner.api_version), &*owner.name))
+                    || hidden.contains(&(first_segment(&resource_of(&owner.kind)), &*owner.name))
+            };
+            let count_before = doomed.len();
+            for (&key, object) in objects {
+                let owners = object.meta.as_ref().map_or(&[][..], |meta| &meta.owner_references);
+                let is_orphan = !owners.is_empty() && !owners.iter().any(stays);
+                let loses_place = self.registry.places_of(key).any(|it| doomed.contains(&it[..]));
+                if object.is_terminating() || is_orphan || loses_place {
+                    doomed.insert(key);
+                }
+            }
+            if doomed.len() == count_before {
+                return doomed;
+            }
+        }
+    }
+
+    /// Whether a terminating object is a definition or a volume that was marked after the moment.
+    fn is_newly_marked(&self, key: &[u8]) -> Result<bool, Error> {
+        let holds_data =
+            self.registry.is_definition(key) || self.registry.path(key).resource == VOLUMES;
+        Ok(holds_data && !self.past.get(key)?.as_ref().is_some_and(is_terminating))
+    }
+
+    /// Names a subject, claim or Secret that was alive at the moment, and does not come back.
+    fn left_out(&self, step: &Step<'_>) -> Option<Danger> {
+        let resource = self.registry.path(step.key).resource;
+        if ![CLAIMS, SECRETS].contains(&resource) && !self.is_subject(step.key) {
+            return None;
+        }
+        let name = self.registry.object_name(step.key);
+        let is_place =
+            self.registry.is_namespace(step.key) || self.registry.is_definition(step.key);
+        match step.outcome {
+            Outcome::Planned | Outcome::Done | Outcome::Omitted(Omission::WasTerminating) => None,
+            // The contents return into a new namespace or definition.
+            Outcome::LeftAlone if is_place => None,
+            Outcome::LeftAlone if resource == CLAIMS => Some(Danger::CopyOfClaim(name)),
+            Outcome::LeftAlone => Some(Danger::Copy(name)),
+            Outcome::Omitted(Omission::DeletedAgain) | Outcome::Undone => {
+                Some(Danger::DeletedAgain(name))
+            }
+            Outcome::Omitted(Omission::Orphan) => Some(Danger::Orphan(name)),
+            _ => Some(Danger::LeftOut(name)),
+        }
+    }
+}
+
+fn first_segment(path: &str) -> &str {
+    path.split('/').next().unwrap_or_default()
+}
