@@ -39,6 +39,8 @@ pub(crate) enum LoadError {
          left with `loadtest clean`"
     )]
     PrefixInUse(String),
+    #[error("{source}\nHint: {hint}")]
+    Hinted { source: Box<LoadError>, hint: String },
     #[error("interrupted")]
     Interrupted,
     /// Options that are wrong or contradict each other.

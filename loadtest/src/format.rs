@@ -74,6 +74,14 @@ impl Table {
         self.failed_cells.extend(column.map(|column| (self.rows.len() - 1, column)));
     }
 
+    /// Adds a text to the cell of the last row below this heading.
+    pub(crate) fn append_to_last(&mut self, heading: &str, text: &str) {
+        let column = self.rows[0].iter().position(|it| it == heading);
+        if let (Some(column), Some(row)) = (column, self.rows.last_mut()) {
+            row[column] += text;
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.len() == 1
     }

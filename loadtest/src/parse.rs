@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use castd_common::go::parse_duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -17,22 +18,23 @@ pub(crate) fn default_threads() -> usize {
     if cores > 2 { 2 } else { 1 }
 }
 
-/// Parses a duration: `500ms`, `10s`, `2m`, `1h`; a number without a unit is seconds.
+/// Parses a duration as Go does: `500ms`, `1.5s`, `1m30s`. A number without a unit is seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_start);
-    let number: f64 = number.parse().map_err(|_| format!("not a duration: {text:?}"))?;
-    let seconds = match unit {
-        "ms" => number / 1e3,
-        "" | "s" => number,
-        "m" => number * 60.0,
-        "h" => number * 3600.0,
-        _ => return Err(format!("unknown unit {unit:?}: use ms, s, m or h")),
+    let (_, unit) = split_unit(text);
+    let default_unit = if unit.is_empty() { "s" } else { "" };
+    let duration = match parse_duration(&format!("{text}{default_unit}")) {
+        Ok(duration) if !text.starts_with('-') => duration.to_std(),
+        _ => return Err(format!("not a duration such as 500ms, 10s, 1m30s or 2h: {text:?}")),
     };
-    if seconds > SECONDS_MAX {
+    if duration.as_secs_f64() > SECONDS_MAX {
         return Err(format!("too long: {text:?}"));
     }
-    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+    Ok(duration)
+}
+
+/// Splits a text after its leading decimal number.
+fn split_unit(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()))
 }
 
 /// Parses a duration of at least a millisecond.
@@ -69,12 +71,11 @@ pub(crate) fn rate(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Parses a number of bytes: `256`, `4k`, `4KB`, `4KiB`, `2GiB`.
+/// Parses a number of bytes: `256`, `4k`, `4KB`, `4KiB`, `1.5GB`.
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
-    let unit_start = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_start);
+    let (number, unit) = split_unit(text);
     let invalid = || format!("not a size such as 256, 4k or 2MiB: {text:?}");
-    let factor = match unit.trim().to_ascii_lowercase().as_str() {
+    let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "k" | "kb" => 1000,
         "m" | "mb" => 1_000_000,
@@ -84,7 +85,13 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
         "gib" => 1 << 30,
         _ => return Err(invalid()),
     };
-    number.parse().ok().and_then(|number: u64| number.checked_mul(factor)).ok_or_else(invalid)
+    let bytes = number.parse::<f64>().map_err(|_| invalid())? * factor as f64;
+    let is_part_of_a_byte = factor == 1 && bytes.fract() != 0.0;
+    if is_part_of_a_byte || bytes > u64::MAX as f64 {
+        Err(invalid())
+    } else {
+        Ok(bytes.round() as u64)
+    }
 }
 
 /// Parses the size of one value or write.
@@ -123,6 +130,7 @@ mod tests {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("10"), Ok(Duration::from_secs(10)));
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
+        assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
         for text in ["", "s", "-1s", "10x", "1e999s", "1.2.3"] {
             assert!(duration(text).is_err(), "{text:?}");
@@ -144,7 +152,8 @@ mod tests {
     #[test]
     fn bytes_shares_and_timestamps_are_parsed() {
         assert_eq!(["256", "4k", "4 KiB"].map(bytes), [Ok(256), Ok(4000), Ok(4096)]);
-        assert!(["", "k", "-1", "1.5k", "2GiB"].iter().all(|text| value_bytes(text).is_err()));
+        assert_eq!(bytes("1.5GB"), Ok(1_500_000_000));
+        assert!(["", "k", "-1", "1.5", "2GiB"].iter().all(|text| value_bytes(text).is_err()));
         assert_eq!(["0.5", "50%"].map(share), [Ok(0.5), Ok(0.5)]);
         assert!(["1.1", "101%", "NaN", "-1"].iter().all(|text| share(text).is_err()));
         assert_eq!(timestamp("1970-01-01T01:01:00+01:00").unwrap(), timestamp("60").unwrap());

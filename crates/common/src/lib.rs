@@ -3,12 +3,14 @@
 //! | modules | contents |
 //! |---|---|
 //! | [`cli`] | command lines as in etcd's tools, exit codes, tables, progress bars |
+//! | [`diagnose`] | hints for a wrong port or certificate, also for `loadtest` |
 //! | [`logging`] | logs in etcd's format |
 //! | [`go`] | Go's formats and error texts |
 //! | [`expiry`], [`holders`] | warnings that both a member and `castctl top` give |
 //! | [`fetch`], [`os`], [`signals`] | an HTTP client, calls of the operating system, signals for process 1 |
 
 pub mod cli;
+pub mod diagnose;
 pub mod expiry;
 pub mod fetch;
 pub mod go;

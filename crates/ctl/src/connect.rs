@@ -8,6 +8,7 @@ use castd_client::{
     Client, ClientOptions, ConnectError, Credentials, Error, Rpc, StreamRpc, connect_error, srv,
 };
 use castd_common::cli::{Failure, Security};
+use castd_common::diagnose::NO_TLS_HINT;
 use castd_common::go::with_go_text;
 use castd_tls::HandshakeFailure;
 use tonic::{Code, Status, Streaming};
@@ -28,9 +29,6 @@ const EXCEEDED: &str = "context deadline exceeded";
 
 /// Users or roles changed while a request was on its way. The request had no effect.
 const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
-
-pub(super) const NO_TLS_HINT: &str =
-    "the server does not answer with TLS: try http://, without --cacert and --cert";
 
 /// The exit code when there is no connection.
 pub(super) const BAD_CONNECTION: u8 = 2;

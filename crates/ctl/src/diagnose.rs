@@ -1,17 +1,11 @@
-//! Finds out why a server does not serve a request. gRPC hides the reason, and HTTP/1.1 shows it.
-
-use std::time::Duration;
+//! Adds the cause to the error of a command whose server has served no request.
 
 use castd_common::cli::Failure;
-use castd_common::fetch::fetch;
-use castd_tls::{Connector, HandshakeFailure};
+use castd_common::diagnose::hint;
 use futures::future::join_all;
-use tokio::time::timeout;
 
 use super::args::{Cli, Command, Global, Snapshot};
-use super::connect::{NO_TLS_HINT, Servers};
-
-const TIMEOUT: Duration = Duration::from_secs(1);
+use super::connect::Servers;
 
 /// Parts of the errors that a wrong port or a refused certificate causes.
 const SYMPTOMS: [&str; 6] = [
@@ -49,9 +43,8 @@ pub(super) async fn with_cause(mut failure: Failure, global: Global, is_silent: 
     let Ok(Servers { options, .. }) = Servers::new(&Global { user: None, ..global }).await else {
         return failure;
     };
-    let probes =
-        options.endpoints.iter().map(|it| timeout(TIMEOUT, probe(it, options.tls.as_deref())));
-    if let Some(cause) = join_all(probes).await.into_iter().flatten().flatten().next() {
+    let probes = options.endpoints.iter().map(|it| hint(it, options.tls.as_deref()));
+    if let Some(cause) = join_all(probes).await.into_iter().flatten().next() {
         let error = failure.text.split("\nHint: ").next().unwrap_or_default();
         match error {
             "" => eprintln!("Hint: {cause}"),
@@ -59,30 +52,4 @@ pub(super) async fn with_cause(mut failure: Failure, global: Global, is_silent: 
         }
     }
     failure
-}
-
-async fn probe(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
-    match fetch(endpoint, "/members", tls).await {
-        Ok(response) if response.headers().contains_key("x-etcd-cluster-id") => Some(format!(
-            "{endpoint} is a peer URL; --endpoints needs a client URL, usually with port 2379"
-        )),
-        Ok(_) => {
-            // Unlike `endpoint status`, this needs no login, which is impossible without a quorum.
-            let health = fetch(endpoint, "/health?exclude=NOSPACE", tls).await.ok()?;
-            String::from_utf8_lossy(health.body()).contains("RAFT NO LEADER").then(|| {
-                format!("{endpoint} has no leader; a majority of the members must run and reach each other")
-            })
-        }
-        Err(error) => match HandshakeFailure::of(&error)? {
-            HandshakeFailure::NotTls => Some(NO_TLS_HINT.to_owned()),
-            HandshakeFailure::CertificateRequired => Some(format!(
-                "{endpoint} needs a client certificate of its CA: see --cert and --key"
-            )),
-            HandshakeFailure::Refused => Some(format!(
-                "{endpoint} refuses the client certificate: is --cert signed by the server's \
-                 --trusted-ca-file, valid today, and meant for clients? The server's log has the reason"
-            )),
-            _ => None,
-        },
-    }
 }

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use castd_client::Credentials;
 use castd_tls::{Connector, KeyPairFiles, TlsOptions};
 use clap::{Arg, Args};
+use futures::future::join_all;
 
 use crate::client::{Endpoint, Security};
 use crate::error::LoadError;
+use crate::runtime::block_on;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
@@ -100,6 +102,26 @@ impl ConnectionArgs {
         let tls = tls.map_err(LoadError::Usage)?.map(Arc::new);
         let security = Security { tls, user: self.credentials()? };
         Ok(endpoints.into_iter().map(|endpoint| endpoint.with_security(&security)).collect())
+    }
+
+    /// Adds castctl's hint to the error of a call, if an endpoint shows its cause.
+    pub(super) fn explain(&self, error: LoadError) -> LoadError {
+        if !matches!(
+            error,
+            LoadError::Connect(_) | LoadError::Call { .. } | LoadError::Server { .. }
+        ) {
+            return error;
+        }
+        match self.hint() {
+            Some(hint) => LoadError::Hinted { source: Box::new(error), hint },
+            None => error,
+        }
+    }
+
+    pub(super) fn hint(&self) -> Option<String> {
+        let hints =
+            block_on(async { Ok(join_all(self.endpoints()?.iter().map(Endpoint::hint)).await) });
+        hints.ok()?.into_iter().flatten().next()
     }
 
     fn credentials(&self) -> Result<Option<Credentials>, LoadError> {

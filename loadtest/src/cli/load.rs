@@ -84,15 +84,22 @@ impl LoadArgs {
         };
         output.publish(|| {
             let is_shown = !self.no_progress && std::io::stderr().is_terminal();
-            let progress =
-                is_shown.then(|| Progress::show(vec![(name.to_owned(), plan.meter.clone())]));
-            let result = SingleReport::from(work(&plan)?);
+            let progress = is_shown.then(|| {
+                Progress::show(vec![(name.to_owned(), plan.meter.clone())], plan.connecting.clone())
+            });
+            let result =
+                SingleReport::from(work(&plan).map_err(|error| self.connection.explain(error))?);
             drop(progress);
             if result.unsent > 0 && self.total.is_none() {
                 eprintln!("loadtest: {} calls of --rate could not be sent", result.unsent);
             }
             for note in plan.endpoints.iter().filter_map(Endpoint::stream_limit_note) {
                 eprintln!("loadtest: {note}");
+            }
+            if result.latency.count == 0
+                && let Some(hint) = self.connection.hint()
+            {
+                eprintln!("Hint: {hint}");
             }
             let has_passed =
                 result.broken_guarantees() == 0 && result.failures() <= self.max_errors;

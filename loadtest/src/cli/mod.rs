@@ -28,7 +28,7 @@ use single::SingleCommand;
 
 /// Puts load on castd, etcd, or any other server that speaks etcd's v3 API.
 #[derive(Debug, Parser)]
-#[command(name = "loadtest", version, propagate_version = true)]
+#[command(name = "loadtest", version, propagate_version = true, help_template = help_template())]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -70,6 +70,23 @@ pub(crate) enum Command {
     Chaos(ChaosArgs),
     /// Run simulated clusters under faults, one for each seed, and check their guarantees.
     Sim(SimArgs),
+}
+
+/// clap lists all commands under one heading, so this template has its own lists.
+fn help_template() -> String {
+    let all = Command::augment_subcommands(clap::Command::new("loadtest"));
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for command in all.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = command.get_name();
+        template += match name {
+            "run" => "\nCommands to test your cluster:\n",
+            "put" => "\nSingle workloads, for disposable servers:\n",
+            "compare" => "\nCommands that start their own servers:\n",
+            _ => "",
+        };
+        template += &format!("  {name:<13} {}\n", command.get_about().unwrap_or_default());
+    }
+    template + "\nOptions:\n{options}"
 }
 
 /// Runs a command. Returns whether it found no failure.

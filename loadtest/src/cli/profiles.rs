@@ -1,5 +1,6 @@
 //! The commands around profiles and their reports.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +10,7 @@ use clap::builder::NonEmptyStringValueParser;
 use super::connection::{ConnectionArgs, with_variable};
 use crate::commands::diff::{Diff, Run};
 use crate::commands::merge::merge;
-use crate::commands::record::record;
+use crate::commands::record::{Recording, record};
 use crate::commands::run::{self, DEFAULT_PREFIX, Settings};
 use crate::error::LoadError;
 use crate::format::Table;
@@ -61,7 +62,7 @@ pub(crate) struct RunArgs {
     /// Prepare, then start at this time: 2030-01-31T12:00:00Z, or seconds since 1970.
     #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
     start_at: Option<SystemTime>,
-    /// Where each endpoint serves /metrics [default: at the endpoint].
+    /// Where each endpoint, or each member behind the endpoints, serves /metrics [default: at the endpoint].
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     metrics_urls: Vec<String>,
     /// Show no progress.
@@ -91,10 +92,12 @@ impl RunArgs {
             fails_over: self.failover,
             shows_progress: !self.no_progress,
         };
-        self.validate(&profile, &settings)?;
+        self.validate(&profile)?;
         interrupt::catch()?;
         let scale = self.scale.unwrap_or(profile.scale());
-        let run = |profile: &Profile, scale| run::run(profile, scale, &settings);
+        let run = |profile: &Profile, scale| {
+            run::run(profile, scale, &settings).map_err(|error| self.connection.explain(error))
+        };
         self.output.output().publish(|| {
             if self.find_limit {
                 Ok(run::find_limit(&profile, scale, self.time_limit, run)?.report())
@@ -104,15 +107,13 @@ impl RunArgs {
         })
     }
 
-    fn validate(&self, profile: &Profile, settings: &Settings) -> Result<(), LoadError> {
+    fn validate(&self, profile: &Profile) -> Result<(), LoadError> {
         let problem = if self.scale == Some(0) {
             "the scale must be at least 1"
         } else if (self.scale.is_some() || self.find_limit) && !profile.is_scaled() {
             "nothing in this profile depends on the scale"
         } else if self.start_at.is_some_and(|start| start < SystemTime::now()) {
             "--start-at is in the past"
-        } else if ![0, settings.endpoints.len()].contains(&self.metrics_urls.len()) {
-            "--metrics-urls needs one URL for each endpoint"
         } else if self
             .output
             .output()
@@ -174,10 +175,15 @@ impl RecordArgs {
         let metrics_urls = self.connection.resolve(&self.metrics_urls)?;
         self.output.as_deref().map(check_path).transpose()?;
         interrupt::catch()?;
-        let profile = record(&self.connection.endpoints()?, &metrics_urls, self.duration)?;
+        let Recording { profile, comparison } =
+            record(&self.connection.endpoints()?, &metrics_urls, self.duration)
+                .map_err(|error| self.connection.explain(error))?;
         match &self.output {
             Some(path) => write_file(path, &profile)?,
             None => print!("{profile}"),
+        }
+        if self.output.is_some() || !std::io::stdout().is_terminal() {
+            eprint!("{comparison}");
         }
         Ok(true)
     }
@@ -195,7 +201,8 @@ pub(crate) struct CleanArgs {
 
 impl CleanArgs {
     pub(super) fn run(&self) -> Result<bool, LoadError> {
-        let removed = run::clean(&self.connection.endpoints()?, &self.prefix)?;
+        let removed = run::clean(&self.connection.endpoints()?, &self.prefix)
+            .map_err(|error| self.connection.explain(error))?;
         println!(
             "removed {} runs in {:?}: {} leases with their keys, and {} other keys",
             removed.runs, self.prefix, removed.leases, removed.keys

@@ -98,6 +98,11 @@ impl Endpoint {
             .map_err(|error| failed(&error))
     }
 
+    /// Explains why the endpoint serves no call, if it is a peer URL or wants another certificate.
+    pub(crate) async fn hint(&self) -> Option<String> {
+        castd_common::diagnose::hint(&self.to_string(), self.security.tls.as_deref()).await
+    }
+
     /// A sentence for the user, if more connections were opened than planned.
     pub(crate) fn stream_limit_note(&self) -> Option<String> {
         let limit = self.traffic.stream_limit();

@@ -13,7 +13,7 @@ use super::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 16 << 20;
-/// A balancer leads each request to some member.
+/// How often a balancer is asked, until it leads to the wanted member.
 const BALANCER_ATTEMPTS: usize = 8;
 const ID_METRICS: [&str; 3] =
     ["etcd_server_id{", "etcd_network_active_peers{", "etcd_network_known_peers{"];
@@ -41,9 +41,30 @@ impl Scrape {
 
     /// `None` if no member answers at this address. A proxy's own metrics say nothing of a member.
     pub(crate) async fn of(endpoint: &Endpoint) -> Option<Self> {
-        let body = tokio::time::timeout(TIMEOUT, get(endpoint)).await.ok()??;
-        let scrape = Self::parse(str::from_utf8(&body).ok()?, Instant::now());
-        scrape.member_id().is_some().then_some(scrape)
+        Self::of_page(endpoint, "/metrics").await.filter(|scrape| scrape.member_id().is_some())
+    }
+
+    /// The own metrics of a gRPC proxy. `None` if no proxy answers at this address.
+    pub(crate) async fn of_proxy(endpoint: &Endpoint) -> Option<Self> {
+        let scrape = Self::of_page(endpoint, "/proxy/metrics").await;
+        scrape.filter(|scrape| scrape.names("etcd_grpc_proxy_").next().is_some())
+    }
+
+    async fn of_page(endpoint: &Endpoint, path: &str) -> Option<Self> {
+        let body = tokio::time::timeout(TIMEOUT, get(endpoint, path)).await.ok()??;
+        Some(Self::parse(str::from_utf8(&body).ok()?, Instant::now()))
+    }
+
+    /// Keeps a proxy's process and connections, and takes all other metrics from its member.
+    pub(crate) fn with_store_of(mut self, member: Option<Self>) -> Self {
+        let is_own = |name: &str| {
+            name.starts_with("process_") || name.starts_with("castd_client_connections")
+        };
+        self.values.retain(|name, _| is_own(name));
+        if let Some(member) = member {
+            self.values.extend(member.values.into_iter().filter(|(name, _)| !is_own(name)));
+        }
+        self
     }
 
     pub(crate) fn parse(text: &str, time: Instant) -> Self {
@@ -98,11 +119,11 @@ impl Scrape {
     }
 }
 
-async fn get(endpoint: &Endpoint) -> Option<Bytes> {
+async fn get(endpoint: &Endpoint, path: &str) -> Option<Bytes> {
     let socket = TokioIo::new(endpoint.socket("http/1.1").await.ok()?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await.ok()?;
     tokio::task::spawn_local(connection);
-    let request = Request::get("/metrics").header(HOST, endpoint.authority().as_str());
+    let request = Request::get(path).header(HOST, endpoint.authority().as_str());
     let response = sender.send_request(request.body(Empty::<Bytes>::new()).ok()?).await.ok()?;
     let body = response.status().is_success().then(|| response.into_body())?;
     Some(Limited::new(body, BODY_BYTES_MAX).collect().await.ok()?.to_bytes())

@@ -23,6 +23,10 @@ pub(crate) struct WatchStream {
     watchers: Vec<WatchCreateRequest>,
     /// Where each watcher resumes; 0 for the current revision.
     next_revisions: Vec<i64>,
+    /// Whether a watcher that a compaction has cancelled continues at the compacted revision.
+    pub(crate) renews_compacted: bool,
+    /// The watchers that were requested again on the open stream. Their ids follow all other ids.
+    renewed: Vec<usize>,
     requests: WatchRequests,
     /// `None` while the stream is closed.
     responses: Option<(ResponseChunks, MessageReader)>,
@@ -61,6 +65,8 @@ impl WatchStream {
             next_revisions: watchers.iter().map(|it| it.start_revision).collect(),
             watchers,
             requests: WatchRequests::default(),
+            renews_compacted: false,
+            renewed: Vec::new(),
             responses: None,
             has_watchers: false,
             is_broken: false,
@@ -114,6 +120,7 @@ impl WatchStream {
         self.requests.0.replace(Some(requests));
         self.responses = Some((responses, MessageReader::default()));
         self.has_watchers = false;
+        self.renewed.clear();
         Ok(())
     }
 
@@ -138,7 +145,23 @@ impl WatchStream {
         };
         reader.read(&chunk, |message| {
             let mut response = WatchResponse::decode(message)?;
+            let renewal = response.watcher().and_then(|id| id.checked_sub(self.watchers.len()));
+            if let Some(&index) = renewal.and_then(|position| self.renewed.get(position)) {
+                response.watch_id = index as i64;
+            }
             check_watcher(&response, self.next_revisions.len())?;
+            // A server may cancel only a watcher that needs a revision before the compaction.
+            if self.renews_compacted
+                && let Some(index) = response.watcher()
+                && self.next_revisions[index] < response.compact_revision
+            {
+                let start_revision = response.compact_revision;
+                let create = WatchCreateRequest { start_revision, ..self.watchers[index].clone() };
+                self.requests.send(RequestUnion::CreateRequest(create));
+                self.next_revisions[index] = start_revision;
+                self.renewed.push(index);
+                response.is_renewed = true;
+            }
             visit(&mut response)?;
             advance(&mut self.next_revisions, &mut response)
         })?;

@@ -39,7 +39,10 @@ pub(crate) struct WatchResponse<'a> {
     pub(crate) encoded: &'a [u8],
     /// Encoded: few callers need it.
     header: &'a [u8],
-    watch_id: i64,
+    pub(super) watch_id: i64,
+    pub(super) compact_revision: i64,
+    /// Whether a compaction has cancelled the watcher, and its stream has requested it again.
+    pub(crate) is_renewed: bool,
     pub(crate) created: bool,
     pub(crate) canceled: bool,
     cancel_reason: &'a [u8],
@@ -72,8 +75,11 @@ impl<'a> WatchResponse<'a> {
                 field::WATCH_ID => response.watch_id = value.int64()?,
                 field::CREATED => response.created = value.int64()? != 0,
                 field::CANCELED => response.canceled = value.int64()? != 0,
-                // Servers give no reason in this case.
-                field::COMPACT_REVISION => response.cancel_reason = b"its revision was compacted",
+                field::COMPACT_REVISION => {
+                    response.compact_revision = value.int64()?;
+                    // Servers give no reason in this case.
+                    response.cancel_reason = b"its revision was compacted";
+                }
                 field::CANCEL_REASON => response.cancel_reason = value.bytes()?,
                 field::FRAGMENT => response.fragment = value.int64()? != 0,
                 _ => {}

@@ -46,8 +46,8 @@ fn add(mut sum: RunReport, mut other: RunReport, file: &str) -> Result<RunReport
     }
     sum.prefixes.extend(other.prefixes);
     sum.problems.extend(other.problems);
+    other.notes.retain(|note| !sum.notes.contains(note));
     sum.notes.extend(other.notes);
-    sum.notes.dedup();
     for member in other.members {
         if sum.members.iter().all(|known| known.endpoint != member.endpoint) {
             sum.members.push(member);
@@ -88,6 +88,7 @@ fn add_workload(sum: &mut WorkloadReport, other: WorkloadReport) {
     sum.calls += other.calls;
     sum.unsent += other.unsent;
     sum.undelivered += other.undelivered;
+    sum.compacted += other.compacted;
     sum.conflicts = sum.conflicts.zip(other.conflicts).map(|(one, other)| one + other);
     for (phase, other) in sum.phases.iter_mut().zip(&other.phases) {
         phase.errors += other.errors;

@@ -40,6 +40,8 @@ pub(crate) enum Axis {
 pub(crate) struct Line {
     pub(crate) name: String,
     pub(crate) points: Vec<(f64, f64)>,
+    /// The rate that was due, drawn as a pale band behind the line.
+    pub(crate) due: Vec<(f64, f64)>,
     /// Drawn as a dashed line.
     pub(crate) threshold: Option<f64>,
 }
@@ -69,7 +71,12 @@ type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 impl Line {
     pub(crate) fn new(name: &str, points: impl IntoIterator<Item = (f64, f64)>) -> Self {
-        Self { name: printable(name), points: points.into_iter().collect(), threshold: None }
+        Self {
+            name: printable(name),
+            points: points.into_iter().collect(),
+            due: Vec::new(),
+            threshold: None,
+        }
     }
 }
 
@@ -109,7 +116,7 @@ impl Chart {
     }
 
     fn points(&self) -> impl Iterator<Item = &(f64, f64)> {
-        self.lines.iter().flat_map(|line| &line.points)
+        self.lines.iter().flat_map(|line| line.points.iter().chain(&line.due))
     }
 
     pub(super) fn svg(&self) -> String {
@@ -165,6 +172,10 @@ impl Chart {
                         EmptyElement::at(ends[0]) + Text::new(label, (6, -12), font)
                     ])?;
                 }
+            }
+            if !line.due.is_empty() {
+                let pale = color(number).mix(0.25).stroke_width(7);
+                chart.draw_series([PathElement::new(extremes(&line.due), pale)])?;
             }
             let points = extremes(&line.points);
             for piece in points.chunk_by(|one, next| !self.has_outage(one.0..next.0)) {

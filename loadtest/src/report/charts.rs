@@ -21,18 +21,6 @@ impl RunReport {
         self.phases.iter().cloned().chain(outages).collect()
     }
 
-    pub(super) fn due_chart(&self, rows: &[&WorkloadReport]) -> Chart {
-        let lines = rows.iter().map(|row| {
-            Line::new(
-                &row.name,
-                row.due_series.iter().enumerate().map(|(at, due)| (at as f64 + 0.5, *due)),
-            )
-        });
-        let x = Axis::Seconds(self.seconds);
-        let y = Axis::Linear(number);
-        Chart { title: "Due per second", x, y, lines: lines.collect(), spans: self.phases.clone() }
-    }
-
     pub(super) fn member_charts(&self) -> [Chart; 5] {
         let chart = |title, label, value: fn(&MemberSample) -> Option<f64>| {
             let lines = self.members.iter().map(|member| {
@@ -104,8 +92,18 @@ pub(crate) fn load_charts(rows: &[&WorkloadReport], seconds: f64, spans: &[Span]
         (it.calls > 0).then_some(it.p99_ms)
     });
     for (number, row) in rows.iter().enumerate() {
+        let due = row.due_series.iter().enumerate();
+        rates.lines[number].due = due.map(|(at, calls)| (at as f64 + 0.5, *calls)).collect();
         rates.lines[number].threshold = row.thresholds.min_rate;
         latencies.lines[number].threshold = row.thresholds.p99_ms;
+    }
+    if rows.iter().any(|row| !row.due_series.is_empty()) {
+        rates.title = "Rate per second (pale: due)";
+    }
+    let mut errors =
+        over_time("Errors per second", counts, usize::MAX, |it| Some(it.errors as f64));
+    if rows.iter().flat_map(|row| &row.series).all(|second| second.errors == 0) {
+        errors.lines.clear();
     }
     let curves = rows.iter().map(|row| Line {
         threshold: row.thresholds.p99_ms,
@@ -114,7 +112,7 @@ pub(crate) fn load_charts(rows: &[&WorkloadReport], seconds: f64, spans: &[Span]
     [
         rates,
         latencies,
-        over_time("Errors per second", counts, usize::MAX, |it| Some(it.errors as f64)),
+        errors,
         Chart {
             title: "Latency by percentile",
             x: Axis::Logarithmic(percentile),

@@ -1,6 +1,7 @@
 //! Rates and percentiles of the last second, on standard error.
 
 use std::io::IsTerminal;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::format::{Table, count, milliseconds};
-use crate::load::driver::{Meter, Second};
+use crate::load::driver::{Connecting, Meter, Second};
 
 const REFRESH: Duration = Duration::from_millis(200);
 
@@ -17,14 +18,13 @@ const REFRESH: Duration = Duration::from_millis(200);
 pub(crate) struct Progress(Option<(SyncSender<()>, JoinHandle<()>)>);
 
 impl Progress {
-    pub(crate) fn show(meters: Vec<(String, Meter)>) -> Self {
+    pub(crate) fn show(meters: Vec<(String, Meter)>, connecting: Arc<Connecting>) -> Self {
         let (showing, ended) = sync_channel(0);
         let thread = std::thread::spawn(move || {
-            let style = ProgressStyle::with_template("{spinner} {msg}").expect("a valid template");
-            let bar = ProgressBar::new_spinner().with_style(style).with_message("preparing");
+            let bar = ProgressBar::new_spinner().with_message("preparing");
             let mut shown = 0;
             while ended.recv_timeout(REFRESH) == Err(RecvTimeoutError::Timeout) {
-                bar.tick();
+                show_connections(&bar, &connecting);
                 let latest = meters.iter().map(|(_, meter)| meter.latest().unwrap_or_default());
                 let (numbers, seconds): (Vec<usize>, Vec<Second>) = latest.unzip();
                 let Some(number) = numbers.into_iter().min().filter(|it| *it > shown) else {
@@ -51,6 +51,20 @@ impl Drop for Progress {
             let _ = thread.join();
         }
     }
+}
+
+/// Makes the spinner a bar while connections are being opened.
+fn show_connections(bar: &ProgressBar, connecting: &Connecting) {
+    let is_connecting = connecting.opened() < connecting.wanted();
+    let template = if is_connecting {
+        "connecting {bar:40} {human_pos} of {human_len}"
+    } else {
+        "{spinner} {msg}"
+    };
+    bar.set_style(ProgressStyle::with_template(template).expect("a valid template"));
+    bar.set_length(connecting.wanted());
+    bar.set_position(connecting.opened());
+    bar.tick();
 }
 
 fn table(meters: &[(String, Meter)], seconds: &[Second]) -> Table {

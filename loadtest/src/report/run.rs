@@ -163,6 +163,9 @@ pub(crate) struct WorkloadReport {
     /// Events that were still on their way when the wait for them ended. No threshold allows them.
     #[serde(default)]
     pub(crate) undelivered: u64,
+    /// Watchers that were cancelled because their revision was compacted, and that watched again.
+    #[serde(default)]
+    pub(crate) compacted: u64,
     /// The calls of a `txn` workload that put nothing, because their key had changed.
     pub(crate) conflicts: Option<u64>,
     /// The workload's settings, in TOML. A row of events has none.
@@ -222,7 +225,9 @@ pub(crate) struct MemberReport {
     pub(crate) version: String,
     /// The member whose metrics the series has. The endpoint may lead to several.
     pub(crate) id: Option<String>,
-    /// The quickest call for its status, which does no work, and all such calls.
+    /// The limit of client connections.
+    pub(crate) connections_max: Option<f64>,
+    /// The time of the quickest `Status` call, which does no work. 0 if only metrics were read.
     #[serde(default)]
     pub(crate) round_trip_ms: f64,
     #[serde(default)]
@@ -236,6 +241,8 @@ pub(crate) struct MemberSample {
     pub(crate) second: f64,
     pub(crate) cpu_cores: Option<f64>,
     pub(crate) memory_bytes: Option<f64>,
+    /// For etcd, all open descriptors.
+    pub(crate) connections: Option<f64>,
     pub(crate) fsync_mean_ms: Option<f64>,
     /// Seconds in each second for which a CPU limit stopped the member.
     pub(crate) cpu_throttled: Option<f64>,
@@ -322,6 +329,11 @@ impl RunReport {
 }
 
 impl MemberReport {
+    /// False for a member that only `--metrics-urls` names.
+    pub(crate) fn is_endpoint(&self) -> bool {
+        self.round_trip_ms > 0.0
+    }
+
     /// The mean of the samples that have a value.
     pub(crate) fn mean(&self, value: impl Fn(&MemberSample) -> Option<f64>) -> Option<f64> {
         let values: Vec<f64> = self.series.iter().filter_map(value).collect();
@@ -405,6 +417,18 @@ impl WorkloadReport {
             phases: reading.phases,
             ..Self::default()
         }
+    }
+}
+
+impl Limit {
+    pub(crate) fn failed_step(&self) -> Option<&LimitStep> {
+        self.steps.iter().find(|step| Some(step.scale) == self.failed)
+    }
+
+    /// Whether the server was shown to be the limit. Otherwise `carried` is only a lower bound.
+    pub(crate) fn is_exact(&self) -> bool {
+        let limited_by = self.failed_step().and_then(|step| step.verdict.limited_by);
+        self.ended_early.is_none() && limited_by == Some(Bottleneck::Server)
     }
 }
 

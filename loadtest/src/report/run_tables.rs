@@ -35,9 +35,7 @@ impl RunReport {
         report.add_charts("Search for the limit", self.limit_charts());
         for (title, is_watch) in [("Calls", false), ("Watch events, timed from their put", true)] {
             let rows: Vec<_> = self.rows(is_watch).collect();
-            let mut charts = Vec::from(load_charts(&rows, self.seconds, &self.spans()));
-            charts.insert(1, self.due_chart(&rows));
-            report.add_charts(title, charts);
+            report.add_charts(title, load_charts(&rows, self.seconds, &self.spans()));
         }
         report.add_table("Traffic", self.traffic_table());
         report.add_table("Members", self.member_table());
@@ -93,6 +91,7 @@ impl RunReport {
             table.push(
                 cells.chain(latency_cells(&workload.latency)).chain(counts).chain([conflicts]),
             );
+            add_thresholds(&mut table, workload.thresholds);
             workload.missed_columns.iter().for_each(|heading| table.mark_last(heading));
         }
         table
@@ -179,11 +178,14 @@ impl RunReport {
             "elections",
             "program",
             "id",
+            "peak connections",
         ];
         let mut table = Table::new(2, &headings);
         for member in &self.members {
             let values = |of: fn(&MemberSample) -> Option<f64>| member.series.iter().filter_map(of);
             let sum = |of| values(of).reduce(|sum, value| sum + value);
+            let connections =
+                values(|it| it.connections).reduce(f64::max).zip(member.connections_max);
             table.push([
                 member.endpoint.clone(),
                 member.version.clone(),
@@ -194,6 +196,9 @@ impl RunReport {
                 cell(sum(|it| it.elections), number),
                 member.program.clone().unwrap_or("unknown".into()),
                 member.id.clone().unwrap_or("-".into()),
+                connections.map_or("-".into(), |(open, max)| {
+                    format!("{} of {}", number(open), number(max))
+                }),
             ]);
         }
         table
@@ -230,6 +235,23 @@ impl RunReport {
             }
         }
         table
+    }
+}
+
+/// Writes each threshold beside its value in the last row.
+fn add_thresholds(table: &mut Table, thresholds: Thresholds) {
+    let limits = [
+        ("rate/s", '≥', thresholds.min_rate.map(number)),
+        ("p50", '≤', thresholds.p50_ms.map(milliseconds)),
+        ("p99", '≤', thresholds.p99_ms.map(milliseconds)),
+        ("p99.9", '≤', thresholds.p999_ms.map(milliseconds)),
+        ("max", '≤', thresholds.max_ms.map(milliseconds)),
+        ("errors", '≤', Some(percent(thresholds.error_share))),
+    ];
+    for (heading, relation, limit) in limits {
+        if let Some(limit) = limit {
+            table.append_to_last(heading, &format!(" ({relation} {limit})"));
+        }
     }
 }
 

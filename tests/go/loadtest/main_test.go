@@ -36,6 +36,7 @@ type report struct {
 		Violations   map[string]int
 		Unsent       int
 		Conflicts    int
+		Compacted    int
 		Errors       int `json:"error_count"`
 		Latency      struct {
 			Count int
@@ -45,8 +46,8 @@ type report struct {
 		}
 	}
 	Members []struct {
-		ID     string
-		Series []map[string]*float64
+		ID, Program string
+		Series      []map[string]*float64
 	}
 }
 

@@ -29,7 +29,7 @@ func open(t *testing.T, path string) string {
 	harness.Equal(t, "foreign markup", foreignMarkup.FindString(document), "")
 	beforeCharts, _, _ := strings.Cut(document, "<svg")
 	contains(t, beforeCharts, "<h1><b>PASS</b>")
-	contains(t, document, "Rate per second", "Errors per second", "Latency by percentile", "<polyline")
+	contains(t, document, "Rate per second", "Latency by percentile", "<polyline")
 	return document
 }
 
@@ -94,7 +94,8 @@ func TestPageMarksOnlyTheMissedThreshold(t *testing.T) {
 	text, err := os.ReadFile(page)
 	harness.Fatal(t, err)
 	harness.Equal(t, "red cells", strings.Count(string(text), "<td class=fail>"), 1)
-	contains(t, string(text), "on castd 0.", "Due per second", ">sent<", ">received<", "kind = \"put\"", "p99 = 60 s")
+	contains(t, string(text), "on castd 0.", "(pale: due)", "(≤ 60 s)", ">sent<", ">received<", "kind = \"put\"", "p99 = 60 s")
+	harness.Equal(t, "has a chart of errors", strings.Contains(string(text), "Errors per second"), false)
 	beforeCharts, _, _ := strings.Cut(string(text), "<svg")
 	contains(t, beforeCharts, "<h2>Workloads</h2>", "<th>calls</th>")
 }

@@ -5,6 +5,8 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"regexp"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -64,7 +66,7 @@ func replays(t *testing.T, s *harness.Server, source string, seconds int, tolera
 	figures = observe(t, empty)
 	run.measured(1 + seconds)
 	// The sample of keys is among the reads of the recorded server.
-	slack := map[string]float64{"reads": 64 / float64(seconds), "bytes": 0.15 * recorded["bytes"]}
+	slack := map[string]float64{"reads": 150 / float64(seconds), "bytes": 0.15 * recorded["bytes"]}
 	// A pause of the machine evens out as the replay goes on.
 	harness.Eventually(t, patience, "the recorded figures", func() error {
 		replayed := figures()
@@ -111,7 +113,7 @@ func TestRecordingOfEachBuiltInProfileIsClose(t *testing.T) {
 	}
 }
 
-func TestRecordingReadsLittleAndRevealsNothing(t *testing.T) {
+func TestRecordingReadsShortPagesAndRevealsNothing(t *testing.T) {
 	t.Parallel()
 	s := harness.StartAlone(t)
 	for _, keys := range []string{"--key-prefix secret/a/ --keys 9000 --value-size 100", "--key-prefix secret/b/ --keys 1000 --value-size 5100"} {
@@ -123,13 +125,13 @@ func TestRecordingReadsLittleAndRevealsNothing(t *testing.T) {
 	var pairs atomic.Int64
 	front := startRelay(t, s, func(method string, response proto.Message) proto.Message {
 		if read := new(pb.RangeResponse); method == pb.KV_Range_FullMethodName && convert(response, read) {
-			pairs.Add(int64(len(read.Kvs)))
+			pairs.Store(max(pairs.Load(), int64(len(read.Kvs))))
 		}
 		return response
 	})
 	const command = "record --duration 1s --endpoints "
 	contains(t, start(t, nil, command+front).exit(2), "had no calls")
-	harness.Equal(t, "at most 64 keys are read", pairs.Load() <= 64, true)
+	harness.Equal(t, "a read has at most 128 keys", pairs.Load() <= 128, true)
 
 	reader := start(t, nil, "get --key-prefix secret/a/ --key-size 60 --keys 9 --rate 50 --duration 1h --max-errors 1000000 --endpoints", s.URL())
 	defer func() { reader.interrupt().exit(1) }()
@@ -159,4 +161,51 @@ func TestRecordingBehindABalancerAddsAllMembers(t *testing.T) {
 	run := start(t, nil, "run --duration 1h --endpoints", endpoints(c), profile(t, `name = "a", kind = "put", rate = 5, watchers = 30`)).measured(1)
 	defer func() { run.interrupt().exit(1) }()
 	contains(t, start(t, nil, "record --duration 2s --endpoints", harness.StartBalancer(t, c).Addr).exit(0), "# Members: 3.", "Watchers: 30.")
+}
+
+// compared returns the figures of a row in the table that ends a recording.
+func compared(t *testing.T, text, row string) (figures [2]float64) {
+	t.Helper()
+	found := regexp.MustCompile(row + ` +([\d.]+) +([\d.]+)`).FindStringSubmatch(strings.ReplaceAll(text, ",", ""))
+	if found == nil {
+		t.Fatalf("no row %q in %s", row, text)
+	}
+	for i := range figures {
+		figures[i], _ = strconv.ParseFloat(found[i+1], 64)
+	}
+	return figures
+}
+
+// The load is that of castctl: lists of a store with a few large values among many small values.
+func TestRecordingOfAForeignLoadShowsHowCloseItIs(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		client := s.Client(t)
+		for tenant := range 40 {
+			puts := []clientv3.Op{clientv3.OpPut(fmt.Sprintf("/tenants/%d/config", tenant), strings.Repeat("x", 20_000))}
+			for host := range 50 {
+				puts = append(puts, clientv3.OpPut(fmt.Sprintf("/tenants/%d/hosts/%d", tenant, host), strings.Repeat("x", 100)))
+			}
+			_, err := client.Txn(harness.Context(t, patience)).Then(puts...).Commit()
+			harness.Fatal(t, err)
+		}
+		stored := s.Metric(t, counters["bytes"])
+		stop := harness.NewShell(t, variables(s)...).Start(t, "while castctl get / --prefix && castctl member list; do sleep 0.1; done >/dev/null")
+		path := filepath.Join(t.TempDir(), "mine.toml")
+		table := start(t, variables(s), "record --duration 5s --output", path).exit(0)
+		stop()
+		text, err := os.ReadFile(path)
+		harness.Fatal(t, err)
+		harness.Matches(t, string(text), `# MemberList/s [^\n]* 0 +warning: left out`)
+		isClose := func(name string, got, want float64) {
+			harness.Equal(t, fmt.Sprintf("%s: %v is close to %v in\n%s", name, got, want, text), math.Abs(got-want) < want/4, true)
+		}
+		isClose("observed", compared(t, table, "bytes stored")[0], stored)
+		isClose("planned", compared(t, table, "bytes stored")[1], stored)
+
+		empty := harness.StartAlone(t)
+		replay := decode[report](start(t, variables(empty), "run --duration 3s --warmup 0 --max-p99 1m --json", path), 0)
+		isClose("replayed", empty.Metric(t, counters["bytes"]), stored)
+		lists := float64(replay.Workloads[1].Latency.Count)
+		isClose("a list", empty.Metric(t, "etcd_network_client_grpc_sent_bytes_total")/lists, stored)
+	})
 }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::run::{STALL_SECONDS_MIN, UNSENT_SHARE_MAX};
 use crate::error::LoadError;
 use crate::format::{Table, count, milliseconds, number, printable};
-use crate::report::Report;
+use crate::report::{Limit, Report};
 use change::{Change, EVIDENT_RATIO, Finding, Metric};
 use input::{FIGURES, Workload};
 use statistics::mean;
@@ -46,8 +46,9 @@ impl Diff {
         let probability = FALSE_CLAIM_PROBABILITY / (names.len() * Metric::TESTED.len()) as f64;
         let mut diff = Self::default();
         let runs = || before.iter().chain(after);
-        if runs().map(|run| run.scale).collect::<BTreeSet<_>>().len() > 1 {
-            diff.notes.push("the runs had different scales, and so different loads".into());
+        let has_one_scale = runs().filter_map(|run| run.scale).collect::<BTreeSet<_>>().len() <= 1;
+        if !has_one_scale {
+            diff.notes.push("the runs had different scales, so their rows are not compared".into());
         }
         let [was_stopped, is_stopped] =
             [before, after].map(|runs| runs.iter().any(|run| run.stopped.is_some()));
@@ -56,7 +57,11 @@ impl Diff {
             diff.add_note(note, is_stopped && !was_stopped, false);
         }
         diff.compare_verdicts([before, after]);
-        diff.compare_figures([before, after]);
+        diff.compare_limits([before, after]);
+        if has_one_scale {
+            diff.compare_figures([before, after]);
+        }
+        let mut shares_workload = false;
         for name in names {
             let sides = [before, after]
                 .map(|runs| runs.iter().map(|run| run.workload(name)).collect::<Option<Vec<_>>>());
@@ -65,8 +70,12 @@ impl Diff {
                 continue;
             };
             let sides = [&before[..], &after];
-            diff.compare_failures("errors", sides, 0.0, |it| it.error_count);
+            shares_workload = true;
             diff.compare_failures("violations", sides, 0.0, |it| it.violations.values().sum());
+            if !has_one_scale {
+                continue;
+            }
+            diff.compare_failures("errors", sides, 0.0, |it| it.error_count);
             diff.compare_failures("unsent calls", sides, UNSENT_SHARE_MAX, |it| it.unsent);
             diff.compare_failures("undelivered events", sides, 0.0, |it| it.undelivered);
             diff.compare_failures("conflicts", sides, CONFLICTS_SHARE_MAX, |it| {
@@ -76,7 +85,7 @@ impl Diff {
             diff.changes
                 .extend(metrics.filter_map(|metric| Change::new(metric, sides, probability)));
         }
-        if diff.changes.is_empty() {
+        if !shares_workload {
             return Err(LoadError::Usage("the reports share no workload".into()));
         }
         // The rest of a stopped run may have been slower.
@@ -130,11 +139,25 @@ impl Diff {
             let note = format!("the longest outage took {before:.1} s before, {after:.1} s after");
             self.add_note(note, exceeds(after, before), exceeds(before, after));
         }
-        if let Some((before, after)) = means(sides, |run| Some(run.limit.as_ref()?.carried? as f64))
-        {
-            let note = format!("the limit was {} before, {} after", number(before), number(after));
-            self.add_note(note, after * LIMIT_RATIO_MIN < before, before * LIMIT_RATIO_MIN < after);
-        }
+    }
+
+    /// The smaller limit must be exact: a lower bound does not show that a cluster carries less.
+    fn compare_limits(&mut self, sides: [&[Run]; 2]) {
+        let carried = |run: &Run| Some(run.limit.as_ref()?.carried? as f64);
+        let Some((before, after)) = means(sides, carried) else { return };
+        let [was_exact, is_exact] =
+            sides.map(|runs| runs.iter().flat_map(|run| &run.limit).all(Limit::is_exact));
+        let text = |limit: f64, is_exact: bool| {
+            format!("{}{}", if is_exact { "" } else { "at least " }, number(limit))
+        };
+        let note = format!(
+            "the limit was {} before, {} after",
+            text(before, was_exact),
+            text(after, is_exact)
+        );
+        let is_worse = is_exact && after * LIMIT_RATIO_MIN < before;
+        let is_better = was_exact && before * LIMIT_RATIO_MIN < after;
+        self.add_note(note, is_worse, is_better);
     }
 
     /// Failures of up to `share_max` of the calls do not count.
@@ -222,7 +245,9 @@ impl fmt::Display for Diff {
                 change.interval.map_or("-".into(), |ends| ends.map(signed).join(" to ")),
             ]);
         }
-        writeln!(out, "{table}")?;
+        if !table.is_empty() {
+            writeln!(out, "{table}")?;
+        }
         self.notes.iter().try_for_each(|note| writeln!(out, "{}", printable(note)))?;
         match (self.better, self.worse) {
             (0, 0) => writeln!(out, "no change that the spread supports"),
@@ -239,7 +264,7 @@ mod tests {
     use super::*;
     use crate::load::driver::Second;
     use crate::load::latency::LatencySummary;
-    use crate::report::{Outage, OutageKind, Stop, Verdict};
+    use crate::report::{Bottleneck, LimitStep, Outage, OutageKind, Stop, Verdict};
 
     fn workload_of(name: String, series: Vec<Second>) -> Workload {
         let median = |of: fn(&Second) -> f64| {
@@ -309,6 +334,23 @@ mod tests {
         };
         assert_eq!(Diff::new(&side(20.0), &side(35.0)).unwrap().worse, 0);
         assert_eq!(Diff::new(&side(20.0), &side(80.0)).unwrap().worse, 1);
+    }
+
+    #[test]
+    fn lower_bounds_and_rows_of_other_scales_are_never_worse() {
+        let search = |scale: u64, limited_by| {
+            let verdict = Verdict { limited_by: Some(limited_by), ..Verdict::default() };
+            let steps = vec![LimitStep { scale: scale + 1, verdict, ..LimitStep::default() }];
+            let limit =
+                Limit { carried: Some(scale), failed: Some(scale + 1), steps, ended_early: None };
+            let rows = run(&mut SmallRng::seed_from_u64(1), 12, 100.0 / scale as f64);
+            [Run { scale: Some(scale), limit: Some(limit), ..rows }]
+        };
+        for (limited_by, claims) in [(Bottleneck::Quota, 0), (Bottleneck::Server, 1)] {
+            let [large, small] = [100, 20].map(|scale| search(scale, limited_by));
+            assert_eq!(Diff::new(&large, &small).unwrap().worse, claims);
+            assert_eq!(Diff::new(&small, &large).unwrap().better, claims);
+        }
     }
 
     #[test]

@@ -5,9 +5,12 @@
 //! | module | content |
 //! |---|---|
 //! | [`traffic`] | the calls, writes, events and watchers, from the metrics of all members |
-//! | [`sample`] | the sizes of keys and values, from a few keys |
+//! | [`sample`] | the sizes of keys and values, from a sample |
 //! | [`profile`] | the workloads that add up to these figures |
+//! | [`forecast`], [`comparison`] | what these workloads will do, and how close that is |
 
+mod comparison;
+mod forecast;
 mod profile;
 mod sample;
 mod traffic;
@@ -18,20 +21,27 @@ use castd_proto::etcdserverpb::LeaseLeasesRequest;
 
 use crate::client::{Endpoint, Session};
 use crate::error::LoadError;
-use crate::format::printable;
+use crate::format::{Table, printable};
 use crate::runtime::block_on;
+use forecast::Forecast;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A list of leases has no pages, so a longer one is not requested.
 const LISTED_LEASES_MAX: f64 = 100_000.0;
 
-/// Returns the text of the profile. Without `metrics_urls`, the metrics are at the members' client
-/// URLs.
+#[derive(Debug)]
+pub(crate) struct Recording {
+    /// The text of the profile, which ends with the comparison.
+    pub(crate) profile: String,
+    pub(crate) comparison: Table,
+}
+
+/// Without `metrics_urls`, the metrics are at the members' client URLs.
 pub(crate) fn record(
     endpoints: &[Endpoint],
     metrics_urls: &[Endpoint],
     duration: Duration,
-) -> Result<String, LoadError> {
+) -> Result<Recording, LoadError> {
     block_on(async {
         let session = Session::new(endpoints, 0, CALL_TIMEOUT);
         // What could not be observed, for the file.
@@ -58,6 +68,10 @@ pub(crate) fn record(
         for gap in &gaps {
             eprintln!("loadtest: not observed: {}", printable(gap));
         }
-        profile::write(&traffic, sizes, &gaps)
+        let mut profile = profile::write(&traffic, sizes, &gaps)?;
+        let comparison = comparison::table(&traffic, sizes, &Forecast::of(&profile)?);
+        profile += "\n# What was observed, and what this profile does:\n";
+        profile.extend(comparison.to_string().lines().map(|line| format!("# {line}\n")));
+        Ok(Recording { profile, comparison })
     })
 }

@@ -2,20 +2,20 @@
 
 use std::fmt::{Display, Write};
 
+use super::forecast::{
+    FILL_SECONDS, Forecast, LOCK_KEY_BYTES, PAIR_FIELDS_BYTES, RESPONSE_BYTES, USUAL_KEY_BYTES,
+};
 use super::sample::Sizes;
-use super::traffic::Traffic;
+use super::traffic::{RECORD_OVERHEAD_BYTES, Traffic};
 use crate::error::LoadError;
 use crate::format::{number, printable};
 
 /// The rate of a workload that only has to keep its keys, leases or watchers.
 const IDLE_RATE: f64 = 0.001;
-/// The size of a key without `key_size`, under the default prefix.
-const USUAL_KEY_BYTES: f64 = 41.0;
-/// A key of the Lock service also has the id of its lease.
-const LOCK_KEY_BYTES: f64 = 58.0;
-/// A range of sizes ends here at the latest, below the usual limit of a request.
+/// The largest value of a profile. It is below the usual limit of a request.
 const VALUE_BYTES_MAX: f64 = 1e6;
-const PAGE_KEYS_MAX: f64 = 500.0;
+/// Lists get larger pages only if the observed bytes need them.
+const USUAL_PAGE_KEYS: f64 = 500.0;
 /// Up to this rate the default number of clients is enough.
 const RATE_OF_USUAL_CLIENTS: f64 = 640.0;
 const LOCK_CLIENTS: f64 = 64.0;
@@ -33,10 +33,12 @@ const HEAD: &str = "\
 # - The latency that your clients need. The threshold below is a suggestion.
 ";
 
-/// The text so far, and what its workloads have not taken yet.
+/// A profile that is being written.
 struct Draft {
     text: String,
+    /// The keys, leases, watchers, streams and events that no workload has yet.
     left: Traffic,
+    stored_bytes: f64,
     key_bytes: f64,
     value_min: f64,
     /// The mean size of the values that are written.
@@ -52,20 +54,26 @@ pub(super) fn write(
     sizes: Option<Sizes>,
     gaps: &[String],
 ) -> Result<String, LoadError> {
-    let Traffic { reads, puts, txns, deletes, renewals, grants, locks, .. } = *traffic;
-    if reads + puts + txns + deletes + renewals + grants + locks == 0.0 {
+    let txns = traffic.rate_of("Txn");
+    let deletes = traffic.rate_of("DeleteRange");
+    let grants = traffic.rate_of("LeaseGrant");
+    let renewals = traffic.rate_of("LeaseKeepAlive");
+    let reads = traffic.rate_of("Range") + traffic.rate_of("RangeStream");
+    let locks = traffic.rate_of("Lock") + traffic.rate_of("Campaign");
+    // A run puts a key after each deletion, and after each grant of a lease.
+    let puts = traffic.rate_of("Put").max(deletes + grants);
+    if reads + puts + txns + renewals + locks == 0.0 {
         return Err(LoadError::Usage(
             "the cluster had no calls during the recording: see --duration".into(),
         ));
     }
     let key_bytes = sizes.map_or(0.0, |it| it.key_mean).max(USUAL_KEY_BYTES).round();
-    // A deletion is followed by a put, and so is the grant of a lease.
-    let puts = puts.max(deletes + grants);
     let call_bytes = (traffic.put_bytes - locks * LOCK_KEY_BYTES) / (puts + txns).max(IDLE_RATE);
     let changes = puts + txns + deletes + grants;
     let mut draft = Draft {
         text: HEAD.to_owned(),
-        left: Traffic { puts, ..traffic.clone() },
+        left: traffic.clone(),
+        stored_bytes: stored_bytes(traffic, sizes),
         key_bytes,
         value_min: sizes.map_or(f64::MAX, |it| it.value_min),
         written_bytes: (call_bytes - key_bytes).max(0.0),
@@ -75,7 +83,7 @@ pub(super) fn write(
     for gap in gaps {
         draft.line(format_args!("# - {}", printable(gap)));
     }
-    if puts > traffic.puts {
+    if puts > traffic.rate_of("Put") {
         draft.line(
             "#\n# A run puts a key after each deletion and each grant. The cluster had fewer puts.",
         );
@@ -84,20 +92,31 @@ pub(super) fn write(
         draft.line(format_args!(
             "#\n# The keys of a run have about {USUAL_KEY_BYTES} bytes. The cluster had shorter ones."
         ));
-        draft.line("# Written values are shorter by the difference, down to 0 bytes.");
+        draft.line("# Values are shorter by the difference, down to 0 bytes.");
     }
     draft.summary(traffic);
-    draft.add_locks();
-    draft.add_leases();
+    draft.add_locks(locks);
+    draft.add_leases(renewals, grants);
     draft.add_writes("transactions", "txn", txns, 1.0);
     draft.add_writes("deletions", "delete", deletes, 2.0);
-    draft.left.puts -= deletes;
-    draft.add_puts();
-    // Without a sample, stored values are taken to be like those that were put.
-    let put_value_bytes =
-        (traffic.put_bytes / traffic.put_keys.max(IDLE_RATE) - key_bytes).max(0.0);
-    draft.add_reads(traffic, sizes.map_or(put_value_bytes, |it| it.value_mean));
+    draft.add_puts(puts - deletes - grants);
+    let has_writes = draft.text.contains("[[workload]]");
+    let of_writes = if has_writes { Forecast::of(&draft.text)? } else { Forecast::default() };
+    draft.add_reads(reads, &of_writes);
     Ok(draft.text)
+}
+
+/// The bytes of all current keys and values.
+fn stored_bytes(traffic: &Traffic, sizes: Option<Sizes>) -> f64 {
+    if let Some(sizes) = sizes {
+        return traffic.keys * sizes.pair_mean();
+    }
+    let with_history = (traffic.used_bytes - traffic.keys * RECORD_OVERHEAD_BYTES).max(0.0);
+    if traffic.put_keys == 0.0 {
+        return with_history;
+    }
+    // The stored values are taken to be like the values that were put.
+    with_history.min(traffic.keys * traffic.put_bytes / traffic.put_keys)
 }
 
 impl Draft {
@@ -133,7 +152,7 @@ impl Draft {
         }
     }
 
-    /// The sizes of the values reach from the smallest one in the sample to as far above the mean.
+    /// Spreads the sizes evenly around the mean `value_bytes`, down to the smallest value of the sample.
     fn set_keys(&mut self, keys: f64, value_bytes: f64) {
         self.set("keys", keys);
         self.left.keys -= keys;
@@ -152,7 +171,7 @@ impl Draft {
         }
     }
 
-    /// Watchers of all keys of a workload that makes this many changes a second.
+    /// Gives the last workload watchers of all its keys. It changes `changes` keys a second.
     fn set_watchers(&mut self, changes: f64) {
         self.changes_left -= changes;
         let Traffic { watchers: all, events, .. } = self.left;
@@ -170,24 +189,19 @@ impl Draft {
         }
     }
 
-    fn add_locks(&mut self) {
-        if self.left.locks > 0.0 {
-            let clients = (self.left.leases / 2.0)
-                .clamp(1.0, LOCK_CLIENTS.max(self.left.locks / 10.0))
-                .round();
-            self.begin(
-                "Locks and campaigns. Each client has a lease.",
-                "locks",
-                "locks",
-                self.left.locks,
-            );
-            self.set("clients", clients);
-            self.left.leases -= clients;
+    fn add_locks(&mut self, rate: f64) {
+        if rate == 0.0 {
+            return;
         }
+        let clients_max = LOCK_CLIENTS.max(rate / 10.0);
+        let clients = (self.left.leases / 2.0).clamp(1.0, clients_max).round();
+        self.begin("Locks and campaigns. Each client has a lease.", "locks", "locks", rate);
+        self.set("clients", clients);
+        self.left.leases -= clients;
     }
 
-    fn add_leases(&mut self) {
-        let Traffic { renewals, grants, leases, .. } = self.left;
+    fn add_leases(&mut self, renewals: f64, grants: f64) {
+        let leases = self.left.leases;
         let rate = renewals + grants;
         if rate == 0.0 && leases < 1.0 {
             return;
@@ -198,20 +212,26 @@ impl Draft {
             "leases",
             rate,
         );
-        self.set_keys(leases, self.written_bytes);
-        // So that no lease expires at a smaller scale.
+        // Without grants, these keys are never written, and are like the stored keys.
+        let stored_value_bytes =
+            (self.stored_bytes / self.left.keys.max(leases).max(1.0) - self.key_bytes).max(0.0);
+        self.set_keys(leases, if grants > 0.0 { self.written_bytes } else { stored_value_bytes });
+        // The TTL is so long that no lease expires at a smaller scale.
         let ttl = (20.0 * leases / rate.max(IDLE_RATE)).clamp(60.0, 86_400.0);
         self.line(format_args!("ttl = \"{ttl:.0}s\""));
         if grants > 0.0 {
             self.line(format_args!("churn = {:.4}", grants / rate));
         }
         self.set_watchers(2.0 * grants);
-        self.left.puts -= grants;
     }
 
-    /// A minute of writes, and at most a third of the keys that are left.
+    /// The number of keys of a workload that writes. Most keys and bytes are left for the reads.
     fn written_keys(&self, rate: f64) -> f64 {
-        (60.0 * rate).min(self.left.keys / 3.0).max(1.0).round()
+        let fitting_keys = self.stored_bytes / (self.key_bytes + self.written_bytes);
+        let available = self.left.keys.min(fitting_keys);
+        // Transactions on few keys conflict, so a small store gives a larger share.
+        let share = (available / 3.0).min(100.0).max(available / 10.0);
+        share.min(FILL_SECONDS * rate).max(1.0).round()
     }
 
     fn add_writes(&mut self, name: &str, kind: &str, rate: f64, changes_per_call: f64) {
@@ -223,8 +243,8 @@ impl Draft {
         }
     }
 
-    fn add_puts(&mut self) {
-        let Traffic { puts, watchers, streams, events, descriptors, .. } = self.left;
+    fn add_puts(&mut self, puts: f64) {
+        let Traffic { watchers, streams, events, descriptors, .. } = self.left;
         if watchers < 1.0 {
             return self.add_writes("puts", "put", if puts < IDLE_RATE { 0.0 } else { puts }, 1.0);
         }
@@ -241,28 +261,27 @@ impl Draft {
         self.set("connections", descriptors.min(streams).min(watchers));
     }
 
-    fn add_reads(&mut self, traffic: &Traffic, stored_bytes: f64) {
+    /// Adds the stored bytes and the bytes of responses that the other workloads leave unexplained.
+    fn add_reads(&mut self, rate: f64, others: &Forecast) {
         let keys = self.left.keys.max(1.0);
-        let pair_bytes = self.key_bytes + stored_bytes;
-        // An event may also carry the previous value.
-        let event_bytes = 2.0 * (self.key_bytes + self.written_bytes) * traffic.events;
-        let list_bytes = traffic.sent_bytes - event_bytes - 2.0 * traffic.reads * pair_bytes;
-        let page_keys = keys.min(PAGE_KEYS_MAX);
-        let lists = (list_bytes / (page_keys * pair_bytes)).clamp(0.0, traffic.reads);
-        self.begin(
-            "Reads of single keys. These are all keys that no workload above has.",
-            "reads",
-            "get",
-            traffic.reads - lists,
-        );
-        self.set_keys(keys, stored_bytes);
+        let pair_bytes = (self.stored_bytes - others.stored_bytes) / keys;
+        let value_bytes = (pair_bytes - self.key_bytes).clamp(0.0, VALUE_BYTES_MAX);
+        let pairs_bytes = self.left.sent_bytes - others.sent_bytes - rate * RESPONSE_BYTES;
+        let pairs = pairs_bytes / (self.key_bytes + value_bytes + PAIR_FIELDS_BYTES);
+
+        let page_keys_min = USUAL_PAGE_KEYS.max(pairs / rate.max(IDLE_RATE));
+        let pages = (keys / page_keys_min).floor().max(1.0);
+        let page_keys = (keys / pages).ceil();
+        let has_lists = pairs > 1.1 * rate && page_keys > 1.0;
+        // Each list takes the place of a read of one key.
+        let lists = if has_lists { rate.min((pairs - rate) / (page_keys - 1.0)) } else { 0.0 };
+
+        let comment = "Reads of single keys. These are all keys that no workload above has.";
+        self.begin(comment, "reads", "get", rate - lists);
+        self.set_keys(keys, value_bytes);
         if lists >= IDLE_RATE {
-            self.begin(
-                "An estimate: the bytes of responses that single keys do not explain.",
-                "lists",
-                "pages",
-                lists,
-            );
+            let comment = "An estimate: the bytes of responses that single keys do not explain.";
+            self.begin(comment, "lists", "pages", lists);
             self.line("keys_of = \"reads\"");
             self.set("page_size", page_keys);
         }

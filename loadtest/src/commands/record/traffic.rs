@@ -14,30 +14,29 @@ use crate::runtime::until;
 
 /// The numbers of keys and watchers are the medians of this many readings after the first.
 const READINGS: u32 = 5;
-/// Requests to each address. A balancer leads them to different members.
+/// Each address is asked this often, because a balancer leads the requests to different members.
 const SEARCHES: usize = 8;
 const STARTED: &str = "grpc_server_started_total";
+const KEEP_ALIVE: &str = "LeaseKeepAlive";
+/// About what a store needs for each key, besides the key and its value.
+pub(super) const RECORD_OVERHEAD_BYTES: f64 = 64.0;
 
-/// Calls, keys and bytes are those of one second, summed over the members.
+/// The load of all members together. Calls, events, and bytes that are sent or put are rates a second.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Traffic {
     pub(super) members: usize,
     pub(super) seconds: f64,
-    pub(super) reads: f64,
-    pub(super) puts: f64,
-    pub(super) txns: f64,
-    pub(super) deletes: f64,
-    pub(super) renewals: f64,
-    pub(super) grants: f64,
-    /// Locks and campaigns.
-    pub(super) locks: f64,
+    /// By gRPC method.
+    pub(super) calls: BTreeMap<String, f64>,
     pub(super) events: f64,
-    /// Bytes of all responses and events.
+    /// The bytes of all responses and events.
     pub(super) sent_bytes: f64,
-    /// Keys that were put, also in transactions, and their bytes with the values. Each counts once.
+    /// The keys that were put, also in transactions.
     pub(super) put_keys: f64,
+    /// The bytes of those keys and their values.
     pub(super) put_bytes: f64,
-    /// The following are numbers at one time.
+    /// The size of the store, with its history.
+    pub(super) used_bytes: f64,
     pub(super) keys: f64,
     pub(super) leases: f64,
     pub(super) watchers: f64,
@@ -53,7 +52,7 @@ pub(super) async fn find_members(
     gaps: &mut Vec<String>,
 ) -> Result<BTreeMap<u64, Endpoint>, LoadError> {
     let listed = session.call_any(&MemberListRequest::default()).await.map(|list| list.members);
-    // A wrong password.
+    // The password is wrong.
     if let Err(error) = &listed
         && error.has_code(Code::InvalidArgument)
     {
@@ -91,8 +90,9 @@ pub(super) async fn find_members(
     }
     if members.is_empty() {
         session.connect().await.map_err(LoadError::Connect)?;
-        return Err(LoadError::Usage(
-            "found no /metrics of this cluster at the endpoints or at the members' client URLs: see --metrics-urls".into(),
+        return Err(LoadError::server(
+            &endpoints[0].to_string(),
+            "found no /metrics of this cluster at the endpoints or at the members' client URLs: see --metrics-urls",
         ));
     }
     for member in listed.iter().filter(|member| !members.contains_key(&member.id)) {
@@ -136,18 +136,20 @@ async fn read(id: u64, address: &Endpoint, duration: Duration) -> Result<Vec<Scr
     }
 }
 
+/// The label `grpc_method` of a series.
+fn method_of(series: &str) -> Option<&str> {
+    series.split_once("grpc_method=\"")?.1.split('"').next()
+}
+
 impl Traffic {
+    pub(super) fn rate_of(&self, method: &str) -> f64 {
+        self.calls.get(method).copied().unwrap_or(0.0)
+    }
+
     /// Adds the readings of one member.
     fn add(&mut self, scrapes: &[Scrape]) {
         let [first, .., last] = scrapes else { return };
         let rate = |name: &str| last.rate_since(first, name).unwrap_or(0.0);
-        let calls = |metric: &str, method: &str| -> f64 {
-            let label = format!("grpc_method=\"{method}\"");
-            let names = last.names(metric).filter(|name| name.contains(&label));
-            // A series may begin with its first call.
-            let growth = |name| last.get(name).unwrap_or(0.0) - first.get(name).unwrap_or(0.0);
-            names.map(growth).sum::<f64>() / (last.time - first.time).as_secs_f64()
-        };
         let median = |name: &str| {
             let mut values: Vec<f64> =
                 scrapes.iter().filter_map(|scrape| scrape.get(name)).collect();
@@ -155,14 +157,16 @@ impl Traffic {
             values.get(values.len() / 2).copied().unwrap_or(0.0)
         };
         self.seconds = (last.time - first.time).as_secs_f64();
-        self.reads += calls(STARTED, "Range") + calls(STARTED, "RangeStream");
-        self.puts += calls(STARTED, "Put");
-        self.txns += calls(STARTED, "Txn");
-        self.deletes += calls(STARTED, "DeleteRange");
-        self.grants += calls(STARTED, "LeaseGrant");
-        self.locks += calls(STARTED, "Lock") + calls(STARTED, "Campaign");
-        // etcd 3.7 counts each received message of a stream twice.
-        self.renewals += calls("grpc_server_msg_sent_total", "LeaseKeepAlive");
+        let started = last.names(STARTED).filter(|name| !name.contains(KEEP_ALIVE));
+        // Renewals are counted by their responses, because etcd 3.7 counts each request of a stream twice.
+        let renewals =
+            last.names("grpc_server_msg_sent_total").filter(|name| name.contains(KEEP_ALIVE));
+        for name in started.chain(renewals) {
+            let Some(method) = method_of(name) else { continue };
+            // A series may begin with its first call.
+            let calls = last.get(name).unwrap_or(0.0) - first.get(name).unwrap_or(0.0);
+            *self.calls.entry(method.to_owned()).or_default() += calls / self.seconds;
+        }
         self.events += rate("etcd_debugging_mvcc_events_total");
         self.sent_bytes += rate("etcd_network_client_grpc_sent_bytes_total");
         self.watchers += median("etcd_debugging_mvcc_watcher_total");
@@ -171,6 +175,7 @@ impl Traffic {
         // Each member applies all writes.
         self.put_keys = self.put_keys.max(rate("etcd_mvcc_put_total"));
         self.put_bytes = self.put_bytes.max(rate("etcd_debugging_mvcc_total_put_size_in_bytes"));
+        self.used_bytes = self.used_bytes.max(median("etcd_mvcc_db_total_size_in_use_in_bytes"));
         self.keys = self.keys.max(median("etcd_debugging_mvcc_keys_total"));
         let leases = median("etcd_debugging_lease_granted_total")
             - median("etcd_debugging_lease_revoked_total");

@@ -136,8 +136,11 @@ impl RunReport {
 
     /// A threshold below the quickest round trip is missed whatever else happens.
     fn distance(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
-        let nearest =
-            self.members.iter().min_by(|a, b| a.round_trip_ms.total_cmp(&b.round_trip_ms))?;
+        let nearest = self
+            .members
+            .iter()
+            .filter(|it| it.is_endpoint())
+            .min_by(|a, b| a.round_trip_ms.total_cmp(&b.round_trip_ms))?;
         let least_ms = nearest.round_trip_ms.min(workload.evidence.call_min_ms);
         workload.missed_latencies().any(|it| it.max_ms < least_ms).then(|| nearest.distant())
     }
@@ -262,7 +265,7 @@ impl RunReport {
             "No measurement shows the cause. The generator was busy for {} of the time, sent {sent}, and received {received}.",
             percent(workload.generator_busy)
         );
-        for member in &self.members {
+        for member in self.members.iter().filter(|member| member.is_endpoint()) {
             let cores =
                 member.mean(|it| it.cpu_cores).map(|it| format!(", used {} cores", number(it)));
             let request = member.mean(|it| it.request_ms(workload, true));

@@ -43,7 +43,7 @@ pub(super) struct Job {
     watch: Option<WatchOptions>,
     thresholds: Thresholds,
     watch_thresholds: Thresholds,
-    /// The meter of the calls is in the plan.
+    /// Records the watchers' events. `plan.meter` records the calls.
     events: Meter,
 }
 
@@ -146,6 +146,15 @@ impl Job {
         }
     }
 
+    fn prefill_puts(&self) -> u64 {
+        match (self.spec.kind, &self.watch) {
+            (Kind::Watch, Some(watch)) if watch.scenario == Scenario::Past => watch.history,
+            (Kind::Watch | Kind::Locks, _) => 0,
+            _ if self.prefills => self.keys.count(),
+            _ => 0,
+        }
+    }
+
     pub(super) fn demand(&self) -> Demand {
         let Plan { connections, clients, endpoints, .. } = &self.plan;
         let watchers = self.watch.as_ref().map_or(0, |it| it.watchers);
@@ -159,6 +168,10 @@ impl Job {
             event_rate: if slow.is_none() { self.plan.rate } else { None },
             value_bytes: *self.value_bytes.end() as u64,
             watchers,
+            prefill_puts: self.prefill_puts(),
+            put_bytes: self
+                .keys
+                .put_bytes(self.value_bytes.start().midpoint(*self.value_bytes.end())),
             keys: if self.spec.keys_of.is_none() { self.keys.count() } else { 0 },
             // The budget assumes half-empty pages, but tombstones fill their pages.
             tombstone_bytes: self.keys.put_bytes(0) / 2,
@@ -273,6 +286,7 @@ impl Job {
         row.is_watch = true;
         row.thresholds = self.watch_thresholds;
         let Some(watch) = watch else { return row };
+        row.compacted = watch.compacted;
         row.violations = watch.violations();
         // Watchers that still receive events are only slow.
         if watch.undelivered() > 0 && watch.is_silent && !has_outage {

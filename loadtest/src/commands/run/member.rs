@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use castd_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use tonic::Code;
 
+use super::metrics::{MetricsSource, Series};
 use super::outages::OutageLog;
-use super::resources::{Resource, free_connections, free_memory, quota_room};
-use super::sample::{SIZE, sample};
+use super::resources::{Demand, Resource, free_connections, free_memory, quota_room};
+use super::sample::SIZE;
 use super::{CALL_TIMEOUT, STALL_SECONDS_MIN};
 use crate::client::{CallError, Endpoint, Scrape, Session};
 use crate::error::LoadError;
@@ -37,21 +38,19 @@ pub(super) struct Member {
     pub(super) outages: OutageLog,
     /// Without the resources that the member does not report.
     pub(super) rooms: RefCell<BTreeMap<Resource, Room>>,
-    /// The value before the run.
+    /// This figure and the next are from before the run.
     pub(super) free_connections: Option<u64>,
     pub(super) free_memory_bytes: Option<u64>,
     /// `None` if neither the status nor the metrics tell it.
     pub(super) id: Option<u64>,
-    metrics: Endpoint,
-    /// The member of the first metrics. Those of others behind the same address are left out.
-    metrics_id: Option<u64>,
+    pub(super) series: Series,
+    version: String,
+    is_etcd: bool,
     cluster_size: usize,
     status_latencies: RefCell<Latencies>,
     /// `u64::MAX` if the quota is turned off.
     quota_bytes: Option<u64>,
     scraped: Cell<Instant>,
-    last_sample: RefCell<Option<Scrape>>,
-    report: RefCell<MemberReport>,
 }
 
 impl Member {
@@ -71,7 +70,8 @@ impl Member {
             LoadError::server(&endpoint.to_string(), problem)
         })?;
         latencies.record(asked.elapsed());
-        let scrape = Scrape::of(metrics).await;
+        let source = MetricsSource::find(endpoint, metrics).await;
+        let scrape = source.scrape().await;
         let scrape = scrape.as_ref();
         if scrape.is_none() {
             eprintln!("loadtest: {metrics} has no /metrics; see --metrics-urls");
@@ -81,29 +81,22 @@ impl Member {
             [Some(status.db_size_quota), scrape.and_then(|it| Some(it.get(QUOTA)? as i64))];
         let stated = stated.into_iter().flatten().find(|quota| *quota != 0);
         let stated = stated.map(|quota| u64::try_from(quota).unwrap_or(u64::MAX));
-        let report = MemberReport {
-            endpoint: endpoint.to_string(),
-            program: scrape.and_then(Scrape::program),
-            version: status.version.clone(),
-            id: scrape.and_then(Scrape::member_id).map(|id| format!("{id:x}")),
-            ..MemberReport::default()
-        };
         let member = Self {
             endpoint: endpoint.clone(),
             session,
-            outages: OutageLog::new(endpoint, metrics, scrape),
+            outages: OutageLog::new(endpoint, &source, scrape),
             rooms: RefCell::default(),
             free_connections: scrape.and_then(free_connections),
-            free_memory_bytes: scrape.and_then(free_memory),
+            // The streams at a proxy take none of the member's memory.
+            free_memory_bytes: if source.is_proxy() { None } else { scrape.and_then(free_memory) },
             id: status.header.map(|header| header.member_id).or_else(|| scrape?.member_id()),
-            metrics: metrics.clone(),
-            metrics_id: scrape.and_then(Scrape::member_id),
+            series: Series::new(endpoint, source, scrape),
+            version: status.version.clone(),
+            is_etcd: scrape.and_then(Scrape::program).as_deref() == Some("etcd"),
             cluster_size,
             status_latencies: latencies.into(),
             quota_bytes: stated.into_iter().chain(quota_bytes).min(),
             scraped: Cell::new(Instant::now()),
-            last_sample: RefCell::default(),
-            report: report.into(),
         };
         member.set_size(&status, 0);
         scrape.inspect(|scrape| member.set_rooms(scrape, [0; 4]));
@@ -112,15 +105,24 @@ impl Member {
 
     /// The resources that the member does not report. Only castd has a limit for keys.
     pub(super) fn unseen(&self) -> Vec<Resource> {
-        let is_etcd = self.report.borrow().program.as_deref() == Some("etcd");
         let all = [Resource::Quota].into_iter().chain(Resource::IN_METRICS);
-        let all = all.filter(|it| !is_etcd || *it != Resource::KeyMemory);
+        let all = all.filter(|it| !self.is_etcd || *it != Resource::KeyMemory);
         all.filter(|it| !self.rooms.borrow().contains_key(it)).collect()
+    }
+
+    /// A resource that cannot hold the keys that the jobs put before their start.
+    pub(super) fn too_small_for(&self, demands: &[Demand]) -> Option<Resource> {
+        let needed = |resource: Resource| -> f64 {
+            demands.iter().map(|demand| resource.room_for_prefill(demand, self.cluster_size)).sum()
+        };
+        let rooms = self.rooms.borrow();
+        rooms.keys().copied().find(|resource| needed(*resource) > rooms[resource].left as f64)
     }
 
     /// Waits until the member tells its size, which includes this many bytes of the run.
     pub(super) async fn poll_size(&self, included_bytes: u64) {
-        let Self { session, metrics, outages, .. } = self;
+        let Self { session, outages, .. } = self;
+        let metrics = &self.series.source.address;
         let (status, took) =
             outages.ask(session.is_connected(), async || status(session, metrics).await).await;
         took.inspect(|took| self.status_latencies.borrow_mut().record(*took));
@@ -143,10 +145,7 @@ impl Member {
     }
 
     pub(super) async fn sample(&self, begin: Instant, budget: &WriteBudget) {
-        let Some(now) = self.scrape(budget).await else { return };
-        let sample = self.last_sample.take().map(|before| sample(&before, &now, begin));
-        self.report.borrow_mut().series.extend(sample);
-        self.last_sample.replace(Some(now));
+        self.series.add(self.scrape(budget).await, begin);
     }
 
     pub(super) fn is_answering(&self) -> bool {
@@ -156,7 +155,8 @@ impl Member {
     /// `None` if the member has no quota, or does not answer.
     pub(super) async fn quota_use(&self) -> Option<QuotaUse> {
         let quota_bytes = self.quota_bytes.filter(|quota| *quota < u64::MAX)?;
-        let size_bytes = status(&self.session, &self.metrics).await.ok()?.db_size as u64;
+        let size_bytes =
+            status(&self.session, &self.series.source.address).await.ok()?.db_size as u64;
         Some(QuotaUse { size_bytes, quota_bytes })
     }
 
@@ -164,15 +164,18 @@ impl Member {
         let latencies = self.status_latencies.borrow();
         let round_trip_ms = latencies.quantile_ms(0.0);
         let status_latency = latencies.summary();
-        MemberReport { round_trip_ms, status_latency, ..self.report.borrow().clone() }
+        MemberReport {
+            round_trip_ms,
+            status_latency,
+            version: self.version.clone(),
+            ..self.series.report()
+        }
     }
 
     async fn scrape(&self, budget: &WriteBudget) -> Option<Scrape> {
         self.scraped.set(Instant::now());
         let included = Resource::IN_METRICS.map(|resource| resource.account(budget).answered());
-        Scrape::of_member(&self.metrics, self.metrics_id)
-            .await
-            .inspect(|scrape| self.set_rooms(scrape, included))
+        self.series.source.scrape().await.inspect(|scrape| self.set_rooms(scrape, included))
     }
 
     fn set_size(&self, status: &StatusResponse, included: u64) {

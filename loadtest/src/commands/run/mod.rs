@@ -12,7 +12,7 @@
 //! | [`sandbox`] | the run's keys and leases, and their removal |
 //! | [`preflight`], [`aftermath`], [`compaction`] | what is checked before the first write, and after the clean-up; `--compact` |
 //! | [`monitor`], [`member`], [`resources`] | the members, and the room that they have |
-//! | [`sample`], [`outages`] | their metrics, and when they do not answer |
+//! | [`metrics`], [`sample`], [`outages`] | their metrics, and when they do not answer |
 //! | [`verdict`], [`cause`], [`slow_calls`] | whether a run has passed; what limited it; when it was slow |
 
 mod aftermath;
@@ -21,6 +21,7 @@ mod compaction;
 mod job;
 mod limit;
 mod member;
+mod metrics;
 mod monitor;
 mod outages;
 mod preflight;
@@ -40,14 +41,14 @@ use std::time::{Duration, SystemTime};
 
 use crate::client::Endpoint;
 
-/// Of calls that prepare a run, observe it or clean up after it.
+/// The timeout of calls that prepare a run, observe it or clean up after it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where and how a profile runs. The fields are the flags of `loadtest run`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// One for each endpoint; empty if the endpoints serve `/metrics`.
+    /// One URL for each endpoint, or the URLs of the members behind the endpoints, or none.
     pub(crate) metrics_urls: Vec<Endpoint>,
     pub(crate) prefix: String,
     pub(crate) quota_bytes: Option<u64>,

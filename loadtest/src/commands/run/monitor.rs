@@ -10,11 +10,12 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 
 use super::member::Member;
+use super::metrics::Series;
 use super::resources::{Demand, Resource};
 use super::{CALL_TIMEOUT, Settings};
-use crate::client::{Endpoint, Session};
+use crate::client::{Endpoint, Scrape, Session};
 use crate::error::LoadError;
-use crate::format::count;
+use crate::format::{count, megabytes};
 use crate::load::driver::{Account, WriteBudget};
 use crate::report::{MemberReport, Outage, OutageKind, QuotaUse};
 
@@ -33,6 +34,8 @@ pub(super) struct Monitor {
     members: Vec<Member>,
     /// The other members. They get no calls, but store all writes.
     others: Vec<Member>,
+    /// The members behind the endpoints, as `--metrics-urls` names them.
+    backends: Vec<Series>,
     /// A sentence for each member that is not guarded, or only in part.
     pub(super) unseen: Vec<String>,
     pub(super) budget: Arc<WriteBudget>,
@@ -59,11 +62,12 @@ impl Monitor {
             Vec::new()
         });
         let size = listed.len().max(endpoints.len());
-        let members = try_join_all(endpoints.iter().enumerate().map(|(index, endpoint)| {
-            let metrics = settings.metrics_urls.get(index).unwrap_or(endpoint);
-            Member::connect(endpoint, metrics, settings.quota_bytes, size)
+        let members = try_join_all(endpoints.iter().enumerate().map(async |(index, endpoint)| {
+            let metrics = metrics_of(endpoints, index, &settings.metrics_urls).await;
+            Member::connect(endpoint, metrics, settings.quota_bytes, size).await
         }))
         .await?;
+        let backends = find_backends(&members, &settings.metrics_urls).await;
         // A gRPC proxy lists itself, without an id.
         if listed.iter().any(|it| it.id == 0) {
             unseen.push("Not guarded: the members behind the proxy. Give --quota the lowest of their quotas.".into());
@@ -80,9 +84,16 @@ impl Monitor {
         }
         let others: Vec<Member> = others.into_iter().flatten().collect();
         unseen.extend(members.iter().chain(&others).filter_map(describe_unseen));
-        let (budget, demands, scarcest) = Default::default();
-        let monitor =
-            Self { members, others, unseen, budget, demands, generators: Cell::new(1), scarcest };
+        let monitor = Self {
+            members,
+            others,
+            backends,
+            unseen,
+            budget: Arc::default(),
+            demands: Vec::new(),
+            generators: Cell::new(1),
+            scarcest: RefCell::default(),
+        };
         monitor.check_room()?;
         monitor.update_budget();
         Ok(monitor)
@@ -139,6 +150,21 @@ impl Monitor {
             }
         }
         self.demands = demands;
+        self.check_prefill()
+    }
+
+    fn check_prefill(&self) -> Result<(), LoadError> {
+        for member in self.all() {
+            let Some(resource) = member.too_small_for(&self.demands) else { continue };
+            let bytes =
+                self.demands.iter().map(|it| it.prefill_puts as f64 * it.put_bytes as f64).sum();
+            let problem = format!(
+                "the {} of keys that the run puts first do not fit into its {}: use a smaller --scale, or --max-data",
+                megabytes(bytes),
+                resource.name()
+            );
+            return Err(LoadError::server(&member.endpoint.to_string(), problem));
+        }
         Ok(())
     }
 
@@ -217,41 +243,51 @@ impl Monitor {
 
     /// Samples the metrics each second, except shortly before `end`. Never returns.
     pub(super) async fn sample(&self, begin: Instant, end: Instant) {
-        let members = self.members.iter().map(|member| async move {
-            let mut ticks = tokio::time::interval_at(begin.into(), SAMPLE_INTERVAL);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            loop {
-                if ticks.tick().await.into_std() + SAMPLE_INTERVAL / 2 < end {
-                    member.sample(begin, &self.budget).await;
-                }
-            }
+        let members = self.members.iter().map(|member| {
+            each_second(begin, end, async move || member.sample(begin, &self.budget).await)
         });
-        join_all(members).await;
+        let backends = self
+            .backends
+            .iter()
+            .map(|series| each_second(begin, end, async move || series.sample(begin).await));
+        tokio::join!(join_all(members), join_all(backends));
     }
 
     pub(super) async fn sample_once(&self, begin: Instant) {
-        join_all(self.members.iter().map(|member| member.sample(begin, &self.budget))).await;
+        let members = self.members.iter().map(|member| member.sample(begin, &self.budget));
+        let backends = self.backends.iter().map(|series| series.sample(begin));
+        tokio::join!(join_all(members), join_all(backends));
     }
 
     pub(super) fn is_cluster_silent(&self) -> bool {
         self.members.iter().all(|member| member.outages.silence() > SILENCE_MAX)
     }
 
-    pub(super) fn stalled_member(&self) -> Option<&Endpoint> {
-        self.members.iter().find_map(|member| member.outages.stalled())
+    /// Waits until the stalled members answer. Returns a member that is still stalled after `patience`.
+    pub(super) async fn wait_for_stalled(&self, patience: Duration) -> Option<&Endpoint> {
+        let stalled = self.members.iter().filter(|member| member.outages.stalled().is_some());
+        let waits = stalled.map(async |member| {
+            let answer = timeout(patience, member.poll_size(self.budget.bytes.answered())).await;
+            answer.is_err().then_some(&member.endpoint)
+        });
+        join_all(waits).await.into_iter().flatten().next()
     }
 
-    /// That of the member whose quota is used most.
+    /// The highest use of a quota among the members.
     pub(super) async fn quota_use(&self) -> Option<QuotaUse> {
         let uses = join_all(self.all().filter(|it| it.is_answering()).map(Member::quota_use)).await;
         uses.into_iter().flatten().max_by(|one, other| one.share().total_cmp(&other.share()))
     }
 
     pub(super) fn reports(&self) -> Vec<MemberReport> {
-        self.members.iter().map(Member::report).collect()
+        self.members
+            .iter()
+            .map(Member::report)
+            .chain(self.backends.iter().map(Series::report))
+            .collect()
     }
 
-    /// Their times count from `begin`.
+    /// The outages of all members, with times that count from `begin`.
     pub(super) fn outages(&self, begin: Instant) -> impl Iterator<Item = Outage> {
         let outages = move |member: &Member| member.outages.outages(begin);
         // No call waits for a link to another member.
@@ -261,6 +297,49 @@ impl Monitor {
             .flat_map(outages)
             .chain(self.others.iter().flat_map(outages).filter(has_ended))
     }
+}
+
+/// Calls `sample` each second, except shortly before `end`. Never returns.
+async fn each_second(begin: Instant, end: Instant, sample: impl AsyncFn()) {
+    let mut ticks = tokio::time::interval_at(begin.into(), SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        if ticks.tick().await.into_std() + SAMPLE_INTERVAL / 2 < end {
+            sample().await;
+        }
+    }
+}
+
+/// The address of the metrics for endpoint number `index`.
+async fn metrics_of<'a>(
+    endpoints: &'a [Endpoint],
+    index: usize,
+    urls: &'a [Endpoint],
+) -> &'a Endpoint {
+    let endpoint = &endpoints[index];
+    if urls.len() == endpoints.len() {
+        &urls[index]
+    } else if urls.is_empty() || Scrape::of(endpoint).await.is_some() {
+        endpoint
+    } else {
+        &urls[0]
+    }
+}
+
+/// The rows for the URLs of `--metrics-urls` that are not the own metrics of an endpoint.
+async fn find_backends(members: &[Member], urls: &[Endpoint]) -> Vec<Series> {
+    let is_paired = urls.len() == members.len();
+    let mut backends = Vec::new();
+    for (index, url) in urls.iter().enumerate() {
+        let is_endpoint =
+            members.iter().any(|member| member.endpoint.authority() == url.authority());
+        let is_own = is_paired
+            && (!members[index].series.source.is_proxy() || Scrape::of_proxy(url).await.is_some());
+        if !is_endpoint && !is_own {
+            backends.push(Series::of_url(url).await);
+        }
+    }
+    backends
 }
 
 /// Connects to a listed member. Its URL may lead elsewhere from here, as `localhost` does.

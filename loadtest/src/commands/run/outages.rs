@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 use super::STALL_SECONDS_MIN;
+use super::metrics::MetricsSource;
 use crate::client::{CallError, Connection, Endpoint, Scrape};
 use crate::report::{Outage, OutageKind};
 
@@ -28,8 +29,7 @@ const IDLE_CORES_MAX: f64 = 0.25;
 #[derive(Debug)]
 pub(super) struct OutageLog {
     endpoint: Endpoint,
-    metrics: Endpoint,
-    metrics_id: Option<u64>,
+    metrics: MetricsSource,
     /// Identifies the member's process.
     start_time: Cell<Option<f64>>,
     silence: Cell<Option<Silence>>,
@@ -53,11 +53,14 @@ impl Silence {
 }
 
 impl OutageLog {
-    pub(super) fn new(endpoint: &Endpoint, metrics: &Endpoint, scrape: Option<&Scrape>) -> Self {
+    pub(super) fn new(
+        endpoint: &Endpoint,
+        metrics: &MetricsSource,
+        scrape: Option<&Scrape>,
+    ) -> Self {
         Self {
             endpoint: endpoint.clone().without_user(),
             metrics: metrics.clone(),
-            metrics_id: scrape.and_then(Scrape::member_id),
             start_time: Cell::new(scrape.and_then(|it| it.get(START_TIME))),
             silence: Cell::default(),
             ended: RefCell::default(),
@@ -117,10 +120,6 @@ impl OutageLog {
             end: second(end),
         };
         self.ended.borrow().iter().copied().chain(current).map(outage).collect()
-    }
-
-    async fn scrape(&self) -> Option<Scrape> {
-        Scrape::of_member(&self.metrics, self.metrics_id).await
     }
 
     fn update(&self, change: impl FnOnce(Silence) -> Silence) {
@@ -195,9 +194,9 @@ impl OutageLog {
             Connection::open(&self.endpoint).await?.call_once::<()>(HEALTH_CHECK, &()).await
         });
         let cores = timeout(PROBE_TIMEOUT, async {
-            let before = self.scrape().await?;
+            let before = self.metrics.scrape().await?;
             sleep(PROBE_TIMEOUT / 2).await;
-            self.scrape().await?.rate_since(&before, CPU_TIME)
+            self.metrics.scrape().await?.rate_since(&before, CPU_TIME)
         });
         let (socket, answer, cores) = tokio::join!(socket, answer, cores);
         let is_idle = cores.ok().flatten().is_some_and(|cores| cores < IDLE_CORES_MAX);
@@ -209,7 +208,7 @@ impl OutageLog {
         if matches!(kind, OutageKind::Stall | OutageKind::LinkStall) {
             return kind;
         }
-        let now = self.scrape().await.and_then(|scrape| scrape.get(START_TIME));
+        let now = self.metrics.scrape().await.and_then(|scrape| scrape.get(START_TIME));
         match self.start_time.replace(now).zip(now) {
             Some((before, now)) if before == now => OutageKind::LinkCut,
             Some(_) => OutageKind::Restart,

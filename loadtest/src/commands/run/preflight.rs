@@ -20,7 +20,9 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Endpoint>, LoadErro
             "{first} and {other} belong to different clusters: give --endpoints the members of one"
         )));
     }
-    for ((metrics, header), endpoint) in settings.metrics_urls.iter().zip(headers).zip(&endpoints) {
+    for (metrics, (header, endpoint)) in
+        settings.metrics_urls.iter().zip(headers.iter().zip(&endpoints).cycle())
+    {
         if Scrape::of(metrics).await.is_some_and(|scrape| scrape.is_foreign_to(header.member_id)) {
             return Err(LoadError::Usage(format!(
                 "{metrics} in --metrics-urls belongs to another cluster than {endpoint}"

@@ -17,6 +17,7 @@ const DISK_FACTOR: f64 = 3.0;
 const INODES_MIN: f64 = 100.0;
 /// The memory of a new key of a run, with its lease and its deletion.
 const KEY_BYTES: f64 = 500.0;
+const KEY_BYTES_MIN: f64 = 100.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Resource {
@@ -46,6 +47,19 @@ impl Resource {
         if self == Self::KeyMemory { &budget.changes } else { &budget.bytes }
     }
 
+    /// The room that a job needs before its start, at the least. A room assumes the worst case for each
+    /// write, and this function takes that margin back.
+    pub(super) fn room_for_prefill(self, demand: &Demand, members: usize) -> f64 {
+        let keys = demand.prefill_puts as f64;
+        let bytes = keys * demand.put_bytes as f64;
+        match self {
+            Self::Quota => bytes / STORE_FACTOR,
+            Self::Disk => bytes / DISK_FACTOR / members as f64,
+            Self::KeyMemory => keys * KEY_BYTES_MIN / KEY_BYTES,
+            Self::Memory | Self::Connections => 0.0,
+        }
+    }
+
     /// What may still be written, in the unit of its account. `None` if the metrics do not tell.
     pub(super) fn room(self, scrape: &Scrape, members: usize) -> Option<u64> {
         let all_if = |has_room: bool| if has_room { u64::MAX } else { 0 };
@@ -70,7 +84,7 @@ const WATCH_STREAM_BYTES: u64 = 112 << 10;
 /// A stream is assumed to lag by at most this many seconds before the guard stops the run.
 const LAG_S: f64 = 5.0;
 
-/// What a job needs at all endpoints together, besides its writes.
+/// What a job needs at all endpoints together.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Demand {
     pub(super) connections: u64,
@@ -80,6 +94,9 @@ pub(super) struct Demand {
     pub(super) event_rate: Option<f64>,
     pub(super) value_bytes: u64,
     pub(super) watchers: u64,
+    /// The puts before the start, and the mean size that each adds to the store.
+    pub(super) prefill_puts: u64,
+    pub(super) put_bytes: u64,
     /// The most keys that the clean-up deletes, and the room that each deletion takes.
     pub(super) keys: u64,
     pub(super) tombstone_bytes: u64,
@@ -116,15 +133,26 @@ pub(super) fn quota_room(quota_bytes: u64, size_bytes: i64) -> u64 {
     ((quota_bytes as f64 * SHARE - size_bytes as f64) / STORE_FACTOR) as u64
 }
 
+/// The client connections of a server. etcd reports only its descriptors.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Connections {
+    pub(super) open: f64,
+    pub(super) max: f64,
+}
+
+impl Connections {
+    pub(super) fn of(scrape: &Scrape) -> Option<Self> {
+        if let Some(max) = scrape.get("castd_client_connections_max") {
+            return Some(Self { open: scrape.get("castd_client_connections")?, max });
+        }
+        let max = scrape.get("process_max_fds")? - RESERVED_DESCRIPTORS;
+        Some(Self { open: scrape.get("process_open_fds")?, max })
+    }
+}
+
 /// The further connections that a run may open.
 pub(super) fn free_connections(scrape: &Scrape) -> Option<u64> {
-    let (open, max) = match scrape.get("castd_client_connections_max") {
-        Some(max) => (scrape.get("castd_client_connections")?, max),
-        None => {
-            (scrape.get("process_open_fds")?, scrape.get("process_max_fds")? - RESERVED_DESCRIPTORS)
-        }
-    };
-    Some((CONNECTIONS_SHARE * max - open) as u64)
+    Connections::of(scrape).map(|Connections { open, max }| (CONNECTIONS_SHARE * max - open) as u64)
 }
 
 fn disk_room(scrape: &Scrape, disk: &str) -> Option<u64> {

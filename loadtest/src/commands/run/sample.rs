@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::outages::CPU_TIME;
+use super::resources::Connections;
 use crate::client::Scrape;
 use crate::report::MemberSample;
 
@@ -28,6 +29,7 @@ pub(super) fn sample(before: &Scrape, now: &Scrape, begin: Instant) -> MemberSam
         cpu_cores: now.rate_since(before, CPU_TIME),
         cpu_throttled: now.rate_since(before, "castd_cpu_throttled_seconds_total"),
         memory_bytes: now.get("process_resident_memory_bytes"),
+        connections: Connections::of(now).map(|connections| connections.open),
         fsync_mean_ms: fsyncs.mean_ms(),
         read_mean_ms: reads.mean_ms(),
         read_max_ms: reads.max_ms(),

@@ -144,7 +144,10 @@ impl<'a> Trial<'a> {
 
     async fn load(&self) -> Result<RunReport, LoadError> {
         let meters: Vec<_> = self.jobs.iter().flat_map(Job::meters).collect();
-        let progress = self.settings.shows_progress.then(|| Progress::show(meters.clone()));
+        let progress = self
+            .settings
+            .shows_progress
+            .then(|| Progress::show(meters.clone(), Arc::clone(&self.plan.connecting)));
         let spawn = |job: Job| std::thread::spawn(move || job.run());
         let threads: Vec<JobThread> = self.jobs.iter().cloned().map(spawn).collect();
         let mut report = self.empty_report();
@@ -298,9 +301,12 @@ impl<'a> Trial<'a> {
 
     async fn clean_up(&self) -> Result<(), LoadError> {
         let action = "cannot remove the keys and leases, use `loadtest clean`";
-        // The cluster may still be overloaded, or electing a leader.
-        let deadline = Instant::now() + 2 * self.plan.drain_time();
+        // The cluster may still be overloaded, closing the run's connections, or electing a leader.
+        let patience = 2 * self.plan.drain_time();
         let mut retries = if self.monitor.is_cluster_silent() { 0 } else { CLEAN_UP_RETRIES };
+        // A stalled member may still make writes of this run, so the removal comes afterwards.
+        let stalled = self.monitor.wait_for_stalled(patience).await;
+        let deadline = Instant::now() + patience;
         while let Err(source) = self.sandbox.remove(&self.session, &mut Removed::default()).await {
             if retries == 0 || Instant::now() > deadline {
                 return Err(LoadError::Call { action, source });
@@ -308,7 +314,7 @@ impl<'a> Trial<'a> {
             retries -= 1;
             tokio::time::sleep(CLEAN_UP_PAUSE).await;
         }
-        if let Some(member) = self.monitor.stalled_member() {
+        if let Some(member) = stalled {
             // `clean` removes only keys that have a marker.
             self.sandbox.create(&self.session).await?;
             let problem = "is stalled, and may still make writes of this run: use `loadtest clean` when it answers";

@@ -21,6 +21,7 @@ const STALL_FACTOR: f64 = 10.0;
 const STALLED_CALL_MS_MIN: f64 = 250.0;
 /// A percentile needs this many calls above it. With fewer, it is the latency of some single calls.
 const SLOW_CALLS_MIN: f64 = 10.0;
+const OUTLIER_SHARE_MAX: f64 = 0.1;
 const MAXIMUM: &str = "the maximum";
 
 /// A latency above its threshold.
@@ -29,9 +30,9 @@ pub(super) struct MissedLatency {
     name: &'static str,
     pub(super) value_ms: f64,
     pub(super) max_ms: f64,
-    /// How late the generator was in as rare cases.
+    /// The generator's own lag, at the next higher percentile.
     pub(super) lag_ms: f64,
-    /// The calls above the threshold, if they and all calls are too few for a verdict.
+    /// The number of calls above the threshold. Set only if they are too few for a verdict.
     few_calls: Option<f64>,
 }
 
@@ -144,7 +145,7 @@ impl WorkloadReport {
         .filter_map(move |(name, value_ms, max_ms, lag_ms, one_in)| {
             let max_ms = max_ms.filter(|max| value_ms > *max)?;
             let slow_calls = (self.histogram.share_above(max_ms) * calls).round();
-            let are_few = calls < SLOW_CALLS_MIN * one_in && slow_calls < SLOW_CALLS_MIN;
+            let are_few = calls < SLOW_CALLS_MIN * one_in && are_outliers(slow_calls, calls);
             Some(MissedLatency {
                 name,
                 value_ms,
@@ -228,10 +229,12 @@ impl RunReport {
     pub(crate) fn judged(mut self) -> Self {
         for workload in &mut self.workloads {
             workload.missed_columns = workload.missed_columns();
-            workload.result = match workload.failures().is_empty() {
-                true if workload.latency.count == 0 => RowResult::Idle,
-                true => RowResult::Ok,
-                false => RowResult::Failed,
+            workload.result = if !workload.failures().is_empty() {
+                RowResult::Failed
+            } else if workload.latency.count == 0 {
+                RowResult::Idle
+            } else {
+                RowResult::Ok
             };
         }
         let verdict = match (self.run_verdict(), &self.limit) {
@@ -265,6 +268,12 @@ impl RunReport {
         {
             let name = printable(&workload.name);
             findings.extend(workload.doubts());
+            if workload.compacted > 0 {
+                let watchers = count(workload.compacted);
+                findings.push(format!(
+                    "{name}: {watchers} watchers were cancelled as compacted, and watched again"
+                ));
+            }
             match workload.result {
                 RowResult::Ok => {}
                 RowResult::Failed => {
@@ -344,10 +353,9 @@ impl RunReport {
 
     /// The verdict of a search in which this run is the largest that passed.
     fn limit_verdict(&self, limit: &Limit) -> Verdict {
-        let failed = limit.steps.iter().find(|step| Some(step.scale) == limit.failed);
+        let failed = limit.failed_step();
         let limited_by = failed.and_then(|step| step.verdict.limited_by);
-        let is_exact = limit.ended_early.is_none() && limited_by == Some(Bottleneck::Server);
-        let at_least = if is_exact { "" } else { "at least " };
+        let at_least = if limit.is_exact() { "" } else { "at least " };
         let mut failure = None;
         let mut findings = Vec::new();
         if let Some(step) = failed {
@@ -365,6 +373,12 @@ impl RunReport {
             findings,
         }
     }
+}
+
+/// Whether one short pause explains the slow calls of a short run.
+fn are_outliers(slow_calls: f64, calls: f64) -> bool {
+    let is_single = slow_calls <= 1.0 && calls >= 2.0;
+    is_single || slow_calls < SLOW_CALLS_MIN && slow_calls <= OUTLIER_SHARE_MAX * calls
 }
 
 /// A line for each of the first outages.
@@ -414,8 +428,15 @@ pub(super) mod tests {
 
     #[test]
     fn percentile_is_judged_from_enough_calls_or_enough_slow_calls() {
-        for (calls, slow_calls, has_passed) in [(100, 9, true), (100, 10, false), (1000, 11, false)]
-        {
+        for (calls, slow_calls, has_passed) in [
+            (9, 1, true),
+            (9, 2, false),
+            (9, 9, false),
+            (1, 1, false),
+            (100, 9, true),
+            (100, 10, false),
+            (1000, 11, false),
+        ] {
             let report = run(|report| {
                 let workload = &mut report.workloads[0];
                 workload.thresholds.p99_ms = Some(50.0);

@@ -6,6 +6,7 @@
 //! Never: allocates or does I/O between two successful calls of a client, except for the series.
 
 mod budget;
+mod connecting;
 mod gate;
 mod meter;
 mod pacing;
@@ -16,6 +17,7 @@ mod shape;
 mod window;
 
 pub(crate) use budget::{Account, WriteBudget};
+pub(crate) use connecting::Connecting;
 pub(crate) use gate::StartGate;
 pub(crate) use meter::{Meter, PhaseCalls, Second};
 use pacing::{Pacer, Schedule};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use super::{Meter, Shape, StartGate, WriteBudget};
+use super::{Connecting, Meter, Shape, StartGate, WriteBudget};
 use crate::client::{Connection, Endpoint, FlowControl};
 use crate::error::LoadError;
 use crate::interrupt;
@@ -55,6 +55,7 @@ pub(crate) struct Plan {
     pub(crate) prefilled_revision: Arc<AtomicI64>,
     /// Receives the calls as they end.
     pub(crate) meter: Meter,
+    pub(crate) connecting: Arc<Connecting>,
 }
 
 impl Plan {

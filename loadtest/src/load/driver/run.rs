@@ -220,12 +220,11 @@ impl LoadThread {
     /// Opens the thread's channels. Returns them by their numbers.
     async fn connect(&self) -> Result<BTreeMap<usize, Rc<Channel>>, LoadError> {
         let Plan { endpoints, fails_over, threads, .. } = &self.plan;
-        let mut channels = BTreeMap::new();
-        for number in (self.index..self.plan.channels()).step_by(*threads) {
-            let channel = Channel::open(endpoints, number, *fails_over).await;
-            channels.insert(number, channel.map_err(LoadError::Connect)?);
-        }
-        Ok(channels)
+        let numbers = (self.index..self.plan.channels()).step_by(*threads);
+        let open = async |number: usize| {
+            Channel::open(endpoints, number, *fails_over).await.map_err(LoadError::Connect)
+        };
+        Ok(BTreeMap::from_iter(self.plan.connecting.open_all(numbers, open).await?))
     }
 }
 

@@ -106,7 +106,7 @@ impl Profile {
         Self::parse(source, &text(source)?)
     }
 
-    fn parse(file: &str, text: &str) -> Result<Self, LoadError> {
+    pub(crate) fn parse(file: &str, text: &str) -> Result<Self, LoadError> {
         let mut profile = Self::validated(text).map_err(|Mistake(offset, problem)| {
             let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
             LoadError::Profile { file: printable(file), line, problem: printable(&problem) }

@@ -90,9 +90,14 @@ impl NumberSet {
 
     /// How many numbers of this set `other` lacks.
     pub(super) fn count_not_in(&self, other: &Self) -> u64 {
+        self.count_not_in_from(other, 0)
+    }
+
+    /// As [`Self::count_not_in`], without the numbers below `first`.
+    fn count_not_in_from(&self, other: &Self, first: u32) -> u64 {
         let end = self.complete_below + 64 * self.words.len() as u32;
         let is_lacking = |number: &u32| self.contains(*number) && !other.contains(*number);
-        (other.complete_below..end).filter(is_lacking).count() as u64
+        (other.complete_below.max(first)..end).filter(is_lacking).count() as u64
     }
 }
 
@@ -177,6 +182,11 @@ pub(super) struct EventLog {
     /// The puts of each [`WriteLog`] of these keys.
     puts: Box<[NumberSet]>,
     deletes: u64,
+    /// For each log, the number of the first put that must arrive. Empty unless a compaction has
+    /// cancelled the watcher.
+    first_due_puts: Box<[u32]>,
+    /// The deletions that a compaction may have removed.
+    excused_deletes: u64,
     /// The key of the latest deletion.
     last_deleted: Vec<u8>,
     last_revision: i64,
@@ -194,6 +204,8 @@ impl EventLog {
             keys,
             numbering,
             deletes: 0,
+            first_due_puts: Box::default(),
+            excused_deletes: 0,
             last_deleted: Vec::new(),
             last_revision: 0,
             progress_revision: 0,
@@ -252,6 +264,13 @@ impl EventLog {
         Recorded::Delete
     }
 
+    /// A compaction has cancelled the watcher, and may have removed any write that was sent so far.
+    pub(super) fn excuse_sent_writes(&mut self, logs: &[WriteLog]) {
+        let logs = &logs[self.numbering.logs_of(&self.keys)];
+        self.first_due_puts = logs.iter().map(|log| log.sent).collect();
+        self.excused_deletes = logs[0].deletes_sent.saturating_sub(self.deletes);
+    }
+
     /// Counts the deletions that the run has not asked for.
     pub(super) fn reject_surplus(&mut self, deletes_sent: u64) {
         self.violations.unexpected += self.deletes.saturating_sub(deletes_sent);
@@ -262,8 +281,10 @@ impl EventLog {
     pub(super) fn finish(&mut self, logs: &[WriteLog]) -> u64 {
         let reached = self.last_revision.max(self.progress_revision);
         let mut late = 0;
-        for (log, puts) in logs[self.numbering.logs_of(&self.keys)].iter().zip(&self.puts) {
-            let lacking = log.puts.count_not_in(puts) + log.deletes.saturating_sub(self.deletes);
+        for (index, log) in logs[self.numbering.logs_of(&self.keys)].iter().enumerate() {
+            let first_due = self.first_due_puts.get(index).copied().unwrap_or(0);
+            let lacking = log.puts.count_not_in_from(&self.puts[index], first_due)
+                + log.deletes.saturating_sub(self.deletes + self.excused_deletes);
             if reached >= log.last_revision {
                 self.violations.missing += lacking;
             } else {

@@ -38,6 +38,8 @@ pub(crate) struct WatchReport {
     pub(crate) slow: Option<SlowReport>,
     /// Streams that were cut by the scenario.
     pub(crate) cuts: u64,
+    /// Watchers that a compaction has cancelled, and that watched again.
+    pub(crate) compacted: u64,
     /// Over the whole run.
     #[serde(flatten)]
     pub(super) violations: Violations,

@@ -228,6 +228,7 @@ impl Watchers {
             generator_cpu_us_per_event: calls.usage.generator_us_per(events),
             slow: None,
             cuts: results.cuts,
+            compacted: results.compacted,
             violations,
             late,
             is_silent: self.journal.phases.instant(last_received).elapsed() >= FINISH_TIMEOUT,

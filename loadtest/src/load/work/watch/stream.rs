@@ -127,11 +127,14 @@ impl StreamThread<'_> {
         let step = if options.starts_at_first_endpoint { plan.endpoints.len() } else { 1 };
         let mut streams = Vec::new();
         for group in groups {
-            for number in (self.index..group.connections).step_by(plan.threads) {
+            let numbers = (self.index..group.connections).step_by(plan.threads);
+            let connect = async |number: usize| {
                 if plan.is_stopped() {
                     return Err(LoadError::Interrupted);
                 }
-                let connection = plan.connect_watchers(number * step, group.flow_control()).await?;
+                plan.connect_watchers(number * step, group.flow_control()).await
+            };
+            for (number, connection) in plan.connecting.open_all(numbers, connect).await? {
                 let has_cut = Rc::default();
                 for stream in (number..group.streams).step_by(group.connections) {
                     let stream = self.open(group, stream, &connection, &has_cut, tracker);
@@ -170,10 +173,13 @@ impl StreamThread<'_> {
                 ..Default::default()
             });
         }
+        let watchers = end - requests.len()..end;
+        let mut watch = WatchStream::open(connection, requests).await?;
+        watch.renews_compacted = true;
         Ok(Stream {
             tracker: Rc::clone(tracker),
-            watchers: end - requests.len()..end,
-            watch: WatchStream::open(connection, requests).await?,
+            watchers,
+            watch,
             kind: group.kind,
             fails_over: plan.fails_over,
             cut_every: (options.scenario == Scenario::Resume).then_some(options.cut_every),
@@ -191,7 +197,7 @@ struct Stream {
     watchers: Range<usize>,
     watch: WatchStream,
     kind: WatcherKind,
-    /// Then a lost connection is no error.
+    /// With failover, a lost connection is no error.
     fails_over: bool,
     cut_every: Option<Duration>,
     /// Whether a stream of its connection has ever cut that connection.

@@ -90,6 +90,8 @@ pub(super) struct Results {
     pub(super) stopping: WatcherStats,
     /// Streams that were cut by the scenario.
     pub(super) cuts: u64,
+    /// Watchers that a compaction has cancelled.
+    pub(super) compacted: u64,
     /// Broken streams and cancelled watchers, by reason.
     pub(super) errors: BTreeMap<String, u64>,
 }
@@ -99,6 +101,7 @@ impl Results {
         self.logs.extend(other.logs);
         self.steady.merge(&other.steady);
         self.stopping.merge(&other.stopping);
+        self.compacted += other.compacted;
         self.cuts += other.cuts;
         for (text, count) in other.errors {
             *self.errors.entry(text).or_default() += count;
@@ -173,7 +176,10 @@ impl Tracker {
             return Ok(());
         };
         let watcher = &mut watchers[index];
-        if response.canceled && !std::mem::replace(&mut watcher.is_cancelled, true) {
+        if response.is_renewed {
+            watcher.log.excuse_sent_writes(&self.journal.logs.lock());
+            self.results.borrow_mut().compacted += 1;
+        } else if response.canceled && !std::mem::replace(&mut watcher.is_cancelled, true) {
             self.count_error(format!("watcher cancelled: {}", response.cancel_reason()));
         }
         if response.created && !std::mem::replace(&mut watcher.is_confirmed, true) {
