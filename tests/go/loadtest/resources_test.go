@@ -31,7 +31,7 @@ func TestRunStopsBeforeKeysFillTheMemory(t *testing.T) {
 	s.Restart(t)
 	streams := profile(t, `name = "a", kind = "watch", watchers = 5000, streams = 5000`)
 	contains(t, start(t, variables(s), "run", streams).exit(2), "memory for its streams")
-	stopsFor(t, "memory for keys", s, s, `kind = "get", keys = 1000000, value_size = 8`)
+	stopsFor(t, "memory for keys", s, s, `kind = "put", keys = 1000000, value_size = 8`)
 }
 
 func TestRunGuardsMembersOutsideItsEndpointsAndNamesTheUnseen(t *testing.T) {

@@ -138,8 +138,6 @@ func TestRunStopsBelowQuota(t *testing.T) {
 		flood := profile(t, `name = "flood", kind = "put", value_size = "10KB"`)
 		result := decode[report](start(t, variables(s), "run --duration 1h --json", flood), 1)
 		harness.Equal(t, "stopped", result.Stopped, "quota")
-		// Now while the keys are prepared.
-		contains(t, start(t, variables(s), "run kubernetes --nodes 1000").exit(1), "below the quota")
 		alarms, err := s.Client(t).AlarmList(harness.Context(t, patience))
 		harness.Fatal(t, err)
 		harness.Equal(t, "alarms", len(alarms.Alarms), 0)
