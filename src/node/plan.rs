@@ -207,13 +207,13 @@ impl Plan {
         let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
         let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let window_bytes = u32::try_from(memory / 512).unwrap_or(u32::MAX);
-        let connecting_threads = network_threads.clamp(1, CONNECTING_THREADS_MAX);
+        let login_threads = resources.cores.clamp(1, CONNECTING_THREADS_MAX);
         let waiting_max = (memory / MEMORY_PER_LOGIN).clamp(1 << 10, 1 << 17) as usize;
         Self {
             resources,
             network_threads,
-            handshake_threads: connecting_threads,
-            logins: LoginLimits { threads: connecting_threads, waiting_max },
+            handshake_threads: network_threads.clamp(1, CONNECTING_THREADS_MAX),
+            logins: LoginLimits { threads: login_threads, waiting_max },
             watch_threads,
             has_peer_thread,
             cache_bytes,

@@ -59,8 +59,22 @@ impl<A: 'static> Context<A> {
     /// Takes a batch of waiting messages; `None` if the inbox is empty. If messages remain in the
     /// inbox or arrive later, the driver calls the actor's `step` again.
     pub fn take_batch<M>(&mut self, inbox: &mut Inbox<M>) -> Option<Vec<M>> {
+        self.take_batch_dozing(inbox, false)
+    }
+
+    /// As [`Self::take_batch`]. If `is_dozing`, the next few [quiet](super::Mailbox::send_quietly)
+    /// messages do not wake the actor. An actor that stops dozing must take a batch again.
+    pub fn take_batch_dozing<M>(
+        &mut self,
+        inbox: &mut Inbox<M>,
+        is_dozing: bool,
+    ) -> Option<Vec<M>> {
         self.end_batch();
-        let batch = inbox.take_and_register(&self.waker)?;
+        let batch = if is_dozing {
+            inbox.take_and_doze(&self.waker)
+        } else {
+            inbox.take_and_register(&self.waker)
+        }?;
         self.has_full_batch |= batch.len() == BATCH_MAX;
         self.batch = Some((inbox.stats(), Instant::now()));
         Some(batch)

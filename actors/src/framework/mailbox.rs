@@ -25,6 +25,9 @@ use super::Error;
 /// Maximum number of messages in one batch.
 pub(super) const BATCH_MAX: usize = 512;
 
+/// Quiet messages wake a dozing actor once they fill the capacity divided by this number.
+const QUIET_DIVISOR: usize = 8;
+
 /// Why a message was not sent. Each variant gives the unsent message back.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SendError<M> {
@@ -117,8 +120,9 @@ impl MailboxRegistry {
     pub fn mailbox<M>(&self, name: impl Into<String>, capacity: usize) -> (Mailbox<M>, Inbox<M>) {
         let (sender, receiver) = mpsc::channel(capacity);
         let stats = self.register(name.into(), capacity);
-        let mailbox = Mailbox { sender, stats: Arc::clone(&stats) };
-        (mailbox, Inbox { receiver, stats, batch_started: None })
+        let dozer = Arc::default();
+        let mailbox = Mailbox { sender, stats: Arc::clone(&stats), dozer: Arc::clone(&dozer) };
+        (mailbox, Inbox { receiver, stats, dozer, batch_started: None })
     }
 
     /// Creates a mailbox for an actor on an OS thread of its own.
@@ -152,12 +156,18 @@ impl MailboxRegistry {
 #[derive(Debug)]
 pub struct Mailbox<M> {
     sender: mpsc::Sender<M>,
+    /// Wakes a dozing actor, which the channel does not wake.
+    dozer: Arc<AtomicWaker>,
     stats: Arc<MailboxStats>,
 }
 
 impl<M> Clone for Mailbox<M> {
     fn clone(&self) -> Self {
-        Self { sender: self.sender.clone(), stats: Arc::clone(&self.stats) }
+        Self {
+            sender: self.sender.clone(),
+            stats: Arc::clone(&self.stats),
+            dozer: Arc::clone(&self.dozer),
+        }
     }
 }
 
@@ -179,7 +189,7 @@ impl<M> Mailbox<M> {
     pub fn try_send(&self, message: M) -> Result<(), SendError<M>> {
         match self.sender.try_send(message) {
             Ok(()) => {
-                self.stats.sent.fetch_add(1, Relaxed);
+                self.record_sent();
                 Ok(())
             }
             Err(mpsc::error::TrySendError::Full(message)) => {
@@ -195,18 +205,34 @@ impl<M> Mailbox<M> {
     /// process is then exiting.
     pub fn send_blocking(&self, message: M) {
         if self.sender.blocking_send(message).is_ok() {
+            self.record_sent();
+        }
+    }
+
+    /// As [`Self::send_blocking`], for a message that can wait if the actor
+    /// [dozes](super::Context::take_batch_dozing). That saves the wake-up of a thread.
+    pub fn send_quietly(&self, message: M) {
+        let queued = self.stats.capacity - self.room();
+        if queued >= self.stats.capacity / QUIET_DIVISOR {
+            self.send_blocking(message);
+        } else if self.sender.blocking_send(message).is_ok() {
             self.stats.sent.fetch_add(1, Relaxed);
         }
+    }
+
+    fn record_sent(&self) {
+        self.stats.sent.fetch_add(1, Relaxed);
+        self.dozer.wake();
     }
 
     /// Waits for room, and returns a function that sends one message without waiting. The function
     /// drops the message if the actor has ended.
     pub async fn reserve(self) -> impl FnOnce(M) {
-        let permit = self.sender.reserve_owned().await;
+        let permit = self.sender.clone().reserve_owned().await;
         move |message| {
             if let Ok(permit) = permit {
                 permit.send(message);
-                self.stats.sent.fetch_add(1, Relaxed);
+                self.record_sent();
             }
         }
     }
@@ -218,7 +244,7 @@ impl<M> Mailbox<M> {
     pub async fn send(&self, message: M) -> Result<(), SendError<M>> {
         match self.sender.send(message).await {
             Ok(()) => {
-                self.stats.sent.fetch_add(1, Relaxed);
+                self.record_sent();
                 Ok(())
             }
             Err(mpsc::error::SendError(message)) => Err(SendError::Closed(message)),
@@ -276,6 +302,7 @@ impl<T> Future for Answer<T> {
 #[derive(Debug)]
 pub struct Inbox<M> {
     receiver: mpsc::Receiver<M>,
+    dozer: Arc<AtomicWaker>,
     stats: Arc<MailboxStats>,
     /// When the actor received its current batch.
     batch_started: Option<Instant>,
@@ -321,6 +348,17 @@ impl<M> Inbox<M> {
         }
         self.stats.record_batch(batch.len());
         Some(batch)
+    }
+
+    /// As [`Self::take_and_register`], but quiet messages do not wake `waker`.
+    pub(super) fn take_and_doze(&mut self, waker: &Waker) -> Option<Vec<M>> {
+        self.dozer.register(waker);
+        let batch = self.take_and_register(Waker::noop());
+        // tokio leaves messages in the channel when the task has used up its budget.
+        if !self.receiver.is_empty() {
+            waker.wake_by_ref();
+        }
+        batch
     }
 
     /// The mailbox's counters.
@@ -440,6 +478,30 @@ mod tests {
     use futures::{FutureExt, StreamExt};
 
     use super::*;
+
+    #[test]
+    fn dozing_actor_is_woken_by_an_ordinary_message_or_by_many_quiet_messages() {
+        struct Wakes(AtomicU64);
+        impl std::task::Wake for Wakes {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Relaxed);
+            }
+        }
+        let wakes = Arc::new(Wakes(0.into()));
+        let waker = Waker::from(Arc::clone(&wakes));
+        let (mailbox, mut inbox) = MailboxRegistry::default().mailbox("test", 2 * QUIET_DIVISOR);
+        inbox.take_and_doze(&waker);
+        for (message, count) in [(1, 0), (2, 0), (3, 1)] {
+            mailbox.send_quietly(message);
+            assert_eq!(wakes.0.load(Relaxed), count);
+        }
+        assert_eq!(inbox.take_and_doze(&waker), Some(vec![1, 2, 3]));
+        mailbox.send_blocking(4);
+        assert_eq!(wakes.0.load(Relaxed), 2);
+        inbox.take_and_register(&waker);
+        mailbox.send_quietly(5);
+        assert_eq!(wakes.0.load(Relaxed), 3);
+    }
 
     #[test]
     fn inbox_returns_queued_messages_as_one_batch() {

@@ -14,7 +14,7 @@ use super::reply::ReplyBatch;
 use super::{
     Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, DeferredRanges, EventBatch,
     LeaseChange, LeaseMeta, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName,
-    Origin, Outcome, QueryReply, Record, Reply, ScrubProgress, Store, View,
+    Origin, Outcome, QueryReply, Reply, ScrubProgress, Store, View,
 };
 use crate::apply_loop::Install;
 use crate::auth::Access;
@@ -38,6 +38,8 @@ use crate::{LogIndex, Term};
 const REPLY_BYTES_MAX: usize = 16 << 10;
 /// Maximum total size of the key-value pairs that Mvcc copies into the replies of one batch.
 const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
+/// A larger batch wakes RaftNode and the watch hub even if they doze, so that they free its memory.
+const QUIET_BATCH_BYTES_MAX: u64 = 32 << 10;
 
 /// The mailboxes that Mvcc sends to.
 #[derive(Debug)]
@@ -326,6 +328,7 @@ impl Mvcc {
         let ApplyBatch { index, term, log_bytes, cluster, operations } = batch;
         let applied_before = self.view.get().applied_index();
         let begins_term = term != self.view.get().applied_term();
+        let changes_cluster = begins_term || !std::ptr::eq(&*cluster, self.view.get().cluster());
         debug_assert!(index > applied_before, "entry {index} is applied again");
         let revision_before = self.store.revision();
         let compact_revision_before = self.store.compact_revision();
@@ -370,12 +373,16 @@ impl Mvcc {
         if self.settings.hash_compactions && view.compact_revision() > compact_revision_before {
             self.request_hash(&view, compact_revision_before);
         }
+        let can_wait = !changes_cluster && log_bytes.max(writes.bytes) <= QUIET_BATCH_BYTES_MAX;
         if view.revision() > revision_before {
-            self.send_events(Arc::clone(&view), records);
+            let events = EventBatch::new(Arc::clone(&view), records);
+            for shard in &self.edges.hub {
+                notify(shard, HubMessage::Events(events.clone()), can_wait);
+            }
         }
         // This never blocks. RaftNode limits the batches that it has in flight, and its mailbox has
         // room for the completions of all of them.
-        self.edges.raft.send_blocking(RaftCompletion::Applied { index: view.applied_index() });
+        notify(&self.edges.raft, RaftCompletion::Applied { index }, can_wait);
         // Estimate the work of replaying this batch after a restart. The size in the raft log can
         // be too low: a put with `ignore_value` is a small entry, but writes a whole value.
         let replay_bytes = log_bytes.max(writes.bytes);
@@ -498,12 +505,6 @@ impl Mvcc {
         }
     }
 
-    /// Sends a view, and the changes that led to it, to the watch hub.
-    fn send_events(&self, view: Arc<View>, records: Vec<Record>) {
-        let batch = EventBatch::new(view, records);
-        self.send_to_hub(|| HubMessage::Events(batch.clone()));
-    }
-
     /// Sends a message to every shard of the watch hub. This never blocks for long, because the
     /// shards never wait for Mvcc.
     fn send_to_hub(&self, make_message: impl Fn() -> HubMessage) {
@@ -557,7 +558,8 @@ impl Mvcc {
         self.refresh_view();
         // The watch hub keeps the view of the last batch that it received, to read past events from
         // it. An empty batch makes the hub drop that view.
-        self.send_events(self.view.get(), Vec::new());
+        let empty = EventBatch::new(self.view.get(), Vec::new());
+        self.send_to_hub(|| HubMessage::Events(empty.clone()));
     }
 
     /// Gives readers a new view with unchanged contents. Unlike [`Self::publish_same_state`], this
@@ -617,6 +619,11 @@ impl Mvcc {
         }
         progress
     }
+}
+
+/// Tells another actor of an applied batch.
+fn notify<M>(mailbox: &Mailbox<M>, message: M, can_wait: bool) {
+    if can_wait { mailbox.send_quietly(message) } else { mailbox.send_blocking(message) }
 }
 
 /// Returns the bytes that an operation counts against the space quota, and its summary for the log

@@ -252,7 +252,8 @@ impl Actor for RaftNode {
             self.update_connected();
             self.process(|core, effects| core.inbound(batch, effects));
         }
-        if let Some(batch) = context.take_batch(&mut self.completions) {
+        let is_dozing = !self.core.awaits_apply();
+        if let Some(batch) = context.take_batch_dozing(&mut self.completions, is_dozing) {
             self.process(|core, effects| {
                 for completion in batch {
                     core.complete(completion, effects);
@@ -260,5 +261,8 @@ impl Actor for RaftNode {
             });
         }
         self.pace_reads(context);
+        if is_dozing && self.core.awaits_apply() {
+            context.wake();
+        }
     }
 }

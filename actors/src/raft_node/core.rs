@@ -7,6 +7,7 @@ use prost::Message as _;
 use raft::eraftpb::{ConfChange, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 use raft::{Config, RawNode, StateRole, Storage};
 
+use super::acknowledgements::Acknowledgements;
 use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
 use super::effects::{AcceptedSnapshot, Effects};
@@ -27,7 +28,7 @@ use super::messages::{
 };
 use super::proposals::{Expired, Proposals};
 use super::quarantine::Quarantine;
-use super::read_index::{ExpiredRead, ReadRequests, ReadRounds};
+use super::read_index::{ExpiredRead, ReadRequests, ReadRounds, step_read_index};
 use super::removal::{Removal, answers_removal};
 use super::settings::RaftSettings;
 use super::slow_disks::{LateVotes, SlowDisks};
@@ -62,6 +63,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     elections: Elections,
     slow_disks: SlowDisks,
     late_votes: LateVotes,
+    acknowledgements: Acknowledgements,
     quarantine: Option<Quarantine>,
     proposals: Proposals,
     reads: ReadRequests,
@@ -155,6 +157,7 @@ impl<S> RaftCore<S> {
             elections: Elections::new(&settings),
             slow_disks: SlowDisks::new(&settings),
             late_votes: LateVotes::default(),
+            acknowledgements: Acknowledgements::default(),
             quarantine: None,
             is_commit_due: false,
             proposals: Proposals::new(&settings),
@@ -285,6 +288,7 @@ impl<S> RaftCore<S> {
                 // Only a leader handles this request. A follower's raft would forward it to the
                 // leader under the original sender's id, so drop it instead. The sender retries.
             }
+            MessageType::MsgReadIndex => step_read_index(&mut self.node, message),
             MessageType::MsgTimeoutNow => {
                 if may_campaign(&self.node.raft, self.health(), Reason::Transfer) {
                     self.elections.step_timeout_now(&mut self.node, message, self.now);
@@ -321,8 +325,7 @@ impl<S> RaftCore<S> {
     fn step_append(&mut self, append: Message) {
         self.slow_disks.record_commit(&self.node.raft, &append);
         if self.flow_control.accepts_append(&append, &self.node.raft, self.applied, self.now) {
-            // Ignore step errors: raft retransmits.
-            let _ = self.node.step(append);
+            self.acknowledgements.step_append(&mut self.node, append);
         }
     }
 
@@ -395,6 +398,11 @@ impl<S> RaftCore<S> {
     /// [`Self::overlap_reads`].
     pub(super) fn read_rounds(&self) -> ReadRounds {
         self.reads.rounds()
+    }
+
+    /// Whether a read, a committed entry or a proposal may be waiting for the applied index.
+    pub(super) fn awaits_apply(&self) -> bool {
+        self.reads.awaits_apply() || !self.committed.is_empty() || self.proposals.has_queued()
     }
 
     /// Allows a read index request to be sent for the waiting reads, even if earlier requests are

@@ -5,7 +5,7 @@
 //! before updating raft-rs.
 
 use raft::eraftpb::Message;
-use raft::{INVALID_ID, ProgressState, Raft, RawNode, ReadState, StateRole};
+use raft::{INVALID_ID, ProgressState, Raft, RawNode, ReadOnlyOption, ReadState, StateRole};
 
 use super::log_store::LogStore;
 use super::tick::Ticks;
@@ -123,6 +123,17 @@ pub(super) fn step_without_resending(node: &mut Node, response: Message) {
         progress.state = state;
         progress.paused = paused;
     }
+}
+
+/// Makes a leader answer a read index request without a round of heartbeats.
+///
+/// Assumes that the option `LeaseBased` skips only that round: the leader still answers only after
+/// it has committed an entry of its term, and the response carries that term.
+pub(super) fn answer_read_index(node: &mut Node, request: Message) {
+    node.raft.read_only.option = ReadOnlyOption::LeaseBased;
+    // Ignore step errors: the follower retries.
+    let _ = node.step(request);
+    node.raft.read_only.option = ReadOnlyOption::Safe;
 }
 
 /// Lets a leader send its next probe to a follower. A probe is an append message that finds out

@@ -16,6 +16,7 @@
 //! Only `internals` changes the fields of raft-rs. All of these count time in heartbeat intervals;
 //! see `tick`.
 
+mod acknowledgements;
 mod actor;
 mod campaign;
 mod coalesce;

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::RawNode;
+use raft::eraftpb::Message;
 
+use super::internals;
 use super::log_store::LogStore;
 use super::messages::ReadReply;
 use super::settings::RaftSettings;
@@ -27,6 +29,21 @@ pub(crate) fn read_spacing(unanswered: usize) -> Duration {
     const MICROS_PER_REQUEST: u64 = 500;
     const MICROS_MIN: u64 = 4000;
     Duration::from_micros((MICROS_PER_REQUEST * unanswered as u64).max(MICROS_MIN))
+}
+
+/// Passes a follower's read index request to the leader's raft.
+///
+/// A leader must show that a quorum was still in its term after the read began. If the follower and
+/// the leader are a quorum, the response shows that without heartbeats: a follower in a later term
+/// ignores the response, as it would ignore a heartbeat.
+pub(super) fn step_read_index(node: &mut RawNode<LogStore>, request: Message) {
+    let pair = [node.raft.id, request.from].into_iter().collect();
+    if node.raft.prs().has_quorum(&pair) {
+        internals::answer_read_index(node, request);
+    } else {
+        // Ignore step errors: the follower retries.
+        let _ = node.step(request);
+    }
 }
 
 /// The state of the read index requests.
@@ -214,6 +231,10 @@ impl ReadRequests {
             read.reply.send(Ok(()));
         }
         self.confirmed.entry(index).or_default().extend(round.reads);
+    }
+
+    pub(super) fn awaits_apply(&self) -> bool {
+        !self.confirmed.is_empty()
     }
 
     /// Answers the reads whose index is applied.

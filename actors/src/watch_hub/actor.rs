@@ -418,11 +418,15 @@ impl Actor for WatchHub {
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
-        if let Some(batch) = context.take_batch(&mut self.events) {
+        let is_dozing = self.streams.channels.is_empty();
+        if let Some(batch) = context.take_batch_dozing(&mut self.events, is_dozing) {
             self.handle_batch(batch, context);
         }
         if let Some(batch) = context.take_batch(&mut self.requests) {
             self.handle_batch(batch, context);
+        }
+        if is_dozing && !self.streams.channels.is_empty() {
+            context.wake();
         }
     }
 }

@@ -1,18 +1,21 @@
 //! Workloads of one kind of call, such as `put-64` or `get-lin-4:value=1MB:keys=200@leader`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::binary::Binary;
 use super::metrics::{GENERATOR_CPU, Row};
 use super::servers::Servers;
 use super::settings::{KEYS, Settings, VALUE_BYTES, parse_count};
-use crate::client::Endpoint;
+use crate::client::{Endpoint, Session};
+use crate::commands::run::compact_every;
 use crate::error::LoadError;
 use crate::load::driver::Plan;
 use crate::load::keys::KeySpace;
-use crate::load::work::Values;
 use crate::load::work::kv::{KvOptions, KvWorkload, Operation, prefill};
+use crate::load::work::{Outcome, Values};
 use crate::parse;
+use crate::runtime::{block_on, until};
 
 const PAGES_KEYS: u64 = 100_000;
 /// Clients that read pages or count.
@@ -32,6 +35,9 @@ pub(super) struct Calls {
     /// The member that all clients call; otherwise they share all members.
     pub(super) at: Option<Role>,
     keys: u64,
+    /// Whether the keys are put in advance.
+    prefills: bool,
+    compact_every: Option<Duration>,
     key_bytes: Option<usize>,
     value_bytes: usize,
     page_keys: Option<u32>,
@@ -50,6 +56,8 @@ impl Calls {
             clients,
             at: None,
             keys: if operation == Operation::Pages { PAGES_KEYS } else { KEYS },
+            prefills: operation != Operation::Put,
+            compact_every: None,
             key_bytes: None,
             value_bytes: VALUE_BYTES,
             page_keys: None,
@@ -117,6 +125,10 @@ impl Calls {
             "value" => self.value_bytes = parse::value_bytes(value).map_err(invalid)?,
             "key" => self.key_bytes = Some(parse::value_bytes(value).map_err(invalid)?),
             "keys" => self.keys = count(u64::MAX)?,
+            "filled" if option == name => self.prefills = true,
+            "compact" => {
+                self.compact_every = Some(parse::positive_duration(value).map_err(invalid)?)
+            }
             "rate" => self.rate = Some(parse::rate(value).map_err(invalid)?),
             "calls" => self.total = Some(count(u64::MAX)?),
             "busy" => self.busy_loops = count(BUSY_LOOPS_MAX)? as usize,
@@ -124,7 +136,8 @@ impl Calls {
                 self.page_keys = Some(count(u32::MAX.into())? as u32);
             }
             _ => {
-                let known = "value, key, keys, rate, calls, busy, and page for `pages`";
+                let known =
+                    "value, key, keys, filled, compact, rate, calls, busy, and page for `pages`";
                 return Err(invalid(format!("the options are {known}")));
             }
         }
@@ -147,13 +160,13 @@ impl Calls {
         let plan = settings.plan(self.endpoints(servers)?, servers.cluster.pids(), self.clients);
         let keys = self.key_space()?;
         let values = Values::new(self.value_bytes);
-        if self.operation != Operation::Put {
+        if self.prefills {
             servers.cluster.without_distance(|| prefill(&keys, &values, &plan))?;
         }
         let options = KvOptions { page_keys: self.page_keys, ..KvOptions::default() };
         let workload = KvWorkload::new(self.operation, keys, values).with_options(options);
         let plan = self.total.map_or_else(|| plan.clone(), |total| plan.counted(total));
-        let called = workload.run(&Plan { rate: self.rate, ..plan }, None)?.into();
+        let called = self.measure(workload, &Plan { rate: self.rate, ..plan })?.into();
         let mut row = Row::from_report(name, &binary.name, &called);
         let leader = servers.cluster.pid(servers.leader()?)?;
         row.add_cpu_by_role(&called, leader);
@@ -163,6 +176,24 @@ impl Calls {
             row.metrics.remove(&GENERATOR_CPU);
         }
         Ok(Row { clients: self.clients_of_empty_calls(), ..row })
+    }
+
+    /// Makes the calls, and compacts meanwhile if the work asks for it.
+    fn measure(&self, workload: KvWorkload, plan: &Plan) -> Result<Outcome, LoadError> {
+        let Some(interval) = self.compact_every else { return workload.run(plan, None) };
+        std::thread::scope(|scope| {
+            let calls = scope.spawn(|| workload.run(plan, None));
+            block_on(async {
+                let session = Session::new(&plan.endpoints, 0, plan.drain);
+                tokio::select! {
+                    () = until(|| calls.is_finished()) => Ok(()),
+                    Err(source) = compact_every(&session, interval, "key".into()) => {
+                        Err(LoadError::Call { action: "cannot compact", source })
+                    }
+                }
+            })?;
+            calls.join().map_err(|_| LoadError::Thread)?
+        })
     }
 
     fn key_space(&self) -> Result<KeySpace, LoadError> {
@@ -182,12 +213,14 @@ mod tests {
 
     #[test]
     fn options_and_role_follow_the_operation() {
-        let name = "pages:value=4500:key=70:keys=50k:page=500:rate=2.5:calls=9:busy=2@leader";
+        let name = "pages:value=4500:key=70:keys=50k:page=500:rate=2.5:calls=9:busy=2:filled:compact=10s@leader";
         let expected = Calls {
             operation: Operation::Pages,
             clients: SCAN_CLIENTS,
             at: Some(Role::Leader),
             keys: 50_000,
+            prefills: true,
+            compact_every: Some(Duration::from_secs(10)),
             key_bytes: Some(70),
             value_bytes: 4500,
             page_keys: Some(500),

@@ -81,7 +81,7 @@ pub(crate) struct CompareArgs {
     /// Only for castd, with two replicas: replica-watch-N, replica-paused, replica-far.
     /// Any profile of `loadtest run`, such as kubernetes or my.toml: PROFILE, PROFILE-at-N (at scale N),
     /// PROFILE-N (the limit, searched from scale N).
-    /// put-N to pages take the options value, key, keys, page, rate, calls and busy, as in
+    /// put-N to pages take the options value, key, keys, filled, compact, page, rate, calls and busy, as in
     /// put-4:value=1MB:calls=800. With @leader or @follower at the end, all clients call that member.
     /// docs/TESTING.md explains them.
     #[arg(

@@ -20,7 +20,7 @@ pub(super) async fn compact_all(session: &Session, key: Bytes) -> Result<(), Cal
 }
 
 /// Keeps one interval of history, as Kubernetes does. Returns only if the cluster refuses.
-pub(super) async fn compact_every(
+pub(crate) async fn compact_every(
     session: &Session,
     interval: Duration,
     key: Bytes,

@@ -32,6 +32,7 @@ mod slow_calls;
 mod trial;
 mod verdict;
 
+pub(crate) use compaction::compact_every;
 pub(crate) use limit::find_limit;
 pub(crate) use sandbox::{DEFAULT_PREFIX, clean};
 pub(crate) use trial::run;

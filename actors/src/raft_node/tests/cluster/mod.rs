@@ -6,6 +6,7 @@ mod clients;
 mod failover;
 mod faults;
 mod flow_control;
+mod messages;
 mod scenarios;
 mod slow_disks;
 mod snapshots;
