@@ -170,7 +170,7 @@ impl Archive<'_> {
         }
         if previous.is_none() || Timestamp::now().since(self.end().time) > MARK_DISTANCE_MAX {
             self.observer.note(&format!(
-                "the archive ends at {}; for later changes, leave out --archive",
+                "the archive ends at {}; only the cluster has later changes",
                 self.end()
             ));
         }

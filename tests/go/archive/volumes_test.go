@@ -63,6 +63,34 @@ func TestUndeleteFailsWhileAVolumeIsInDanger(t *testing.T) {
 	}
 }
 
+func TestUndeleteOfAnOwnerJudgesClaimsThatItsMomentDoesNotShow(t *testing.T) {
+	f := single(t, "castd")
+	const owned = `, "ownerReferences": [{"uid": "set"}]`
+	f.put(volumeKey, volume("Delete", "Bound", ""))
+	moment := f.create("namespaces/shop", "statefulsets/shop/set")
+	f.delete("/registry/statefulsets/")
+	undelete := fmt.Sprint("castctl undelete --kubernetes statefulsets/set -n shop --at ", moment)
+	f.fails(undelete, "kubectl patch pv disk")
+	f.put(claimKey, claim("data", owned+marked))
+	f.fails(undelete, "kubectl patch pv disk.*stays terminating")
+	f.put(claimKey, sealed)
+	f.fails(undelete, "cannot be decoded")
+	f.put(claimKey, claim("data", owned))
+	f.run("%s", undelete)
+}
+
+func TestCopyOfAnEncryptedOwnerKeepsNoClaim(t *testing.T) {
+	f := single(t, "castd")
+	const ownerKey = "/registry/configmaps/shop/db"
+	f.create("namespaces/shop")
+	f.put(ownerKey, sealed)
+	moment := f.put(claimKey, claim("data", `, "ownerReferences": [{"uid": "db", "kind": "ConfigMap", "name": "db"}]`))
+	f.run(undeleteShop+"--at %d", moment)
+	f.delete(ownerKey)
+	f.put(ownerKey, sealed+"copy")
+	f.fails(fmt.Sprint(undeleteShop, "--at ", moment), "without its owner")
+}
+
 func TestUndeleteNamesDefinitionsThatItNeedsOrThatWereMarkedSince(t *testing.T) {
 	f := single(t, "castd")
 	f.terminate(definition)

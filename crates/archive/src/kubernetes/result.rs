@@ -20,6 +20,10 @@ struct Object {
 type Objects<'a> = BTreeMap<&'a [u8], Object>;
 
 impl Object {
+    fn owners(&self) -> &[Owner] {
+        self.meta.as_ref().map_or(&[], |meta| &meta.owner_references)
+    }
+
     fn is_terminating(&self) -> bool {
         self.meta.as_ref().is_some_and(Meta::is_terminating)
     }
@@ -32,26 +36,41 @@ impl Incident {
     /// If a temporary file cannot be read.
     pub fn check_result(&self, plan: &Plan<'_>, live: &State) -> Result<BTreeSet<Danger>, Error> {
         let objects = self.objects_after(plan, live)?;
-        let selected = self.selected_keys()?;
-        let is_target = |key: &[u8]| selected.contains(key) || self.is_covered(key);
-        let needed = self.needed_keys(&objects, is_target);
-        let doomed = self.doomed_keys(&objects);
+        let target = self.target_keys(&objects)?;
+        let needed = self.needed_keys(&objects, &target);
+        let doomed = self.doomed_keys(&objects, plan);
+        // A claim that is gone or encrypted shows no owner, so it counts if it is near the target.
+        let namespaces: HashSet<Vec<u8>> =
+            target.iter().filter_map(|key| self.registry.namespace_of(key)).collect();
+        let is_near = |key: &[u8]| {
+            let namespace = self.registry.namespace_of(key);
+            namespace.is_some_and(|it| namespaces.contains(&it) || target.contains(&it[..]))
+        };
         let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
         for (&key, object) in &objects {
             let resource = self.registry.path(key).resource;
             let name = || self.registry.object_name(key);
             let claim_ref = object.volume.as_ref().map(|volume| &volume.spec.claim_ref);
             let claim_key = claim_ref.map(|it| self.registry.key(CLAIMS, &it.namespace, &it.name));
-            let matters = is_target(key)
+            let matters = target.contains(key)
                 || needed.contains(key)
-                || claim_key.as_deref().is_some_and(is_target);
+                || claim_key.as_deref().is_some_and(|it| target.contains(it));
             if object.is_terminating()
                 && resource != PODS
                 && (matters || self.is_newly_marked(key)?)
             {
-                dangers.insert(Danger::Terminating(name()));
+                dangers.insert(if self.registry.is_definition(key) {
+                    Danger::TerminatingDefinition(name())
+                } else {
+                    Danger::Terminating(name())
+                });
             }
-            if !matters {
+            let may_be_marked = resource == CLAIMS
+                && object.meta.is_none()
+                && live.slot(key).is_some_and(|slot| slot.revision > self.past.revision);
+            let may_matter =
+                may_be_marked && is_near(key) || claim_key.as_deref().is_some_and(is_near);
+            if !matters && !may_matter {
                 continue;
             }
             let claim_key = claim_key.filter(|key| !doomed.contains(&key[..]));
@@ -62,7 +81,9 @@ impl Incident {
                     Some(Danger::Volume(self.registry.name(key)))
                 }
                 (CLAIMS, _) if object.meta.is_none() => Some(Danger::UnreadableClaim(name())),
-                (CLAIMS, _) if doomed.contains(key) && !object.is_terminating() => {
+                (CLAIMS | SECRETS | VOLUMES, _)
+                    if doomed.contains(key) && !object.is_terminating() =>
+                {
                     Some(Danger::Orphan(name()))
                 }
                 _ => None,
@@ -88,15 +109,30 @@ impl Incident {
         Ok(objects)
     }
 
+    /// Also has the contents and dependents that are younger than the moment.
+    fn target_keys<'a>(&'a self, objects: &Objects<'a>) -> Result<BTreeSet<&'a [u8]>, Error> {
+        let mut target = self.selected_keys()?;
+        loop {
+            let metas = target.iter().filter_map(|key| objects.get(key)?.meta.as_ref());
+            let uids: HashSet<&str> = metas.map(|meta| &*meta.uid).collect();
+            let count_before = target.len();
+            for (&key, object) in objects {
+                if self.registry.places_of(key).any(|place| target.contains(&place[..]))
+                    || object.owners().iter().any(|owner| uids.contains(&*owner.uid))
+                {
+                    target.insert(key);
+                }
+            }
+            if target.len() == count_before {
+                return Ok(target);
+            }
+        }
+    }
+
     /// The definitions and volumes of the target's objects.
-    fn needed_keys(
-        &self,
-        objects: &Objects<'_>,
-        is_target: impl Fn(&[u8]) -> bool,
-    ) -> HashSet<Vec<u8>> {
-        let keys = self.past.entries().map(|(key, _)| key).chain(objects.keys().copied());
+    fn needed_keys(&self, objects: &Objects<'_>, target: &BTreeSet<&[u8]>) -> HashSet<Vec<u8>> {
         let mut needed = HashSet::new();
-        for key in keys.filter(|key| is_target(key)) {
+        for key in target {
             needed.insert(self.registry.definition_of(key));
             if let Some(Object { claim: Some(claim), .. }) = objects.get(key) {
                 needed.insert(self.registry.cluster_scoped_key(VOLUMES, &claim.spec.volume_name));
@@ -107,28 +143,39 @@ impl Incident {
 
     /// The objects that Kubernetes will delete: each is terminating, or loses its namespace, its
     /// definition or all its owners.
-    fn doomed_keys<'a>(&self, objects: &Objects<'a>) -> HashSet<&'a [u8]> {
+    fn doomed_keys<'a>(&self, objects: &Objects<'a>, plan: &Plan<'_>) -> HashSet<&'a [u8]> {
+        let replaced = plan.steps.iter().filter(|step| matches!(step.outcome, Outcome::LeftAlone));
+        let copies: HashSet<&[u8]> = replaced.map(|step| step.key).collect();
         let mut doomed: HashSet<&[u8]> = HashSet::new();
         loop {
             let mut uids: HashSet<&str> = HashSet::new();
             // An encrypted object hides its UID. Its resource or group, and its name, stand for it.
-            let mut hidden: HashSet<(&str, &str)> = HashSet::new();
+            let mut hidden: HashSet<(&str, Option<&str>, &str)> = HashSet::new();
             for (key, object) in objects.iter().filter(|(key, _)| !doomed.contains(*key)) {
                 let path = self.registry.path(key);
                 match &object.meta {
                     Some(meta) => uids.insert(&meta.uid),
-                    None => hidden.insert((first_segment(path.resource), path.name)),
+                    None if copies.contains(key) => continue,
+                    None => {
+                        hidden.insert((first_segment(path.resource), path.namespace, path.name))
+                    }
                 };
             }
-            let stays = |owner: &Owner| {
+            let stays = |owner: &Owner, scope: Option<&str>| {
                 uids.contains(&*owner.uid)
-                    || hidden.contains(&(first_segment(&owner.api_version), &*owner.name))
-                    || hidden.contains(&(first_segment(&resource_of(&owner.kind)), &*owner.name))
+                    || hidden.contains(&(first_segment(&owner.api_version), scope, &*owner.name))
+                    || hidden.contains(&(
+                        first_segment(&resource_of(&owner.kind)),
+                        scope,
+                        &*owner.name,
+                    ))
             };
             let count_before = doomed.len();
             for (&key, object) in objects {
-                let owners = object.meta.as_ref().map_or(&[][..], |meta| &meta.owner_references);
-                let is_orphan = !owners.is_empty() && !owners.iter().any(stays);
+                let owners = object.owners();
+                let namespace = self.registry.path(key).namespace;
+                let is_orphan = !owners.is_empty()
+                    && !owners.iter().any(|it| stays(it, namespace) || stays(it, None));
                 let loses_place = self.registry.places_of(key).any(|it| doomed.contains(&it[..]));
                 if object.is_terminating() || is_orphan || loses_place {
                     doomed.insert(key);

@@ -156,7 +156,7 @@ impl Incident {
         Ok(objects)
     }
 
-    pub(super) fn is_covered(&self, key: &[u8]) -> bool {
+    fn is_covered(&self, key: &[u8]) -> bool {
         self.subjects.iter().any(|subject| subject.covers(&self.registry, key))
     }
 

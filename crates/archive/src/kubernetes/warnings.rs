@@ -111,15 +111,19 @@ pub enum Danger {
     )]
     UnreadableClaim(ObjectName),
     #[error(
-        "{0} stays terminating: save it with 'undelete --kubernetes {flags}', without --at", flags = .0.flags
+        "{0} stays terminating: save it with 'undelete --kubernetes {flags}', with --apply and without --at", flags = .0.flags
     )]
     Terminating(ObjectName),
+    #[error(
+        "{0} stays terminating, and can come back only once it is gone: keep its operator stopped, remove the finalizers of its objects, and repeat the command with '--kubernetes {flags}'", flags = .0.flags
+    )]
+    TerminatingDefinition(ObjectName),
     #[error(
         "a copy with another UID stands in the place of {0}: if you need the original, delete the copy and repeat the command"
     )]
     Copy(ObjectName),
     #[error(
-        "a copy with another UID stands in the place of the claim {0}. Deleting the copy can destroy its own volume, so first give that volume the reclaim policy Retain. For the original, then run 'kubectl delete {flags} --wait=false', remove the copy's finalizers, and repeat the command", flags = .0.flags
+        "a copy with another UID stands in the place of the claim {0}. If the copy has a volume, first give that volume the reclaim policy Retain. For the original, then run 'kubectl delete {flags} --wait=false', remove the copy's finalizers with 'kubectl edit', and repeat the command", flags = .0.flags
     )]
     CopyOfClaim(ObjectName),
     #[error("{0} was deleted again: if you need it, add --include-deleted-again")]
