@@ -263,7 +263,7 @@ impl RunReport {
         let [sent, received] = [self.sent_bytes, self.received_bytes].map(|it| self.bit_rate(it));
         let mut facts = format!(
             "No measurement shows the cause. The generator was busy for {} of the time, sent {sent}, and received {received}.",
-            percent(workload.generator_busy)
+            percent(self.workloads.iter().map(|it| it.generator_busy).fold(0.0, f64::max))
         );
         for member in self.members.iter().filter(|member| member.is_endpoint()) {
             let cores =

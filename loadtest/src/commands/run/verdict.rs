@@ -357,7 +357,7 @@ impl RunReport {
         let limited_by = failed.and_then(|step| step.verdict.limited_by);
         let at_least = if limit.is_exact() { "" } else { "at least " };
         let mut failure = None;
-        let mut findings = Vec::new();
+        let mut findings = Vec::from_iter(self.workloads.iter().flat_map(WorkloadReport::doubts));
         if let Some(step) = failed {
             let with_load = |text: &String| format!("With {}: {text}", self.load(step.scale));
             failure = step.verdict.reasons.first().or(Some(&step.verdict.summary)).map(with_load);
