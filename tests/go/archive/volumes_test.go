@@ -47,6 +47,7 @@ func TestUndeleteFailsWhileAVolumeIsInDanger(t *testing.T) {
 		{alive, "", sealed, patch},
 		{alive, claim("copy", ""), bound, patch + ".*a copy"},
 		{"", "", bound, patch},
+		{"", "", sealed, patch},
 		{claim("data", marked), claim("data", marked), bound, patch + ".*stays terminating"},
 		{orphan, orphan, bound, patch + ".*without its owner"},
 		{sealed, sealed + "changed", sealed, "cannot be decoded"},
@@ -67,13 +68,14 @@ func TestUndeleteOfAnOwnerJudgesClaimsThatItsMomentDoesNotShow(t *testing.T) {
 	f := single(t, "castd")
 	const owned = `, "ownerReferences": [{"uid": "set"}]`
 	f.put(volumeKey, volume("Delete", "Bound", ""))
-	moment := f.create("namespaces/shop", "statefulsets/shop/set")
+	moment := f.create("namespaces/shop", "statefulsets/shop/set", "clusterroles/role")
+	f.fails(fmt.Sprint("castctl undelete --kubernetes clusterroles/role --at ", moment), "kubectl patch pv disk")
 	f.delete("/registry/statefulsets/")
 	undelete := fmt.Sprint("castctl undelete --kubernetes statefulsets/set -n shop --at ", moment)
 	f.fails(undelete, "kubectl patch pv disk")
 	f.put(claimKey, claim("data", owned+marked))
 	f.fails(undelete, "kubectl patch pv disk.*stays terminating")
-	f.put(claimKey, sealed)
+	f.run("castctl undelete --kubernetes secrets/other -n shop --at %d", max(f.put(claimKey, sealed), f.create("secrets/shop/other")))
 	f.fails(undelete, "cannot be decoded")
 	f.put(claimKey, claim("data", owned))
 	f.run("%s", undelete)

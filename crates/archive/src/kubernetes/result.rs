@@ -39,14 +39,9 @@ impl Incident {
         let target = self.target_keys(&objects)?;
         let needed = self.needed_keys(&objects, &target);
         let doomed = self.doomed_keys(&objects, plan);
-        // A claim that is gone or encrypted shows no owner, so it counts if it is near the target.
-        let namespaces: HashSet<Vec<u8>> =
-            target.iter().filter_map(|key| self.registry.namespace_of(key)).collect();
-        let is_near = |key: &[u8]| {
-            let namespace = self.registry.namespace_of(key);
-            namespace.is_some_and(|it| namespaces.contains(&it) || target.contains(&it[..]))
-        };
+        let is_near = self.nearness(&target);
         let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
+        dangers.extend(self.unclaimed_unreadable_volumes(&objects, &doomed));
         for (&key, object) in &objects {
             let resource = self.registry.path(key).resource;
             let name = || self.registry.object_name(key);
@@ -69,14 +64,21 @@ impl Incident {
                 && object.meta.is_none()
                 && live.slot(key).is_some_and(|slot| slot.revision > self.past.revision);
             let may_matter =
-                may_be_marked && is_near(key) || claim_key.as_deref().is_some_and(is_near);
+                may_be_marked && is_near(key) || claim_key.as_deref().is_some_and(&is_near);
             if !matters && !may_matter {
                 continue;
             }
             let claim_key = claim_key.filter(|key| !doomed.contains(&key[..]));
-            let claim = claim_key.and_then(|key| objects.get(&key[..])?.meta.as_ref());
+            let claim = claim_key.and_then(|key| objects.get(&key[..]));
+            let is_claim_unreadable = claim.is_some_and(|claim| claim.meta.is_none());
+            let claim = claim.and_then(|claim| claim.meta.as_ref());
             dangers.extend(match (resource, &object.volume) {
                 (VOLUMES, None) => Some(Danger::UnreadableVolume(self.registry.name(key))),
+                (VOLUMES, Some(volume))
+                    if is_claim_unreadable && !matters && !volume.is_released() =>
+                {
+                    None
+                }
                 (VOLUMES, Some(volume)) if volume.may_be_destroyed(claim) => {
                     Some(Danger::Volume(self.registry.name(key)))
                 }
@@ -90,6 +92,48 @@ impl Incident {
             });
         }
         Ok(dangers)
+    }
+
+    /// Returns whether the target may own a claim. A claim that is gone or encrypted shows no owner.
+    fn nearness(&self, target: &BTreeSet<&[u8]>) -> impl Fn(&[u8]) -> bool {
+        let mut namespaces: HashSet<Vec<u8>> = HashSet::new();
+        let mut may_own_any = false;
+        for key in target {
+            match self.registry.namespace_of(key) {
+                Some(namespace) => _ = namespaces.insert(namespace),
+                None if self.registry.is_namespace(key) => _ = namespaces.insert(key.to_vec()),
+                None => may_own_any |= self.registry.path(key).resource != VOLUMES,
+            }
+        }
+        move |key| {
+            may_own_any
+                || self.registry.namespace_of(key).is_some_and(|it| namespaces.contains(&it))
+        }
+    }
+
+    /// An encrypted volume hides its claim, so it counts unless the lasting claims account for it.
+    fn unclaimed_unreadable_volumes(
+        &self,
+        objects: &Objects<'_>,
+        doomed: &HashSet<&[u8]>,
+    ) -> Vec<Danger> {
+        let mut volumes: Vec<String> = Vec::new();
+        let mut claimed: HashSet<&str> = HashSet::new();
+        let mut unreadable_claims: usize = 0;
+        for (key, object) in objects {
+            match (self.registry.path(key).resource, &object.claim) {
+                (VOLUMES, _) if object.volume.is_none() => volumes.push(self.registry.name(key)),
+                (CLAIMS, _) if doomed.contains(key) => {}
+                (CLAIMS, Some(claim)) => _ = claimed.insert(&claim.spec.volume_name),
+                (CLAIMS, None) => unreadable_claims += 1,
+                _ => {}
+            }
+        }
+        volumes.retain(|volume| !claimed.contains(volume.as_str()));
+        if volumes.len() <= unreadable_claims {
+            return Vec::new();
+        }
+        volumes.into_iter().map(Danger::UnreadableVolume).collect()
     }
 
     fn objects_after<'a>(&self, plan: &Plan<'a>, live: &'a State) -> Result<Objects<'a>, Error> {
