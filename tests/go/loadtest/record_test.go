@@ -177,6 +177,13 @@ func compared(t *testing.T, text, row string) (figures [2]float64) {
 }
 
 // The load is that of castctl: lists of a store with a few large values among many small values.
+func TestRecordingWarnsOfTransactionsThatOnlyRead(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		defer harness.NewShell(t, variables(s)...).Start(t, `while printf '\nget a\n\n\n' | castctl txn; do :; done >/dev/null`)()
+		harness.Matches(t, start(t, variables(s), "record --duration 3s").exit(0), `keys put/s +0 [^\n]*warning: too much`)
+	})
+}
+
 func TestRecordingOfAForeignLoadShowsHowCloseItIs(t *testing.T) {
 	onBoth(t, func(t *testing.T, s *harness.Server) {
 		client := s.Client(t)

@@ -50,13 +50,16 @@ impl Diff {
         if !has_one_scale {
             diff.notes.push("the runs had different scales, so their rows are not compared".into());
         }
+        // A run may fail or stop only because its scale was larger.
+        let scales = means([before, after], |run| Some(run.scale? as f64));
+        let scale_change = scales.map_or(0.0, |(before, after)| after - before);
         let [was_stopped, is_stopped] =
             [before, after].map(|runs| runs.iter().any(|run| run.stopped.is_some()));
         if was_stopped || is_stopped {
             let note = "a run was stopped before its end".into();
-            diff.add_note(note, is_stopped && !was_stopped, false);
+            diff.add_note(note, is_stopped && !was_stopped && scale_change <= 0.0, false);
         }
-        diff.compare_verdicts([before, after]);
+        diff.compare_verdicts([before, after], scale_change);
         diff.compare_limits([before, after]);
         if has_one_scale {
             diff.compare_figures([before, after]);
@@ -116,7 +119,7 @@ impl Diff {
         }
     }
 
-    fn compare_verdicts(&mut self, sides: [&[Run]; 2]) {
+    fn compare_verdicts(&mut self, sides: [&[Run]; 2], scale_change: f64) {
         if let Some((before, after)) =
             means(sides, |run| Some(f64::from(u8::from(run.verdict.as_ref()?.passed))))
             && before != after
@@ -128,8 +131,8 @@ impl Diff {
             let when = if after < before { "after" } else { "before" };
             self.add_note(
                 format!("the verdict {when} was {failed}"),
-                after < before,
-                after > before,
+                after < before && scale_change <= 0.0,
+                after > before && scale_change >= 0.0,
             );
         }
         if let Some((before, after)) = means(sides, Run::outage_seconds).filter(|(a, b)| a != b) {
@@ -137,7 +140,11 @@ impl Diff {
                 one >= (FAILURES_RATIO_MIN * other).max(other + STALL_SECONDS_MIN)
             };
             let note = format!("the longest outage took {before:.1} s before, {after:.1} s after");
-            self.add_note(note, exceeds(after, before), exceeds(before, after));
+            self.add_note(
+                note,
+                exceeds(after, before) && scale_change <= 0.0,
+                exceeds(before, after) && scale_change >= 0.0,
+            );
         }
     }
 

@@ -18,7 +18,7 @@ struct Row {
 
 impl Row {
     fn warning(&self) -> &'static str {
-        if self.observed == 0.0 && self.planned < 1.0 {
+        if self.observed == 0.0 && self.planned < 0.1 {
             ""
         } else if self.planned == 0.0 {
             "warning: left out"
@@ -55,9 +55,11 @@ fn rows(traffic: &Traffic, sizes: Option<Sizes>, forecast: &Forecast) -> Vec<Row
             rows.push(row(&format!("{method}/s"), observed, planned));
         }
     }
+    rows.push(row("keys put/s", traffic.put_keys, forecast.put_keys));
+    rows.push(row("keys deleted/s", traffic.deleted_keys, forecast.deleted_keys));
     rows.push(row("events/s", traffic.events, forecast.events));
     if let Some(sizes) = sizes {
-        rows.push(row("bytes stored", traffic.keys * sizes.pair_mean(), forecast.stored_bytes));
+        rows.push(row("bytes stored", sizes.stored_bytes(traffic), forecast.stored_bytes));
     }
     // A sample can miss rare large values, so the size of the store checks it.
     if !sizes.is_some_and(|sizes| sizes.is_complete) {

@@ -22,6 +22,8 @@ pub(super) const FILL_SECONDS: f64 = 60.0;
 pub(super) struct Forecast {
     /// By gRPC method.
     pub(super) calls: BTreeMap<&'static str, f64>,
+    pub(super) put_keys: f64,
+    pub(super) deleted_keys: f64,
     pub(super) events: f64,
     pub(super) stored_bytes: f64,
     pub(super) written_bytes: f64,
@@ -51,10 +53,12 @@ impl Forecast {
             self.sent_bytes += share * rate * RESPONSE_BYTES;
             match method {
                 "Put" | "Txn" | "Lock" => puts += share * rate,
-                "DeleteRange" | "LeaseRevoke" => deletions += share * rate,
+                "DeleteRange" | "LeaseRevoke" | "Unlock" => deletions += share * rate,
                 _ => {}
             }
         }
+        self.put_keys += puts;
+        self.deleted_keys += deletions;
         self.written_bytes += puts * pair_bytes;
         self.stored_bytes += pair_bytes
             * match spec.kind {

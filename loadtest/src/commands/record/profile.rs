@@ -27,7 +27,7 @@ const HEAD: &str = "\
 # - Hot keys and conflicts. Calls use all keys of their workload alike.
 # - Bursts. All rates are means.
 # - What transactions contain. Each one below puts a key, also if yours read or delete.
-# - Whether reads are serializable, and how long locks are held.
+# - Whether reads are serializable, only count, or only list keys, and how long locks are held.
 # - Which watchers see which writes, and whether they ask for `prev_kv`.
 # - The TTLs of leases, and how many keys each has. A TTL below is only long enough.
 # - The latency that your clients need. The threshold below is a suggestion.
@@ -90,9 +90,9 @@ pub(super) fn write(
     }
     if sizes.is_some_and(|it| it.key_mean < USUAL_KEY_BYTES) {
         draft.line(format_args!(
-            "#\n# The keys of a run have about {USUAL_KEY_BYTES} bytes. The cluster had shorter ones."
+            "#\n# The keys of a run have about {USUAL_KEY_BYTES} bytes, more than the cluster's keys."
         ));
-        draft.line("# Values are shorter by the difference, down to 0 bytes.");
+        draft.line("# Shorter values make up for that.");
     }
     draft.summary(traffic);
     draft.add_locks(locks);
@@ -109,7 +109,7 @@ pub(super) fn write(
 /// The bytes of all current keys and values.
 fn stored_bytes(traffic: &Traffic, sizes: Option<Sizes>) -> f64 {
     if let Some(sizes) = sizes {
-        return traffic.keys * sizes.pair_mean();
+        return sizes.stored_bytes(traffic);
     }
     let with_history = (traffic.used_bytes - traffic.keys * RECORD_OVERHEAD_BYTES).max(0.0);
     if traffic.put_keys == 0.0 {
@@ -215,7 +215,8 @@ impl Draft {
         // Without grants, these keys are never written, and are like the stored keys.
         let stored_value_bytes =
             (self.stored_bytes / self.left.keys.max(leases).max(1.0) - self.key_bytes).max(0.0);
-        self.set_keys(leases, if grants > 0.0 { self.written_bytes } else { stored_value_bytes });
+        let written_bytes = self.written_bytes.min(self.stored_bytes / leases.max(1.0));
+        self.set_keys(leases, if grants > 0.0 { written_bytes } else { stored_value_bytes });
         // The TTL is so long that no lease expires at a smaller scale.
         let ttl = (20.0 * leases / rate.max(IDLE_RATE)).clamp(60.0, 86_400.0);
         self.line(format_args!("ttl = \"{ttl:.0}s\""));
@@ -248,8 +249,7 @@ impl Draft {
         if watchers < 1.0 {
             return self.add_writes("puts", "put", if puts < IDLE_RATE { 0.0 } else { puts }, 1.0);
         }
-        let comment =
-            "Puts, and the other watchers. Each watches one key, so fewer keys give more events.";
+        let comment = "Puts, and all watchers that no workload above has. Each watches one key, so fewer keys give more events.";
         self.begin(comment, "puts", "watch", puts);
         let keys = watchers * puts / events.max(IDLE_RATE);
         self.set_keys(

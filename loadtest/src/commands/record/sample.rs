@@ -11,6 +11,7 @@ use castd_client::prefix_end;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use castd_proto::mvccpb::KeyValue;
 
+use super::traffic::Traffic;
 use crate::client::{CallError, Session};
 
 const SPLITS_MAX: usize = 64;
@@ -135,8 +136,10 @@ fn after(key: &[u8]) -> Bytes {
 }
 
 impl Sizes {
-    pub(super) fn pair_mean(self) -> f64 {
-        self.key_mean + self.value_mean
+    /// The bytes of all current keys and values.
+    pub(super) fn stored_bytes(self, traffic: &Traffic) -> f64 {
+        let bytes = traffic.keys * (self.key_mean + self.value_mean);
+        if self.is_complete { bytes } else { bytes.min(traffic.used_bytes) }
     }
 }
 

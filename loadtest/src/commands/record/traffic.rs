@@ -35,6 +35,8 @@ pub(super) struct Traffic {
     pub(super) put_keys: f64,
     /// The bytes of those keys and their values.
     pub(super) put_bytes: f64,
+    /// The keys that were deleted, also by transactions and expired leases.
+    pub(super) deleted_keys: f64,
     /// The size of the store, with its history.
     pub(super) used_bytes: f64,
     pub(super) keys: f64,
@@ -64,6 +66,7 @@ pub(super) async fn find_members(
     // A gRPC proxy lists itself, without an id.
     if listed.iter().any(|member| member.id == 0) {
         gaps.push("Further members behind the proxy. Name them in --metrics-urls.".into());
+        gaps.push("The watchers that share a watch at the proxy.".into());
         listed.clear();
     }
     let own_urls = listed.iter().flat_map(|member| &member.client_urls);
@@ -92,7 +95,7 @@ pub(super) async fn find_members(
         session.connect().await.map_err(LoadError::Connect)?;
         return Err(LoadError::server(
             &endpoints[0].to_string(),
-            "found no /metrics of this cluster at the endpoints or at the members' client URLs: see --metrics-urls",
+            "found no /metrics of this cluster at the endpoints or at the members' client URLs: check http:// or https://, and see --metrics-urls",
         ));
     }
     for member in listed.iter().filter(|member| !members.contains_key(&member.id)) {
@@ -174,6 +177,7 @@ impl Traffic {
         self.descriptors += median("process_open_fds");
         // Each member applies all writes.
         self.put_keys = self.put_keys.max(rate("etcd_mvcc_put_total"));
+        self.deleted_keys = self.deleted_keys.max(rate("etcd_mvcc_delete_total"));
         self.put_bytes = self.put_bytes.max(rate("etcd_debugging_mvcc_total_put_size_in_bytes"));
         self.used_bytes = self.used_bytes.max(median("etcd_mvcc_db_total_size_in_use_in_bytes"));
         self.keys = self.keys.max(median("etcd_debugging_mvcc_keys_total"));

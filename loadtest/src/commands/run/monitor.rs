@@ -70,7 +70,13 @@ impl Monitor {
         let backends = find_backends(&members, &settings.metrics_urls).await;
         // A gRPC proxy lists itself, without an id.
         if listed.iter().any(|it| it.id == 0) {
-            unseen.push("Not guarded: the members behind the proxy. Give --quota the lowest of their quotas.".into());
+            let text = match settings.quota_bytes {
+                Some(_) => "Not guarded: the disks and the memory of the members behind the proxy.",
+                None => {
+                    "Not guarded: the members behind the proxy. Give --quota the lowest of their quotas."
+                }
+            };
+            unseen.push(text.into());
             listed.clear();
         }
         listed.retain(|other| members.iter().all(|member| member.id != Some(other.id)));

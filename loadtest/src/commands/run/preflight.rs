@@ -55,7 +55,7 @@ async fn check_member(
             }
             _ if error.has_code(Code::InvalidArgument) => "see --user and --password",
             _ if error.is_from_learner() => "leave learners out of --endpoints",
-            _ => "every member in --endpoints has to serve; see also --cacert and --cert",
+            _ => "every member in --endpoints has to serve; for TLS, use https:// and see --cacert and --cert",
         };
         LoadError::server(&endpoint.to_string(), format!("cannot read: {error}; {help}"))
     })?;

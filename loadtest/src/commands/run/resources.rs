@@ -53,7 +53,7 @@ impl Resource {
         let keys = demand.prefill_puts as f64;
         let bytes = keys * demand.put_bytes as f64;
         match self {
-            Self::Quota => bytes / STORE_FACTOR,
+            Self::Quota => bytes / STORE_FACTOR + keys * demand.tombstone_bytes as f64,
             Self::Disk => bytes / DISK_FACTOR / members as f64,
             Self::KeyMemory => keys * KEY_BYTES_MIN / KEY_BYTES,
             Self::Memory | Self::Connections => 0.0,

@@ -319,7 +319,9 @@ impl RunReport {
         let load = self.load(self.scale);
         let seconds = number(self.seconds);
         let violated = self.workloads.iter().find(|it| !it.violations.is_empty());
-        let has_doubts = self.workloads.iter().any(|it| it.doubts().next().is_some());
+        let lacks_events = |it: &WorkloadReport| it.is_watch && it.result == RowResult::Idle;
+        let has_doubts =
+            self.workloads.iter().any(|it| it.doubts().next().is_some() || lacks_events(it));
         match (self.stopped, outage, limit) {
             (Some(Stop::Interrupted), ..) => format!("interrupted after {seconds} s"),
             (Some(Stop::Quota), ..) => format!("stopped after {seconds} s to stay below the quota"),

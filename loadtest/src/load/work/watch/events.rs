@@ -90,14 +90,18 @@ impl NumberSet {
 
     /// How many numbers of this set `other` lacks.
     pub(super) fn count_not_in(&self, other: &Self) -> u64 {
-        self.count_not_in_from(other, 0)
+        self.difference(other).count() as u64
     }
 
-    /// As [`Self::count_not_in`], without the numbers below `first`.
-    fn count_not_in_from(&self, other: &Self, first: u32) -> u64 {
-        let end = self.complete_below + 64 * self.words.len() as u32;
+    fn difference(&self, other: &Self) -> impl Iterator<Item = u32> {
         let is_lacking = |number: &u32| self.contains(*number) && !other.contains(*number);
-        (other.complete_below.max(first)..end).filter(is_lacking).count() as u64
+        (other.complete_below..=self.largest()).filter(is_lacking)
+    }
+
+    /// 0 if the set is empty.
+    fn largest(&self) -> u32 {
+        let end = self.complete_below + 64 * self.words.len() as u32;
+        (0..end).rfind(|number| self.contains(*number)).unwrap_or(0)
     }
 }
 
@@ -124,6 +128,8 @@ impl Numbering {
 #[derive(Debug, Clone, Default)]
 pub(super) struct WriteLog {
     sent: u32,
+    /// The most puts that were sent while one put waited for its response. Only those can overtake it.
+    overlap_max: u32,
     pub(super) puts: NumberSet,
     pub(super) deletes: u64,
     /// Also those without a response.
@@ -136,6 +142,12 @@ impl WriteLog {
     pub(super) fn next_number(&mut self) -> u32 {
         self.sent += 1;
         self.sent - 1
+    }
+
+    pub(super) fn acknowledge(&mut self, number: u32, revision: i64) {
+        self.puts.insert(number);
+        self.overlap_max = self.overlap_max.max(self.sent - 1 - number);
+        self.last_revision = self.last_revision.max(revision);
     }
 
     pub(super) fn put_count(&self) -> u64 {
@@ -182,9 +194,9 @@ pub(super) struct EventLog {
     /// The puts of each [`WriteLog`] of these keys.
     puts: Box<[NumberSet]>,
     deletes: u64,
-    /// For each log, the number of the first put that must arrive. Empty unless a compaction has
-    /// cancelled the watcher.
-    first_due_puts: Box<[u32]>,
+    /// For each compaction that has cancelled the watcher, and each log: the numbers from the last
+    /// put that had arrived to the last put that was sent.
+    compacted_puts: Vec<Box<[Range<u32>]>>,
     /// The deletions that a compaction may have removed.
     excused_deletes: u64,
     /// The key of the latest deletion.
@@ -204,7 +216,7 @@ impl EventLog {
             keys,
             numbering,
             deletes: 0,
-            first_due_puts: Box::default(),
+            compacted_puts: Vec::new(),
             excused_deletes: 0,
             last_deleted: Vec::new(),
             last_revision: 0,
@@ -264,10 +276,11 @@ impl EventLog {
         Recorded::Delete
     }
 
-    /// A compaction has cancelled the watcher, and may have removed any write that was sent so far.
+    /// A compaction has cancelled the watcher, and may have removed any write since its last event.
     pub(super) fn excuse_sent_writes(&mut self, logs: &[WriteLog]) {
         let logs = &logs[self.numbering.logs_of(&self.keys)];
-        self.first_due_puts = logs.iter().map(|log| log.sent).collect();
+        let gaps = self.puts.iter().zip(logs).map(|(received, log)| received.largest()..log.sent);
+        self.compacted_puts.push(gaps.collect());
         self.excused_deletes = logs[0].deletes_sent.saturating_sub(self.deletes);
     }
 
@@ -282,8 +295,11 @@ impl EventLog {
         let reached = self.last_revision.max(self.progress_revision);
         let mut late = 0;
         for (index, log) in logs[self.numbering.logs_of(&self.keys)].iter().enumerate() {
-            let first_due = self.first_due_puts.get(index).copied().unwrap_or(0);
-            let lacking = log.puts.count_not_in_from(&self.puts[index], first_due)
+            let is_due = |number: &u32| {
+                let mut gaps = self.compacted_puts.iter().map(|gaps| &gaps[index]);
+                gaps.all(|gap| number + log.overlap_max < gap.start || *number >= gap.end)
+            };
+            let lacking = log.puts.difference(&self.puts[index]).filter(is_due).count() as u64
                 + log.deletes.saturating_sub(self.deletes + self.excused_deletes);
             if reached >= log.last_revision {
                 self.violations.missing += lacking;
@@ -355,9 +371,30 @@ mod tests {
     }
 
     #[test]
+    fn compaction_excuses_no_event_that_was_skipped_before_it() {
+        let mut written = [WriteLog::default()];
+        for revision in 10..20 {
+            let number = written[0].next_number();
+            written[0].acknowledge(number, revision);
+        }
+        let mut log = EventLog::new(0..100, Numbering::Overall);
+        assert!(record(&mut log, 7, Some(0), 10) && record(&mut log, 7, Some(3), 13));
+        log.excuse_sent_writes(&written);
+        log.progress_revision = 19;
+        assert_eq!((log.finish(&written), log.violations.missing), (0, 2));
+    }
+
+    #[test]
     fn event_is_missing_only_if_the_watcher_is_past_its_revision() {
         let puts = NumberSet { complete_below: 3, ..NumberSet::default() };
-        let written = [WriteLog { sent: 4, puts, deletes: 2, deletes_sent: 2, last_revision: 16 }];
+        let written = [WriteLog {
+            sent: 4,
+            overlap_max: 0,
+            puts,
+            deletes: 2,
+            deletes_sent: 2,
+            last_revision: 16,
+        }];
         let mut log = EventLog::new(0..100, Numbering::Overall);
         assert!(record(&mut log, 7, Some(1), 10) && record(&mut log, 7, None, 11));
         assert!(!record(&mut log, 7, None, 11), "duplicated");

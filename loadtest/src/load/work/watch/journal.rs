@@ -62,8 +62,7 @@ impl Journal {
     pub(crate) fn record_put(&self, value: &[u8], revision: i64) {
         let stamp = Stamp::from_value(value).expect("the journal has stamped the value");
         let log = &mut self.logs.lock()[self.numbering.log_of(stamp.key)];
-        log.puts.insert(stamp.number);
-        log.last_revision = log.last_revision.max(revision);
+        log.acknowledge(stamp.number, revision);
         self.progress.acknowledged.fetch_add(1, Ordering::Relaxed);
     }
 
