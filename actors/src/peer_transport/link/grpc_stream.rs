@@ -161,6 +161,8 @@ async fn send_next(
     queue: &mut LaneReceiver,
     context: &LinkContext,
 ) -> Result<u64, LinkError> {
+    // A lane that waited for room first would be woken again when each parcel leaves.
+    queue.wait().await;
     let permit = parcels.reserve().await.map_err(|_| LinkError::Closed)?;
     let Batch { messages, bytes } = queue.recv().await.ok_or(LinkError::Closed)?;
     let appends = count_appends(&messages);

@@ -85,7 +85,7 @@ pub(crate) fn lane_queue(
     let (sender, receiver) = mpsc::channel(messages_max);
     let counts = Arc::<Counts>::default();
     let sender = LaneSender { sender, counts: Arc::clone(&counts), bytes_max };
-    (sender, LaneReceiver { receiver, counts, request_timeout })
+    (sender, LaneReceiver { first: None, receiver, counts, request_timeout })
 }
 
 /// The counters that the sender and the receiver of a queue share.
@@ -178,6 +178,8 @@ impl LaneSender {
 /// The receiver of a queue.
 #[derive(Debug)]
 pub(crate) struct LaneReceiver {
+    /// The oldest message, if [`Self::wait`] has taken it from the channel.
+    first: Option<Queued>,
     receiver: mpsc::Receiver<Queued>,
     counts: Arc<Counts>,
     request_timeout: Duration,
@@ -198,13 +200,21 @@ impl Batch {
 }
 
 impl LaneReceiver {
+    /// Waits until the queue has a message or is closed. Cancel safe.
+    pub(crate) async fn wait(&mut self) {
+        if self.first.is_none() {
+            self.first = self.receiver.recv().await;
+        }
+    }
+
     /// Waits for a message, and returns as many queued messages as fit into one batch. Returns
     /// `None` when the sender was dropped and the queue is empty. Cancel safe.
     pub(crate) async fn recv(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
         // `take` drops outdated proposals, so the batch may still be empty after a message.
         while batch.messages.is_empty() {
-            let first = self.receiver.recv().await?;
+            self.wait().await;
+            let first = self.first.take()?;
             self.take(first, &mut batch);
         }
         while batch.has_room() {
@@ -237,7 +247,9 @@ impl LaneReceiver {
     /// Drops the queued messages; returns their number.
     pub(crate) fn clear(&mut self) -> usize {
         let mut dropped = 0;
-        while let Ok(Queued { bytes, .. }) = self.receiver.try_recv() {
+        while let Some(Queued { bytes, .. }) =
+            self.first.take().or_else(|| self.receiver.try_recv().ok())
+        {
             self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
             dropped += 1;
         }
