@@ -38,10 +38,16 @@ impl Incident {
         let objects = self.objects_after(plan, live)?;
         let target = self.target_keys(&objects)?;
         let needed = self.needed_keys(&objects, &target);
-        let doomed = self.doomed_keys(&objects, plan);
+        let replaced = plan.steps.iter().filter(|step| matches!(step.outcome, Outcome::LeftAlone));
+        let copies: HashSet<&[u8]> = replaced.map(|step| step.key).collect();
+        let doomed = self.doomed_keys(&objects, |key| !copies.contains(key));
+        // A volume must not depend on an encrypted owner, which may be terminating or a copy.
+        let doubtful = self.doomed_keys(&objects, |_| false);
         let is_near = self.nearness(&target);
+        // An encrypted volume hides its claim, so it counts unless a claim elsewhere names it.
+        let far = objects.keys().copied().filter(|key| !is_near(key)).collect();
+        let far_volumes = self.needed_keys(&objects, &far);
         let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
-        dangers.extend(self.unclaimed_unreadable_volumes(&objects, &doomed));
         for (&key, object) in &objects {
             let resource = self.registry.path(key).resource;
             let name = || self.registry.object_name(key);
@@ -63,22 +69,16 @@ impl Incident {
             let may_be_marked = resource == CLAIMS
                 && object.meta.is_none()
                 && live.slot(key).is_some_and(|slot| slot.revision > self.past.revision);
-            let may_matter =
-                may_be_marked && is_near(key) || claim_key.as_deref().is_some_and(&is_near);
+            let may_matter = may_be_marked && is_near(key)
+                || claim_key.as_deref().is_some_and(&is_near)
+                || resource == VOLUMES && object.volume.is_none() && !far_volumes.contains(key);
             if !matters && !may_matter {
                 continue;
             }
-            let claim_key = claim_key.filter(|key| !doomed.contains(&key[..]));
-            let claim = claim_key.and_then(|key| objects.get(&key[..]));
-            let is_claim_unreadable = claim.is_some_and(|claim| claim.meta.is_none());
-            let claim = claim.and_then(|claim| claim.meta.as_ref());
+            let claim_key = claim_key.filter(|key| !doubtful.contains(&key[..]));
+            let claim = claim_key.and_then(|key| objects.get(&key[..])?.meta.as_ref());
             dangers.extend(match (resource, &object.volume) {
                 (VOLUMES, None) => Some(Danger::UnreadableVolume(self.registry.name(key))),
-                (VOLUMES, Some(volume))
-                    if is_claim_unreadable && !matters && !volume.is_released() =>
-                {
-                    None
-                }
                 (VOLUMES, Some(volume)) if volume.may_be_destroyed(claim) => {
                     Some(Danger::Volume(self.registry.name(key)))
                 }
@@ -109,31 +109,6 @@ impl Incident {
             may_own_any
                 || self.registry.namespace_of(key).is_some_and(|it| namespaces.contains(&it))
         }
-    }
-
-    /// An encrypted volume hides its claim, so it counts unless the lasting claims account for it.
-    fn unclaimed_unreadable_volumes(
-        &self,
-        objects: &Objects<'_>,
-        doomed: &HashSet<&[u8]>,
-    ) -> Vec<Danger> {
-        let mut volumes: Vec<String> = Vec::new();
-        let mut claimed: HashSet<&str> = HashSet::new();
-        let mut unreadable_claims: usize = 0;
-        for (key, object) in objects {
-            match (self.registry.path(key).resource, &object.claim) {
-                (VOLUMES, _) if object.volume.is_none() => volumes.push(self.registry.name(key)),
-                (CLAIMS, _) if doomed.contains(key) => {}
-                (CLAIMS, Some(claim)) => _ = claimed.insert(&claim.spec.volume_name),
-                (CLAIMS, None) => unreadable_claims += 1,
-                _ => {}
-            }
-        }
-        volumes.retain(|volume| !claimed.contains(volume.as_str()));
-        if volumes.len() <= unreadable_claims {
-            return Vec::new();
-        }
-        volumes.into_iter().map(Danger::UnreadableVolume).collect()
     }
 
     fn objects_after<'a>(&self, plan: &Plan<'a>, live: &'a State) -> Result<Objects<'a>, Error> {
@@ -186,10 +161,12 @@ impl Incident {
     }
 
     /// The objects that Kubernetes will delete: each is terminating, or loses its namespace, its
-    /// definition or all its owners.
-    fn doomed_keys<'a>(&self, objects: &Objects<'a>, plan: &Plan<'_>) -> HashSet<&'a [u8]> {
-        let replaced = plan.steps.iter().filter(|step| matches!(step.outcome, Outcome::LeftAlone));
-        let copies: HashSet<&[u8]> = replaced.map(|step| step.key).collect();
+    /// definition or all its owners. An encrypted object counts as an owner only if it `is_trusted`.
+    fn doomed_keys<'a>(
+        &self,
+        objects: &Objects<'a>,
+        is_trusted: impl Fn(&[u8]) -> bool,
+    ) -> HashSet<&'a [u8]> {
         let mut doomed: HashSet<&[u8]> = HashSet::new();
         loop {
             let mut uids: HashSet<&str> = HashSet::new();
@@ -199,7 +176,7 @@ impl Incident {
                 let path = self.registry.path(key);
                 match &object.meta {
                     Some(meta) => uids.insert(&meta.uid),
-                    None if copies.contains(key) => continue,
+                    None if !is_trusted(key) => continue,
                     None => {
                         hidden.insert((first_segment(path.resource), path.namespace, path.name))
                     }

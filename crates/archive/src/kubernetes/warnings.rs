@@ -99,7 +99,7 @@ pub enum Warning {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Danger {
     #[error(
-        "the volume {0:?} is released or loses its claim, so its reclaim policy destroys it. Run now: {patch}", patch = retain_command(.0)
+        "the volume {0:?} is released or may lose its claim, and then its reclaim policy destroys it. Run now: {patch}", patch = retain_command(.0)
     )]
     Volume(String),
     #[error(
