@@ -56,7 +56,7 @@ fn rows(traffic: &Traffic, sizes: Option<Sizes>, forecast: &Forecast) -> Vec<Row
         }
     }
     rows.push(row("keys put/s", traffic.put_keys, forecast.put_keys));
-    rows.push(row("keys deleted/s", traffic.deleted_keys, forecast.deleted_keys));
+    rows.push(row("deletions/s", traffic.deletions, forecast.deletions));
     rows.push(row("events/s", traffic.events, forecast.events));
     if let Some(sizes) = sizes {
         rows.push(row("bytes stored", sizes.stored_bytes(traffic), forecast.stored_bytes));

@@ -23,7 +23,7 @@ pub(super) struct Forecast {
     /// By gRPC method.
     pub(super) calls: BTreeMap<&'static str, f64>,
     pub(super) put_keys: f64,
-    pub(super) deleted_keys: f64,
+    pub(super) deletions: f64,
     pub(super) events: f64,
     pub(super) stored_bytes: f64,
     pub(super) written_bytes: f64,
@@ -58,7 +58,7 @@ impl Forecast {
             }
         }
         self.put_keys += puts;
-        self.deleted_keys += deletions;
+        self.deletions += deletions;
         self.written_bytes += puts * pair_bytes;
         self.stored_bytes += pair_bytes
             * match spec.kind {

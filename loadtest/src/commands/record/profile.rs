@@ -27,6 +27,7 @@ const HEAD: &str = "\
 # - Hot keys and conflicts. Calls use all keys of their workload alike.
 # - Bursts. All rates are means.
 # - What transactions contain. Each one below puts a key, also if yours read or delete.
+# - How many keys a deletion removes. Each one below removes one key.
 # - Whether reads are serializable, only count, or only list keys, and how long locks are held.
 # - Which watchers see which writes, and whether they ask for `prev_kv`.
 # - The TTLs of leases, and how many keys each has. A TTL below is only long enough.

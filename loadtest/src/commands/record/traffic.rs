@@ -35,8 +35,8 @@ pub(super) struct Traffic {
     pub(super) put_keys: f64,
     /// The bytes of those keys and their values.
     pub(super) put_bytes: f64,
-    /// The keys that were deleted, also by transactions and expired leases.
-    pub(super) deleted_keys: f64,
+    /// Also those of transactions and expired leases. The deletion of a range counts once.
+    pub(super) deletions: f64,
     /// The size of the store, with its history.
     pub(super) used_bytes: f64,
     pub(super) keys: f64,
@@ -177,7 +177,7 @@ impl Traffic {
         self.descriptors += median("process_open_fds");
         // Each member applies all writes.
         self.put_keys = self.put_keys.max(rate("etcd_mvcc_put_total"));
-        self.deleted_keys = self.deleted_keys.max(rate("etcd_mvcc_delete_total"));
+        self.deletions = self.deletions.max(rate("etcd_mvcc_delete_total"));
         self.put_bytes = self.put_bytes.max(rate("etcd_debugging_mvcc_total_put_size_in_bytes"));
         self.used_bytes = self.used_bytes.max(median("etcd_mvcc_db_total_size_in_use_in_bytes"));
         self.keys = self.keys.max(median("etcd_debugging_mvcc_keys_total"));
