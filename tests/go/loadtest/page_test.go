@@ -67,7 +67,7 @@ func TestComparisonRunsAProfileFromAFile(t *testing.T) {
 
 func TestComparisonHasNoFiguresOfAStoppedRun(t *testing.T) {
 	t.Parallel()
-	work := profile(t, `name = "a", kind = "txn", rate = 100, keys = 200, value_size = "100KB"`)
+	work := profile(t, `name = "a", kind = "put", keys = 200, value_size = "500KB"`)
 	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --no-empty --castd-arg=--quota-backend-bytes=20000000 --work", work,
 		"--castd", os.Getenv("CASTD_BIN"))
 	output := run.exit(1)
