@@ -30,7 +30,7 @@ pub(super) struct Path<'a> {
     pub(super) name: &'a str,
 }
 
-/// An object in a message. It is displayed as its quoted key.
+/// Names an object of Kubernetes in a warning. It is displayed as its quoted key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectName {
     key: String,

@@ -128,7 +128,7 @@ impl Incident {
         Ok(objects)
     }
 
-    /// Also has the contents and dependents that are younger than the moment.
+    /// The keys of the target, including contents and dependents that are younger than the moment.
     fn target_keys<'a>(&'a self, objects: &Objects<'a>) -> Result<BTreeSet<&'a [u8]>, Error> {
         let mut target = self.selected_keys()?;
         loop {

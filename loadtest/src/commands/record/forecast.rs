@@ -20,7 +20,7 @@ pub(super) const FILL_SECONDS: f64 = 60.0;
 /// All figures but `stored_bytes` are rates a second.
 #[derive(Debug, Default)]
 pub(super) struct Forecast {
-    /// By gRPC method.
+    /// The calls a second of each gRPC method.
     pub(super) calls: BTreeMap<&'static str, f64>,
     pub(super) put_keys: f64,
     pub(super) deletions: f64,

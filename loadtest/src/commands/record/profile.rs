@@ -116,7 +116,7 @@ fn stored_bytes(traffic: &Traffic, sizes: Option<Sizes>) -> f64 {
     if traffic.put_keys == 0.0 {
         return with_history;
     }
-    // The stored values are taken to be like the values that were put.
+    // Without a sample, assume that the stored values have the mean size of the recorded puts.
     with_history.min(traffic.keys * traffic.put_bytes / traffic.put_keys)
 }
 

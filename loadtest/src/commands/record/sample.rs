@@ -97,7 +97,7 @@ async fn split(session: &Session, all: Range) -> Result<Vec<Range>, CallError> {
     Ok(ranges)
 }
 
-/// Each page continues the range of which the smallest share was read.
+/// Reads pages up to the limits, each from the range with the largest share of unread keys.
 async fn read_pages(session: &Session, ranges: &mut [Range]) -> Result<(), CallError> {
     let mut counted_keys: usize = 0;
     for _ in 0..PAGES_MAX {

@@ -26,7 +26,7 @@ pub(super) const RECORD_OVERHEAD_BYTES: f64 = 64.0;
 pub(super) struct Traffic {
     pub(super) members: usize,
     pub(super) seconds: f64,
-    /// By gRPC method.
+    /// The calls a second of each gRPC method.
     pub(super) calls: BTreeMap<String, f64>,
     pub(super) events: f64,
     /// The bytes of all responses and events.

@@ -38,8 +38,9 @@ pub(super) struct Member {
     pub(super) outages: OutageLog,
     /// Without the resources that the member does not report.
     pub(super) rooms: RefCell<BTreeMap<Resource, Room>>,
-    /// This figure and the next are from before the run.
+    /// The connections that were free before the run.
     pub(super) free_connections: Option<u64>,
+    /// The memory that was free before the run.
     pub(super) free_memory_bytes: Option<u64>,
     /// `None` if neither the status nor the metrics tell it.
     pub(super) id: Option<u64>,
