@@ -68,7 +68,7 @@ func TestComparisonPutsMembersApartAndResetsConnections(t *testing.T) {
 
 func TestComparisonMeasuresLargeValuesBusyCoresAndCommands(t *testing.T) {
 	t.Parallel()
-	works := []string{"put-2:value=1MB:calls=5", "pages:value=4500:keys=600:page=500", "put-2:key=70:rate=20:busy=1"}
+	works := []string{"put-2:value=1MB:calls=5", "pages:value=4500:keys=600:page=500", "put-2:key=70:rate=20:busy=1:compact=100ms"}
 	rows := compare(t, "--tls --auth --no-empty --work ctl-put-2,"+strings.Join(works, ","))
 	for _, server := range []string{" castd", " etcd 3.7.5"} {
 		wantMeasured(t, rows, "ctl-put-2"+server, "command CPU")

@@ -126,6 +126,7 @@ impl Calls {
             "key" => self.key_bytes = Some(parse::value_bytes(value).map_err(invalid)?),
             "keys" => self.keys = count(u64::MAX)?,
             "filled" if option == name => self.prefills = true,
+            "filled" => return Err(invalid("this option takes no value".into())),
             "compact" => {
                 self.compact_every = Some(parse::positive_duration(value).map_err(invalid)?)
             }
@@ -166,7 +167,7 @@ impl Calls {
         let options = KvOptions { page_keys: self.page_keys, ..KvOptions::default() };
         let workload = KvWorkload::new(self.operation, keys, values).with_options(options);
         let plan = self.total.map_or_else(|| plan.clone(), |total| plan.counted(total));
-        let called = self.measure(workload, &Plan { rate: self.rate, ..plan })?.into();
+        let called = self.measure(workload, &Plan { rate: self.rate, ..plan }, servers)?.into();
         let mut row = Row::from_report(name, &binary.name, &called);
         let leader = servers.cluster.pid(servers.leader()?)?;
         row.add_cpu_by_role(&called, leader);
@@ -179,12 +180,17 @@ impl Calls {
     }
 
     /// Makes the calls, and compacts meanwhile if the work asks for it.
-    fn measure(&self, workload: KvWorkload, plan: &Plan) -> Result<Outcome, LoadError> {
+    fn measure(
+        &self,
+        workload: KvWorkload,
+        plan: &Plan,
+        servers: &Servers,
+    ) -> Result<Outcome, LoadError> {
         let Some(interval) = self.compact_every else { return workload.run(plan, None) };
         std::thread::scope(|scope| {
             let calls = scope.spawn(|| workload.run(plan, None));
             block_on(async {
-                let session = Session::new(&plan.endpoints, 0, plan.drain);
+                let session = Session::new(servers.cluster.root_endpoints(), 0, plan.drain);
                 tokio::select! {
                     () = until(|| calls.is_finished()) => Ok(()),
                     Err(source) = compact_every(&session, interval, "key".into()) => {
@@ -237,6 +243,7 @@ mod tests {
             ("put-1:size=1", "the options are"),
             ("put-1:page=5", "the options are"),
             ("put-1:", "the options are"),
+            ("put-1:filled=1", "takes no value"),
             ("put-1:value", "not a size"),
             ("put-1:calls=0", "does nothing"),
             ("put-1:rate=-1", "not a rate"),
