@@ -1,5 +1,7 @@
 //! castd: a distributed key-value store that is compatible with etcd.
 //!
+//! To run a member inside a program or a test, see [`Member`].
+//!
 //! This crate is everything between the network and the actor system (`castd-actors`), which
 //! stores and replicates the data.
 //!
@@ -33,6 +35,9 @@ pub mod server;
 pub mod services;
 mod threads;
 pub mod tools;
+
+pub use config::{Config, ConfigError};
+pub use node::{Member, RunError};
 
 // Re-exports that keep the module paths of castd 0.1 and 0.2 working.
 pub use api::{grpc, http, json as gateway};

@@ -53,7 +53,7 @@ pub use actor_system::{ActorSystem, LeaseInfo};
 pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
 pub use castd_storage::{ClusterId, EntryId, LogIndex, MemberId, Term};
 pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
-pub use castd_storage::{damage, disk, pinned, space};
+pub use castd_storage::{damage, disk, failure, pinned, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
 // castd 0.2 called this module `shared`. The alias keeps the path `castd_actors::shared` working.

@@ -67,6 +67,7 @@ pub(crate) fn assemble(
         auto_defrag_threshold_bytes: uint_unless_zero(settings, "auto-defrag-threshold-megabytes")
             .map(|megabytes| megabytes.saturating_mul(1 << 20)),
         memory_budget: uint_unless_zero(settings, "memory-budget"),
+        memory_limit_bytes: None,
         cores: cores(settings)?,
         max_txn_ops: settings.uint("max-txn-ops"),
         max_request_bytes: max_request_bytes(settings, notices),

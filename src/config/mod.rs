@@ -51,7 +51,7 @@ use castd_common::cli::nearest;
 use castd_common::logging::{Level, LogConfig, Notice, plain_io_error};
 use environment::{EnvironmentError, Variables};
 use settings::Settings;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -93,17 +93,53 @@ pub struct System<'a> {
     pub has_wal: &'a dyn Fn(&Path) -> bool,
 }
 
+const REAL_SYSTEM: System<'static> = System {
+    read_file: &|path| std::fs::read(path),
+    default_host: &default_host,
+    has_wal: &has_wal,
+};
+
+/// Why [`Config::from_args`] refuses its arguments.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConfigError {
+    /// A flag is unknown, or its value cannot be parsed.
+    #[error("{0}")]
+    Syntax(String),
+    /// A setting or a combination of settings is refused.
+    #[error("{0}")]
+    Invalid(String),
+    /// An argument is no setting.
+    #[error("join, --help and --version are commands of the program castd, and no settings")]
+    Command,
+}
+
+impl Config {
+    /// Reads etcd's flags, without the program's name. `ETCD_` variables are ignored.
+    ///
+    /// # Errors
+    /// When the program `castd` would refuse the flags, or an argument is no setting.
+    pub fn from_args(
+        args: impl IntoIterator<Item = impl AsRef<OsStr>>,
+    ) -> Result<Self, ConfigError> {
+        let flags = args.into_iter().map(|arg| arg.as_ref().to_owned());
+        let command_line = std::iter::once("castd".into()).chain(flags);
+        match Loader::new(&REAL_SYSTEM).load(command_line, []) {
+            Ok(config) if config.join.is_none() => Ok(config),
+            Ok(_) | Err(EarlyExit::Output(_)) => Err(ConfigError::Command),
+            Err(EarlyExit::Usage(error)) => Err(ConfigError::Syntax(error)),
+            Err(EarlyExit::Invalid(error)) => Err(ConfigError::Invalid(error)),
+            Err(EarlyExit::Conflict) => unreachable!("there are no variables"),
+        }
+    }
+}
+
 /// Reads the configuration. `args` begins with the program name.
 pub fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Outcome {
-    let system = System {
-        read_file: &|path| std::fs::read(path),
-        default_host: &default_host,
-        has_wal: &has_wal,
-    };
-    load_with(args, env, &system)
+    load_with(args, env, &REAL_SYSTEM)
 }
 
 /// Reads the configuration, and uses `system` for all that it needs to know about the host.
@@ -113,44 +149,38 @@ pub fn load_with(
     env: impl IntoIterator<Item = (OsString, OsString)>,
     system: &System<'_>,
 ) -> Outcome {
-    let mut loader = Loader { notices: Vec::new(), log: LogConfig::early(), system };
-    match loader.load(args, env) {
-        Ok(mut config) => {
-            // Insert the loader's log lines at the front.
-            config.notices.splice(..0, loader.notices);
-            Outcome::Run(Box::new(config))
+    let mut loader = Loader::new(system);
+    let early_exit = match loader.load(args, env) {
+        Ok(config) => return Outcome::Run(Box::new(config)),
+        Err(early_exit) => early_exit,
+    };
+    let Loader { notices, log, .. } = loader;
+    let mut exit = Exit { code: 0, stdout: String::new(), stderr: String::new(), notices, log };
+    match early_exit {
+        EarlyExit::Output(text) => exit.stdout = text,
+        EarlyExit::Usage(error) => {
+            exit.code = 2;
+            exit.stderr = format!("{error}\n{}\n", help::USAGE);
         }
-        Err(EarlyExit::Output { code, stdout, stderr }) => {
-            Outcome::Exit(Exit { code, stdout, stderr, notices: Vec::new(), log: loader.log })
-        }
-        Err(EarlyExit::Notices) => {
+        EarlyExit::Invalid(_) | EarlyExit::Conflict => {
+            exit.code = 1;
             // As in etcd, the reason is logged as a warning. `--log-level` must not hide it.
-            loader.log.level = loader.log.level.min(Level::Warn);
-            Outcome::Exit(Exit {
-                code: 1,
-                stdout: String::new(),
-                stderr: String::new(),
-                notices: loader.notices,
-                log: loader.log,
-            })
+            exit.log.level = exit.log.level.min(Level::Warn);
         }
     }
+    Outcome::Exit(exit)
 }
 
 /// The reason why the process exits without starting a member.
 enum EarlyExit {
-    /// Text to print: help, version, or a usage error.
-    Output { code: u8, stdout: String, stderr: String },
-    /// The configuration is invalid. The error has already been added to `Loader::notices`.
-    Notices,
-}
-
-impl EarlyExit {
-    /// Returns an exit with code 2 that prints `error` and the usage text to standard error.
-    fn usage(error: &str) -> Self {
-        let stderr = format!("{error}\n{}\n", help::USAGE);
-        Self::Output { code: 2, stdout: String::new(), stderr }
-    }
+    /// The text of the help or of the version.
+    Output(String),
+    /// The command line cannot be parsed.
+    Usage(String),
+    /// The configuration is invalid. `Loader::notices` has this error too.
+    Invalid(String),
+    /// A variable conflicts with a flag. `Loader::notices` has the error.
+    Conflict,
 }
 
 /// Loads a configuration. The logger is not open yet, so log lines are buffered in `notices` and
@@ -161,7 +191,11 @@ struct Loader<'a> {
     system: &'a System<'a>,
 }
 
-impl Loader<'_> {
+impl<'a> Loader<'a> {
+    fn new(system: &'a System<'a>) -> Self {
+        Self { notices: Vec::new(), log: LogConfig::early(), system }
+    }
+
     /// Parses the command line, handles `--help` and `--version`, and builds the configuration.
     fn load(
         &mut self,
@@ -169,18 +203,15 @@ impl Loader<'_> {
         env: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Config, EarlyExit> {
         let args = to_strings(args)
-            .map_err(|arg| EarlyExit::usage(&format!("argument {arg:?} is not valid UTF-8")))?;
+            .map_err(|arg| EarlyExit::Usage(format!("argument {arg:?} is not valid UTF-8")))?;
         let mut flags = args.clone();
         let mut settings = Settings::defaults();
-        let join = join::take(&mut flags).map_err(|error| EarlyExit::usage(&error.to_string()))?;
+        let join = join::take(&mut flags).map_err(|error| EarlyExit::Usage(error.to_string()))?;
         let after_program_name = flags.get(1..).unwrap_or(&[]);
-        let parsed = syntax::parse(after_program_name, &mut settings)
-            .map_err(|error| EarlyExit::usage(&error))?;
+        let parsed = syntax::parse(after_program_name, &mut settings).map_err(EarlyExit::Usage)?;
         let positional = match parsed {
             Parsed::Help => {
-                let stdout = format!("{}\n{}", help::USAGE, help::help());
-                let stderr = String::new();
-                return Err(EarlyExit::Output { code: 0, stdout, stderr });
+                return Err(EarlyExit::Output(format!("{}\n{}", help::USAGE, help::help())));
             }
             Parsed::Flags { positional } => positional,
         };
@@ -197,18 +228,14 @@ impl Loader<'_> {
                     .unwrap_or_default();
                 format!("{} is not a valid flag{hint}", castd_common::go::quote(&arg))
             }
-            None if settings.bool("version") => {
-                let stdout = help::version();
-                let stderr = String::new();
-                return Err(EarlyExit::Output { code: 0, stdout, stderr });
-            }
+            None if settings.bool("version") => return Err(EarlyExit::Output(help::version())),
             None => match self.build_config(settings, env, join) {
-                Ok(Some(config)) => {
+                Ok(Some(mut config)) => {
                     self.log_arguments(&args);
+                    config.notices.splice(..0, self.notices.drain(..));
                     return Ok(config);
                 }
-                // A variable conflicts with a flag. The error is already in `self.notices`.
-                Ok(None) => return Err(EarlyExit::Notices),
+                Ok(None) => return Err(EarlyExit::Conflict),
                 Err(error) => error,
             },
         };
@@ -216,9 +243,9 @@ impl Loader<'_> {
         self.notices.push(Notice::warn("failed to verify flags").with("error", error.as_str()));
         if error == checks::ADVERTISE_UNSET {
             let notice = Notice::warn("advertise client URLs are not set");
-            self.notices.push(notice.with("error", error));
+            self.notices.push(notice.with("error", error.as_str()));
         }
-        Err(EarlyExit::Notices)
+        Err(EarlyExit::Invalid(error))
     }
 
     fn log_arguments(&mut self, args: &[String]) {

@@ -10,8 +10,8 @@ use castd_tls::TlsOptions;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The configuration of a member. Only [`load`](super::load) creates it, so its values have
-/// passed every check that needs neither disk nor network.
+/// The configuration of a member. [`Config::from_args`] and [`load`](super::load) create it, after
+/// every check that needs neither disk nor network.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The name of the member (`--name`).
@@ -46,6 +46,9 @@ pub struct Config {
     /// The size in bytes of the in-memory cache of stored values (`--memory-budget`). If `None`,
     /// the size is derived from the process's memory limit.
     pub memory_budget: Option<u64>,
+    /// The memory that the member may plan with. No flag sets it. `None` means all memory that the
+    /// process may use. This sizes the queues, the cache and the room for keys; it is no hard limit.
+    pub memory_limit_bytes: Option<u64>,
     /// The number of CPU cores to use (`--cores`), which determines how many threads are started.
     /// `None` means all cores that the process may use.
     pub cores: Option<usize>,

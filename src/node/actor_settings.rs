@@ -1,6 +1,7 @@
 //! Translates the configuration and the resource plan ([`Plan`]) into the settings of the actors
 //! and their storage.
 
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::damage::WAYS_OUT;
 use castd_actors::data_dir::BlockFileFailure;
+use castd_actors::failure::Failure;
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
@@ -24,6 +26,7 @@ use super::dir_watch::PostponedDamage;
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
+use super::shutdown::DataUser;
 use crate::config::{self, Config, ETCD_VERSION};
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
@@ -53,23 +56,29 @@ pub(super) fn wal_options(config: &Config) -> WalOptions {
 
 /// Creates the cache of values that are saved on disk. A storage failure that the cache reports
 /// exits the process. While the data directory is gone, it is recorded in `damage` instead.
+///
+/// The cache keeps `data_user`, because each thread that uses the store's files holds the cache.
 pub(super) fn value_cache(
     config: &Config,
     damage: PostponedDamage,
+    data_user: Option<DataUser>,
     plan: &Plan,
     registry: &Registry,
 ) -> Result<Arc<ValueCache>, StartError> {
     let metrics = CacheMetrics::register(registry)?;
     let fatal = fatal(config);
-    let fail = move |reason: &str| {
-        if pinned::find_lost().is_some() {
+    let member_dir = config.member_dir();
+    let fail = move |failure: Failure| {
+        let _kept = &data_user;
+        if pinned::find_lost(&member_dir).is_some() {
+            let reason = failure.reason;
             // The process may have the last copy of all other values, so only the reader ends.
             let error = reason.replace(WAYS_OUT, "save a snapshot before you stop this member");
             tracing::error!(error, "a request has failed: it needs a damaged value");
-            damage.get_or_init(|| reason.to_owned());
-            std::panic::resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
+            damage.get_or_init(|| reason.clone());
+            std::panic::resume_unwind(Box::new(BlockFileFailure(reason)));
         }
-        fatal("storage", reason.to_owned());
+        fatal("storage", failure);
     };
     let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail))
         .with_unsaved_bytes_max(plan.actors.unsaved_bytes)
@@ -178,11 +187,15 @@ fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
 
 /// Returns the callback that runs when a stateful actor fails. The callback logs the failure and
 /// exits the process. The next start rebuilds the state from disk.
-fn fatal(config: &Config) -> FatalReport {
+pub(super) fn fatal(config: &Config) -> FatalReport {
     let disk = DiskSpace::new(config);
-    Arc::new(move |actor, reason| {
-        let advice = disk.advice(&reason);
+    Arc::new(move |actor, Failure { reason, is_disk_full }| {
+        let advice = is_disk_full.then(|| disk.advice());
         tracing::error!(target: FATAL, actor, error = reason, advice, "actor failed; exiting");
+        if !tracing::event_enabled!(target: FATAL, tracing::Level::ERROR) {
+            // Not `eprintln!`: a test harness captures its output, which the exit would lose.
+            let _ = writeln!(std::io::stderr(), "castd: {actor} failed; exiting: {reason}");
+        }
         std::process::exit(1);
     })
 }

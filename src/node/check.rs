@@ -141,6 +141,7 @@ impl fmt::Display for CheckReport {
 /// Checks settings, certificates, the data directory and the running cluster.
 pub async fn check(config: &Config) -> CheckReport {
     let mut report = CheckReport::default();
+    castd_common::os::raise_open_files_limit();
     let plan = Plan::new(Resources::of_process(config));
     report.add("settings", check_settings(config, &plan));
     for notice in config.notices.iter().filter(|notice| notice.level == Level::Warn) {

@@ -1,11 +1,12 @@
 //! Creates, checks and locks the data directory.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use castd_actors::disk::{private_dir, private_file};
 use castd_actors::pinned::PinnedDir;
 use rustix::fs::{FlockOperation, flock};
 
@@ -31,7 +32,7 @@ pub enum DataDirError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// Another process has locked the directory.
+    /// Another member or a tool has locked the directory.
     #[error("data directory {0} is in use by another castd process")]
     InUse(PathBuf),
     /// `castutl snapshot restore` was interrupted.
@@ -50,11 +51,12 @@ impl From<FileError> for DataDirError {
 /// A data directory, locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
-    /// The locked file. The operating system releases the lock when the process ends, even after a
-    /// crash.
+    /// Kept open, to detect if it is replaced, for example by a mount.
+    member_dir: PinnedDir,
+    watched: Vec<PinnedDir>,
+    /// The locked file. The operating system releases the lock when the
+    /// process ends, even after a crash.
     lock: File,
-    /// Directories that are kept open, to detect if one is replaced, for example by a mount.
-    pinned: Vec<PinnedDir>,
 }
 
 impl DataDir {
@@ -95,21 +97,17 @@ impl DataDir {
         // If this process runs as root, act as the user who owns the member's data, so that new
         // files belong to that user.
         let _owner = AsOwner::of(&member_dir.join("snap"))?;
-        let mut builder = DirBuilder::new();
-        builder.recursive(true).mode(0o700);
-        builder.create(member_dir).map_err(failed("create", member_dir))?;
+        private_dir().recursive(true).create(member_dir).map_err(failed("create", member_dir))?;
         warn_about_permissions(data_dir);
-        let pinned = vec![PinnedDir::open(member_dir).map_err(failed("open", member_dir))?];
+        let pinned = PinnedDir::open(member_dir).map_err(failed("open", member_dir))?;
         let path = member_dir.join("lock");
-        let lock = OpenOptions::new()
+        let lock = private_file()
             .create(true)
             .truncate(false)
-            .read(true)
-            .write(true)
             .open(&path)
             .map_err(failed("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { lock, pinned }),
+            Ok(()) => Ok(Self { member_dir: pinned, watched: Vec::new(), lock }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse(data_dir.to_path_buf())),
             Err(error) => Err(failed("lock", &path)(error.into())),
         }
@@ -118,13 +116,21 @@ impl DataDir {
     /// Keeps `dir` open, to detect that it is replaced or lost. Watching the data directory is not
     /// enough, because `dir` may be on another file system.
     pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
-        self.pinned.push(PinnedDir::watch(dir).map_err(exchange::failed("open", dir))?);
+        self.watched.push(self.member_dir.watch(dir).map_err(exchange::failed("open", dir))?);
         Ok(())
     }
 
     /// The lock file.
     pub(super) fn lock_file(&self) -> &File {
         &self.lock
+    }
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        self.watched.clear();
+        // Closing the file is not enough while a child process that is being started has a copy of it.
+        let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
 

@@ -9,7 +9,7 @@ use castd_actors::data_dir::BlockFileFailure;
 use castd_actors::pinned::{self, DirLost};
 use tokio::task::spawn_blocking;
 
-use super::run::RunError;
+use super::RunError;
 use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,7 +38,9 @@ pub(super) async fn watch(
         // Read before the inspection, which may miss a loss that begins meanwhile.
         let damage = damage.get();
         // In this order, a directory that is deleted and created again never looks merely replaced.
-        let inspected = spawn_blocking(|| (pinned::find_replaced(), pinned::find_lost()));
+        let dir = config.member_dir();
+        let inspected =
+            spawn_blocking(move || (pinned::find_replaced(&dir), pinned::find_lost(&dir)));
         let Ok((replaced, lost)) = inspected.await else { continue };
         let Some(lost) = lost else {
             if let Some(replaced) = replaced {

@@ -12,9 +12,6 @@ const WORK_BYTES: u64 = 384 << 20;
 /// Additional disk space that a member needs at startup, for a new WAL segment and a checkpoint.
 const START_BYTES: u64 = 128 << 20;
 
-/// The error messages of ENOSPC and EDQUOT, in lower case.
-const FULL_DISK_TEXTS: [&str; 2] = ["no space left on device", "quota exceeded"];
-
 /// Measures the free disk space for a member's store and WAL directories.
 #[derive(Clone, Debug)]
 pub(super) struct DiskSpace {
@@ -49,29 +46,26 @@ impl DiskSpace {
         }
     }
 
-    /// Advice for the operator, if the error text `failure` reports a full disk.
-    pub(super) fn advice(&self, failure: &str) -> Option<String> {
-        let failure = failure.to_lowercase();
-        if !FULL_DISK_TEXTS.iter().any(|text| failure.contains(text)) {
-            return None;
-        }
+    /// Advice for the operator of a full disk.
+    pub(super) fn advice(&self) -> String {
         if let Some((name, _)) = self.spaces().find(|(_, space)| space.free_inodes == 0) {
-            return Some(format!(
+            return format!(
                 "the disk of the {name} has no free inodes, and no data is lost: remove other files from it"
-            ));
+            );
         }
         // At startup, the member replays the WAL and writes its entries into a checkpoint. So it
         // needs free space equal to the size of the WAL, plus `START_BYTES`.
         let needed_mib = (files_bytes(&self.wal_dir) + START_BYTES).div_ceil(1 << 20);
-        let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
+        let [store, log] =
+            [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
         // Name the directory with the least free space.
-        let (free, dir) = dirs.into_iter().min()?;
-        Some(format!(
+        let (free, dir) = store.min(log);
+        format!(
             "the disk of {} is full, and no data is lost: it has {} MiB free, and the member starts \
              again with {needed_mib} MiB",
             dir.display(),
             free >> 20
-        ))
+        )
     }
 }
 

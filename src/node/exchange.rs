@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use castd_actors::disk::{Disk, RealDisk};
+use castd_actors::disk::{Disk, RealDisk, private_file};
 use castd_common::os::sync_parent;
 
 const DISK: RealDisk = RealDisk { unsafe_no_fsync: false };
@@ -56,7 +56,8 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
 
 /// Creates an empty file durably.
 pub(super) fn create_file(path: &Path) -> Result<(), FileError> {
-    fs::File::create(path).and_then(|_| sync_parent(path)).map_err(failed("create", path))
+    let created = private_file().create(true).truncate(true).open(path);
+    created.and_then(|_| sync_parent(path)).map_err(failed("create", path))
 }
 
 /// Appends `extension` to the name of `dir`, which gives a path next to `dir`. For example, `wal`

@@ -1,7 +1,8 @@
 //! Runs a member: starts it, lets it serve, and shuts it down.
 //!
-//! Owns: the lock on the data directory, signal handling, and the order of the startup and shutdown
-//! steps. The actor system starts first, then the network services.
+//! Owns: the lock on the data directory, and the order of the startup and shutdown steps. The actor
+//! system starts first, then the network services. [`Member`] is the one way to start a member, and
+//! [`run()`] adds what belongs to a process.
 //! Never: makes decisions about the stored data.
 
 mod actor_settings;
@@ -17,10 +18,12 @@ mod dir_watch;
 mod discovery;
 mod discovery_v2;
 mod disk_space;
+mod error;
 mod exchange;
 mod history;
 mod in_place_export;
 mod join;
+mod member;
 pub(crate) mod memory;
 mod migration;
 mod options;
@@ -28,11 +31,13 @@ mod owner;
 mod peers;
 mod plan;
 mod probe;
+mod process;
 mod remote;
 mod replayed_tokens;
 mod resolve;
 mod restored_log;
 mod run;
+mod shutdown;
 mod srv;
 mod startup;
 mod tls;
@@ -45,16 +50,18 @@ pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};
 pub use descriptors::TooFewDescriptors;
 pub(crate) use descriptors::max_proxy_connections;
+pub use error::RunError;
 pub use exchange::FileError;
 pub(crate) use exchange::{existing, exists, failed};
 pub use in_place_export::ExportError;
 pub(crate) use in_place_export::InPlaceExport;
 pub use join::JoinError;
+pub use member::Member;
 pub use memory::PurgeSchedule;
 pub use migration::{MigrationError, migrate};
 pub(crate) use migration::{has_etcd_data, log_program_to_start};
 pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
 pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
-pub use run::{RunError, StopReason, run};
+pub use process::{StopReason, run};
 pub use tls::TlsError;

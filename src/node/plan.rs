@@ -11,6 +11,7 @@ use std::num::NonZero;
 
 use castd_actors::actor_system::{Budgets, WatchThreads};
 use castd_actors::raft_node::RaftBudgets;
+use rustix::process::{Resource, getrlimit};
 
 use super::descriptors::{self, TooFewDescriptors};
 use super::memory;
@@ -88,14 +89,13 @@ pub(super) struct Resources {
 }
 
 impl Resources {
-    /// Determines the resources of this process. As a side effect, raises the process's limit of
-    /// open files.
+    /// Determines the resources of this process, as far as `config` lets the member use them.
     pub(super) fn of_process(config: &Config) -> Self {
         let own_cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
-            memory_bytes: memory::limit_bytes(),
+            memory_bytes: memory::limit_bytes().into_iter().chain(config.memory_limit_bytes).min(),
             cores: config.cores.unwrap_or_else(own_cores),
-            open_files: castd_common::os::raise_open_files_limit(),
+            open_files: getrlimit(Resource::Nofile).current,
             cache_bytes: config.memory_budget,
             max_request_bytes: config.max_request_bytes,
             quota_bytes: config.quota_backend_bytes,

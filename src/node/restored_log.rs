@@ -10,12 +10,13 @@ use std::path::Path;
 
 use castd_actors::Term;
 use castd_actors::actor_system::open_stopped;
+use castd_actors::disk::private_dir;
 use castd_actors::etcd::read_term;
 use castd_common::os::sync_parent;
 
+use super::RunError;
 use super::exchange::{FileError, exists, failed, list, move_entry, remove};
 use super::migration::{has_etcd_data, migrate, recover};
-use super::run::RunError;
 
 /// The term of a freshly restored WAL. The first election raises the term, so a WAL with this term
 /// is unused.
@@ -70,7 +71,7 @@ fn read_castd_term(snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
 /// Copies the regular files from the directory `from` to the directory `to`, and syncs them. Each
 /// copy is written under a temporary name, and is renamed when it is complete.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
+    private_dir().recursive(true).create(to)?;
     sync_parent(to)?;
     for file in fs::read_dir(from)? {
         let file = file?;

@@ -4,242 +4,185 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use actix_rt::ArbiterHandle;
-use castd_actors::actor_system::{Running, StartError, start};
+use castd_actors::actor_system::start;
 use castd_actors::block_file::ValueCache;
-use castd_actors::cluster_monitor::{InitialCheckError, Quarantine};
-use castd_actors::data_dir::{BlockFileFailure, InitialState, OpenError, Opened, open};
+use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
 use castd_actors::framework::named_arbiter;
 use castd_actors::peer_transport::Dialer;
-use castd_actors::pinned::{DirLost, DirReplaced};
 use castd_actors::wal_writer;
 use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
-use castd_common::os::{notify_ready, notify_stopping};
-use castd_common::signals::signal;
 use futures::FutureExt;
 use futures::future::{join3, try_join};
 use prometheus::Registry;
-use rustix::fs::Mode;
-use tokio::signal::unix::{Signal, SignalKind};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::actor_settings::{
     actor_system_config, monitor_settings, peer_config, value_cache, wal_options,
 };
 use super::bootstrap::{bootstrap_or_join, check_supported};
-use super::data_dir::{DataDir, DataDirError, find_data_nearby};
+use super::data_dir::{DataDir, find_data_nearby};
 use super::dir_watch::PostponedDamage;
 use super::disk_space::DiskSpace;
-use super::exchange::{FileError, failed};
-use super::join::{self, JoinError};
-use super::migration::{MigrationError, has_etcd_data, log_program_to_start, migrate};
+use super::exchange::failed;
+use super::migration::{has_etcd_data, log_program_to_start, migrate};
 use super::options::server_options;
 use super::owner::AsOwner;
-use super::peers::{PeerError, check_before_migration};
+use super::peers::check_before_migration;
 use super::plan::{Plan, Resources};
 use super::replayed_tokens::Absence;
+use super::shutdown::{Held, transfer_leadership};
 use super::startup::Startup;
-use super::tls::TlsError;
 use super::vitals::{Sampler, Vitals};
-use super::{descriptors, dir_watch, tls, v2_expiry};
+use super::{RunError, dir_watch, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
-use crate::server::{Listeners, Role, ServeError, ServerHandle, serve};
-
-/// How long a shutdown waits for the final checkpoint. If the checkpoint does not finish in time,
-/// the next start has to replay more of the log.
-const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::server::{Listeners, Role, ServerHandle, serve};
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The minimum time for which a member keeps running after it was removed from its cluster.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// A leadership transfer may take one election timeout plus this much time.
-const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
-
-/// After transferring leadership, the former leader keeps serving for this many heartbeat
-/// intervals, because some followers may not know the new leader yet.
-const LEADER_TRANSFER_HEARTBEATS: u32 = 2;
-
-/// Why a member cannot run.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    /// A directory with the member's data was replaced, for example because a volume was mounted
-    /// over it.
-    #[error(transparent)]
-    DirReplaced(#[from] DirReplaced),
-    /// A directory with the member's data was deleted, moved or forbidden.
-    #[error("{0}; put it back, or replace this member with 'castd join'")]
-    DirLost(#[from] DirLost),
-    /// A stored value is damaged.
-    #[error(transparent)]
-    Damaged(#[from] BlockFileFailure),
-    /// etcd's data cannot be migrated to castd's format.
-    #[error(transparent)]
-    Migration(#[from] MigrationError),
-    /// A file operation failed.
-    #[error(transparent)]
-    File(#[from] FileError),
-    /// The disk is full.
-    #[error("{advice} ({source})")]
-    DiskFull {
-        /// A message that tells the operator how much space is needed.
-        advice: String,
-        /// The underlying error, which the full disk caused.
-        source: Box<RunError>,
-    },
-    /// A peer runs a version of etcd that castd cannot work with.
-    #[error(transparent)]
-    Peer(#[from] PeerError),
-    /// The data on disk cannot be used.
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    /// The actor system cannot start.
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// A new member can neither bootstrap nor join its cluster.
-    #[error("{0}")]
-    Bootstrap(String),
-    /// `castd join` refuses to register this member.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The data belongs to a member that was removed from the cluster.
-    #[error("the member has been permanently removed from the cluster")]
-    Removed,
-    /// This member's store differs from its peers' stores.
-    #[error(transparent)]
-    Corrupt(#[from] InitialCheckError),
-    /// A certificate or key cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// A listener cannot be opened.
-    #[error("{0}")]
-    Listen(String),
-    /// The file descriptor limit is too low.
-    #[error(transparent)]
-    Descriptors(#[from] descriptors::TooFewDescriptors),
-    /// A metric is registered twice.
-    #[error("metrics: {0}")]
-    Metrics(#[from] prometheus::Error),
-    /// The server cannot start.
-    #[error(transparent)]
-    Serve(#[from] ServeError),
-    /// A system call failed, and no other variant describes the failure.
-    #[error("{action}: {source}")]
-    System {
-        /// The operation.
-        action: &'static str,
-        /// The error of the operating system.
-        source: std::io::Error,
-    },
+/// The ways in which one start differs from another, apart from the settings.
+#[derive(Default)]
+pub(super) struct Launch {
+    pub(super) startup: Startup,
+    /// Whether to wait for a locked data directory, instead of failing.
+    pub(super) waits_for_lock: bool,
+    /// Sockets that are already bound to the configured addresses.
+    pub(super) listeners: Option<Listeners>,
 }
 
-/// Why a member has stopped.
+/// The steps that a member has taken. No field goes back to false.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Status {
+    pub(super) endpoints: Vec<String>,
+    pub(super) is_started: bool,
+    pub(super) is_ready: bool,
+    pub(super) is_stopping: bool,
+}
+
+/// Connects a running member with its [`Member`](super::Member).
+pub(super) struct Control {
+    pub(super) status: watch::Sender<Status>,
+    pub(super) stop: CancellationToken,
+    /// Cancelled if the stop must not wait for clients.
+    pub(super) disconnect: CancellationToken,
+}
+
+/// Why a member has stopped without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopReason {
-    /// The member received this signal.
-    Signal(i32),
-    /// The member was removed from its cluster.
+pub(super) enum Ending {
+    Requested,
     Removed,
 }
 
-/// Runs a member until it receives a signal or is removed from its cluster.
-///
-/// # Errors
-/// When the member cannot start, or has to stop because it cannot rely on its data. [`RunError`]
-/// lists the causes.
-pub async fn run(config: Config) -> Result<StopReason, RunError> {
-    let disk = DiskSpace::new(&config);
-    let snap_dir = config.snap_dir();
-    let wal_dir = config.wal_dir();
+/// Runs a member until it ends. The caller then releases `held`.
+pub(super) async fn run(
+    config: &Config,
+    launch: Launch,
+    control: &Control,
+    held: &mut Held,
+) -> Result<Ending, RunError> {
     // If the directory cannot be inspected, assume that it has etcd's data. The migration then
     // reports what is wrong with the files.
-    let needs_migration = has_etcd_data(&snap_dir).unwrap_or(true);
-    let stopped = run_member(config, needs_migration).await;
-    if needs_migration && stopped.is_err() {
-        log_program_to_start(&snap_dir, &wal_dir);
+    let needs_migration = has_etcd_data(&config.snap_dir()).unwrap_or(true);
+    let error = match run_member(config, launch, control, held, needs_migration).await {
+        Ok(ending) => return Ok(ending),
+        Err(error) => error,
+    };
+    held.stop_actors();
+    if needs_migration {
+        log_program_to_start(&config.snap_dir(), &config.wal_dir());
     }
-    // If a full disk has caused the error, add advice for the operator.
-    stopped.map_err(|error| match disk.advice(&error.to_string()) {
-        // The advice states the space that a normal start needs. A migration needs more, and
-        // explains that in its own error message.
-        Some(advice) if !matches!(error, RunError::Migration(_)) => {
-            RunError::DiskFull { advice, source: Box::new(error) }
-        }
-        _ => error,
-    })
+    if error.is_disk_full() {
+        let advice = DiskSpace::new(config).advice();
+        return Err(RunError::DiskFull { advice, source: Box::new(error) });
+    }
+    Err(error)
 }
 
 /// Runs a member from its start to its shutdown. `needs_migration` is true if the data directory is
 /// in etcd's format, and is migrated during this start.
-async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason, RunError> {
-    join::check_flags(&config)?;
-    let mut signals = Signals::listen()?;
-    let startup = Startup::begin().map_err(StartError::Thread)?;
-    let plan = Plan::new(Resources::of_process(&config));
+async fn run_member(
+    config: &Config,
+    launch: Launch,
+    control: &Control,
+    held: &mut Held,
+    needs_migration: bool,
+) -> Result<Ending, RunError> {
+    let Launch { startup, waits_for_lock, listeners } = launch;
+    join::check_flags(config)?;
+    let plan = Plan::new(Resources::of_process(config));
     plan.log();
-    if config.memory_mlock {
-        lock_memory()?;
-    }
 
     let member_dir = config.member_dir();
-    let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
-    let dialer = tls::configure(&config, plan.handshake_threads, &mut options)?;
+    let mut options = server_options(config, &plan).map_err(RunError::Listen)?;
+    let dialer = tls::configure(config, plan.handshake_threads, &mut options)?;
     // Ask the peers for their versions before binding the ports. Otherwise members that start at
     // the same time would accept each other's connections, and wait for answers that none of them
     // can give yet.
-    check_before_migration(&config, &dialer).await?;
+    check_before_migration(config, &dialer).await?;
     // Bind the ports before opening the data directory. That way, a port that is in use fails the
     // start before anything is written. Also, connections from other members wait in the listen
     // backlog until this member has read its data.
-    let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
-
-    // The umask lets only the owner access new files in the data directory. It is set after the
-    // Unix sockets are created, because it would restrict their permissions too.
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let mut data_dir = tokio::select! {
-        opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
-        signal = signals.next() => return Ok(StopReason::Signal(signal)),
+    let listeners = match listeners {
+        Some(bound) => bound,
+        None => Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?,
     };
+    let endpoints =
+        listeners.local_client_urls().map_err(RunError::system("inspect a listener"))?;
+
+    let data_dir = if waits_for_lock {
+        tokio::select! {
+            opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
+            () = control.stop.cancelled() => return Ok(Ending::Requested),
+        }
+    } else {
+        DataDir::open(&config.data_dir, &member_dir)?
+    };
+    let data_dir = held.data_dir.insert(data_dir);
     // The downtime before this start decides which auth tokens stay valid.
     let mut absence = Absence::take(data_dir.lock_file(), config.auth.simple_token_ttl)
         .map_err(failed("read", &member_dir.join("lock")))?;
     tokio::select! {
-        migrated = migrate_from_etcd(&config, startup.clone()) => migrated?,
-        signal = signals.next() => return Ok(StopReason::Signal(signal)),
+        migrated = migrate_from_etcd(config, startup.clone()) => migrated?,
+        () = control.stop.cancelled() => return Ok(Ending::Requested),
     }
     // `bootstrap` is `None` if the member already has data.
     let bootstrap = tokio::select! {
-        bootstrap = bootstrap_without_data(&config, &plan, &dialer, &listeners) => bootstrap?,
-        signal = signals.next() => return Ok(StopReason::Signal(signal)),
+        bootstrap = bootstrap_without_data(config, &plan, &dialer, &listeners) => bootstrap?,
+        () = control.stop.cancelled() => return Ok(Ending::Requested),
     };
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
 
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
-    let peers = peer_config(&config, dialer, &plan, &options);
-    let monitor = monitor_settings(&config, needs_migration)?;
-    let actors_config = actor_system_config(&config, &plan, &registry, peers, monitor);
+    let peers = peer_config(config, dialer, &plan, &options);
+    let monitor = monitor_settings(config, needs_migration)?;
+    let actors_config = actor_system_config(config, &plan, &registry, peers, monitor);
     // While the data is read, this thread's CPU time shows that the start makes progress.
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
     let damage = PostponedDamage::default();
-    let cache = value_cache(&config, Arc::clone(&damage), &plan, &registry)?;
-    let opened = open_data(&config, cache, bootstrap)?;
+    let (data_user, data_user_gone) = mpsc::channel(1);
+    held.data_user = Some(data_user_gone);
+    let cache = value_cache(config, Arc::clone(&damage), Some(data_user), &plan, &registry)?;
+    let opened = open_data(config, cache, bootstrap)?;
     data_dir.pin(&config.snap_dir())?;
     data_dir.pin(&config.wal_dir())?;
     if is_restart {
         absence.set_log_end(opened.log.last());
     }
     let (actors, running) = start(opened, &actors_config)?;
+    let running = held.actors.insert(running);
     // From here on, raft's status shows whether the start makes progress.
     startup.follow_raft(actors.clone());
-    DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
-    let sampler = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
+    DiskSpace::new(config).check_quota(config.quota_backend_bytes);
+    let sampler = Vitals::register(config, plan.services.keys, &actors, &registry)?;
     let members = actors.view().cluster().members.len();
     options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
@@ -252,31 +195,37 @@ async fn run_member(config: Config, needs_migration: bool) -> Result<StopReason,
 
     // The server answers peers at once, because the members must talk to each other to elect a
     // leader. Clients are accepted later, in `serve_clients`.
-    let arbiters = network_arbiters(&running, plan.network_threads);
-    options.services.traces = start_traces(&config);
+    held.network = (0..plan.network_threads).map(|_| named_arbiter(c"network")).collect();
+    let arbiters = match plan.network_threads {
+        0 => vec![running.consensus_arbiter()],
+        _ => held.network.iter().map(actix::Arbiter::handle).collect(),
+    };
+    options.services.traces = start_traces(config);
     let server = serve(listeners, &actors, &registry, &options, &arbiters)?;
-    let stop_reason = tokio::select! {
-        stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, &sampler, &absence, check_hashes, startup) => {
-            let Err(error) = failed;
-            running.stop();
+    control.status.send_replace(Status { endpoints, is_started: true, ..Status::default() });
+    let on_ready = || {
+        drop(startup);
+        control.status.send_modify(|status| status.is_ready = true);
+    };
+    let ending = tokio::select! {
+        () = control.stop.cancelled() => Ending::Requested,
+        () = wait_until_removed(&actors) => Ending::Removed,
+        Err(error) = serve_clients(&actors, config, &server, &sampler, &absence, check_hashes, on_ready) => {
             return Err(error);
         }
-        error = dir_watch::watch(&actors, &config, &damage) => {
-            running.stop();
-            return Err(error);
-        }
+        error = dir_watch::watch(&actors, config, &damage) => return Err(error),
     };
 
     let was_serving = server.is_accepting_clients();
-    stop(&actors, server, running, stop_reason, &config).await;
+    control.status.send_modify(|status| status.is_stopping = true);
+    stop(&actors, server, ending, config, control, held).await;
     if let Some(traces) = options.services.traces {
         traces.stop().await;
     }
-    match stop_reason {
+    match ending {
         // The member never served clients, so it had already been removed before this start.
-        StopReason::Removed if !was_serving => Err(RunError::Removed),
-        stop_reason => Ok(stop_reason),
+        Ending::Removed if !was_serving => Err(RunError::Removed),
+        ending => Ok(ending),
     }
 }
 
@@ -332,7 +281,10 @@ async fn bootstrap_without_data(
     }
     // An unfinished `castd join` may have left a checkpoint without a WAL.
     if config.join.is_some()
-        && join::has_data(config, value_cache(config, Arc::default(), plan, &Registry::new())?)?
+        && join::has_data(
+            config,
+            value_cache(config, Arc::default(), None, plan, &Registry::new())?,
+        )?
     {
         return Ok(None);
     }
@@ -399,7 +351,7 @@ async fn serve_clients(
     sampler: &Sampler,
     absence: &Absence,
     check_hashes: bool,
-    startup: Startup,
+    on_ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
     let catching_up = async {
         // Publishing goes through the log. So when it returns, this member has applied all entries
@@ -433,9 +385,7 @@ async fn serve_clients(
         let manner = if url.scheme().is_tls() { "securely" } else { "insecurely" };
         tracing::info!(address = url.authority(), %url, "serving client traffic {manner}");
     }
-    // Stop the thread that reports the progress of the start.
-    drop(startup);
-    notify_ready();
+    on_ready();
     let tasks =
         join3(v2_expiry::expire_periodically(actors), sampler.sample_periodically(), joining);
     tokio::select! {
@@ -459,14 +409,6 @@ async fn publish_attributes(actors: &ActorSystem, config: &Config) {
     );
 }
 
-/// Waits for a signal or the removal of this member.
-async fn wait_for_stop(actors: &ActorSystem, signals: &mut Signals) -> StopReason {
-    tokio::select! {
-        signal = signals.next() => StopReason::Signal(signal),
-        () = wait_until_removed(actors) => StopReason::Removed,
-    }
-}
-
 /// Waits until this member is removed from its cluster, and then a little longer. The extra time
 /// lets the member replicate the removal to its peers, and respond to the client that requested the
 /// removal.
@@ -481,110 +423,28 @@ async fn wait_until_removed(actors: &ActorSystem) {
     tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), raft.wait_until_removal_is_known());
 }
 
-/// Starts `threads` network threads, and returns their arbiters. If `threads` is 0, returns the
-/// arbiter of the consensus thread instead.
-fn network_arbiters(running: &Running, threads: usize) -> Vec<ArbiterHandle> {
-    match threads {
-        0 => vec![running.consensus_arbiter()],
-        _ => (0..threads).map(|_| named_arbiter(c"network").handle()).collect(),
-    }
-}
-
-/// Stops the server and the actors. After a signal, also transfers leadership first, and waits for
-/// a final checkpoint at the end.
+/// Stops the server and the actors.
 async fn stop(
     actors: &ActorSystem,
     server: ServerHandle,
-    running: Running,
-    stop_reason: StopReason,
+    ending: Ending,
     config: &Config,
+    control: &Control,
+    held: &mut Held,
 ) {
-    if let StopReason::Signal(signal) = stop_reason {
-        tracing::info!(signal, "received signal; shutting down");
-    }
-    notify_stopping();
-    match stop_reason {
-        StopReason::Signal(_) => {
+    match ending {
+        Ending::Requested => {
             transfer_leadership(actors, config).await;
-            server.stop().await;
-            // Write the commit index to the WAL.
+            control.disconnect.run_until_cancelled(server.stop()).await;
             actors.raft().write_commit().await;
+            held.stop_actors();
+            held.wait_for_checkpoint().await;
         }
-        // Pending requests can never complete on a removed member.
-        StopReason::Removed => drop(server),
-    }
-    let checkpointer = running.stop();
-    if let StopReason::Signal(_) = stop_reason {
-        let finished = tokio::task::spawn_blocking(move || checkpointer.stop());
-        if tokio::time::timeout(LAST_CHECKPOINT_TIMEOUT, finished).await.is_err() {
-            tracing::warn!("last checkpoint timed out; stopping without it");
+        Ending::Removed => {
+            // Pending requests can never complete on a removed member.
+            drop(server);
+            held.stop_actors();
         }
     }
     tracing::info!("closed etcd server");
-}
-
-/// Transfers leadership to another voter, if this member is the leader. Called while clients are
-/// still served, so that they do not have to wait for an election.
-async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
-    if !actors.raft_status().is_leader || actors.view().cluster().voters().count() < 2 {
-        return;
-    }
-    tracing::info!("leadership transfer starting");
-    let timeout = config.election_timeout() + LEADER_TRANSFER_SLACK;
-    // With `MemberId::NONE`, raft chooses the new leader among the connected voters.
-    match tokio::time::timeout(timeout, actors.raft().transfer_leader(MemberId::NONE)).await {
-        Ok(Ok(())) => {
-            tracing::info!("leadership transfer finished");
-            // Followers learn of the new leader from its first heartbeat. Until then this member
-            // forwards their requests.
-            tokio::time::sleep(LEADER_TRANSFER_HEARTBEATS * config.heartbeat()).await;
-        }
-        Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
-        Err(_) => tracing::warn!("leadership transfer took too long"),
-    }
-}
-
-/// Locks the process's memory, so that it is never swapped out (`--memory-mlock`).
-fn lock_memory() -> Result<(), RunError> {
-    use rustix::mm::{MlockAllFlags, mlockall};
-    // `ONFAULT` locks a page only when it is first used. The allocator and the thread stacks
-    // reserve far more memory than they use.
-    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    mlockall(flags).map_err(|error| RunError::System {
-        action: "lock memory (--memory-mlock needs an unlimited `ulimit -l`, or CAP_IPC_LOCK)",
-        source: error.into(),
-    })
-}
-
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    /// Handlers for SIGUSR1, SIGUSR2 and SIGALRM, which would otherwise end the process. As in
-    /// etcd, these signals are ignored.
-    _ignored: [Signal; 3],
-}
-
-impl Signals {
-    fn listen() -> Result<Self, RunError> {
-        let listen = |kind| {
-            signal(kind).map_err(|source| RunError::System { action: "listen for signals", source })
-        };
-        Ok(Self {
-            terminate: listen(SignalKind::terminate())?,
-            interrupt: listen(SignalKind::interrupt())?,
-            _ignored: [
-                listen(SignalKind::user_defined1())?,
-                listen(SignalKind::user_defined2())?,
-                listen(SignalKind::alarm())?,
-            ],
-        })
-    }
-
-    /// Waits for SIGTERM or SIGINT, and returns the signal's number.
-    async fn next(&mut self) -> i32 {
-        tokio::select! {
-            _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),
-            _ = self.interrupt.recv() => SignalKind::interrupt().as_raw_value(),
-        }
-    }
 }

@@ -25,11 +25,11 @@ const STALL_MAX: Duration = Duration::from_secs(90);
 type ProgressCheck = Box<dyn FnMut() -> bool + Send>;
 
 /// A handle to the thread that reports the progress of the start. The thread exits when the last
-/// clone of the handle is dropped.
-#[derive(Clone)]
+/// clone of the handle is dropped. The default has no thread, and reports nothing.
+#[derive(Clone, Default)]
 pub(super) struct Startup {
     /// Sends the thread a new progress check, which replaces the current check.
-    checks: SyncSender<ProgressCheck>,
+    checks: Option<SyncSender<ProgressCheck>>,
 }
 
 impl Startup {
@@ -38,7 +38,7 @@ impl Startup {
         let (sender, checks) = sync_channel(4);
         let builder = thread::Builder::new().name(THREAD_NAME.into());
         builder.spawn(move || report_progress(&checks))?;
-        Ok(Self { checks: sender })
+        Ok(Self { checks: Some(sender) })
     }
 
     /// From now on, the start counts as making progress while the calling thread uses CPU time. A
@@ -70,7 +70,8 @@ impl Startup {
     }
 
     fn follow(&self, has_progressed: impl FnMut() -> bool + Send + 'static) {
-        self.checks.send(Box::new(has_progressed)).expect("the thread outlives its senders");
+        let Some(checks) = &self.checks else { return };
+        checks.send(Box::new(has_progressed)).expect("the thread outlives its senders");
     }
 }
 

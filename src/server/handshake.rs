@@ -19,16 +19,18 @@ use futures::{FutureExt, StreamExt};
 use hickory_resolver::TokioResolver;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Mutex;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::listeners::Role;
 use super::socket::Socket;
 
-/// A thread for handshakes. It runs until the process exits.
+/// A thread for handshakes. It runs until this value is dropped.
 #[derive(Debug)]
 struct HandshakeThread {
     runtime: Handle,
     /// Handshakes that have not started yet wait for this mutex, which serves as a FIFO queue.
     turn: Mutex<()>,
+    _stop: DropGuard,
 }
 
 impl HandshakeThread {
@@ -44,10 +46,12 @@ impl HandshakeThread {
         }
         let runtime = builder.build()?;
         let handle = runtime.handle().clone();
+        let stop = CancellationToken::new();
+        let stopped = stop.clone().cancelled_owned();
         std::thread::Builder::new().name("tls-handshake".to_owned()).spawn(move || {
-            runtime.block_on(std::future::pending::<()>());
+            runtime.block_on(stopped);
         })?;
-        Ok(Self { runtime: handle, turn: Mutex::new(()) })
+        Ok(Self { runtime: handle, turn: Mutex::new(()), _stop: stop.drop_guard() })
     }
 
     /// Waits until a new handshake may start. First waits for the handshakes that were queued
@@ -262,7 +266,11 @@ mod tests {
 
     #[tokio::test]
     async fn started_handshake_runs_before_queued_handshakes() {
-        let thread = Arc::new(HandshakeThread { runtime: Handle::current(), turn: Mutex::new(()) });
+        let thread = Arc::new(HandshakeThread {
+            runtime: Handle::current(),
+            turn: Mutex::new(()),
+            _stop: CancellationToken::new().drop_guard(),
+        });
         let steps = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let handshakes = (0..20).map(|client| {
             let thread = Arc::clone(&thread);

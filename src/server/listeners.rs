@@ -72,6 +72,22 @@ pub(super) struct BoundListener {
     pub(super) security: Security,
 }
 
+impl BoundListener {
+    fn local_url(&self) -> io::Result<String> {
+        let suffix = if matches!(self.security, Security::Tls(_)) { "s" } else { "" };
+        match &self.socket {
+            ListenerSocket::Unix(_, file) => Ok(format!("unix{suffix}://{}", file.0.display())),
+            ListenerSocket::Tcp(socket) => {
+                let mut address = socket.local_addr()?;
+                if address.ip().is_unspecified() {
+                    address.set_ip(Ipv4Addr::LOCALHOST.into());
+                }
+                Ok(format!("http{suffix}://{address}"))
+            }
+        }
+    }
+}
+
 /// Whether the connections of a listener use TLS.
 #[derive(Clone)]
 pub(super) enum Security {
@@ -159,6 +175,12 @@ impl Listeners {
             tracing::warn!(%error, "failed to reject connections");
         }
         std::future::pending().await
+    }
+
+    /// The URLs at which a client on this host reaches the gRPC API.
+    pub(crate) fn local_client_urls(&self) -> io::Result<Vec<String>> {
+        let listeners = self.0.iter().filter(|listener| listener.role.serves_grpc());
+        listeners.map(BoundListener::local_url).collect()
     }
 
     /// The TCP addresses of the listeners.

@@ -1,6 +1,5 @@
 //! Clients that wait for a lock or an election, where castd does better than etcd.
 
-use castd::services::ServiceOptions;
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
 use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use castd_proto::v3electionpb::CampaignRequest;
@@ -36,7 +35,7 @@ async fn wait_twice(node: &Node) -> [tokio::task::JoinHandle<Status>; 2] {
 #[actix::test]
 async fn client_that_waits_learns_that_its_lease_has_ended() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     let texts = ["mutex: session is expired", "election: session is expired"];
     for (id, (waiting, text)) in (1..).zip(wait_twice(&node).await.into_iter().zip(texts)) {
         let mut leases = LeaseClient::new(node.channel.clone());
@@ -49,7 +48,7 @@ async fn client_that_waits_learns_that_its_lease_has_ended() {
 #[actix::test]
 async fn client_that_calls_again_keeps_its_place() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     let [first, candidate] = wait_twice(&node).await;
     let request = LockRequest { name: "job".into(), lease: 1 };
     let mut locks = LockClient::new(node.channel.clone());
@@ -71,7 +70,7 @@ async fn client_that_calls_again_keeps_its_place() {
 #[actix::test]
 async fn clients_that_wait_do_not_delay_a_shutdown() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     let waiting = wait_twice(&node).await;
     node.stop().await;
     for waiting in waiting {

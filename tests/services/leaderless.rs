@@ -14,7 +14,9 @@ use castd_proto::etcdserverpb::{
 use futures::stream;
 use tonic::{Code, Request};
 
-use super::node::{Node, absent_member, own_member, start, start_in_cluster};
+use super::assembled::{Node, absent_member, own_member, start_in_cluster};
+use super::embedded::single;
+use super::node::start_with;
 use super::{all_keys, parts, put};
 
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
@@ -46,7 +48,7 @@ async fn member_without_leader_serves_local_requests() {
     let dir = tempfile::tempdir().unwrap();
     let members = [own_member(false), absent_member(8), absent_member(9)];
     let node = start_in_cluster(dir.path(), ServiceOptions::default(), members).await;
-    node.server.accept_clients();
+    node.member.server.accept_clients();
     let mut kv = node.kv();
     assert_eq!(kv.range(serializable()).await.unwrap().into_inner().count, 0);
     assert_eq!(parts(&kv.range(requiring_leader(serializable())).await.unwrap_err()), NO_LEADER);
@@ -80,7 +82,7 @@ async fn requests_without_leader_time_out_with_errors_of_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let members = [own_member(false), absent_member(8), absent_member(9)];
     let node = start_in_cluster(dir.path(), ServiceOptions::default(), members).await;
-    node.server.accept_clients();
+    node.member.server.accept_clients();
     let mut writes = node.kv();
     let mut reads = node.kv();
     let mut leases = LeaseClient::new(node.channel.clone());
@@ -110,7 +112,7 @@ async fn learner_serves_few_requests() {
     let dir = tempfile::tempdir().unwrap();
     let members = [own_member(true), absent_member(8)];
     let node = start_in_cluster(dir.path(), ServiceOptions::default(), members).await;
-    node.server.accept_clients();
+    node.member.server.accept_clients();
     // The member learns its role when it applies its first entries.
     let mut maintenance = MaintenanceClient::new(node.channel.clone());
     let applied = async {
@@ -137,9 +139,8 @@ async fn learner_serves_few_requests() {
 #[actix::test]
 async fn stream_that_requires_leader_stays_open_while_there_is_one() {
     let dir = tempfile::tempdir().unwrap();
-    let services =
-        ServiceOptions { election_timeout: Duration::from_millis(50), ..Default::default() };
-    let node = start(dir.path(), services).await;
+    let node =
+        start_with(single(dir.path(), &["--heartbeat-interval=10", "--election-timeout=50"])).await;
     let mut watch = WatchClient::new(node.channel.clone());
     let requests = requiring_leader(stream::iter([create_watcher()]));
     let mut responses = watch.watch(requests).await.unwrap().into_inner();

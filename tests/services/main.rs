@@ -1,7 +1,10 @@
 //! The services of a member in this process, called over the network.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it likes")]
 
+mod assembled;
 mod contests;
+mod embedded;
+mod examples;
 mod leaderless;
 mod node;
 mod unread;
@@ -22,7 +25,9 @@ use castd_proto::etcdserverpb::{
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use node::{MEMBER_ID, start, start_with_quota, start_without_clients};
+use assembled::{own_member, start_in_cluster};
+use embedded::single;
+use node::{start, start_with};
 
 fn put(key: &str, value: Vec<u8>) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() }
@@ -40,7 +45,7 @@ fn parts(status: &Status) -> (Code, &str) {
 #[actix::test]
 async fn errors_have_code_and_text_of_etcd() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     let mut kv = node.kv();
     let error = kv.put(put("", vec![])).await.unwrap_err();
     assert_eq!(parts(&error), (Code::InvalidArgument, "etcdserver: key is not provided"));
@@ -61,14 +66,14 @@ async fn errors_have_code_and_text_of_etcd() {
     assert_eq!(parts(&error), (Code::InvalidArgument, text));
     let error = maintenance.move_leader(MoveLeaderRequest { target_id: 99 }).await.unwrap_err();
     assert_eq!(parts(&error), (Code::FailedPrecondition, "etcdserver: bad leader transferee"));
-    maintenance.move_leader(MoveLeaderRequest { target_id: MEMBER_ID }).await.unwrap();
+    maintenance.move_leader(MoveLeaderRequest { target_id: node.id().await }).await.unwrap();
     node.stop().await;
 }
 
 #[actix::test]
 async fn clients_wait_until_they_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start_without_clients(dir.path(), ServiceOptions::default()).await;
+    let node = start_in_cluster(dir.path(), ServiceOptions::default(), [own_member(false)]).await;
     let mut kv = node.kv();
     let mut waiting = std::pin::pin!(async move { kv.put(put("k", vec![])).await });
     let mut request = Request::new(all_keys());
@@ -82,7 +87,7 @@ async fn clients_wait_until_they_are_accepted() {
             assert_eq!(response.unwrap_err().code(), Code::Cancelled, "timeout of the client");
         }
     }
-    node.server.accept_clients();
+    node.member.server.accept_clients();
     waiting.await.unwrap();
     let health = health.await;
     assert!(health.ends_with("{\"health\":\"true\",\"reason\":\"\"}"), "{health}");
@@ -95,7 +100,7 @@ async fn clients_wait_until_they_are_accepted() {
 #[actix::test]
 async fn unknown_paths_and_methods_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     for (path, text) in [
         ("/etcdserverpb.KV/Steal", "unknown method Steal for service etcdserverpb.KV"),
         ("/no.Service/Range", "unknown service no.Service"),
@@ -120,7 +125,8 @@ async fn unknown_paths_and_methods_are_rejected() {
 #[actix::test]
 async fn full_store_raises_alarm_and_allows_deletions() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start_with_quota(dir.path(), 1).await;
+    let node = start_with(single(dir.path(), &["--quota-backend-bytes=1"])).await;
+    let id = node.id().await;
     let mut kv = node.kv();
     for _ in 0..3 {
         let error = kv.put(put("k", vec![])).await.unwrap_err();
@@ -132,7 +138,7 @@ async fn full_store_raises_alarm_and_allows_deletions() {
     let mut maintenance = MaintenanceClient::new(node.channel.clone());
     let alarms = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms;
     let raised: Vec<(u64, i32)> = alarms.iter().map(|a| (a.member_id, a.alarm)).collect();
-    assert_eq!(raised, [(MEMBER_ID, 1)]);
+    assert_eq!(raised, [(id, 1)]);
     let health = node.http("GET /health").await;
     assert!(health.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{health}");
     assert!(
@@ -155,13 +161,13 @@ async fn full_store_raises_alarm_and_allows_deletions() {
     let metrics = node.http("GET /metrics").await;
     for line in [
         "etcd_server_quota_backend_bytes 1",
-        "etcd_debugging_server_alarms{alarm_type=\"NOSPACE\",server_id=\"7\"} 1",
+        &format!("etcd_debugging_server_alarms{{alarm_type=\"NOSPACE\",server_id=\"{id:x}\"}} 1"),
         "castd_mailbox_capacity{mailbox=\"checkpointer\"} 1",
         "castd_mailbox_refused_total{mailbox=\"wal_writer\"} 0",
         "etcd_server_health_failures 1",
         "etcd_server_health_success 1",
         "grpc_server_handled_total{grpc_code=\"ResourceExhausted\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 3",
-        "etcd_server_client_requests_total{client_api_version=\"unknown\",type=\"unary\"} 6",
+        "etcd_server_client_requests_total{client_api_version=\"unknown\",type=\"unary\"} 7",
     ] {
         assert!(metrics.contains(&format!("\n{line}\n")), "no {line} in\n{metrics}");
     }
@@ -171,7 +177,7 @@ async fn full_store_raises_alarm_and_allows_deletions() {
 #[actix::test]
 async fn long_responses_are_complete() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     let mut kv = node.kv();
     for hundred in 0..50 {
         let success = (0..100)
@@ -234,7 +240,7 @@ fn range_in(op: &ResponseOp) -> &RangeResponse {
 #[actix::test]
 async fn shutdown_ends_streams() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let node = start(dir.path()).await;
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     // The client ends its requests, but still receives responses.
@@ -249,4 +255,14 @@ async fn shutdown_ends_streams() {
     let error = responses.message().await.unwrap_err();
     assert_eq!(parts(&error), (Code::Unavailable, "etcdserver: server stopped"));
     assert_eq!(kv.put(put("k", vec![])).await.unwrap_err().code(), Code::Unavailable);
+}
+
+#[actix::test]
+async fn memory_limit_of_the_caller_bounds_the_room_for_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = single(dir.path(), &[]);
+    config.memory_limit_bytes = Some(128_000_000);
+    let metrics = start_with(config).await.http("GET /metrics").await;
+    let room = metrics.lines().find_map(|line| line.strip_prefix("castd_key_memory_max_bytes "));
+    assert!((1e6..128e6).contains(&room.unwrap().parse::<f64>().unwrap()), "{room:?}");
 }

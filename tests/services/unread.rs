@@ -7,7 +7,7 @@ use castd_proto::etcdserverpb::{RequestOp, TxnRequest};
 use h2::client::{ResponseFuture, SendRequest};
 use prost::Message;
 
-use super::node::start;
+use super::assembled::{own_member, start_in_cluster};
 use super::{all_keys, put};
 
 const TXNS: usize = 50;
@@ -32,7 +32,8 @@ async fn unread_responses_do_not_block_other_clients() {
     let mut options = ServiceOptions::default();
     options.budgets.response_bytes = 1 << 20;
     options.budgets.request_bytes = 3 << 20;
-    let node = start(dir.path(), options).await;
+    let node = start_in_cluster(dir.path(), options, [own_member(false)]).await;
+    node.member.server.accept_clients();
     let mut kv = node.kv();
     // 40 MB: far more than the budget.
     for txn in 0..TXNS {

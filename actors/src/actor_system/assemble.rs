@@ -636,7 +636,7 @@ impl WalEvents for WalToRaft {
     }
 
     fn failed(&mut self, error: WalError) {
-        (self.fatal)("wal_writer", error.to_string());
+        (self.fatal)("wal_writer", error.into());
     }
 }
 
@@ -661,6 +661,6 @@ impl CheckpointEvents for CheckpointToMvcc {
     }
 
     fn failed(&mut self, error: StoreError) {
-        (self.fatal)("checkpointer", error.to_string());
+        (self.fatal)("checkpointer", error.into());
     }
 }

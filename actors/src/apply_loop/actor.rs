@@ -69,7 +69,7 @@ impl ApplyLoop {
             }
             // There were no entries.
             Ok(None) => {}
-            Err(error) => (self.fatal)(Self::NAME, error),
+            Err(error) => (self.fatal)(Self::NAME, error.into()),
         }
     }
 

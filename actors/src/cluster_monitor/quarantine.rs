@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 
 use crate::MemberId;
+use crate::disk::private_file;
 use crate::framework::Error;
 
 /// Whether a member is quarantined. To survive restarts, the state is stored as an empty file in
@@ -77,7 +78,7 @@ impl Quarantine {
         // Create the new file before removing the old file, so that a crash leaves at least one.
         for (state, name) in Self::FILES {
             if state == self {
-                File::create(snap_dir.join(name))?;
+                private_file().create(true).open(snap_dir.join(name))?;
             }
         }
         for (state, name) in Self::FILES {

@@ -4,6 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::failure::Failure;
 use castd_storage::block_file::{CacheMetrics, ValueCache};
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
@@ -75,7 +76,7 @@ pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError
 pub(super) fn tool_cache() -> Arc<ValueCache> {
     // If a block file cannot be read or written, unwind the stack. `catch_block_file_failure`
     // catches the unwinding and returns an error.
-    let fail = |reason: &str| resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
+    let fail = |failure: Failure| resume_unwind(Box::new(BlockFileFailure(failure.reason)));
     // The cache has size 0, because a tool reads each stored value only once.
     Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)))
 }

@@ -9,10 +9,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use crate::data_dir::BlockFileFailure;
+use crate::failure::Failure;
 
 /// A handler for the failure of an actor. Its arguments are the actor's name and the reason. It
 /// must not return.
-pub type FatalReport = Arc<dyn Fn(&'static str, String) + Send + Sync>;
+pub type FatalReport = Arc<dyn Fn(&'static str, Failure) + Send + Sync>;
 
 /// Runs `step` for the actor with the name `actor`. If `step` panics, reports the panic through
 /// `fatal` and ends the process.
@@ -20,7 +21,7 @@ pub fn fail_stop<R>(actor: &'static str, fatal: &FatalReport, step: impl FnOnce(
     match catch_unwind(AssertUnwindSafe(step)) {
         Ok(value) => value,
         Err(panic) => {
-            fatal(actor, panic_text(panic.as_ref()));
+            fatal(actor, panic_text(panic.as_ref()).into());
             // `fatal` should never return. If it does, abort, so that the actor cannot go on with
             // damaged state.
             std::process::abort()

@@ -105,7 +105,7 @@ impl RaftNode {
             self.edges.status.set(status.into());
         }
         if let Some(reason) = effects.fatal {
-            (self.fatal)(Self::NAME, reason);
+            (self.fatal)(Self::NAME, reason.into());
         }
         if let Some(marker) = effects.marker {
             self.send_to_wal(WalMessage::Snapshot(marker));

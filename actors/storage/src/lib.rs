@@ -31,6 +31,7 @@ pub mod damage;
 mod direct_io;
 pub mod disk;
 pub mod etcd;
+pub mod failure;
 mod format1;
 mod ids;
 mod injected_faults;

@@ -65,6 +65,8 @@ pub enum DirLost {
 struct OpenDir {
     path: PathBuf,
     file: File,
+    /// Identifies the member. A process may run several members.
+    member_dir: PathBuf,
     /// Whether [`find_lost`] checks the directory.
     is_watched: bool,
 }
@@ -134,20 +136,30 @@ pub struct PinnedDir {
 }
 
 impl PinnedDir {
-    /// Opens the directory at `path` and pins it, so that [`check`] can detect when it is replaced.
+    /// Opens a member's directory and pins it, so that [`check`] can detect when it is replaced.
     ///
     /// # Errors
     /// When the directory cannot be opened.
     pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self::pin(OpenDir { path: path.to_owned(), file: File::open(path)?, is_watched: false }))
+        Ok(Self::pin(OpenDir {
+            path: path.to_owned(),
+            file: File::open(path)?,
+            member_dir: path.to_owned(),
+            is_watched: false,
+        }))
     }
 
-    /// Like [`Self::open`], and lets [`find_lost`] watch the directory.
+    /// Pins a further directory of the same member, and lets [`find_lost`] watch it.
     ///
     /// # Errors
     /// When the directory cannot be opened.
-    pub fn watch(path: &Path) -> io::Result<Self> {
-        Ok(Self::pin(OpenDir { path: path.to_owned(), file: File::open(path)?, is_watched: true }))
+    pub fn watch(&self, path: &Path) -> io::Result<Self> {
+        Ok(Self::pin(OpenDir {
+            path: path.to_owned(),
+            file: File::open(path)?,
+            member_dir: self.dir.member_dir.clone(),
+            is_watched: true,
+        }))
     }
 
     fn pin(dir: OpenDir) -> Self {
@@ -160,6 +172,9 @@ impl PinnedDir {
 impl Drop for PinnedDir {
     fn drop(&mut self) {
         PINNED.lock().retain(|dir| !Arc::ptr_eq(dir, &self.dir));
+        if self.dir.is_watched {
+            NEEDED.lock().remove(&self.dir.path);
+        }
     }
 }
 
@@ -177,9 +192,9 @@ pub fn check(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Finds a pinned directory whose path now leads to another directory.
-pub fn find_replaced() -> Option<DirReplaced> {
-    let dir = pinned_dirs().into_iter().find(|dir| dir.is_replaced().unwrap_or(false))?;
+/// Finds a replaced directory of the member that has pinned `path`.
+pub fn find_replaced(path: &Path) -> Option<DirReplaced> {
+    let dir = dirs_of_member(path).into_iter().find(|dir| dir.is_replaced().unwrap_or(false))?;
     Some(DirReplaced(dir.path.clone()))
 }
 
@@ -193,9 +208,9 @@ pub(crate) fn with_watched<T>(path: &Path, work: impl FnOnce(&File) -> T) -> Opt
     watched(path).map(|dir| work(&dir.file))
 }
 
-/// Finds a watched directory that is lost.
-pub fn find_lost() -> Option<DirLost> {
-    pinned_dirs().iter().filter(|dir| dir.is_watched).find_map(|dir| dir.loss())
+/// Finds a lost directory of the member that has pinned `path`.
+pub fn find_lost(path: &Path) -> Option<DirLost> {
+    dirs_of_member(path).iter().filter(|dir| dir.is_watched).find_map(|dir| dir.loss())
 }
 
 /// Whether `dir` is watched and lost.
@@ -207,7 +222,7 @@ pub(crate) fn is_lost(dir: &Path) -> bool {
 pub(crate) fn is_caused_by_loss(dir: &Path, error: &io::Error) -> bool {
     // `rm -r` may not have reached a needed file yet.
     let is_removed = error.kind() == io::ErrorKind::NotFound;
-    is_watched(dir) && is_path_error(error) && (is_removed || find_lost().is_some())
+    is_watched(dir) && is_path_error(error) && (is_removed || find_lost(dir).is_some())
 }
 
 /// Whether the path has caused the error, and not the disk. Only such an operation may be repeated.
@@ -223,6 +238,14 @@ pub(crate) fn is_watched(path: &Path) -> bool {
 
 fn watched(path: &Path) -> Option<Arc<OpenDir>> {
     pinned_dirs().into_iter().find(|dir| dir.path == path && dir.is_watched)
+}
+
+/// All directories of the member that has pinned `path`.
+fn dirs_of_member(path: &Path) -> Vec<Arc<OpenDir>> {
+    let mut dirs = pinned_dirs();
+    let Some(known) = dirs.iter().find(|dir| dir.path == path).cloned() else { return Vec::new() };
+    dirs.retain(|dir| dir.member_dir == known.member_dir);
+    dirs
 }
 
 /// Returns a copy of the list of pinned directories. With a copy, callers do not hold the lock
@@ -243,7 +266,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap().keep();
         let is_excused = |errno: Errno| is_caused_by_loss(&dir, &errno.into());
         assert!(!is_excused(Errno::NOENT));
-        let _pinned = PinnedDir::watch(&dir).unwrap();
+        let _pinned = PinnedDir::open(&dir).unwrap().watch(&dir).unwrap();
         assert!(is_excused(Errno::NOENT));
         assert!(!is_excused(Errno::ACCESS));
         fs::remove_dir(&dir).unwrap();

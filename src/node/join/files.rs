@@ -1,12 +1,13 @@
 //! The files in the data directory that record the progress of a join.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castd_actors::block_file::ValueCache;
 use castd_actors::data_dir::has_checkpoint;
+use castd_actors::disk::private_file;
 use castd_actors::{MemberId, pinned};
 use castd_common::os::sync_parent;
 
@@ -68,7 +69,7 @@ impl Intent {
         let write = || -> io::Result<()> {
             // This fails if the data directory was replaced, for example by a mount.
             pinned::check(&path)?;
-            let mut file = File::create(&path)?;
+            let mut file = private_file().create(true).truncate(true).open(&path)?;
             file.write_all(self.text().as_bytes())?;
             file.sync_all()?;
             sync_parent(&path)
@@ -123,7 +124,7 @@ pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
             return Err(JoinError::DataAppeared(dir).into());
         }
     }
-    match pinned::find_replaced() {
+    match pinned::find_replaced(&config.member_dir()) {
         Some(replaced) => Err(JoinError::DirReplaced(replaced).into()),
         None => Ok(()),
     }

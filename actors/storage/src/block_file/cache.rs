@@ -9,6 +9,8 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buc
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
+use crate::failure::Failure;
+
 /// Memory that a cache entry uses in addition to its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
@@ -25,9 +27,9 @@ const TYPICAL_ENTRY_BYTES: u64 = 4096;
 /// use this default.
 const UNSAVED_BYTES_MAX: u64 = 128 << 20;
 
-/// A callback for a fatal error of a block file. It receives the error message just before the
+/// A callback for a fatal error of a block file. It receives the failure just before the
 /// thread panics.
-pub type FailureReport = Arc<dyn Fn(&str) + Send + Sync>;
+pub type FailureReport = Arc<dyn Fn(Failure) + Send + Sync>;
 
 /// A cache key: a position in a block file. The cached entry is either the single value at that
 /// position, or all values of the block that starts there.
@@ -124,8 +126,9 @@ impl ValueCache {
     }
 
     /// Reports why the process must end, and panics.
-    pub(super) fn fail(&self, reason: &str) -> ! {
-        (self.on_failure)(reason);
+    pub(super) fn fail(&self, failure: Failure) -> ! {
+        let reason = failure.reason.clone();
+        (self.on_failure)(failure);
         panic!("{reason}");
     }
 }

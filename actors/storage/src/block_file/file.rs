@@ -15,6 +15,7 @@ use super::WaitPolicy;
 use super::cache::{PartId, ValueCache};
 use crate::damage::WAYS_OUT;
 use crate::disk::{Disk, DiskFile, RealDisk};
+use crate::failure::{Failure, is_disk_full};
 
 const PREFIX: &str = "blocks-";
 
@@ -144,7 +145,8 @@ impl BlockFiles {
 
     /// Ends the process because a file cannot be written.
     pub(crate) fn fail_write(&self, error: &io::Error) -> ! {
-        self.cache.fail(&format!("cannot write blocks in {}: {error}", self.dir.display()))
+        let reason = format!("cannot write blocks in {}: {error}", self.dir.display());
+        self.cache.fail(Failure { reason, is_disk_full: is_disk_full(error) })
     }
 
     /// The disk space that is available for rewriting block files: the free space, minus the
@@ -379,10 +381,10 @@ impl Place {
             Ok(_) => "CRC mismatch".to_owned(),
             Err(error) => error.to_string(),
         };
-        cache.fail(&format!(
+        cache.fail(Failure::from(format!(
             "cannot read {} bytes at byte {offset} of {}: {reason}; {WAYS_OUT}",
             range.len(),
             path.display()
-        ))
+        )))
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::disk::Disk;
+use crate::failure::Failure;
 use crate::sim::SimDisk;
 
 const DIR: &str = "/snap";
@@ -77,7 +78,7 @@ fn damage_is_reported_with_file_and_offset() {
     let place = write(&files, &[("keys 1", "values 1"), ("keys 2", "values 2")]).remove(1);
     let was_reported = Arc::new(AtomicBool::new(false));
     let reported = Arc::clone(&was_reported);
-    let on_failure = move |reason: &str| {
+    let on_failure = move |Failure { reason, .. }| {
         assert!(reason.contains("at byte 8 of /snap/blocks-0000000000000001"), "{reason}");
         reported.store(true, Ordering::Relaxed);
     };

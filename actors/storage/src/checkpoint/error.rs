@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::damage::{WAYS_OUT, with_advice};
+use crate::failure::is_disk_full;
 use crate::pinned;
 
 /// Why a checkpoint could not be written or read.
@@ -90,10 +91,9 @@ impl StoreError {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }
 
-    pub(crate) fn is_disk_full(&self) -> bool {
-        use io::ErrorKind::{QuotaExceeded, StorageFull};
-        let Self::Io { source, .. } = self else { return false };
-        matches!(source.kind(), StorageFull | QuotaExceeded)
+    /// Whether a full disk is the cause.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_disk_full(source))
     }
 
     pub(crate) fn missing(path: &Path) -> Self {

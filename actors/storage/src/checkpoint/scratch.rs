@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::StoreError;
 use super::volume::Checksum;
+use crate::disk::private_dir;
 
 const NAME: &str = "stage";
 pub(super) const DB: &str = "db";
@@ -47,7 +48,7 @@ impl ScratchDir {
     pub(super) fn create(dir: &Path) -> Result<Self, StoreError> {
         remove(dir)?;
         let parent = dir.join(NAME);
-        std::fs::create_dir(&parent).map_err(StoreError::io("create", &parent))?;
+        private_dir().create(&parent).map_err(StoreError::io("create", &parent))?;
         Self::create_in(parent)
     }
 

@@ -21,6 +21,7 @@ use super::volume::{
     CONF_BYTES_MAX, Checksum, NewVolume, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, VolumeEntry,
     VolumeFiles, VolumeLayout, VolumeVisitor, Volumes, check_file, name_of, read_pieces,
 };
+use crate::disk::{private_dir, private_file};
 
 /// An in-memory file system (tmpfs) that is also available in containers. It holds the scratch
 /// directory when the disk is full.
@@ -218,7 +219,7 @@ impl NewVolume for NewDatabase {
         engine.close()?;
         // Fail if the data directory was replaced since the process opened it.
         crate::pinned::check(&dir).map_err(StoreError::io("create", &dir))?;
-        std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
+        private_dir().create(&dir).map_err(StoreError::io("create", &dir))?;
         let db = write_file(&dir.join(DB), |write| scratch.read_db(write))?;
         let conf = write_file(&dir.join(CONF), |write| write(&conf_bytes))?;
         let synced = File::open(&dir).and_then(|dir| dir.sync_all());
@@ -255,7 +256,8 @@ fn write_file(
 ) -> Result<Checksum, StoreError> {
     // Fail if the data directory was replaced since the process opened it.
     crate::pinned::check(path).map_err(StoreError::io("create", path))?;
-    let mut file = File::create_new(path).map_err(StoreError::io("create", path))?;
+    let mut file =
+        private_file().create_new(true).open(path).map_err(StoreError::io("create", path))?;
     let mut length = 0;
     let mut crc = 0;
     content(&mut |bytes| {

@@ -518,7 +518,7 @@ impl CheckpointStore for VolumeStore {
         }
         let mut retries = 0;
         loop {
-            if pinned::find_lost().is_none() {
+            if pinned::find_lost(self.dir.root()).is_none() {
                 match self.write_and_commit(job, started) {
                     Err(error) if error.may_be_loss() && retries < LOST_RETRIES_MAX => retries += 1,
                     written => return written,

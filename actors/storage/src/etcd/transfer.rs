@@ -9,6 +9,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::disk::private_file;
 use bytes::BytesMut;
 use castd_bbolt::Database;
 use raft::eraftpb::{Message, Snapshot};
@@ -60,7 +61,7 @@ impl DatabaseReceiver {
     pub fn new(block_files: Arc<BlockFiles>) -> Result<Self, EtcdError> {
         let path = block_files.dir().join("received-database");
         crate::pinned::check(&path).map_err(EtcdError::io("create", &path))?;
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
+        let file = private_file().create(true).truncate(true).open(&path);
         let file = file.map_err(EtcdError::io("create", &path))?;
         fs::remove_file(&path).map_err(EtcdError::io("remove", &path))?;
         Ok(Self { file, path, block_files })

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::LogIndex;
 use crate::damage::{WAYS_OUT, with_advice};
+use crate::failure::is_disk_full;
 
 /// Why the log could not be created, opened, written or synced. Never retry the operation.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +121,7 @@ impl WalError {
     /// Wraps `source` in [`WalError::Io`], or returns [`WalError::NoSpace`] if the disk is full.
     pub fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
         let path = path.to_path_buf();
-        if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        if is_disk_full(&source) {
             return Self::NoSpace { action, path };
         }
         Self::Io { action, path, source }

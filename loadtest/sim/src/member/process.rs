@@ -289,8 +289,8 @@ fn actor_system_config(
     config: &MemberConfig,
     exit_reason: Arc<Mutex<Option<ExitReason>>>,
 ) -> ActorSystemConfig {
-    let fatal: FatalReport = Arc::new(move |actor, reason| {
-        exit_reason.lock().get_or_insert((actor.to_owned(), reason));
+    let fatal: FatalReport = Arc::new(move |actor, failure| {
+        exit_reason.lock().get_or_insert((actor.to_owned(), failure.reason));
         std::panic::resume_unwind(Box::new(ProcessExit));
     });
     ActorSystemConfig {

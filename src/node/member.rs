@@ -1,0 +1,260 @@
+//! A member that runs on threads of its own, inside any program.
+
+use std::fs::Permissions;
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::thread::{self, JoinHandle};
+
+use castd_actors::actor_system::StartError;
+use castd_actors::framework::fail_stop;
+use castd_client::Client;
+use castd_common::logging::{Level, Notice};
+use parking_lot::Mutex;
+use tempfile::TempDir;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::RunError;
+use super::actor_settings::fatal;
+use super::run::{Control, Ending, Launch, Status, run};
+use super::shutdown::Held;
+use crate::config::Config;
+use crate::server::{Listeners, Role, bind_tcp};
+
+/// As large as the usual stack of a main thread.
+const STACK_BYTES: usize = 8 << 20;
+
+/// A cluster member inside this process.
+///
+/// **A failed write to the disk, a damaged value or a broken invariant ends the whole process**, as
+/// in etcd. Other errors are returned.
+///
+/// The member leaves the signals, the umask and the limits of the process alone, and logs to the
+/// global subscriber of `tracing`. Dropping it stops it, and blocks until its threads have ended.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), castd::RunError> {
+/// let member = castd::Member::temporary().await?;
+/// let client = member.client().await?;
+/// client.put("greeting", "hello").await?;
+/// member.stop().await
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "dropping a member stops it"]
+pub struct Member {
+    /// Closes once `ending` has its value.
+    status: watch::Receiver<Status>,
+    ending: Mutex<oneshot::Receiver<Result<Ending, RunError>>>,
+    stop: CancellationToken,
+    disconnect: CancellationToken,
+    /// Cancelled when the ports and the directory are free.
+    released: CancellationToken,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Member {
+    /// Starts a member, and returns once it has opened its ports and its data. It does not wait for
+    /// a quorum; see [`Self::ready`].
+    ///
+    /// # Errors
+    /// When, for example, a port or the directory is in use, or the data is damaged.
+    pub async fn start(config: Config) -> Result<Self, RunError> {
+        Self::start_with(config, Launch::default(), None).await
+    }
+
+    /// Starts a cluster of one member for a test, and waits until it is ready. It listens on free
+    /// loopback ports and does not sync its writes. Its directory is removed when it stops.
+    ///
+    /// # Errors
+    /// When the system refuses a port, a thread or a file.
+    pub async fn temporary() -> Result<Self, RunError> {
+        let dir = tempfile::Builder::new()
+            .prefix("castd-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()
+            .map_err(RunError::system("create a temporary directory"))?;
+        let mut listeners = Listeners::default();
+        let failed = RunError::system("listen on a free port");
+        let client_url = listen_on_free_port(&mut listeners, Role::Client).map_err(&failed)?;
+        let peer_url = listen_on_free_port(&mut listeners, Role::Peer).map_err(&failed)?;
+        let mut config = Config::from_args([
+            "--name=temporary",
+            &format!("--data-dir={}", dir.path().display()),
+            &format!("--listen-client-urls={client_url}"),
+            &format!("--advertise-client-urls={client_url}"),
+            &format!("--listen-peer-urls={peer_url}"),
+            &format!("--initial-advertise-peer-urls={peer_url}"),
+            &format!("--initial-cluster=temporary={peer_url}"),
+            "--unsafe-no-fsync",
+            "--cores=1",
+        ])?;
+        // A flag cannot hold a path that is not UTF-8.
+        config.data_dir = dir.path().to_owned();
+        // The caller has not chosen these settings, and cannot act on warnings about them.
+        config.notices.clear();
+        let launch = Launch { listeners: Some(listeners), ..Launch::default() };
+        let member = Self::start_with(config, launch, Some(dir)).await?;
+        member.ready().await?;
+        Ok(member)
+    }
+
+    /// Waits until the member has caught up with its cluster, and serves clients. Without a quorum,
+    /// this waits for ever.
+    ///
+    /// # Errors
+    /// When the member has [stopped](Self::stopped).
+    pub async fn ready(&self) -> Result<(), RunError> {
+        self.wait_for(|status| status.is_ready).await;
+        let has_ended = self.status.has_changed().is_err();
+        if has_ended { Err(self.stopped().await) } else { Ok(()) }
+    }
+
+    /// The URLs at which clients on this host reach the member. Port 0 is replaced by the real port.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.status.borrow().endpoints.clone()
+    }
+
+    /// Waits until the member is [ready](Self::ready), and connects to it. For TLS or a login, pass
+    /// [`Self::endpoints`] to [`Client::builder`] instead.
+    ///
+    /// # Errors
+    /// When the member has stopped, or the client cannot connect.
+    pub async fn client(&self) -> Result<Client, RunError> {
+        self.ready().await?;
+        Ok(Client::builder(self.endpoints()).connect().await?)
+    }
+
+    /// Waits until the member stops by itself, and returns the cause, such as
+    /// [`RunError::Removed`]. One call gets the cause, and later calls get [`RunError::Stopped`].
+    pub async fn stopped(&self) -> RunError {
+        self.wait_until_released().await.err().unwrap_or(RunError::Stopped)
+    }
+
+    /// Stops the member as SIGTERM stops `castd`: it hands over its leadership, and finishes the
+    /// requests in progress. Afterwards, its ports and its directory are free.
+    ///
+    /// # Errors
+    /// When the member had already [stopped](Self::stopped).
+    pub async fn stop(self) -> Result<(), RunError> {
+        self.request_stop();
+        self.wait_until_released().await
+    }
+
+    async fn start_with(
+        mut config: Config,
+        launch: Launch,
+        temporary: Option<TempDir>,
+    ) -> Result<Self, RunError> {
+        // The program may change its working directory later.
+        for dir in std::iter::once(&mut config.data_dir).chain(&mut config.dedicated_wal_dir) {
+            *dir = std::path::absolute(&dir).map_err(RunError::system("resolve a directory"))?;
+        }
+        for notice in &config.notices {
+            log(notice);
+        }
+        if config.memory_mlock {
+            tracing::warn!("--memory-mlock is ignored: it would affect the whole process");
+        }
+        let member = Self::spawn(config, launch, temporary)?;
+        let status = member.wait_for(|status| status.is_started).await;
+        if status.is_started { Ok(member) } else { Err(member.stopped().await) }
+    }
+
+    /// Starts the member's main thread, which removes `temporary` at its end.
+    pub(super) fn spawn(
+        config: Config,
+        launch: Launch,
+        temporary: Option<TempDir>,
+    ) -> Result<Self, RunError> {
+        let (ending_sender, ending) = oneshot::channel();
+        let (status_sender, status) = watch::channel(Status::default());
+        let disconnect = CancellationToken::new();
+        let stop = disconnect.child_token();
+        let control =
+            Control { status: status_sender, stop: stop.clone(), disconnect: disconnect.clone() };
+        let released = CancellationToken::new();
+        let release_guard = released.clone().drop_guard();
+        let fatal = fatal(&config);
+        let main = move || {
+            let system = actix::System::new();
+            let mut held = Held::default();
+            let _ = ending_sender.send(system.block_on(run(&config, launch, &control, &mut held)));
+            drop(control);
+            held.release(system);
+            drop(temporary);
+            drop(release_guard);
+        };
+        let thread = thread::Builder::new()
+            .name("member".to_owned())
+            .stack_size(STACK_BYTES)
+            .spawn(move || fail_stop("member", &fatal, main))
+            .map_err(StartError::Thread)?;
+        Ok(Self {
+            status,
+            ending: Mutex::new(ending),
+            stop,
+            disconnect,
+            released,
+            thread: Some(thread),
+        })
+    }
+
+    /// Makes a later drop return without waiting for the threads.
+    pub(super) fn detach(&mut self) {
+        self.thread = None;
+    }
+
+    pub(super) fn request_stop(&self) {
+        self.stop.cancel();
+    }
+
+    /// Returns the status once it meets `condition`, or the member has ended.
+    pub(super) async fn wait_for(&self, condition: fn(&Status) -> bool) -> Status {
+        let _ = self.status.clone().wait_for(condition).await;
+        self.status.borrow().clone()
+    }
+
+    /// Waits until the member has ended. Some of its threads may still run.
+    pub(super) async fn ending(&self) -> Result<Ending, RunError> {
+        self.wait_for(|_| false).await;
+        self.ending.lock().try_recv().unwrap_or(Err(RunError::Stopped))
+    }
+
+    async fn wait_until_released(&self) -> Result<(), RunError> {
+        self.released.cancelled().await;
+        match self.ending().await? {
+            Ending::Requested => Ok(()),
+            Ending::Removed => Err(RunError::Removed),
+        }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        // Clients on the blocked thread could not finish their requests.
+        self.disconnect.cancel();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Adds a loopback socket to `listeners`, and returns its URL.
+fn listen_on_free_port(listeners: &mut Listeners, role: Role) -> io::Result<String> {
+    let reuse_port = false;
+    let socket = bind_tcp((Ipv4Addr::LOCALHOST, 0).into(), reuse_port)?;
+    let url = format!("http://{}", socket.local_addr()?);
+    listeners.add(role, socket, None);
+    Ok(url)
+}
+
+fn log(notice: &Notice) {
+    let fields: serde_json::Value = notice.fields.iter().cloned().collect();
+    if notice.level >= Level::Warn {
+        tracing::warn!(%fields, "{}", notice.message);
+    } else {
+        tracing::info!(%fields, "{}", notice.message);
+    }
+}

@@ -1,0 +1,97 @@
+//! Stops a member, and frees what it holds.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use actix_rt::{Arbiter, SystemRunner};
+use castd_actors::actor_system::Running;
+use castd_actors::{ActorSystem, MemberId};
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::DataDir;
+use crate::config::Config;
+
+/// How long a shutdown waits for the final checkpoint. If the checkpoint does not finish in time,
+/// the next start has to replay more of the log.
+const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A leadership transfer may take one election timeout plus this much time.
+const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
+
+/// After transferring leadership, the former leader keeps serving for this many heartbeat
+/// intervals, because some followers may not know the new leader yet.
+const LEADER_TRANSFER_HEARTBEATS: u32 = 2;
+
+/// The data directory stays locked until this value is dropped.
+pub(super) type DataUser = mpsc::Sender<Infallible>;
+
+/// The threads and the lock that a member has acquired so far.
+#[derive(Default)]
+pub(super) struct Held {
+    pub(super) data_dir: Option<DataDir>,
+    /// Closes when the [`DataUser`] is dropped.
+    pub(super) data_user: Option<mpsc::Receiver<Infallible>>,
+    pub(super) actors: Option<Running>,
+    checkpoint: Option<JoinHandle<()>>,
+    pub(super) network: Vec<Arbiter>,
+}
+
+impl Held {
+    /// Stops the actors, if they run. The last checkpoint is finished in the background.
+    pub(super) fn stop_actors(&mut self) {
+        let Some(actors) = self.actors.take() else { return };
+        let checkpointer = actors.stop();
+        // An actor's panic has ended the process, so there is no error.
+        self.checkpoint = Some(spawn_blocking(move || drop(checkpointer.stop())));
+    }
+
+    /// Waits a limited time for the last checkpoint.
+    pub(super) async fn wait_for_checkpoint(&mut self) {
+        let Some(finished) = &mut self.checkpoint else { return };
+        if tokio::time::timeout(LAST_CHECKPOINT_TIMEOUT, finished).await.is_err() {
+            tracing::warn!("last checkpoint timed out; stopping without it");
+        }
+    }
+
+    /// Waits for all threads that may use the data directory, and then unlocks it.
+    pub(super) fn release(self, system: SystemRunner) {
+        for arbiter in self.network {
+            arbiter.stop();
+            let _ = arbiter.join();
+        }
+        if let Some(checkpoint) = self.checkpoint
+            && !checkpoint.is_finished()
+        {
+            let _ = system.block_on(checkpoint);
+        }
+        // This waits for a migration.
+        drop(system);
+        // The import of a snapshot, for example, may still create and remove files.
+        if let Some(mut data_user) = self.data_user {
+            data_user.blocking_recv();
+        }
+        drop(self.data_dir);
+    }
+}
+
+/// Transfers leadership to another voter, if this member is the leader. Called while clients are
+/// still served, so that they do not have to wait for an election.
+pub(super) async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
+    if !actors.raft_status().is_leader || actors.view().cluster().voters().count() < 2 {
+        return;
+    }
+    tracing::info!("leadership transfer starting");
+    let timeout = config.election_timeout() + LEADER_TRANSFER_SLACK;
+    // With `MemberId::NONE`, raft chooses the new leader among the connected voters.
+    match tokio::time::timeout(timeout, actors.raft().transfer_leader(MemberId::NONE)).await {
+        Ok(Ok(())) => {
+            tracing::info!("leadership transfer finished");
+            // Followers learn of the new leader from its first heartbeat. Until then this member
+            // forwards their requests.
+            tokio::time::sleep(LEADER_TRANSFER_HEARTBEATS * config.heartbeat()).await;
+        }
+        Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
+        Err(_) => tracing::warn!("leadership transfer took too long"),
+    }
+}

@@ -1,0 +1,235 @@
+//! `Member`, as another program uses it.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::{Duration, Instant};
+
+use castd::node::DataDirError;
+use castd::{Config, ConfigError, Member, RunError};
+use castd_client::proto::etcdserverpb::{MemberListRequest, MemberRemoveRequest};
+use castd_launcher::{MemberConfig, initial_cluster};
+use futures::future::join_all;
+
+/// The settings of a single member on free ports.
+pub fn single(dir: &Path, flags: &[&str]) -> Config {
+    let data_dir = format!("--data-dir={}", dir.display());
+    let common = [
+        &data_dir,
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--advertise-client-urls=http://127.0.0.1:0",
+        "--listen-peer-urls=http://127.0.0.1:0",
+    ];
+    Config::from_args(common.iter().chain(flags)).unwrap()
+}
+
+async fn put(member: &Member, value: &str) {
+    member.client().await.unwrap().put("k", value).await.unwrap();
+}
+
+async fn get(member: &Member) -> String {
+    let pair = member.client().await.unwrap().get("k").await.unwrap().unwrap();
+    pair.value_str().unwrap().to_owned()
+}
+
+/// Repeats the calling test alone in a new process, after the shell command `setup`. In that process,
+/// it returns `None`.
+fn run_alone(setup: &str) -> Option<Output> {
+    if std::env::var_os("CASTD_TEST_ALONE").is_some() {
+        return None;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let output = Command::new("sh")
+        .args(["-ec", &format!("{setup}; exec \"$0\" --exact \"$1\"")])
+        .arg(std::env::current_exe().unwrap())
+        .arg(std::thread::current().name().unwrap())
+        .env("CASTD_TEST_ALONE", "1")
+        .env("TMPDIR", dir.path())
+        .output();
+    Some(output.unwrap())
+}
+
+fn assert_passed(output: &Output) {
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+}
+
+fn process_status(field: &str) -> String {
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    status.lines().find_map(|line| line.strip_prefix(field)).unwrap().trim().to_owned()
+}
+
+fn count_entries(dir: impl AsRef<Path>) -> usize {
+    fs::read_dir(dir).unwrap().count()
+}
+
+/// Leaves out sled's pool, which all members of the process share.
+fn thread_names() -> Vec<String> {
+    let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = tasks.filter_map(|task| fs::read_to_string(task.path().join("comm")).ok());
+    names.filter(|name| !name.starts_with("sled-io")).collect()
+}
+
+fn assert_private(path: &Path) {
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o077, 0, "{path:?}");
+    for entry in fs::read_dir(path).into_iter().flatten() {
+        assert_private(&entry.unwrap().path());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn temporary_members_have_their_own_data() {
+    let tasks = (0..8).map(|number| {
+        tokio::spawn(async move {
+            let member = Member::temporary().await.unwrap();
+            put(&member, &number.to_string()).await;
+            member
+        })
+    });
+    for (number, member) in join_all(tasks).await.into_iter().enumerate() {
+        let member = member.unwrap();
+        assert_eq!(get(&member).await, number.to_string());
+        member.stop().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn one_task_starts_restarts_and_removes_members_of_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let addresses = ["m1", "m2", "m3"].map(MemberConfig::new);
+    let start = async |index: usize| {
+        let mut command = Command::new("castd");
+        let data_dir = dir.path().join(index.to_string());
+        addresses[index].add_flags(&mut command, &data_dir, &initial_cluster(&addresses));
+        command.arg("--strict-reconfig-check=false");
+        Member::start(Config::from_args(command.get_args()).unwrap()).await.unwrap()
+    };
+    start(0).await.stop().await.unwrap();
+    let first = start(0).await;
+    let second = start(1).await;
+    let third = start(2).await;
+    put(&third, "before").await;
+    third.stop().await.unwrap();
+    put(&first, "meanwhile").await;
+    let third = start(2).await;
+    assert_eq!(get(&third).await, "meanwhile");
+
+    let client = second.client().await.unwrap();
+    let list = client.call(MemberListRequest { linearizable: true }).await.unwrap();
+    let id = list.members.iter().find(|member| member.name == "m3").unwrap().id;
+    client.call(MemberRemoveRequest { id }).await.unwrap();
+    assert!(matches!(third.stopped().await, RunError::Removed));
+    assert!(matches!(third.ready().await, Err(RunError::Stopped)));
+    assert!(matches!(start(2).await.ready().await, Err(RunError::Removed)));
+}
+
+#[test]
+fn refused_arguments_are_returned() {
+    let refuse = |arg| Config::from_args([arg]).unwrap_err();
+    assert!(
+        matches!(refuse("--datadir=x"), ConfigError::Syntax(text) if text.contains("--data-dir"))
+    );
+    assert!(
+        matches!(refuse("--election-timeout=1"), ConfigError::Invalid(text) if text.contains("5 times"))
+    );
+    for command in ["join", "--help", "--version"] {
+        assert!(matches!(refuse(command), ConfigError::Command));
+    }
+}
+
+#[tokio::test]
+async fn used_port_used_directory_and_damage_are_returned() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = async |flags: &[&str]| Member::start(single(dir.path(), flags)).await;
+    let member = start(&[]).await.unwrap();
+    let same_port = format!("--listen-client-urls={}", member.endpoints()[0]);
+    assert!(matches!(start(&[&same_port]).await, Err(RunError::Listen(_))));
+    assert!(matches!(start(&[]).await, Err(RunError::DataDir(DataDirError::InUse(_)))));
+    put(&member, "kept").await;
+    drop(member);
+
+    let manifest = dir.path().join("member/snap/manifest");
+    let content = fs::read(&manifest).unwrap();
+    fs::write(&manifest, "damaged").unwrap();
+    assert!(matches!(start(&[]).await, Err(RunError::Open(_))));
+    fs::write(&manifest, content).unwrap();
+    assert_eq!(get(&start(&[]).await.unwrap()).await, "kept");
+}
+
+#[tokio::test]
+async fn lost_and_replaced_directories_affect_only_their_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name| dir.path().join(name);
+    let victim = Member::start(single(&path("victim"), &[])).await.unwrap();
+    let bystander = Member::temporary().await.unwrap();
+    let client = victim.client().await.unwrap();
+    fs::rename(path("victim"), path("moved")).unwrap();
+    while client.put("k", "").await.is_ok() {}
+    put(&bystander, "beside a lost directory").await;
+    for name in ["other/member/wal", "other/member/snap"] {
+        fs::create_dir_all(path(name)).unwrap();
+    }
+    fs::rename(path("other"), path("victim")).unwrap();
+    assert!(matches!(victim.stopped().await, RunError::DirReplaced(_)));
+    put(&bystander, "beside a replaced directory").await;
+    bystander.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn member_leaves_the_process_alone_and_keeps_its_files_private() {
+    if let Some(output) = run_alone("umask 0; ulimit -Sn 900; export ETCD_ELECTION_TIMEOUT=x") {
+        return assert_passed(&output);
+    }
+    let settings = || {
+        let limits = fs::read_to_string("/proc/self/limits").unwrap();
+        // The C library uses the higher signals for its threads.
+        let handlers = process_status("SigCgt:").split_off(8);
+        (process_status("Umask:"), handlers, limits)
+    };
+    let before = settings();
+    let dir = std::env::temp_dir().join("data");
+    let member = Member::start(single(&dir, &[])).await.unwrap();
+    put(&member, "secret").await;
+    assert_eq!(settings(), before);
+    member.stop().await.unwrap();
+    assert_private(&dir);
+}
+
+#[tokio::test]
+async fn failed_write_ends_the_process_with_its_cause() {
+    if let Some(output) = run_alone("trap '' XFSZ") {
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        return assert!(String::from_utf8_lossy(&output.stderr).contains("File too large"));
+    }
+    let member = Member::temporary().await.unwrap();
+    let limit = rustix::process::Rlimit { current: Some(0), maximum: Some(0) };
+    rustix::process::setrlimit(rustix::process::Resource::Fsize, limit).unwrap();
+    put(&member, "unwritten").await;
+}
+
+#[tokio::test]
+async fn stopped_members_leave_no_threads_descriptors_or_files() {
+    if let Some(output) = run_alone("true") {
+        return assert_passed(&output);
+    }
+    let threads = thread_names().len();
+    let descriptors = count_entries("/proc/self/fd");
+    let member = Member::temporary().await.unwrap();
+    put(&member, "dropped").await;
+    drop(member);
+    assert_eq!(count_entries(std::env::temp_dir()), 0);
+
+    let flags = ["--cores=16", "--auto-tls", "--listen-metrics-urls=https://127.0.0.1:0"];
+    let member = Member::start(single(&std::env::temp_dir(), &flags)).await.unwrap();
+    let client = member.client().await.unwrap();
+    let cache = client.cache("k").await.unwrap();
+    put(&member, "watched").await;
+    member.stop().await.unwrap();
+    drop((cache, client));
+
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while thread_names().len() > threads || count_entries("/proc/self/fd") > descriptors {
+        assert!(Instant::now() < deadline, "{:?}", thread_names());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
