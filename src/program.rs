@@ -68,8 +68,8 @@ fn health(target: &str) -> ExitCode {
 
 /// Runs `castd check`, and prints its report.
 fn check() -> ExitCode {
-    // `load` expects the program's name as the first argument, and ignores it. After `skip(1)`, the
-    // word `check` is in that position, so `load` sees only the flags.
+    // `load` expects the program's name as the first argument, which only selects the help.
+    // After `skip(1)`, the word `check` is in that position.
     let config = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
         Outcome::Run(config) => config,
         Outcome::Exit(exit) => return print_and_exit(&exit),

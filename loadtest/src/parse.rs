@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+pub(crate) use castd_common::cli::parse_bytes as bytes;
 use castd_common::go::parse_duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -68,29 +69,6 @@ pub(crate) fn rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(rate) if rate > 0.0 && rate <= RATE_MAX => Ok(rate),
         _ => Err(format!("not a rate above 0 and up to {RATE_MAX}: {text:?}")),
-    }
-}
-
-/// Parses a number of bytes: `256`, `4k`, `4KB`, `4KiB`, `1.5GB`.
-pub(crate) fn bytes(text: &str) -> Result<u64, String> {
-    let (number, unit) = split_unit(text);
-    let invalid = || format!("not a size such as 256, 4k or 2MiB: {text:?}");
-    let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kb" => 1000,
-        "m" | "mb" => 1_000_000,
-        "g" | "gb" => 1_000_000_000,
-        "kib" => 1 << 10,
-        "mib" => 1 << 20,
-        "gib" => 1 << 30,
-        _ => return Err(invalid()),
-    };
-    let bytes = number.parse::<f64>().map_err(|_| invalid())? * factor as f64;
-    let is_part_of_a_byte = factor == 1 && bytes.fract() != 0.0;
-    if is_part_of_a_byte || bytes > u64::MAX as f64 {
-        Err(invalid())
-    } else {
-        Ok(bytes.round() as u64)
     }
 }
 

@@ -8,7 +8,7 @@ use castd_common::logging::{Level, Notice};
 
 use super::redact::redact_value;
 use super::settings::{Settings, Source};
-use super::table;
+use super::{table, units};
 use std::collections::BTreeSet;
 
 /// The `ETCD_` variables as (name, value) pairs, in the order of the process environment.
@@ -71,7 +71,10 @@ pub(crate) fn apply(
                 notices.push(notice.with("variable-name", key.as_str()).with("error", error));
             }
             // As in etcd, only the last error is reported.
-            Err(e) => last_error = Some(format!("invalid value {} for {key}: {e}", quote(value))),
+            Err(e) => {
+                let hint = units::hint(flag, value);
+                last_error = Some(format!("invalid value {} for {key}: {e}{hint}", quote(value)));
+            }
         }
         used.insert(key);
     }

@@ -9,6 +9,7 @@ use castd_common::logging::Notice;
 
 use super::settings::{Settings, Source};
 use super::table::{self, FileKey, Flag};
+use super::units;
 use super::url::Url;
 use super::value::{Kind, Value};
 use super::yaml::{self, Content, Meaning, Node, Position, Scalar, YamlError};
@@ -276,7 +277,10 @@ impl ValueReader {
         };
         match value {
             Some(value) => Ok(Some(value)),
-            None => Err(self.type_error(node)),
+            None => {
+                let hint = units::hint(self.flag, &scalar.text);
+                Err(ValueError::Text(format!("{}{hint}", self.type_error(node))))
+            }
         }
     }
 

@@ -16,7 +16,7 @@ pub const GIT_SHA: &str = match option_env!("CASTD_GIT_SHA") {
     None => "Not provided",
 };
 
-/// The usage text. It is printed at the top of `--help`, and after a command-line error.
+/// The usage text. It is printed at the top of `--help`.
 pub(crate) const USAGE: &str = "\
 Usage:
 
@@ -51,6 +51,34 @@ Usage:
     except those whose flags are in milliseconds.
 
 Every flag can also be set by a variable: --initial-cluster by ETCD_INITIAL_CLUSTER.
+";
+
+pub(crate) const JOIN_USAGE: &str = "\
+Usage: castd join --endpoints URLS [flags]
+
+Start a member. If it has no data, first add it to a running cluster, and promote it
+once it has caught up. An old member with the same peer URLs is removed for good, so
+check that --data-dir is right, and that its disk is mounted.
+
+  --endpoints URLS
+    The client URLs of the cluster, separated by commas. The default is ETCDCTL_ENDPOINTS.
+
+With TLS, set ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY. With users, set
+ETCDCTL_USER=root:PASSWORD. --initial-cluster must name at least one other member.
+
+The other flags are those of any member:
+";
+
+pub(crate) const CHECK_USAGE: &str = "\
+Usage: castd check [flags]
+
+Check whether castd can replace the etcd that runs with these flags. This reads the
+settings, the certificates and the data, asks the other members, and changes nothing.
+
+Run it on the member's machine, with etcd's user, variables and memory limit. Go on
+only if it exits with 0, and read the lines that begin with 'note'.
+
+The flags are those of any member:
 ";
 
 /// The sections of the help text, with their titles.

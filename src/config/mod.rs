@@ -26,6 +26,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod units;
 mod url;
 mod value;
 mod yaml;
@@ -160,7 +161,8 @@ pub fn load_with(
         EarlyExit::Output(text) => exit.stdout = text,
         EarlyExit::Usage(error) => {
             exit.code = 2;
-            exit.stderr = format!("{error}\n{}\n", help::USAGE);
+            exit.stderr =
+                format!("{error}\nUsage: run 'castd --help' for all commands and flags.\n");
         }
         EarlyExit::Invalid(_) | EarlyExit::Conflict => {
             exit.code = 1;
@@ -211,7 +213,12 @@ impl<'a> Loader<'a> {
         let parsed = syntax::parse(after_program_name, &mut settings).map_err(EarlyExit::Usage)?;
         let positional = match parsed {
             Parsed::Help => {
-                return Err(EarlyExit::Output(format!("{}\n{}", help::USAGE, help::help())));
+                let usage = match args[0].as_str() {
+                    _ if join.is_some() => help::JOIN_USAGE,
+                    "check" => help::CHECK_USAGE,
+                    _ => help::USAGE,
+                };
+                return Err(EarlyExit::Output(format!("{usage}\n{}", help::help())));
             }
             Parsed::Flags { positional } => positional,
         };

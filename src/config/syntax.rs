@@ -8,6 +8,7 @@ use castd_common::go::quote;
 
 use super::settings::{Settings, Source};
 use super::table::{self, Flag};
+use super::units;
 
 /// The result of parsing a command line.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,8 +26,7 @@ pub(crate) enum Parsed {
 /// Parses the flags in `args`, and stores their values in `settings`.
 ///
 /// # Errors
-/// When a flag is malformed or unknown, or its value is missing or invalid. The caller prints the
-/// message above the usage text.
+/// When a flag is malformed or unknown, or its value is missing or invalid.
 pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, String> {
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
@@ -65,10 +65,13 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
             Some(value) => value,
             None => rest.next().ok_or_else(|| format!("flag needs an argument: -{name}"))?,
         };
-        let parsed = flag
-            .kind
-            .parse(value)
-            .map_err(|e| format!("invalid value {} for flag -{name}: {e}", quote(value)))?;
+        let parsed = flag.kind.parse(value).map_err(|e| {
+            format!(
+                "invalid value {} for flag -{name}: {e}{}",
+                quote(value),
+                units::hint(flag, value)
+            )
+        })?;
         settings.set(flag, parsed, Source::CommandLine);
     }
     Ok(Parsed::Flags { positional: None })

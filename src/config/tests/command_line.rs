@@ -94,8 +94,42 @@ fn invalid_flags_fail_with_texts_of_go() {
         let exit = expect_exit(load(args, &[], ""));
         assert_eq!(exit.code, 2, "{args:?}");
         assert_eq!(exit.stderr.lines().next(), Some(*first_line));
-        assert!(exit.stderr.contains("\nUsage:\n"), "{}", exit.stderr);
+        assert!(
+            exit.stderr.lines().count() <= 3 && exit.stderr.contains("--help"),
+            "{}",
+            exit.stderr
+        );
         assert!(exit.stdout.is_empty() && exit.notices.is_empty());
+    }
+}
+
+#[test]
+fn value_with_a_unit_is_refused_with_the_right_number() {
+    for (name, value, hint) in [
+        ("quota-backend-bytes", "8GB", "bytes: write 8000000000)"),
+        ("quota-backend-bytes", "8Gi", "bytes: write 8589934592)"),
+        ("auto-defrag-threshold-megabytes", "1GiB", "MiB: write 1024)"),
+        ("election-timeout", "1s", "milliseconds: write 1000)"),
+        ("auth-token-ttl", "5m", "seconds: write 300)"),
+    ] {
+        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+        for error in [
+            expect_exit(load(&[&format!("--{name}"), value], &[], "")).stderr,
+            expect_error(load(&[], &[(&variable, value)], "")),
+            expect_error(load(&["--config-file=/etc/castd.yml"], &[], &format!("{name}: {value}"))),
+        ] {
+            assert!(error.contains(hint), "{error}");
+        }
+    }
+}
+
+#[test]
+fn help_of_a_command_begins_with_its_own_text() {
+    for (args, start) in
+        [("castd join --help", "Usage: castd join"), ("check -h", "Usage: castd check")]
+    {
+        let help = expect_exit(crate::config::load(args.split(' ').map(Into::into), [])).stdout;
+        assert!(help.starts_with(start) && help.contains("--election-timeout"), "{help}");
     }
 }
 

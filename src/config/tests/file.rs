@@ -85,7 +85,7 @@ fn invalid_file_value_is_rejected_with_key_and_line() {
         (
             "name: a\ngrpc-keepalive-timeout: 10s\n",
             "grpc-keepalive-timeout: invalid type: string \"10s\", expected a duration in integer \
-             nanoseconds for grpc-keepalive-timeout at line 2 column 25",
+             nanoseconds for grpc-keepalive-timeout (the unit is nanoseconds: write 10000000000) at line 2 column 25",
         ),
         (
             "heartbeat-interval: -1",

@@ -6,6 +6,7 @@ mod output;
 mod parse;
 mod progress;
 mod security;
+mod size;
 mod syntax;
 
 pub use offline::{Backup, Restore};
@@ -15,6 +16,7 @@ pub use output::{
 pub use parse::{nearest, parse, parse_go_duration, try_parse};
 pub use progress::Progress;
 pub use security::Security;
+pub use size::parse_bytes;
 pub use syntax::{find_subcommand, ignored_arguments, non_empty};
 
 use std::process::ExitCode;
