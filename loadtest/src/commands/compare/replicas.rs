@@ -80,6 +80,8 @@ impl ReplicaWork {
                 Watchers::of_puts(&options, &Plan { endpoints: watched.to_vec(), ..plan.clone() })?;
             watchers.run(values(), &plan).map(SingleReport::from)
         };
+        // A new cluster is still preparing its log segments, and is no baseline.
+        let warmup = cluster.without_distance(|| measure(0))?;
         let before = cluster.without_distance(|| measure(0))?;
         block_on(cluster.set_paused(last, self == Self::Paused))?;
         let during = measure(watchers)?;
@@ -99,7 +101,7 @@ impl ReplicaWork {
         ]);
         Ok(Row {
             metrics,
-            failures: before.failures() + during.failures(),
+            failures: warmup.failures() + before.failures() + during.failures(),
             ..Row::from_report(name, server, &during)
         })
     }
