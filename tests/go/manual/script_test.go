@@ -43,3 +43,16 @@ func TestClusterScriptWaitsForReplicasAndStopsThem(t *testing.T) {
 	harness.Matches(t, result.Stdout, "ETCDCTL_ENDPOINTS=.*:32379,127.0.0.1:12310,127.0.0.1:12320\n")
 	harness.Matches(t, result.Stdout, "m1  down\nm2  down\nm3  down\nr1  down\nr2  down\n")
 }
+
+func TestCertificateScriptRefusesToKeepACertificateThatLacksAHost(t *testing.T) {
+	t.Parallel()
+	script, err := filepath.Abs("../../../scripts/certificates")
+	harness.Fatal(t, err)
+	shell := harness.NewShell(t, "SCRIPT="+script)
+	create := `"$SCRIPT" certs 10.0.0.10 fd00::1 '*.members.example.com' `
+	shell.Run(t, create+"&&"+create)
+	for _, host := range []string{"10.0.0.1", "example.com"} {
+		harness.Matches(t, shell.Run(t, "! "+create+host).Stderr, "not valid for "+host)
+	}
+	shell.Run(t, "rm certs/server.pem &&"+create+"10.0.0.1 &&"+create+"10.0.0.1")
+}
