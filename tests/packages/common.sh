@@ -32,7 +32,7 @@ copy_machine() {
     echo '127.0.0.1 localhost' >"$ROOT/etc/hosts"
 }
 
-# Starts systemd in $ROOT, in the test's network.
+# Starts systemd in $ROOT, in the test's network. The arguments are further options of systemd-nspawn.
 boot() {
     (
         for hierarchy in /sys/fs/cgroup{,/systemd,/unified}; do
@@ -41,7 +41,7 @@ boot() {
             echo 0 >"$hierarchy/$GROUP/$BASHPID/cgroup.procs"
         done
         exec systemd-nspawn --quiet --boot --directory "$ROOT" --machine host --register=no --keep-unit \
-            --link-journal=no --resolv-conf=off --timezone=off --console=passive
+            --link-journal=no --resolv-conf=off --timezone=off --console=passive "$@"
     ) &
     MACHINE=$!
     eventually inside systemctl is-active --quiet multi-user.target
@@ -54,7 +54,7 @@ shut_down() {
 
 # Runs a command on the machine that has booted, in /srv.
 inside() {
-    timeout 300 nsenter --target "$(pgrep -P "$MACHINE" -x systemd)" --mount --uts --ipc --pid --root --wd \
+    timeout 300 nsenter --target "$(pgrep -P "$MACHINE" -x systemd)" --mount --uts --ipc --net --pid --root --wd \
         env -i --chdir /srv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"
 }
 
