@@ -1,4 +1,43 @@
 //! The table of gRPC methods.
+//!
+//! # Adding an RPC
+//!
+//! 1. **Messages.** Add the messages and the `rpc` to `proto/etcd/`, unless etcd 3.7 already has
+//!    them. Add the method to `SERVICES` in `proto/tests/methods.rs`.
+//! 2. **Method table.** Add a line to `methods!` below, with the rule that says who may call the
+//!    method. This line also creates the method's metrics. Check `is_for_learners` and `uses_keys`
+//!    in this file: they decide whether learners and quarantined members serve the method.
+//! 3. **Handler.** Write `async fn name(call: Call, request: Request) -> ServiceResult<Response>`
+//!    in `src/services/`. Put the checks of the request into `src/services/validate.rs`.
+//! 4. **Routes.** Call the handler from a new arm of `serve_other` in `src/api/grpc/mod.rs`. If a
+//!    call can last long, add the method to `needs_deadline` there. Add its path in the JSON
+//!    gateway to `src/api/json/routes.rs`.
+//! 5. **Replicated state.** Only if the method changes replicated state:
+//!    - add a field to `InternalRaftRequest` in `proto/etcd/raft_internal.proto`, with the field
+//!      number that etcd uses;
+//!    - extend `apply_operation`, `operation_name` and `touches_keys` in
+//!      `actors/src/apply_loop/core.rs`;
+//!    - extend `OperationName` in `actors/storage/src/mvcc/operation.rs`. If the method changes the
+//!      store, also extend `OperationKind`, `Outcome` and `Store::apply` there;
+//!    - extend `RequestKind` in `src/metrics/services.rs`;
+//!    - extend `introduced_in` in `actors/storage/src/log_entry/mod.rs`. It names the version that
+//!      all members must have before the operation is proposed, because a member exits when it has
+//!      to apply an operation that it does not know;
+//!    - if the operation writes keys, extend `check_alarms` in `actors/src/apply_loop/core.rs` and
+//!      `cost_and_summary` in `actors/src/mvcc/actor.rs`;
+//!    - if the operation changes users or roles, extend `needs_admin` and `apply` in
+//!      `actors/src/apply_loop/auth.rs`.
+//! 6. **Client.** Add the method to `castd-client` in `crates/client/src/rpc.rs`. A method with one
+//!    response gets a line in `rpcs!`, marked `read` or `write`: the client repeats a `read` after
+//!    a lost connection. If it has keys, it also gets `add_namespace` and `strip_namespace`. A
+//!    method with a stream of responses gets an implementation of `StreamRpc`.
+//! 7. **gRPC proxy.** Decide how the method behaves with `--namespace`, in `forward_in_namespace`
+//!    (`src/proxy/grpc/namespace.rs`). A method that would show keys outside the namespace must be
+//!    refused. If the proxy must serve the method itself, or the method changes keys that the proxy
+//!    may have cached, also add an arm to `src/proxy/grpc/serve.rs`.
+//! 8. **Tests.** Test errors and status codes in `tests/services/`. Add a test to `tests/go/`,
+//!    where the same test also runs against etcd.
+//! 9. **Docs.** Write down in `docs/DIFFERENCES.md` what differs from etcd.
 
 /// The permission that a caller needs while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

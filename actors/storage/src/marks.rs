@@ -12,6 +12,17 @@
 //! | 65 | [`PeerRules::is_beside_3_5`] |
 //! | 96 + n | alarm type n is in [`ClusterState::lifted_alarms`] |
 //! | 128 + n | the member at position n, in order of ids, is in [`ClusterState::unlisted_learners`]. It is encoded with `is_learner` set |
+//!
+//! **Add no further kind of mark.** Add the next field in this way:
+//!
+//! 1. Define `META_VERSION` 5: today's fields, followed by one protobuf message. Put the new field,
+//!    the five marks and the v2 keys into that message. A later field that old members may ignore
+//!    then needs only a new tag.
+//! 2. Keep reading versions 2 to 4.
+//! 3. Send version 5 only to a peer that says that it reads it, because a cluster upgrades member
+//!    by member.
+//! 4. Raise the manifest's `FORMAT`, so that an older castd refuses the directory clearly. Add a
+//!    fixture to `tests/go/formats/testdata`, and a row to UPGRADING.md.
 
 use std::collections::BTreeSet;
 

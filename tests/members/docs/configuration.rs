@@ -8,25 +8,42 @@ use super::{check_page, code, section};
 fn page_is_current() {
     let mut page = String::new();
     for (part, title) in SECTIONS {
-        let rows = all_flags().filter(|flag| flag.section == part).map(flag_row);
+        let flags = all_flags().filter(|flag| flag.section == part);
+        let rows = flags.filter(|flag| !has_no_effect(flag) && !is_old_spelling(flag)).map(flag_row);
         page += &section(title, ["flag", "default", "etcd versions", "meaning"], rows);
     }
-    let ignored = all_flags()
-        .filter(|flag| flag.section == Section::Hidden && flag.support == Support::Ignored);
-    let ignored: Vec<String> = ignored.map(|flag| format!("`--{}`", flag.name)).collect();
-    page += &format!(
-        "\ncastd accepts and ignores these flags, as etcd does: {}.\n",
-        ignored.join(", ")
-    );
+    for (text, flags) in [
+        ("These flags are replaced by their names without `experimental-`", names(is_old_spelling)),
+        ("These flags have no effect in castd, and `castd --help` says why", names(has_no_effect)),
+        (
+            "castd accepts and ignores these flags, as etcd does",
+            names(|flag| flag.section == Section::Hidden && flag.support == Support::Ignored),
+        ),
+    ] {
+        page += &format!("\n{text}: {flags}.\n");
+    }
     page += &section("Feature gates", ["gate", "default", "meaning"], GATES.iter().map(gate_row));
     check_page("CONFIGURATION.md", &page);
+}
+
+fn has_no_effect(flag: &Flag) -> bool {
+    matches!(flag.support, Support::NoEffect(_))
+}
+
+fn is_old_spelling(flag: &Flag) -> bool {
+    matches!(flag.support, Support::AliasOf(name) if flag.name == format!("experimental-{name}"))
+}
+
+fn names(is_listed: fn(&Flag) -> bool) -> String {
+    let flags = all_flags().filter(|flag| is_listed(flag));
+    flags.map(|flag| format!("`--{}`", flag.name)).collect::<Vec<_>>().join(", ")
 }
 
 fn flag_row(flag: &Flag) -> [String; 4] {
     let name = format!("--{}", flag.name);
     let (name, file) = match flag.file {
         FileKey::SameName => (name, String::new()),
-        FileKey::Inside(object, key) => (name, format!("Config file key: `{object}.{key}`.")),
+        FileKey::Inside(object, key) => (name, format!("File: `{object}.{key}`.")),
         FileKey::OnlyInside(object, key) => {
             (format!("{object}.{key}"), "Can be set only in the config file.".into())
         }

@@ -53,10 +53,22 @@ async fn page_is_current() {
     let mut page = String::new();
     for (title, prefix) in SECTIONS {
         let rows = all.extract_if(.., |name, _| name.starts_with(prefix));
-        page += &section(title, COLUMNS, rows.map(|(_, row)| row));
+        let rows = rows.map(|(_, row)| row);
+        page += &if prefix == "castd_" { section(title, COLUMNS, rows) } else { list(title, rows) };
     }
-    page += &section("gRPC proxy", COLUMNS, of_proxy.into_values());
+    page += &list("gRPC proxy", of_proxy.into_values());
     check_page("METRICS.md", &page);
+}
+
+/// A section that only names the metrics of each type, with their labels.
+fn list(title: &str, rows: impl Iterator<Item = [String; 4]>) -> String {
+    let mut by_type: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for [name, kind, labels, _] in rows {
+        let entry = if labels.is_empty() { name } else { format!("{name} ({labels})") };
+        by_type.entry(kind).or_default().push(entry);
+    }
+    let rows = by_type.into_iter().map(|(kind, names)| [kind, names.join(", ")]);
+    section(title, ["type", "metrics (labels)"], rows)
 }
 
 /// A family with labels is served only after its first event. A new family may need one here.

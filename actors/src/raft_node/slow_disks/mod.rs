@@ -1,4 +1,4 @@
-//! The rules for slow and hung disks. `docs/ELECTIONS.md` has a table of them.
+//! The rules for slow and hung disks.
 //!
 //! In etcd, raft stands still during an fsync: it neither ticks nor answers. RaftNode goes on, so
 //! that reads and lease renewals need no disk. This has two consequences:
@@ -8,6 +8,38 @@
 //! - A member with a hung disk still sends and answers heartbeats, so raft takes it for healthy. So
 //!   each member times its own disk (`own_disk`), and a leader also times its followers' disks
 //!   (`leadership`).
+//!
+//! A disk is *slow* while an append has waited for more than a heartbeat interval. It is *stalled*
+//! instead when appends wait, and none has finished for a request timeout. The leader times its
+//! followers' fsyncs by their acknowledgements. A follower is *faster* if its fsync takes at most a
+//! third of the time that the leader has been waiting.
+//!
+//! - The disk of a follower or candidate is slow: the member stops its election timer, as in etcd.
+//!   Reason: its votes and vote requests still wait for the disk.
+//! - A vote arrives after the candidate's election timeout, in the same term: the member counts the
+//!   vote. Reason: a slow voter would be too late in every election.
+//! - A voter syncs its vote: the member ignores pre-votes. Reason: its answer would depose the
+//!   winner.
+//! - Committed entries have waited an election timeout for the leader's fsync, and a majority of
+//!   the voters is faster: the member transfers the leadership to the fastest follower, and steps
+//!   down if that fails. Reason: the leader's own clients wait.
+//! - A follower has not led since the member last handed over to it: the member chooses that
+//!   follower again only with a stalled disk. Reason: the follower may reach no majority, and each
+//!   try costs an election.
+//! - Nothing has committed for a request timeout, and the faster and the unreachable followers
+//!   together are a majority of the voters: the member steps down. Reason: a hung member answers
+//!   heartbeats, and so keeps a useless leader in office.
+//! - The leader and the target of a transfer have slow disks: the member allows the transfer four
+//!   more fsyncs, at most a request timeout. Reason: the target must catch up and sync its vote.
+//! - The leader's disk is slow, and a peer runs etcd: the member puts off a failing quorum check,
+//!   at most for a request timeout. Reason: etcd answers no heartbeats during its own fsync.
+//! - The last fsync took 50 ms or more: the member lets WalWriter write for that long before the
+//!   next fsync. Reason: a vote would wait behind an fsync for each MiB of backlog.
+//! - The disk is stalled: the member fails `/health` and `/readyz`, and drops new messages that
+//!   would wait for the disk. Reason: it stores nothing, and the messages would fill its memory.
+//! - The disk is stalled while the others commit: the member refuses reads, writes and watches
+//!   whose client requires a leader, and ends such streams after three election timeouts. It still
+//!   forwards keep-alives. Reason: their clients then move to another member.
 
 mod late_votes;
 mod leadership;

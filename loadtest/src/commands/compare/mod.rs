@@ -83,7 +83,7 @@ pub(crate) struct CompareArgs {
     /// PROFILE-N (the limit, searched from scale N).
     /// put-N to pages take the options value, key, keys, filled, compact, page, rate, calls and busy, as in
     /// put-4:value=1MB:calls=800. With @leader or @follower at the end, all clients call that member.
-    /// docs/TESTING.md explains them.
+    /// docs/internals/TESTING.md explains them.
     #[arg(
         long,
         value_delimiter = ',',
