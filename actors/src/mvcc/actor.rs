@@ -38,7 +38,7 @@ use crate::{LogIndex, Term};
 const REPLY_BYTES_MAX: usize = 16 << 10;
 /// Maximum total size of the key-value pairs that Mvcc copies into the replies of one batch.
 const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
-/// A larger batch wakes RaftNode and the watch hub even if they doze, so that they free its memory.
+/// A larger batch wakes the watch hub even if it dozes, so that the hub frees the batch.
 const QUIET_BATCH_BYTES_MAX: u64 = 32 << 10;
 
 /// The mailboxes that Mvcc sends to.
@@ -328,7 +328,6 @@ impl Mvcc {
         let ApplyBatch { index, term, log_bytes, cluster, operations } = batch;
         let applied_before = self.view.get().applied_index();
         let begins_term = term != self.view.get().applied_term();
-        let changes_cluster = begins_term || !std::ptr::eq(&*cluster, self.view.get().cluster());
         debug_assert!(index > applied_before, "entry {index} is applied again");
         let revision_before = self.store.revision();
         let compact_revision_before = self.store.compact_revision();
@@ -373,16 +372,17 @@ impl Mvcc {
         if self.settings.hash_compactions && view.compact_revision() > compact_revision_before {
             self.request_hash(&view, compact_revision_before);
         }
-        let can_wait = !changes_cluster && log_bytes.max(writes.bytes) <= QUIET_BATCH_BYTES_MAX;
+        let is_small = log_bytes.max(writes.bytes) <= QUIET_BATCH_BYTES_MAX;
         if view.revision() > revision_before {
             let events = EventBatch::new(Arc::clone(&view), records);
             for shard in &self.edges.hub {
-                notify(shard, HubMessage::Events(events.clone()), can_wait);
+                let message = HubMessage::Events(events.clone());
+                if is_small { shard.send_quietly(message) } else { shard.send_blocking(message) }
             }
         }
         // This never blocks. RaftNode limits the batches that it has in flight, and its mailbox has
         // room for the completions of all of them.
-        notify(&self.edges.raft, RaftCompletion::Applied { index }, can_wait);
+        self.edges.raft.send_blocking(RaftCompletion::Applied { index });
         // Estimate the work of replaying this batch after a restart. The size in the raft log can
         // be too low: a put with `ignore_value` is a small entry, but writes a whole value.
         let replay_bytes = log_bytes.max(writes.bytes);
@@ -619,11 +619,6 @@ impl Mvcc {
         }
         progress
     }
-}
-
-/// Tells another actor of an applied batch.
-fn notify<M>(mailbox: &Mailbox<M>, message: M, can_wait: bool) {
-    if can_wait { mailbox.send_quietly(message) } else { mailbox.send_blocking(message) }
 }
 
 /// Returns the bytes that an operation counts against the space quota, and its summary for the log

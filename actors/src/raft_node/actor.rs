@@ -252,8 +252,7 @@ impl Actor for RaftNode {
             self.update_connected();
             self.process(|core, effects| core.inbound(batch, effects));
         }
-        let is_dozing = !self.core.awaits_apply();
-        if let Some(batch) = context.take_batch_dozing(&mut self.completions, is_dozing) {
+        if let Some(batch) = context.take_batch(&mut self.completions) {
             self.process(|core, effects| {
                 for completion in batch {
                     core.complete(completion, effects);
@@ -261,8 +260,5 @@ impl Actor for RaftNode {
             });
         }
         self.pace_reads(context);
-        if is_dozing && self.core.awaits_apply() {
-            context.wake();
-        }
     }
 }

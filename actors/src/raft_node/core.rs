@@ -400,11 +400,6 @@ impl<S> RaftCore<S> {
         self.reads.rounds()
     }
 
-    /// Whether a read, a committed entry or a proposal may be waiting for the applied index.
-    pub(super) fn awaits_apply(&self) -> bool {
-        self.reads.awaits_apply() || !self.committed.is_empty() || self.proposals.has_queued()
-    }
-
     /// Allows a read index request to be sent for the waiting reads, even if earlier requests are
     /// still unanswered.
     pub(super) fn overlap_reads(&mut self) {

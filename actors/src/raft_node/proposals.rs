@@ -224,10 +224,6 @@ impl Proposals {
         !is_needed
     }
 
-    pub(super) fn has_queued(&self) -> bool {
-        !self.queue.is_empty() || !self.queued_changes.is_empty()
-    }
-
     fn enqueue(&mut self, queued: Queued) {
         match queued.entry.entry_type() {
             EntryType::EntryNormal => self.queue.push_back(queued),

@@ -233,10 +233,6 @@ impl ReadRequests {
         self.confirmed.entry(index).or_default().extend(round.reads);
     }
 
-    pub(super) fn awaits_apply(&self) -> bool {
-        !self.confirmed.is_empty()
-    }
-
     /// Answers the reads whose index is applied.
     pub(super) fn answer(&mut self, applied: LogIndex) {
         while let Some(first) = self.confirmed.first_entry()

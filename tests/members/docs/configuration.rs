@@ -9,7 +9,8 @@ fn page_is_current() {
     let mut page = String::new();
     for (part, title) in SECTIONS {
         let flags = all_flags().filter(|flag| flag.section == part);
-        let rows = flags.filter(|flag| !has_no_effect(flag) && !is_old_spelling(flag)).map(flag_row);
+        let rows =
+            flags.filter(|flag| !has_no_effect(flag) && !is_old_spelling(flag)).map(flag_row);
         page += &section(title, ["flag", "default", "etcd versions", "meaning"], rows);
     }
     for (text, flags) in [
