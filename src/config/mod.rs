@@ -111,7 +111,7 @@ pub enum ConfigError {
     #[error("{0}")]
     Invalid(String),
     /// An argument is no setting.
-    #[error("join, --help and --version are commands of the program castd, and no settings")]
+    #[error("join, --help and --version are commands of the program castd, not settings")]
     Command,
 }
 

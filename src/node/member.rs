@@ -19,15 +19,18 @@ use super::RunError;
 use super::actor_settings::fatal;
 use super::run::{Control, Ending, Launch, Status, run};
 use super::shutdown::Held;
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::server::{Listeners, Role, bind_tcp};
 
 /// As large as the usual stack of a main thread.
 const STACK_BYTES: usize = 8 << 20;
 
+/// The queues and caches do not fit into less memory.
+const MEMORY_BYTES_MIN: u64 = 64 << 20;
+
 /// A cluster member inside this process.
 ///
-/// **A failed write to the disk, a damaged value or a broken invariant ends the whole process**, as
+/// **A failed file operation, a damaged value or a broken invariant ends the whole process**, as
 /// in etcd. Other errors are returned.
 ///
 /// The member leaves the signals, the umask and the limits of the process alone, and logs to the
@@ -56,7 +59,8 @@ pub struct Member {
 
 impl Member {
     /// Starts a member, and returns once it has opened its ports and its data. It does not wait for
-    /// a quorum; see [`Self::ready`].
+    /// a quorum; see [`Self::ready`]. Dropping this future drops the member, and so waits for a running
+    /// conversion of etcd's data.
     ///
     /// # Errors
     /// When, for example, a port or the directory is in use, or the data is damaged.
@@ -101,7 +105,7 @@ impl Member {
     }
 
     /// Waits until the member has caught up with its cluster, and serves clients. Without a quorum,
-    /// this waits for ever.
+    /// this waits for ever. A later loss of the quorum does not show here.
     ///
     /// # Errors
     /// When the member has [stopped](Self::stopped).
@@ -136,10 +140,13 @@ impl Member {
     /// requests in progress. Afterwards, its ports and its directory are free.
     ///
     /// # Errors
-    /// When the member had already [stopped](Self::stopped).
+    /// When the member had already [stopped](Self::stopped), and no call has returned the cause.
     pub async fn stop(self) -> Result<(), RunError> {
         self.request_stop();
-        self.wait_until_released().await
+        match self.wait_until_released().await {
+            Err(RunError::Stopped) => Ok(()),
+            result => result,
+        }
     }
 
     async fn start_with(
@@ -147,6 +154,10 @@ impl Member {
         launch: Launch,
         temporary: Option<TempDir>,
     ) -> Result<Self, RunError> {
+        if config.memory_limit_bytes.is_some_and(|bytes| bytes < MEMORY_BYTES_MIN) {
+            let error = format!("memory_limit_bytes must be at least {MEMORY_BYTES_MIN}, or None");
+            return Err(ConfigError::Invalid(error).into());
+        }
         // The program may change its working directory later.
         for dir in std::iter::once(&mut config.data_dir).chain(&mut config.dedicated_wal_dir) {
             *dir = std::path::absolute(&dir).map_err(RunError::system("resolve a directory"))?;
@@ -178,7 +189,13 @@ impl Member {
         let release_guard = released.clone().drop_guard();
         let fatal = fatal(&config);
         let main = move || {
-            let system = actix::System::new();
+            let system = match actix_rt::Runtime::new() {
+                Ok(runtime) => actix::System::with_tokio_rt(|| runtime),
+                Err(error) => {
+                    let _ = ending_sender.send(Err(StartError::Thread(error).into()));
+                    return;
+                }
+            };
             let mut held = Held::default();
             let _ = ending_sender.send(system.block_on(run(&config, launch, &control, &mut held)));
             drop(control);

@@ -4,11 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use castd_actors::actor_system::start;
+use castd_actors::actor_system::{StartError, start};
 use castd_actors::block_file::ValueCache;
 use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
-use castd_actors::framework::named_arbiter;
 use castd_actors::peer_transport::Dialer;
 use castd_actors::wal_writer;
 use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
@@ -125,7 +124,10 @@ async fn run_member(
     // Ask the peers for their versions before binding the ports. Otherwise members that start at
     // the same time would accept each other's connections, and wait for answers that none of them
     // can give yet.
-    check_before_migration(config, &dialer).await?;
+    tokio::select! {
+        checked = check_before_migration(config, &dialer) => checked?,
+        () = control.stop.cancelled() => return Ok(Ending::Requested),
+    }
     // Bind the ports before opening the data directory. That way, a port that is in use fails the
     // start before anything is written. Also, connections from other members wait in the listen
     // backlog until this member has read its data.
@@ -177,6 +179,8 @@ async fn run_member(
     if is_restart {
         absence.set_log_end(opened.log.last());
     }
+    let mut arbiters =
+        held.network.start(c"network", plan.network_threads).map_err(StartError::Thread)?;
     let (actors, running) = start(opened, &actors_config)?;
     let running = held.actors.insert(running);
     // From here on, raft's status shows whether the start makes progress.
@@ -195,11 +199,9 @@ async fn run_member(
 
     // The server answers peers at once, because the members must talk to each other to elect a
     // leader. Clients are accepted later, in `serve_clients`.
-    held.network = (0..plan.network_threads).map(|_| named_arbiter(c"network")).collect();
-    let arbiters = match plan.network_threads {
-        0 => vec![running.consensus_arbiter()],
-        _ => held.network.iter().map(actix::Arbiter::handle).collect(),
-    };
+    if arbiters.is_empty() {
+        arbiters.push(running.consensus_arbiter());
+    }
     options.services.traces = start_traces(config);
     let server = serve(listeners, &actors, &registry, &options, &arbiters)?;
     control.status.send_replace(Status { endpoints, is_started: true, ..Status::default() });
@@ -209,7 +211,7 @@ async fn run_member(
     };
     let ending = tokio::select! {
         () = control.stop.cancelled() => Ending::Requested,
-        () = wait_until_removed(&actors) => Ending::Removed,
+        () = wait_until_removed(&actors, config) => Ending::Removed,
         Err(error) = serve_clients(&actors, config, &server, &sampler, &absence, check_hashes, on_ready) => {
             return Err(error);
         }
@@ -412,11 +414,14 @@ async fn publish_attributes(actors: &ActorSystem, config: &Config) {
 /// Waits until this member is removed from its cluster, and then a little longer. The extra time
 /// lets the member replicate the removal to its peers, and respond to the client that requested the
 /// removal.
-async fn wait_until_removed(actors: &ActorSystem) {
+async fn wait_until_removed(actors: &ActorSystem, config: &Config) {
     let raft = actors.raft();
     raft.wait_until_removed().await;
     tracing::warn!(error = %RunError::Removed, "server error");
-    tracing::warn!("data-dir used by this member must be removed");
+    tracing::warn!(
+        { "data-dir" = %config.data_dir.display() },
+        "data-dir used by this member must be removed"
+    );
     tracing::warn!(
         "to return with a new id, move the data directory away, and start with 'castd join'"
     );

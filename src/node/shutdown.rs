@@ -3,8 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use actix_rt::{Arbiter, SystemRunner};
+use actix_rt::SystemRunner;
 use castd_actors::actor_system::Running;
+use castd_actors::framework::Arbiters;
 use castd_actors::{ActorSystem, MemberId};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -34,7 +35,7 @@ pub(super) struct Held {
     pub(super) data_user: Option<mpsc::Receiver<Infallible>>,
     pub(super) actors: Option<Running>,
     checkpoint: Option<JoinHandle<()>>,
-    pub(super) network: Vec<Arbiter>,
+    pub(super) network: Arbiters,
 }
 
 impl Held {
@@ -56,10 +57,7 @@ impl Held {
 
     /// Waits for all threads that may use the data directory, and then unlocks it.
     pub(super) fn release(self, system: SystemRunner) {
-        for arbiter in self.network {
-            arbiter.stop();
-            let _ = arbiter.join();
-        }
+        drop(self.network);
         if let Some(checkpoint) = self.checkpoint
             && !checkpoint.is_finished()
         {

@@ -120,6 +120,7 @@ async fn one_task_starts_restarts_and_removes_members_of_a_cluster() {
     client.call(MemberRemoveRequest { id }).await.unwrap();
     assert!(matches!(third.stopped().await, RunError::Removed));
     assert!(matches!(third.ready().await, Err(RunError::Stopped)));
+    third.stop().await.unwrap();
     assert!(matches!(start(2).await.ready().await, Err(RunError::Removed)));
 }
 
@@ -154,6 +155,29 @@ async fn used_port_used_directory_and_damage_are_returned() {
     assert!(matches!(start(&[]).await, Err(RunError::Open(_))));
     fs::write(&manifest, content).unwrap();
     assert_eq!(get(&start(&[]).await.unwrap()).await, "kept");
+}
+
+#[tokio::test]
+async fn tiny_memory_limit_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config { memory_limit_bytes: Some(512), ..single(dir.path(), &[]) };
+    assert!(matches!(Member::start(config).await, Err(RunError::Config(_))));
+}
+
+#[tokio::test]
+async fn lack_of_descriptors_at_the_start_is_returned() {
+    if let Some(output) = run_alone("ulimit -Sn 1024") {
+        return assert_passed(&output);
+    }
+    let config = single(&std::env::temp_dir(), &["--cores=16", "--unsafe-no-fsync"]);
+    let mut files: Vec<_> = std::iter::from_fn(|| fs::File::open("/dev/null").ok()).collect();
+    for _ in 0..30 {
+        let error = Member::start(config.clone()).await.unwrap_err();
+        assert!(error.to_string().contains("Too many open files"), "{error}");
+        files.pop();
+    }
+    files.clear();
+    put(&Member::start(config).await.unwrap(), "at last").await;
 }
 
 #[tokio::test]

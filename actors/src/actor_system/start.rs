@@ -1,15 +1,16 @@
 //! Starts and stops the actors.
 
+use std::mem::ManuallyDrop;
 use std::thread::JoinHandle;
 
-use actix::{Arbiter, ArbiterHandle};
+use actix::ArbiterHandle;
 
 use super::assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
-use super::config::{ActorSystemConfig, WatchThreads};
+use super::config::ActorSystemConfig;
 use super::handle::ActorSystem;
 use crate::checkpointer::Checkpointer;
 use crate::data_dir::Opened;
-use crate::framework::{FatalReport, Runtime, named_arbiter};
+use crate::framework::{Arbiters, FatalReport, Runtime};
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::PeerTransport;
 use crate::wal_writer::{WalHandle, WalMessage};
@@ -19,9 +20,8 @@ use crate::watch_hub::WatchHub;
 /// leaves them running.
 #[derive(Debug)]
 pub struct Running {
-    consensus: Arbiter,
-    /// The dedicated threads of WatchHub and PeerTransport. Empty if both run on RaftNode's thread.
-    other_arbiters: Vec<Arbiter>,
+    consensus: ArbiterHandle,
+    arbiters: ManuallyDrop<Arbiters>,
     wal: WalHandle,
     wal_thread: JoinHandle<()>,
     mvcc: MvccHandle,
@@ -33,7 +33,7 @@ impl Running {
     /// The actix arbiter (thread) on which RaftNode runs. Services can use it to run on the same
     /// thread.
     pub fn consensus_arbiter(&self) -> ArbiterHandle {
-        self.consensus.handle()
+        self.consensus.clone()
     }
 
     /// Stops the actors after writing everything in the WAL's mailbox to disk.
@@ -44,14 +44,7 @@ impl Running {
     pub fn stop(self) -> Checkpointer {
         // Stop the arbiters first, because their actors send messages to the threads of Mvcc and
         // WalWriter.
-        self.consensus.stop();
-        for arbiter in &self.other_arbiters {
-            arbiter.stop();
-        }
-        let _ = self.consensus.join();
-        for arbiter in self.other_arbiters {
-            let _ = arbiter.join();
-        }
+        drop(ManuallyDrop::into_inner(self.arbiters));
         self.mvcc.stop();
         self.wal.send_blocking(WalMessage::Stop);
         let _ = self.wal_thread.join();
@@ -69,6 +62,11 @@ pub fn start(
     opened: Opened,
     config: &ActorSystemConfig,
 ) -> Result<(ActorSystem, Running), StartError> {
+    let mut arbiters = Arbiters::default();
+    let consensus = arbiters.start(c"consensus", 1)?.remove(0);
+    let peer_arbiter = arbiters.start(c"peer-transport", config.peers.has_own_thread.into())?.pop();
+    let hub_arbiters = arbiters.start(c"watch-hub", config.watch_threads.own())?;
+
     let incarnation = Incarnation::now();
     let assembled = assemble(opened, config, &incarnation)?;
     let Assembled {
@@ -90,33 +88,48 @@ pub fn start(
     let runtime = Runtime { clock: incarnation.clock, fatal: FatalReport::clone(&config.fatal) };
     // These three actors each get an OS thread.
     let wal_thread = runtime.spawn_on_thread("wal-writer", wal)?;
-    let checkpointer = Checkpointer::run(checkpointer, checkpoint_writer, &runtime)?;
-    let mvcc_thread = runtime.spawn_on_thread("mvcc", mvcc)?;
+    let started =
+        Checkpointer::run(checkpointer, checkpoint_writer, &runtime).and_then(|checkpointer| {
+            match runtime.spawn_on_thread("mvcc", mvcc) {
+                Ok(mvcc_thread) => Ok((checkpointer, mvcc_thread)),
+                Err(error) => {
+                    let _ = checkpointer.stop();
+                    Err(error)
+                }
+            }
+        });
+    let (checkpointer, mvcc_thread) = match started {
+        Ok(threads) => threads,
+        Err(error) => {
+            wal_handle.send_blocking(WalMessage::Stop);
+            let _ = wal_thread.join();
+            return Err(error.into());
+        }
+    };
 
     // The other actors run on actix arbiters, most of them on the consensus arbiter.
-    let consensus = named_arbiter(c"consensus");
-    let consensus_handle = consensus.handle();
     let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
         .with_service(actors.peer_service.clone());
-    let mut other_arbiters = Vec::new();
-    if config.peers.has_own_thread {
-        let arbiter = named_arbiter(c"peer-transport");
-        runtime.spawn_on_arbiter(&arbiter.handle(), move || transport);
-        other_arbiters.push(arbiter);
-    } else {
-        runtime.spawn_on_arbiter(&consensus_handle, move || transport);
+    runtime.spawn_on_arbiter(peer_arbiter.as_ref().unwrap_or(&consensus), move || transport);
+    let HubParts { settings, edges, metrics, shards } = hub;
+    let progress = config.watch_progress;
+    for (shard, inboxes) in shards.into_iter().enumerate() {
+        let edges = edges.clone();
+        let metrics = metrics.clone();
+        runtime.spawn_on_arbiter(hub_arbiters.get(shard).unwrap_or(&consensus), move || {
+            WatchHub::new(shard, settings, edges, progress, inboxes, metrics)
+        });
     }
-    other_arbiters.extend(start_hub(hub, config, &runtime, &consensus_handle));
-    runtime.spawn_on_arbiter(&consensus_handle, move || lease_manager);
-    runtime.spawn_on_arbiter(&consensus_handle, move || compactor);
-    runtime.spawn_on_arbiter(&consensus_handle, move || cluster_monitor);
-    runtime.spawn_on_arbiter(&consensus_handle, move || apply_loop);
-    runtime.spawn_on_arbiter(&consensus_handle, move || raft_node);
+    runtime.spawn_on_arbiter(&consensus, move || lease_manager);
+    runtime.spawn_on_arbiter(&consensus, move || compactor);
+    runtime.spawn_on_arbiter(&consensus, move || cluster_monitor);
+    runtime.spawn_on_arbiter(&consensus, move || apply_loop);
+    runtime.spawn_on_arbiter(&consensus, move || raft_node);
 
     let mvcc = actors.shared.mvcc.clone();
     let running = Running {
         consensus,
-        other_arbiters,
+        arbiters: ManuallyDrop::new(arbiters),
         wal: wal_handle,
         wal_thread,
         mvcc,
@@ -124,33 +137,4 @@ pub fn start(
         checkpointer,
     };
     Ok((actors, running))
-}
-
-/// Starts WatchHub's shards; returns the arbiters that were created for them.
-fn start_hub(
-    parts: HubParts,
-    config: &ActorSystemConfig,
-    runtime: &Runtime,
-    consensus: &ArbiterHandle,
-) -> Vec<Arbiter> {
-    let HubParts { settings, edges, metrics, shards } = parts;
-    let progress = config.watch_progress;
-    let mut own_arbiters = Vec::new();
-    for (shard, inboxes) in shards.into_iter().enumerate() {
-        let edges = edges.clone();
-        let metrics = metrics.clone();
-        let arbiter = match config.watch_threads {
-            WatchThreads::Consensus => consensus.clone(),
-            WatchThreads::Own(_) => {
-                let own_arbiter = named_arbiter(c"watch-hub");
-                let handle = own_arbiter.handle();
-                own_arbiters.push(own_arbiter);
-                handle
-            }
-        };
-        runtime.spawn_on_arbiter(&arbiter, move || {
-            WatchHub::new(shard, settings, edges, progress, inboxes, metrics)
-        });
-    }
-    own_arbiters
 }

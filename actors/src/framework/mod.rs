@@ -84,7 +84,7 @@ mod ticks;
 pub use castd_storage::inject_fault;
 pub use castd_storage::{Code, Error, InjectedFault, is_injected};
 
-pub use arbiter::named_arbiter;
+pub use arbiter::Arbiters;
 pub use blocking::run_blocking;
 pub use clock::Clock;
 pub(crate) use clock::timer_now;
