@@ -4,6 +4,7 @@
 //! Receives: the file's bytes. Sends: the values that the file sets, or an error with the key and
 //! the line. Never: opens a file.
 
+use castd_common::cli::nearest;
 use castd_common::go::GoDuration;
 use castd_common::logging::Notice;
 
@@ -85,6 +86,26 @@ fn find_key(object: &str, key: &str) -> KeyTarget {
     KeyTarget::Unknown
 }
 
+/// The setting that an unknown `key` in `object` resembles, by its key or by its flag's name.
+fn similar_key(object: &str, key: &str) -> Option<String> {
+    let mut paths = HashMap::new();
+    for flag in table::all() {
+        let (name, path) = match flag.file {
+            FileKey::SameName => (flag.name, flag.name.to_owned()),
+            FileKey::Inside(parent, inner) | FileKey::OnlyInside(parent, inner) => {
+                let name = if parent == object { inner } else { flag.name };
+                (name, format!("{parent}.{inner}"))
+            }
+            FileKey::None => continue,
+        };
+        if path.starts_with(object) {
+            paths.insert(name, path);
+        }
+    }
+    let name = nearest(key, paths.keys().copied())?;
+    paths.remove(name)
+}
+
 /// The nested objects that a file may contain. Each entry is (path of the parent, key within the
 /// parent, full path). The settings table refers to an object by its full path.
 const OBJECTS: [(&str, &str, &str); 7] = [
@@ -133,7 +154,11 @@ fn apply_object(
         match (target, other_spelling) {
             (KeyTarget::Unknown, _) => {
                 let notice = Notice::warn("unknown key in the configuration file, ignored");
-                notices.push(notice.with("key", path));
+                let mut notice = notice.with("key", path);
+                if let Some(similar) = similar_key(name, key) {
+                    notice = notice.with("hint", format!("did you mean {similar}?"));
+                }
+                notices.push(notice);
             }
             (_, Some(other)) => return Err(refuse(ValueError::Ambiguous(other.clone()))),
             // A key without a value is ignored. etcd's sample file has many such keys.

@@ -199,6 +199,22 @@ fn unknown_keys_are_logged_as_warning() {
 }
 
 #[test]
+fn unknown_key_gets_a_hint() {
+    for (file, similar) in [
+        ("data_dir: a", "data-dir"),
+        ("peer-cert-file: a", "peer-transport-security.cert-file"),
+        (
+            "peer-transport-security: {client-auth: true}",
+            "peer-transport-security.client-cert-auth",
+        ),
+    ] {
+        let config = expect_config(load_file(file));
+        let line = notice(&config.notices, "unknown key in the configuration file, ignored");
+        assert_eq!(field(line, "hint"), format!("did you mean {similar}?"));
+    }
+}
+
+#[test]
 fn deprecated_keys_are_accepted_with_default_values() {
     let config = expect_config(load_file(
         "discovery:\ndiscovery-proxy:\ndiscovery-fallback: 'proxy'\nproxy: 'off'\n\
