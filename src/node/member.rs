@@ -31,7 +31,7 @@ const MEMORY_BYTES_MIN: u64 = 64 << 20;
 /// A cluster member inside this process.
 ///
 /// **A failed file operation, a damaged value or a broken invariant ends the whole process**, as
-/// in etcd. Other errors are returned.
+/// in etcd. So can a lack of threads. Other errors are returned.
 ///
 /// The member leaves the signals, the umask and the limits of the process alone, and logs to the
 /// global subscriber of `tracing`. Dropping it stops it, and blocks until its threads have ended.
@@ -72,7 +72,7 @@ impl Member {
     /// loopback ports and does not sync its writes. Its directory is removed when it stops.
     ///
     /// # Errors
-    /// When the system refuses a port, a thread or a file.
+    /// When the system refuses a port or a file.
     pub async fn temporary() -> Result<Self, RunError> {
         let dir = tempfile::Builder::new()
             .prefix("castd-")
@@ -187,7 +187,6 @@ impl Member {
             Control { status: status_sender, stop: stop.clone(), disconnect: disconnect.clone() };
         let released = CancellationToken::new();
         let release_guard = released.clone().drop_guard();
-        let fatal = fatal(&config);
         let main = move || {
             let system = match actix_rt::Runtime::new() {
                 Ok(runtime) => actix::System::with_tokio_rt(|| runtime),
@@ -197,7 +196,10 @@ impl Member {
                 }
             };
             let mut held = Held::default();
-            let _ = ending_sender.send(system.block_on(run(&config, launch, &control, &mut held)));
+            // A panic must be reported before the channels close, or the program would exit first.
+            let running = run(&config, launch, &control, &mut held);
+            let _ = ending_sender
+                .send(fail_stop("member", &fatal(&config), || system.block_on(running)));
             drop(control);
             held.release(system);
             drop(temporary);
@@ -206,7 +208,7 @@ impl Member {
         let thread = thread::Builder::new()
             .name("member".to_owned())
             .stack_size(STACK_BYTES)
-            .spawn(move || fail_stop("member", &fatal, main))
+            .spawn(main)
             .map_err(StartError::Thread)?;
         Ok(Self {
             status,

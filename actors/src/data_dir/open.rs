@@ -254,7 +254,13 @@ pub(super) fn load_checkpoint(
     let compact_revision = meta.compact_revision;
     let (block_sender, block_receiver) = crossbeam_channel::bounded(BLOCKS_AHEAD);
     let mut store = std::thread::scope(|scope| {
-        let builder_thread = scope.spawn(move || build_store(&block_receiver, compact_revision));
+        let builder_thread = std::thread::Builder::new()
+            .spawn_scoped(scope, move || build_store(&block_receiver, compact_revision))
+            .map_err(|source| StoreError::Io {
+                action: "start a thread for",
+                path: dir.to_path_buf(),
+                source,
+            })?;
         let loaded = checkpoints.load(&mut |block| {
             // Fails only if the thread that builds the store has panicked.
             let _ = block_sender.send(block);
