@@ -95,6 +95,10 @@ async fn temporary_members_have_their_own_data() {
 
 #[tokio::test]
 async fn one_task_starts_restarts_and_removes_members_of_a_cluster() {
+    // While another test starts a child process, that child has copies of the listening sockets.
+    if let Some(output) = run_alone("true") {
+        return assert_passed(&output);
+    }
     let dir = tempfile::tempdir().unwrap();
     let addresses = ["m1", "m2", "m3"].map(MemberConfig::new);
     let start = async |index: usize| {
