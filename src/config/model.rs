@@ -48,6 +48,7 @@ pub struct Config {
     pub memory_budget: Option<u64>,
     /// The memory that the member may plan with. No flag sets it. `None` means all memory that the
     /// process may use. This sizes the queues, the cache and the room for keys; it is no hard limit.
+    /// `Member::start` refuses less than 64 MiB.
     pub memory_limit_bytes: Option<u64>,
     /// The number of CPU cores to use (`--cores`), which determines how many threads are started.
     /// `None` means all cores that the process may use.

@@ -69,6 +69,7 @@ pub(super) fn value_cache(
     let fatal = fatal(config);
     let member_dir = config.member_dir();
     let fail = move |failure: Failure| {
+        // Moves `data_user` into the closure, which lives as long as the cache.
         let _kept = &data_user;
         if pinned::find_lost(&member_dir).is_some() {
             let reason = failure.reason;

@@ -252,7 +252,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Clients on the blocked thread could not finish their requests.
+        // Do not wait for clients: they may run on this thread, which the join blocks.
         self.disconnect.cancel();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -45,7 +45,7 @@ const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time for which a member keeps running after it was removed from its cluster.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The ways in which one start differs from another, apart from the settings.
+/// The options of a start that no flag sets. The program and an embedded member differ in them.
 #[derive(Default)]
 pub(super) struct Launch {
     pub(super) startup: Startup,
@@ -79,7 +79,8 @@ pub(super) enum Ending {
     Removed,
 }
 
-/// Runs a member until it ends. The caller then releases `held`.
+/// Runs a member until it ends. The caller must then free its threads and its lock with
+/// [`Held::release`].
 pub(super) async fn run(
     config: &Config,
     launch: Launch,

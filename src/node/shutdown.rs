@@ -63,7 +63,7 @@ impl Held {
         {
             let _ = system.block_on(checkpoint);
         }
-        // This waits for a migration.
+        // Dropping the runtime waits for its blocking tasks, such as a migration.
         drop(system);
         // The import of a snapshot, for example, may still create and remove files.
         if let Some(mut data_user) = self.data_user {

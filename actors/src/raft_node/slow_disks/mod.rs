@@ -23,9 +23,9 @@
 //! - Committed entries have waited an election timeout for the leader's fsync, and a majority of
 //!   the voters is faster: the member transfers the leadership to the fastest follower, and steps
 //!   down if that fails. Reason: the leader's own clients wait.
-//! - A follower has not led since the member last handed over to it: the member chooses that
-//!   follower again only with a stalled disk. Reason: the follower may reach no majority, and each
-//!   try costs an election.
+//! - A transfer to a follower has failed, and that follower has not led since: the leader tries it
+//!   again only if the leader's disk is stalled. Reason: the follower may reach no majority, and
+//!   each try costs an election.
 //! - Nothing has committed for a request timeout, and the faster and the unreachable followers
 //!   together are a majority of the voters: the member steps down. Reason: a hung member answers
 //!   heartbeats, and so keeps a useless leader in office.
