@@ -6,15 +6,15 @@
 //! recover. However, the copy is inconsistent if the member finishes a checkpoint or recycles a WAL
 //! segment during the copying. The command detects that by opening the copy, and then copies again.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::damage::WAYS_OUT;
 use castd_actors::data_dir::repeat_while_changing;
+use castd_actors::disk::{private_dir, private_file};
 use castd_common::cli::Backup;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::os::{raise_open_files_limit, sync_parent};
@@ -103,7 +103,7 @@ fn check_copy(copy: &StoppedMember) -> Result<(), Failure> {
 }
 
 fn copy_file(file: &mut File, to: &Path) -> io::Result<()> {
-    let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
+    let mut copy = private_file().create_new(true).open(to)?;
     io::copy(file, &mut copy)?;
     copy.sync_all()?;
     sync_parent(to)
@@ -113,7 +113,7 @@ fn copy_file(file: &mut File, to: &Path) -> io::Result<()> {
 /// them. Returns each open file with its destination path under `to`. Also creates the destination
 /// directories.
 fn open_files(from: &Path, to: &Path) -> Result<Vec<(File, PathBuf)>, FileError> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(to);
+    let created = private_dir().recursive(true).create(to);
     created.and_then(|()| sync_parent(to)).map_err(failed("create", to))?;
     let mut files = Vec::new();
     for entry in fs::read_dir(from).map_err(failed("list", from))? {

@@ -1,9 +1,8 @@
 //! `snapshot save`, which writes a snapshot from the files of a stopped or running member. It only
 //! reads these files.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
@@ -11,6 +10,7 @@ use castd_actors::EtcdVersion;
 use castd_actors::checkpointer::StoreError;
 use castd_actors::damage::SALVAGE_ADVICE;
 use castd_actors::data_dir::{MemberFiles, OpenError, Salvaged};
+use castd_actors::disk::private_file;
 use castd_actors::etcd::EtcdDatabase;
 use castd_actors::mvcc::DamagedValues;
 use castd_actors::snapshot::Export;
@@ -115,7 +115,7 @@ fn write(path: &Path, export: Export, damaged: DamagedValues) -> io::Result<()> 
     // Use the format of etcd 3.7, or of the cluster version if that is lower.
     let database = EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged);
     let progress = Progress::new("saving", database.bytes());
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let file = private_file().create(true).truncate(true).open(path)?;
     let mut file = BufWriter::with_capacity(1 << 20, file);
     let mut digest = Context::new(&SHA256);
     database.write(|bytes| {

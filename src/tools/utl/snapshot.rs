@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use castd_actors::actor_system::create;
 use castd_actors::block_file::{BlockFiles, MayWait};
+use castd_actors::disk::private_dir;
 use castd_actors::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
 use castd_actors::mvcc::Record;
 use castd_actors::wal_writer::WalOptions;
@@ -375,7 +375,7 @@ impl Target {
         let is_wal_separate = !self.wal.starts_with(&self.restoring);
         let marker = is_wal_separate.then(|| self.wal.join(INCOMPLETE));
         if let Some(file) = &marker {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.wal)?;
+            private_dir().recursive(true).create(&self.wal)?;
             File::create(file)?;
             sync_parent(file)?;
             sync_parent(&self.wal)?;

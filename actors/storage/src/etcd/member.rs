@@ -1,8 +1,7 @@
 //! Reads and writes the whole data directory of an etcd member: database, `.snap` files and WAL.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::File;
 use std::io::{BufWriter, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use super::import::{DatabaseFile, ImportedMember, ImportedStore};
 use super::{history, legacy, wal};
 use crate::block_file::BlockFiles;
 use crate::cluster::ClusterState;
+use crate::disk::{private_dir, private_file};
 use crate::log_entry::{EntryError, decode_member_change, decode_request};
 use crate::snapshot::Export;
 use crate::wal::Identity;
@@ -231,11 +231,7 @@ pub fn write_member(
     version: EtcdVersion,
 ) -> Result<(), EtcdError> {
     for dir in [snap_dir, wal_dir] {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(dir)
-            .map_err(EtcdError::io("create", dir))?;
+        private_dir().recursive(true).create(dir).map_err(EtcdError::io("create", dir))?;
     }
     let applied = EntryId { index: export.index(), term: export.term() };
     let cluster = export.meta().cluster.clone();
@@ -257,9 +253,7 @@ pub fn write_member(
 
 fn write_database(path: &Path, export: Export, version: EtcdVersion) -> Result<(), EtcdError> {
     const BUFFER_BYTES: usize = 1 << 20;
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600);
-    let file = options.open(path).map_err(EtcdError::io("create", path))?;
+    let file = private_file().create_new(true).open(path).map_err(EtcdError::io("create", path))?;
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
     let write_error = EtcdError::io("write", path);
     let database = EtcdDatabase::member_writer(export, version);
