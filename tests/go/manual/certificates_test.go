@@ -1,0 +1,74 @@
+package manual
+
+import (
+	"path/filepath"
+	"testing"
+
+	"castd.test/conformance/harness"
+)
+
+func certificateShell(t *testing.T) *harness.Shell {
+	t.Helper()
+	script, err := filepath.Abs("../../../scripts/certificates")
+	harness.Fatal(t, err)
+	return harness.NewShell(t, "SCRIPT="+script)
+}
+
+func TestCertificateScriptRefusesToKeepACertificateThatLacksAHost(t *testing.T) {
+	t.Parallel()
+	shell := certificateShell(t)
+	create := `"$SCRIPT" certs 10.0.0.10 fd00::1 '*.members.example.com' `
+	shell.Run(t, create+"&&"+create)
+	for _, host := range []string{"10.0.0.1", "example.com"} {
+		harness.Matches(t, shell.Run(t, "! "+create+host).Stderr, "not valid for "+host)
+	}
+	shell.Run(t, "rm certs/server.pem &&"+create+"10.0.0.1 &&"+create+"10.0.0.1")
+}
+
+func TestCertificateScriptNamesTheCauseAndChangesNothingWhenItFails(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct{ name, mistake, host, cause string }{
+		{"key of the CA is offline", "rm certs/{ca-key,server}.pem", "a", "ca-key.pem"},
+		{"key of another CA", "rm certs/server.pem; cp other/ca-key.pem certs", "a", "match"},
+		{"CA is deleted", "rm certs/ca.pem", "a", "ca.pem is missing"},
+		{"CA is replaced", "cp other/ca*.pem certs", "a", "server.pem is not valid"},
+		{"empty certificate", "rm certs/server.pem; : >certs/root.pem", "a", "root.pem is not valid"},
+		{"key of another certificate", "cp other/server-key.pem certs", "a", "server-key.pem"},
+		{"key of the server is missing", "rm certs/server-key.pem", "a", "server-key.pem"},
+		{"host with a user", "rm certs/server.pem", "root@a", "root@a"},
+		{"host with a port", "rm certs/server.pem", "10.0.0.1:2379", "10.0.0.1:2379"},
+		{"hosts with a comma", "rm certs/server.pem", "a,b", "a,b"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			shell := certificateShell(t)
+			shell.Run(t, `"$SCRIPT" certs a && "$SCRIPT" other a && `+test.mistake+" && cp -a certs before")
+			harness.Matches(t, shell.Run(t, `! "$SCRIPT" certs `+test.host).Stderr, test.cause)
+			shell.Run(t, "diff -r before certs")
+		})
+	}
+}
+
+func TestCertificateScriptSatisfiesStrictClients(t *testing.T) {
+	t.Parallel()
+	for _, setting := range []string{"", "OPENSSL_CONF=/dev/null"} {
+		certificateShell(t).Run(t, setting+` "$SCRIPT" . a && openssl verify -x509_strict -CAfile ca.pem {server,client,root}.pem`)
+	}
+}
+
+func TestCertificateScriptRenewsBesideFilesThatWereChangedByHand(t *testing.T) {
+	t.Parallel()
+	shell := certificateShell(t)
+	shell.Run(t, `"$SCRIPT" . && mkdir real && mv server* real && ln -s real/* . && chmod 640 real/* &&
+		openssl req -new -key root-key.pem -subj /CN=root | openssl x509 -req -CA ca.pem -CAkey ca-key.pem -days -1 >root.pem &&
+		rm root-key.pem real/server.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem real/server.pem`)
+	harness.Matches(t, shell.Run(t, "stat -c %a real/server-key.pem").Stdout, "640")
+}
+
+func TestCertificateScriptReportsANewOrExpiringCA(t *testing.T) {
+	t.Parallel()
+	shell := certificateShell(t)
+	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "created a new CA")
+	shell.Run(t, "openssl req -x509 -new -key ca-key.pem -subj /CN=old -days 30 -out ca.pem && rm {server,client,root}.pem")
+	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "ca.pem expires within a year")
+	shell.Run(t, `"$SCRIPT" . 2>log && grep '^ *openssl' log | sh && "$SCRIPT" . 2>log && ! grep expires log`)
+}
