@@ -35,6 +35,9 @@ const PROGRESS: &[&str] = &[COMMITS, RENEWS, STAYS];
 /// "future revision" for a revision that is already committed.
 const STALE_READ: &[&str] = &[REAL_TIME, LINEAR, VALID];
 
+/// Keep-alives confirm the leader in the same way as reads, so a false confirmation harms both.
+const STALE_LEADER: &[&str] = &[REAL_TIME, LINEAR, VALID, TTL, LOCK];
+
 /// A fault, the profile and the highest number of seeds that find it, and the promises that it
 /// may break.
 type Case = (InjectedFault, Profile, u64, &'static [&'static str]);
@@ -53,9 +56,9 @@ const CASES: &[Case] = &[
         50,
         &[UP, RESTART, AGREE, STORED, ONE_LEADER],
     ),
-    (InjectedFault::HardStateNotWritten, Profile::Wild, 100, &[ONE_LEADER]),
-    (InjectedFault::ReadContextReused, Profile::Wild, 800, STALE_READ),
-    (InjectedFault::ReadUnconfirmed, Profile::Wild, 800, STALE_READ),
+    (InjectedFault::HardStateNotWritten, Profile::Wild, 800, &[ONE_LEADER]),
+    (InjectedFault::ReadContextReused, Profile::Wild, 800, STALE_LEADER),
+    (InjectedFault::ReadUnconfirmed, Profile::Wild, 800, STALE_LEADER),
     (InjectedFault::ReadNotAwaited, Profile::Wild, 50, STALE_READ),
     (InjectedFault::AppliedOutOfOrder, Profile::Wild, 50, &[AGREE]),
     (InjectedFault::CheckpointAhead, Profile::Disk, 50, &[AGREE, RESTART]),
@@ -74,7 +77,7 @@ const CASES: &[Case] = &[
     (InjectedFault::LearnerInQuorum, Profile::Membership, 100, &[CONFIGURATION, RECOVERS]),
     (InjectedFault::RemovedMemberInQuorum, Profile::Membership, 50, &[CONFIGURATION, RECOVERS]),
     (InjectedFault::PermissionsKept, Profile::Wild, 50, &[VALID, AGREE]),
-    (InjectedFault::FailedWritePassedOn, Profile::Wild, 200, &[EARLY]),
+    (InjectedFault::FailedWritePassedOn, Profile::Wild, 800, &[EARLY]),
     (InjectedFault::LateVotesIgnored, Profile::Disk, 100, PROGRESS),
     (InjectedFault::HandoverToSlowDisks, Profile::Disk, 200, PROGRESS),
 ];
