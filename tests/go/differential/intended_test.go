@@ -39,7 +39,9 @@ var intended = map[string]func(etcd *member, s step, got outcome) bool{
 	"two reasons to refuse": func(etcd *member, s step, got outcome) bool {
 		secret, ok := s.request.(interface{ GetPassword() string })
 		isLong := ok && len(secret.GetPassword()) > 72 && s.method != "Auth/Authenticate"
-		return (isLong && got.code != codes.OK || got.text == "etcdserver: too large lease TTL") && etcd.send(s).code != codes.OK
+		user, ok := s.request.(*pb.AuthUserGetRequest)
+		isNameless := ok && user.Name == "" && s.user == "" && got.text == "etcdserver: user name is empty"
+		return (isLong && got.code != codes.OK || isNameless || got.text == "etcdserver: too large lease TTL") && etcd.send(s).code != codes.OK
 	},
 	"leases with `keys_only`":  elsewhere, // dropLeases
 	"empty ranges":             elsewhere, // hasEmptyRange
