@@ -133,8 +133,8 @@ impl Servers {
     }
 
     pub(super) fn term(&self, member: usize) -> Result<u64, LoadError> {
-        let status = block_on(async { Ok(self.cluster.status(member).await) })?;
-        status.map(|status| status.raft_term).map_err(|error| self.error(&error.to_string()))
+        let term = async || self.cluster.status(member).await.ok().map(|status| status.raft_term);
+        self.wait_for("does not report its term", term)
     }
 
     pub(super) fn error(&self, problem: &str) -> LoadError {
