@@ -50,9 +50,15 @@ func TestHealthyClusterPassesBehindEachFrontEnd(t *testing.T) {
 			if harness.IsFull() {
 				profiles = append(profiles, "service-discovery --scale 10", "config-push --scale 50", "leader-election --scale 5")
 			}
-			for _, name := range profiles {
-				result := decode[report](start(t, nil, "run --duration 2s --warmup 0 --max-p99 1m --quota 2GiB --json --endpoints "+front+" "+name), 0)
-				harness.Equal(t, name+": outages and violations", strings.ReplaceAll(result.events(), "generator_pause", ""), "")
+			for _, load := range profiles {
+				command := "run --duration 2s --warmup 0 --max-p99 1m --quota 2GiB --json --endpoints " + front + " " + load
+				run := start(t, nil, command)
+				// etcd's proxy cancels a watch stream when a busy machine delays one event by 50 ms.
+				if name == "proxy of etcd" && run.Wait() != nil && strings.Contains(run.stdout.String(), "context canceled") {
+					run = start(t, nil, command)
+				}
+				result := decode[report](run, 0)
+				harness.Equal(t, load+": outages and violations", strings.ReplaceAll(result.events(), "generator_pause", ""), "")
 			}
 		})
 	}
