@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use castd_proto::etcdserverpb::StatusRequest;
 use rustix::process::Signal;
 
 use super::binary::Binary;
@@ -19,6 +20,8 @@ use crate::runtime::{POLL, block_on};
 /// For a start: a million keys may have to be replayed.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// A busy member can need many seconds for the login.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Servers {
@@ -133,8 +136,9 @@ impl Servers {
     }
 
     pub(super) fn term(&self, member: usize) -> Result<u64, LoadError> {
-        let term = async || self.cluster.status(member).await.ok().map(|status| status.raft_term);
-        self.wait_for("does not report its term", term)
+        let session = self.cluster.root_session(member, STATUS_TIMEOUT);
+        let status = block_on(async move { Ok(session.call(&StatusRequest {}).await) })?;
+        status.map(|status| status.raft_term).map_err(|error| self.error(&error.to_string()))
     }
 
     pub(super) fn error(&self, problem: &str) -> LoadError {
