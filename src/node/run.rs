@@ -45,7 +45,7 @@ const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time for which a member keeps running after it was removed from its cluster.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The options of a start that no flag sets. The program and an embedded member differ in them.
+/// What differs between a start by the program `castd` and the start of an embedded member.
 #[derive(Default)]
 pub(super) struct Launch {
     pub(super) startup: Startup,
