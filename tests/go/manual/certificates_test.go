@@ -30,11 +30,14 @@ func TestCertificateScriptNamesTheCauseAndChangesNothingWhenItFails(t *testing.T
 	for _, test := range []struct{ name, mistake, host, cause string }{
 		{"key of the CA is offline", "rm certs/{ca-key,server}.pem", "a", "ca-key.pem"},
 		{"key of another CA", "rm certs/server.pem; cp other/ca-key.pem certs", "a", "match"},
-		{"CA is deleted", "rm certs/ca.pem", "a", "ca.pem is missing"},
+		{"CA is deleted", "rm certs/ca{,-key}.pem", "a", "ca.pem is missing"},
+		{"only the keys are left", "rm certs/{ca,server,client,root}.pem", "a", "ca.pem is missing"},
+		{"CA is renewed with another key", "rm certs/ca.pem; cp other/ca-key.pem certs", "a", "server.pem is not valid"},
 		{"CA is replaced", "cp other/ca*.pem certs", "a", "server.pem is not valid"},
-		{"empty certificate", "rm certs/server.pem; : >certs/root.pem", "a", "root.pem is not valid"},
+		{"damaged certificate", "rm certs/server.pem; echo x >certs/root.pem", "a", "root.pem is not valid"},
 		{"key of another certificate", "cp other/server-key.pem certs", "a", "server-key.pem"},
 		{"key of the server is missing", "rm certs/server-key.pem", "a", "server-key.pem"},
+		{"empty key of a client", ": >certs/client-key.pem", "a", "client-key.pem"},
 		{"host with a user", "rm certs/server.pem", "root@a", "root@a"},
 		{"host with a port", "rm certs/server.pem", "10.0.0.1:2379", "10.0.0.1:2379"},
 		{"hosts with a comma", "rm certs/server.pem", "a,b", "a,b"},
@@ -64,11 +67,25 @@ func TestCertificateScriptRenewsBesideFilesThatWereChangedByHand(t *testing.T) {
 	harness.Matches(t, shell.Run(t, "stat -c %a real/server-key.pem").Stdout, "640")
 }
 
+func TestCertificateScriptSignsWithACAWithoutAKeyIdentifier(t *testing.T) {
+	t.Parallel()
+	certificateShell(t).Run(t, `openssl ecparam -genkey -name prime256v1 -out ca-key.pem &&
+		openssl req -x509 -new -key ca-key.pem -subj /CN=own -out ca.pem \
+			-addext subjectKeyIdentifier=none -addext authorityKeyIdentifier=none &&
+		"$SCRIPT" . && openssl verify -CAfile ca.pem server.pem`)
+}
+
 func TestCertificateScriptReportsANewOrExpiringCA(t *testing.T) {
 	t.Parallel()
 	shell := certificateShell(t)
 	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "created a new CA")
-	shell.Run(t, "openssl req -x509 -new -key ca-key.pem -subj /CN=old -days 30 -out ca.pem && rm {server,client,root}.pem")
+	shell.Run(t, "openssl req -x509 -new -key ca-key.pem -subj '/O=old/CN=old CA' -days 30 -out ca.pem && rm {server,client,root}.pem")
 	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "ca.pem expires within a year")
-	shell.Run(t, `"$SCRIPT" . 2>log && grep '^ *openssl' log | sh && "$SCRIPT" . 2>log && ! grep expires log`)
+	shell.Run(t, `mv ca.pem old.pem && rm client.pem && "$SCRIPT" . 2>log && ! grep -e expires -e 'new CA' log`)
+	shell.Run(t, "openssl verify -CAfile old.pem client.pem && openssl verify -x509_strict -CAfile ca.pem server.pem")
+}
+
+func TestCertificateScriptReplacesTheEmptyFilesOfAFullDisk(t *testing.T) {
+	t.Parallel()
+	certificateShell(t).Run(t, `"$SCRIPT" . && : >ca.pem >client.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem {server,client}.pem`)
 }
