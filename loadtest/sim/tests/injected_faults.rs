@@ -35,8 +35,8 @@ const PROGRESS: &[&str] = &[COMMITS, RENEWS, STAYS];
 /// "future revision" for a revision that is already committed.
 const STALE_READ: &[&str] = &[REAL_TIME, LINEAR, VALID];
 
-/// Keep-alives confirm the leader in the same way as reads, so a false confirmation harms both.
-const STALE_LEADER: &[&str] = &[REAL_TIME, LINEAR, VALID, TTL, LOCK];
+/// The promises that a lease breaks if it ends too early.
+const EARLY_EXPIRY: &[&str] = &[TTL, LOCK];
 
 /// A fault, the profile and the highest number of seeds that find it, and the promises that it
 /// may break.
@@ -57,8 +57,8 @@ const CASES: &[Case] = &[
         &[UP, RESTART, AGREE, STORED, ONE_LEADER],
     ),
     (InjectedFault::HardStateNotWritten, Profile::Wild, 800, &[ONE_LEADER]),
-    (InjectedFault::ReadContextReused, Profile::Wild, 800, STALE_LEADER),
-    (InjectedFault::ReadUnconfirmed, Profile::Wild, 800, STALE_LEADER),
+    (InjectedFault::ReadContextReused, Profile::Wild, 800, STALE_READ),
+    (InjectedFault::ReadUnconfirmed, Profile::Wild, 800, STALE_READ),
     (InjectedFault::ReadNotAwaited, Profile::Wild, 50, STALE_READ),
     (InjectedFault::AppliedOutOfOrder, Profile::Wild, 50, &[AGREE]),
     (InjectedFault::CheckpointAhead, Profile::Disk, 50, &[AGREE, RESTART]),
@@ -71,8 +71,8 @@ const CASES: &[Case] = &[
     (InjectedFault::WatchSkipsAtSync, Profile::Wild, 50, &[WATCH]),
     (InjectedFault::WatchSkipsCompacted, Profile::Wild, 50, &[WATCH]),
     (InjectedFault::ProgressAheadOfEvents, Profile::Wild, 50, &[WATCH]),
-    (InjectedFault::LeaseEndedByFollower, Profile::Wild, 50, &[TTL, LOCK]),
-    (InjectedFault::LeaseNotRenewedByLeader, Profile::Wild, 50, &[TTL, LOCK]),
+    (InjectedFault::LeaseEndedByFollower, Profile::Wild, 50, EARLY_EXPIRY),
+    (InjectedFault::LeaseNotRenewedByLeader, Profile::Wild, 50, EARLY_EXPIRY),
     (InjectedFault::LeaseKeepsKeys, Profile::Wild, 50, &[AGREE, TOGETHER, TTL, LOCK, FOLLOWS]),
     (InjectedFault::LearnerInQuorum, Profile::Membership, 100, &[CONFIGURATION, RECOVERS]),
     (InjectedFault::RemovedMemberInQuorum, Profile::Membership, 50, &[CONFIGURATION, RECOVERS]),
@@ -89,6 +89,11 @@ fn find((fault, profile, seeds, promises): &Case) -> Option<(u64, &'static str)>
         settings.has_lasting_faults = *promises == PROGRESS;
         settings.injected_fault = Some(*fault);
         let problem = run(&settings).problems.into_iter().next()?;
+        // A keep-alive checks the leadership as a read does, so a fault in reads can also end a
+        // lease. Such a seed does not show that stale reads are found.
+        if *promises == STALE_READ && EARLY_EXPIRY.contains(&problem.promise) {
+            return None;
+        }
         settings.injected_fault = None;
         if let Some(other) = run(&settings).problems.first() {
             println!(
@@ -129,7 +134,7 @@ fn every_injected_fault_is_found() {
 fn unconfirmed_lease_renewal_is_found() {
     let case = (InjectedFault::LeaseRenewedUnconfirmed, Profile::Wild, 10_000, &[][..]);
     let found = find(&case);
-    assert!(found.is_some_and(|(_, promise)| [TTL, LOCK].contains(&promise)), "{found:?}");
+    assert!(found.is_some_and(|(_, promise)| EARLY_EXPIRY.contains(&promise)), "{found:?}");
 }
 
 #[test]
