@@ -9,23 +9,39 @@ import (
 	"castd.test/conformance/harness"
 )
 
-// Each front end returns a member, and the address at which clients reach its cluster.
-var fronts = map[string]func(t *testing.T) (*harness.Server, string){
-	"balancer with a lagging member": func(t *testing.T) (*harness.Server, string) {
+type frontEnd struct {
+	member *harness.Server
+	// Where clients reach the member's cluster.
+	addr      string
+	etcdProxy *harness.Server
+}
+
+// cancelledStreams counts the watch streams that etcd's proxy has ended because an event waited for 50 ms,
+// which happens on a busy machine.
+func (f frontEnd) cancelledStreams(t *testing.T) int {
+	if f.etcdProxy == nil {
+		return 0
+	}
+	return strings.Count(f.etcdProxy.Log(t), "failed to put a watch response")
+}
+
+var fronts = map[string]func(t *testing.T) frontEnd{
+	"balancer with a lagging member": func(t *testing.T) frontEnd {
 		c, balancer := balanced(t)
-		return c.Members[0], balancer
+		return frontEnd{member: c.Members[0], addr: balancer}
 	},
-	"nginx": func(t *testing.T) (*harness.Server, string) {
+	"nginx": func(t *testing.T) frontEnd {
 		s := harness.StartAlone(t)
-		return s, harness.StartGRPCNginx(t, s)
+		return frontEnd{member: s, addr: harness.StartGRPCNginx(t, s)}
 	},
-	"proxy of etcd": func(t *testing.T) (*harness.Server, string) {
+	"proxy of etcd": func(t *testing.T) frontEnd {
 		s := harness.StartReference(t)
-		return s, s.StartOwnProxy(t).Addr
+		proxy := s.StartOwnProxy(t)
+		return frontEnd{member: s, addr: proxy.Addr, etcdProxy: proxy}
 	},
-	"proxy of castd": func(t *testing.T) (*harness.Server, string) {
+	"proxy of castd": func(t *testing.T) frontEnd {
 		s := harness.StartAlone(t)
-		return s, s.StartOwnProxy(t).Addr
+		return frontEnd{member: s, addr: s.StartOwnProxy(t).Addr}
 	},
 }
 
@@ -41,8 +57,8 @@ func TestHealthyClusterPassesBehindEachFrontEnd(t *testing.T) {
 	for name, startFront := range fronts {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s, front := startFront(t)
-			defer addData(t, s)()
+			front := startFront(t)
+			defer addData(t, front.member)()
 			// Each call has a client, so that all are sent on a busy machine, too.
 			busy := profile(t, workloads("keys = 200, clients = 320", "txn, rate = 150, watchers = 3", "get, rate = 150, serializable = true",
 				"put, rate = 2, watchers = 150"))
@@ -51,10 +67,10 @@ func TestHealthyClusterPassesBehindEachFrontEnd(t *testing.T) {
 				profiles = append(profiles, "service-discovery --scale 10", "config-push --scale 50", "leader-election --scale 5")
 			}
 			for _, load := range profiles {
-				command := "run --duration 2s --warmup 0 --max-p99 1m --quota 2GiB --json --endpoints " + front + " " + load
+				command := "run --duration 2s --warmup 0 --max-p99 1m --quota 2GiB --json --endpoints " + front.addr + " " + load
+				cancelled := front.cancelledStreams(t)
 				run := start(t, nil, command)
-				// etcd's proxy cancels a watch stream when a busy machine delays one event by 50 ms.
-				if name == "proxy of etcd" && run.Wait() != nil && strings.Contains(run.stdout.String(), "context canceled") {
+				if run.Wait() != nil && front.cancelledStreams(t) > cancelled {
 					run = start(t, nil, command)
 				}
 				result := decode[report](run, 0)
