@@ -14,10 +14,14 @@ done
 "$PROGRAMS/castutl" snapshot status backup.db -w json | grep '"revision":2,'
 fails ssh 10.0.0.1 'cd /etc/castd && curl --cacert peers/ca.pem --cert clients/client.pem --key clients/client-key.pem https://10.0.0.2:2380/version'
 
-# The renewal of docs/SECURITY.md. The replaced member below starts with the new files.
+# The renewals of docs/SECURITY.md. The replaced member below starts with the new files.
 cp certs/peers/server.pem old.pem
 eval "$(grep -o 'rm certs/.* &&' docs/SECURITY.md) $(manual_block sh DEPLOY 'Create the cluster' 2)"
 ssh 10.0.0.3 cat /etc/castd/peers/server.pem | fails cmp - old.pem
+mv certs/peers/ca.pem old.pem
+rm certs/clients/ca.pem
+eval "$(manual_block sh DEPLOY 'Create the cluster' 2)"
+ssh 10.0.0.3 cat /etc/castd/peers/ca.pem | fails cmp - old.pem
 
 ssh 10.0.0.3 systemctl stop castd
 ctl put greeting again
