@@ -221,7 +221,7 @@ func TestObjectsThatACollectorDeletesAgainFailTheCommand(t *testing.T) {
 	f.cascade("namespaces/shop", "secrets/", "configmaps/")
 	const lease = "/registry/leases/kube-system/kube-controller-manager"
 	f.put(lease, "")
-	stop := harness.NewShell(t, f.shell.Env...).Start(t, "while castctl put "+lease+" v && castctl del /registry/configmaps/shop/part; do sleep 0.2; done")
+	stop := harness.NewShell(t, f.shell.Env...).Repeat(t, "castctl put "+lease+" v && castctl del /registry/configmaps/shop/part && sleep 0.2")
 	result := f.shell.Try(t, undeleteShop)
 	stop()
 	harness.Equal(t, "exit code", result.Code, 1)

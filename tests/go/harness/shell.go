@@ -115,6 +115,13 @@ func (s *Shell) Start(t testing.TB, script string) (stop func()) {
 	return stop
 }
 
+// Repeat runs a script again and again, until it fails. No command of it outlasts the returned function.
+func (s *Shell) Repeat(t testing.TB, script string) (stop func()) {
+	t.Helper()
+	// bash runs a trap only after its current command has ended.
+	return s.Start(t, "trap exit TERM; while "+script+"; do :; done >/dev/null")
+}
+
 // Shell creates a shell in which castctl uses all members.
 func (c *Cluster) Shell(t testing.TB, env ...string) *Shell {
 	return NewShell(t, append(append(env, "ETCDCTL_ENDPOINTS="+URLs(c.Members...)), security().variables()...)...)
