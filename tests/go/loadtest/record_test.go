@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -29,6 +30,8 @@ var counters = map[string]string{
 	"bytes":    "etcd_debugging_mvcc_total_put_size_in_bytes",
 }
 
+const watcherGauge = "etcd_debugging_mvcc_watcher_total"
+
 // Other tests share the machine, so the calls of two seconds may move out of a short recording.
 const roughly = 0.5
 
@@ -42,7 +45,7 @@ func observe(t *testing.T, s *harness.Server) func() map[string]float64 {
 	return func() map[string]float64 {
 		leases, err := s.Client(t).Leases(harness.Context(t, patience))
 		harness.Fatal(t, err)
-		figures := map[string]float64{"leases": float64(len(leases.Leases)), "watchers": s.Metric(t, "etcd_debugging_mvcc_watcher_total")}
+		figures := map[string]float64{"leases": float64(len(leases.Leases)), "watchers": s.Metric(t, watcherGauge)}
 		for name, metric := range counters {
 			growth := s.Metric(t, metric) - first[name]
 			figures[name] = growth / time.Since(began[name]).Seconds()
@@ -56,7 +59,17 @@ func replays(t *testing.T, s *harness.Server, source string, seconds int, tolera
 	path := filepath.Join(t.TempDir(), "mine.toml")
 	run := start(t, variables(s), "run --duration 1h "+source).measured(1)
 	figures := observe(t, s)
-	start(t, variables(s), fmt.Sprint("record --duration ", seconds), "--output", path).exit(0)
+	recorder := start(t, variables(s), fmt.Sprint("record --duration ", seconds), "--output", path)
+	// Each client that waits for a lock is a watcher, so their number follows the server's latency.
+	var watchers []float64
+	harness.Eventually(t, patience, "the recording", func() error {
+		watchers = append(watchers, s.Metric(t, watcherGauge))
+		if _, err := os.Stat(path); err != nil {
+			return fmt.Errorf("%w: %s", err, recorder.stderr())
+		}
+		return nil
+	})
+	recorder.exit(0)
 	recorded := figures()
 	run.interrupt().exit(1)
 
@@ -67,9 +80,10 @@ func replays(t *testing.T, s *harness.Server, source string, seconds int, tolera
 	run.measured(1 + seconds)
 	// The sample of keys is among the reads of the recorded server.
 	slack := map[string]float64{"reads": 150 / float64(seconds), "bytes": 0.15 * recorded["bytes"]}
-	// A pause of the machine evens out as the replay goes on.
-	harness.Eventually(t, patience, "the recorded figures", func() error {
+	// A pause of the machine evens out as the replay goes on. The wait ends before the replay is killed.
+	harness.Eventually(t, patience/2, "the recorded figures", func() error {
 		replayed := figures()
+		recorded["watchers"] = min(max(replayed["watchers"], slices.Min(watchers)), slices.Max(watchers))
 		for name, want := range recorded {
 			if math.Abs(replayed[name]-want) > tolerance*want+slack[name]+1 {
 				return fmt.Errorf("%s: replayed %v, recorded %v", name, replayed, recorded)
@@ -179,7 +193,7 @@ func compared(t *testing.T, text, row string) (figures [2]float64) {
 // The load is that of castctl: lists of a store with a few large values among many small values.
 func TestRecordingWarnsOfTransactionsThatOnlyRead(t *testing.T) {
 	onBoth(t, func(t *testing.T, s *harness.Server) {
-		defer harness.NewShell(t, variables(s)...).Start(t, `while printf '\nget a\n\n\n' | castctl txn; do :; done >/dev/null`)()
+		defer harness.NewShell(t, variables(s)...).Repeat(t, `printf '\nget a\n\n\n' | castctl txn`)()
 		harness.Matches(t, start(t, variables(s), "record --duration 3s").exit(0), `keys put/s +0 [^\n]*warning: too much`)
 	})
 }
@@ -196,7 +210,7 @@ func TestRecordingOfAForeignLoadShowsHowCloseItIs(t *testing.T) {
 			harness.Fatal(t, err)
 		}
 		stored := s.Metric(t, counters["bytes"])
-		stop := harness.NewShell(t, variables(s)...).Start(t, "while castctl get / --prefix && castctl member list; do sleep 0.1; done >/dev/null")
+		stop := harness.NewShell(t, variables(s)...).Repeat(t, "castctl get / --prefix && castctl member list && sleep 0.1")
 		path := filepath.Join(t.TempDir(), "mine.toml")
 		table := start(t, variables(s), "record --duration 5s --output", path).exit(0)
 		stop()
