@@ -30,7 +30,15 @@ impl Cluster {
     }
 
     pub(crate) async fn status(&self, member: usize) -> Result<StatusResponse, CallError> {
-        self.root_session(member, READ_TIMEOUT).call(&StatusRequest {}).await
+        self.status_within(member, READ_TIMEOUT).await
+    }
+
+    pub(crate) async fn status_within(
+        &self,
+        member: usize,
+        timeout: Duration,
+    ) -> Result<StatusResponse, CallError> {
+        self.root_session(member, timeout).call(&StatusRequest {}).await
     }
 
     /// The store's revision, once the member has caught up.

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use castd_proto::etcdserverpb::StatusRequest;
 use rustix::process::Signal;
 
 use super::binary::Binary;
@@ -20,7 +19,7 @@ use crate::runtime::{POLL, block_on};
 /// For a start: a million keys may have to be replayed.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// A busy member can need many seconds for the login.
+/// With users, a login comes before `Status`, and a busy member can need many seconds for it.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -136,8 +135,8 @@ impl Servers {
     }
 
     pub(super) fn term(&self, member: usize) -> Result<u64, LoadError> {
-        let session = self.cluster.root_session(member, STATUS_TIMEOUT);
-        let status = block_on(async move { Ok(session.call(&StatusRequest {}).await) })?;
+        let status =
+            block_on(async { Ok(self.cluster.status_within(member, STATUS_TIMEOUT).await) })?;
         status.map(|status| status.raft_term).map_err(|error| self.error(&error.to_string()))
     }
 
