@@ -32,7 +32,14 @@ func TestCertificateScriptNamesTheCauseAndChangesNothingWhenItFails(t *testing.T
 		{"key of another CA", "rm certs/server.pem; cp other/ca-key.pem certs", "a", "match"},
 		{"CA is deleted", "rm certs/ca{,-key}.pem", "a", "ca.pem is missing"},
 		{"only the keys are left", "rm certs/{ca,server,client,root}.pem", "a", "ca.pem is missing"},
-		{"CA is renewed with another key", "rm certs/ca.pem; cp other/ca-key.pem certs", "a", "server.pem is not valid"},
+		{"CA is renewed with another key", "mv certs/ca{,-old}.pem; cp other/ca-key.pem certs", "a", "ca-key.pem is missing or wrong"},
+		{"CA is renewed without its key", "mv certs/ca{,-old}.pem; rm certs/{ca-key,server,client,root}.pem", "a", "ca-key.pem is missing or wrong"},
+		{"foreign CA is renewed", "rm certs/ca.pem; openssl req -x509 -new -key certs/ca-key.pem -subj /CN=own -out certs/ca-old.pem", "a", "not from this script"},
+		{"intermediate CA is renewed", `rm certs/ca.pem; openssl req -x509 -new -key other/ca-key.pem -subj /CN=own -out top.pem
+			openssl req -new -key certs/ca-key.pem -subj '/CN=castd CA' -CA top.pem -CAkey other/ca-key.pem -out certs/ca-old.pem`, "a", "not from this script"},
+		{"name of the CA has another encoding", `rm certs/ca.pem; printf '[req]\ndistinguished_name=req\nstring_mask=default' >config
+			openssl req -x509 -new -config config -key certs/ca-key.pem -subj '/CN=castd CA' -out certs/ca-old.pem`, "a", "encoding"},
+		{"only the former CA is left", "cp certs/ca{,-old}.pem; rm certs/{ca,server,client,root}{,-key}.pem", "a", "new CA, use an empty directory"},
 		{"CA is replaced", "cp other/ca*.pem certs", "a", "server.pem is not valid"},
 		{"damaged certificate", "rm certs/server.pem; echo x >certs/root.pem", "a", "root.pem is not valid"},
 		{"key of another certificate", "cp other/server-key.pem certs", "a", "server-key.pem"},
@@ -51,6 +58,12 @@ func TestCertificateScriptNamesTheCauseAndChangesNothingWhenItFails(t *testing.T
 	}
 }
 
+func TestCertificateScriptKeepsOnlyTheKeysFromOtherUsers(t *testing.T) {
+	t.Parallel()
+	modes := certificateShell(t).Run(t, `"$SCRIPT" . && stat --printf '%a ' {ca,server,client,root}{,-key}.pem`).Stdout
+	harness.Matches(t, modes, "^(644 600 ){4}$")
+}
+
 func TestCertificateScriptSatisfiesStrictClients(t *testing.T) {
 	t.Parallel()
 	for _, setting := range []string{"", "OPENSSL_CONF=/dev/null"} {
@@ -63,7 +76,9 @@ func TestCertificateScriptRenewsBesideFilesThatWereChangedByHand(t *testing.T) {
 	shell := certificateShell(t)
 	shell.Run(t, `"$SCRIPT" . && mkdir real && mv server* real && ln -s real/* . && chmod 640 real/* &&
 		openssl req -new -key root-key.pem -subj /CN=root | openssl x509 -req -CA ca.pem -CAkey ca-key.pem -days -1 >root.pem &&
-		rm root-key.pem real/server.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem real/server.pem`)
+		rm root-key.pem real/server.pem && openssl pkey -in client-key.pem -aes256 -passout pass:secret -out key && mv key client-key.pem`)
+	harness.Matches(t, shell.Run(t, `setsid -w "$SCRIPT" . a`).Stderr, "warning: ./root.pem .*has expired.*is valid for .*DNS:a\n")
+	shell.Run(t, "openssl verify -CAfile ca.pem real/server.pem")
 	harness.Matches(t, shell.Run(t, "stat -c %a real/server-key.pem").Stdout, "640")
 }
 
@@ -72,20 +87,39 @@ func TestCertificateScriptSignsWithACAWithoutAKeyIdentifier(t *testing.T) {
 	certificateShell(t).Run(t, `openssl ecparam -genkey -name prime256v1 -out ca-key.pem &&
 		openssl req -x509 -new -key ca-key.pem -subj /CN=own -out ca.pem \
 			-addext subjectKeyIdentifier=none -addext authorityKeyIdentifier=none &&
-		"$SCRIPT" . && openssl verify -CAfile ca.pem server.pem`)
+		"$SCRIPT" . 2>log && grep expires log && ! grep ca-old log && openssl verify -CAfile ca.pem server.pem`)
 }
 
 func TestCertificateScriptReportsANewOrExpiringCA(t *testing.T) {
 	t.Parallel()
 	shell := certificateShell(t)
 	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "created a new CA")
-	shell.Run(t, "openssl req -x509 -new -key ca-key.pem -subj '/O=old/CN=old CA' -days 30 -out ca.pem && rm {server,client,root}.pem")
-	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "ca.pem expires within a year")
-	shell.Run(t, `mv ca.pem old.pem && rm client.pem && "$SCRIPT" . 2>log && ! grep -e expires -e 'new CA' log`)
-	shell.Run(t, "openssl verify -CAfile old.pem client.pem && openssl verify -x509_strict -CAfile ca.pem server.pem")
+	shell.Run(t, "openssl req -x509 -new -key ca-key.pem -subj '/CN=castd test CA' -days 30 -out ca.pem && rm {server,client,root}.pem")
+	harness.Matches(t, shell.Run(t, `"$SCRIPT" .`).Stderr, "ca.pem expires within a year.*ca-old.pem")
+	shell.Run(t, `mv ca.pem ca-old.pem && rm client.pem && "$SCRIPT" . 2>log && ! grep -e expires -e 'new CA' log`)
+	shell.Run(t, "openssl verify -CAfile ca-old.pem client.pem && openssl verify -x509_strict -CAfile ca.pem server.pem")
+}
+
+func TestCertificateScriptRenewsAnExpiredCAWithAllCertificates(t *testing.T) {
+	t.Parallel()
+	shell := certificateShell(t)
+	shell.Run(t, `"$SCRIPT" . && openssl x509 -in ca.pem -signkey ca-key.pem -days -1 -out expired &&
+		mv expired ca.pem && mv server.pem running.pem && rm {client,root}.pem`)
+	harness.Matches(t, shell.Run(t, `! "$SCRIPT" .`).Stderr, "ca-old.pem.*has expired")
+	shell.Run(t, `mv ca.pem ca-old.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem {running,server}.pem`)
+}
+
+func TestRenewedCAKeepsItsModeItsLinkAndTheOtherCAsOfItsFile(t *testing.T) {
+	t.Parallel()
+	for path, link := range map[string]string{"ca.pem": ":", "real": "mv ca.pem real; ln -s real ca.pem"} {
+		shell := certificateShell(t)
+		shell.Run(t, `"$SCRIPT" .; "$SCRIPT" other; cat other/ca.pem >>ca.pem; chmod 640 ca.pem; cp ca.pem before;`+link)
+		shell.Run(t, `mv ca{,-old}.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem {.,other}/client.pem && ! cmp before `+path)
+		harness.Matches(t, shell.Run(t, "stat -c %a "+path).Stdout, "640")
+	}
 }
 
 func TestCertificateScriptReplacesTheEmptyFilesOfAFullDisk(t *testing.T) {
 	t.Parallel()
-	certificateShell(t).Run(t, `"$SCRIPT" . && : >ca.pem >client.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem {server,client}.pem`)
+	certificateShell(t).Run(t, `"$SCRIPT" . && mv ca.pem ca-old.pem && : >ca.pem >client.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem {server,client}.pem`)
 }
