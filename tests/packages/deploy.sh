@@ -1,7 +1,7 @@
 # shellcheck shell=bash
-# docs/DEPLOY.md on three machines with systemd. Afterwards one of them loses its data, and is replaced.
+# docs/DEPLOY.md on three machines with systemd. Afterwards one member is replaced, and a fourth is added.
 : "${SCRATCH:?start this test with tests/packages/run}"
-. tests/packages/three-machines.sh
+. tests/packages/machines.sh
 trap 'ssh 10.0.0.3 journalctl --no-pager --lines 12 --unit castd' EXIT
 
 for step in {1..7}; do
@@ -18,15 +18,26 @@ fails ssh 10.0.0.1 'cd /etc/castd && curl --cacert peers/ca.pem --cert clients/c
 cp certs/peers/server.pem old.pem
 eval "$(grep -o 'rm certs/.* &&' docs/SECURITY.md) $(manual_block sh DEPLOY 'Create the cluster' 2)"
 ssh 10.0.0.3 cat /etc/castd/peers/server.pem | fails cmp - old.pem
-mv certs/peers/ca.pem old.pem
-rm certs/clients/ca.pem
+for dir in certs/*; do mv "$dir"/ca{,-old}.pem; done
 eval "$(manual_block sh DEPLOY 'Create the cluster' 2)"
-ssh 10.0.0.3 cat /etc/castd/peers/ca.pem | fails cmp - old.pem
+ssh 10.0.0.3 cat /etc/castd/peers/ca.pem | fails cmp - certs/peers/ca-old.pem
+
+joins() {
+    echo 'DAEMON_ARGS=join --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379' | ssh "$1" tee -a /etc/default/etcd
+    ssh "$1" systemctl enable --now castd
+    eventually ssh "$1" curl -fsS http://127.0.0.1:2381/readyz
+    [ "$(ctl --endpoints "https://$1:2379" get greeting --print-value-only)" = again ]
+}
 
 ssh 10.0.0.3 systemctl stop castd
 ctl put greeting again
 manual_block sh OPERATIONS 'Replace a member' 1 | ssh 10.0.0.3 bash -e
-echo 'DAEMON_ARGS=join --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379' | ssh 10.0.0.3 tee -a /etc/default/etcd
-ssh 10.0.0.3 systemctl start castd
-eventually ssh 10.0.0.3 curl -fsS http://127.0.0.1:2381/readyz
-[ "$(ctl --endpoints https://10.0.0.3:2379 get greeting --print-value-only)" = again ]
+joins 10.0.0.3
+
+m4=10.0.0.4
+rm certs/*/server.pem
+for step in 1 2 3 6; do
+    eval "$(manual_block sh DEPLOY 'Create the cluster' "$step" | sed "s/m1 .*m3; do/m4; do/; s/m3 &&/m3 $m4 \&\&/")"
+done
+joins $m4
+[ "$(ctl member list | grep -c 'started.*false$')" = 4 ]

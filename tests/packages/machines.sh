@@ -1,10 +1,10 @@
 # shellcheck shell=bash disable=SC2029
-# Boots 10.0.0.1 to 10.0.0.3, and changes to a directory that stands for a checkout with a built package.
+# Boots 10.0.0.1 to 10.0.0.4, and changes to a directory that stands for a checkout with a built package.
 # The functions `ssh` and `scp` reach these machines.
 : "${SCRATCH:?start the tests with tests/packages/run}"
 declare -A machines
 ip link add switch up type bridge
-for number in 1 2 3; do
+for number in 1 2 3 4; do
     name=m$number
     ip netns add $name
     ip link add $name up master switch type veth peer eth0 netns $name
