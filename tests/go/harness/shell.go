@@ -115,7 +115,7 @@ func (s *Shell) Start(t testing.TB, script string) (stop func()) {
 	return stop
 }
 
-// Repeat runs a script again and again, until it fails. No command of it outlasts the returned function.
+// Repeat runs a script again and again, until it fails. stop waits for the command that is running.
 func (s *Shell) Repeat(t testing.TB, script string) (stop func()) {
 	t.Helper()
 	// bash runs a trap only after its current command has ended.

@@ -83,6 +83,7 @@ func replays(t *testing.T, s *harness.Server, source string, seconds int, tolera
 	// A pause of the machine evens out as the replay goes on. The wait ends before the replay is killed.
 	harness.Eventually(t, patience/2, "the recorded figures", func() error {
 		replayed := figures()
+		// Compare with the nearest number in the observed range.
 		recorded["watchers"] = min(max(replayed["watchers"], slices.Min(watchers)), slices.Max(watchers))
 		for name, want := range recorded {
 			if math.Abs(replayed[name]-want) > tolerance*want+slack[name]+1 {

@@ -19,7 +19,7 @@ use crate::runtime::{POLL, block_on};
 /// For a start: a million keys may have to be replayed.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// With users, a login comes before `Status`, and a busy member can need many seconds for it.
+/// Covers the `Authenticate` call before `Status`, which can take many seconds on a busy member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
