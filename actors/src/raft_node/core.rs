@@ -74,6 +74,8 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// WAL appends that are not durable yet, in order. This includes the appends that `snapshots`
     /// holds back while a snapshot is being installed.
     appending: VecDeque<Appending>,
+    /// The newest term that the WAL has synced.
+    synced_term: Term,
     /// A commit index that is not in the WAL yet. It is written with the next append, or on its own
     /// when `is_commit_due` is set.
     unwritten_commit: Option<UnwrittenCommit>,
@@ -96,6 +98,8 @@ pub struct RaftCore<S = ReceivedSnapshot> {
 #[derive(Clone, Copy, Debug)]
 struct Appending {
     ready_number: u64,
+    /// This member's term on the disk after the append.
+    term: Term,
     /// The member whose removal waits for this append; see [`awaited_removal`]. Until the append is
     /// durable, no entries are applied, and messages to that member are held.
     removed: Option<MemberId>,
@@ -167,6 +171,7 @@ impl<S> RaftCore<S> {
             removal: Removal::default(),
             flow_control: FlowControl::new(settings.budgets),
             appending: VecDeque::new(),
+            synced_term: Term::new(hard_state.term),
             unwritten_commit: None,
             held_messages: VecDeque::new(),
             committed: VecDeque::new(),
@@ -514,7 +519,7 @@ impl<S> RaftCore<S> {
         else {
             return;
         };
-        self.appending.push_back(Appending { ready_number, removed: None });
+        self.appending.push_back(Appending { ready_number, term: self.synced_term, removed: None });
         let hard_state = Some(hard_state);
         let append = Append { ready_number, entries: Vec::new(), hard_state, must_sync: false };
         self.send_append(append, effects);
@@ -560,7 +565,10 @@ impl<S> RaftCore<S> {
     fn take_ready(&mut self, effects: &mut Effects<S>) {
         let mut ready = self.node.ready();
         let ready_number = ready.number();
-        self.outgoing.extend(ready.take_messages());
+        let mut messages = ready.take_messages();
+        if self.is_term_synced() {
+            self.outgoing.append(&mut messages);
+        }
         for state in ready.take_read_states() {
             self.reads.confirm(&state.request_ctx, LogIndex::new(state.index));
         }
@@ -584,7 +592,7 @@ impl<S> RaftCore<S> {
         let skips_write = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
         let must_sync = (ready.must_sync() || commits_membership) && !skips_write;
         // Send the urgent messages now. The rest must wait until this `Ready` is durable.
-        let messages = self.send_urgent(ready.take_persisted_messages());
+        messages.extend(self.send_urgent(ready.take_persisted_messages()));
         self.node.advance_append_async(ready);
 
         if entries.is_empty() && !must_sync {
@@ -601,13 +609,22 @@ impl<S> RaftCore<S> {
             return;
         }
         self.held_messages.push_back(HeldMessages { ready_number, messages });
-        self.appending.push_back(Appending { ready_number, removed });
         let raft = &self.node.raft;
+        self.appending.push_back(Appending { ready_number, term: raft.current_term(), removed });
         self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
         if let Some(append) = self.snapshots.pass_or_hold_append(append) {
             self.send_append(append, effects);
         }
+    }
+
+    /// Whether the current term is on the disk. A leader's vote is written together with its term.
+    ///
+    /// raft-rs counts a candidate's own vote at once, so an only voter leads before that write. It
+    /// must send nothing yet: after a crash it would lead the same term again, with other entries.
+    fn is_term_synced(&self) -> bool {
+        self.synced_term == self.node.raft.current_term()
+            || is_injected(InjectedFault::TermNotSynced)
     }
 
     /// Sends the messages that need not wait for the disk; see [`is_urgent`]. Returns the remaining
@@ -620,8 +637,8 @@ impl<S> RaftCore<S> {
         others
     }
 
-    /// Sends the messages that must not wait for the disk: all messages of a leader, and a
-    /// follower's urgent messages.
+    /// Sends the messages that must not wait for the disk: all messages of a leader whose term is
+    /// synced, and a follower's urgent messages.
     ///
     /// They are taken directly from raft, because no `Ready` is taken while [`APPEND_WINDOW`]
     /// appends are outstanding.
@@ -631,16 +648,16 @@ impl<S> RaftCore<S> {
             // `Ready`, whose append stores that commit.
             return;
         }
-        let messages = std::mem::take(internals::unsent_messages(&mut self.node));
-        if self.node.raft.state == StateRole::Leader {
-            self.outgoing.extend(messages);
-        } else {
-            let remaining = self.send_urgent(messages);
-            // Put the remaining messages back, so that raft's next `Ready` includes them. Behind a
-            // stalled disk they would pile up, so they are dropped, and raft asks for them again.
-            if !self.slow_disks.own.is_stalled() {
-                *internals::unsent_messages(&mut self.node) = remaining;
-            }
+        let mut messages = std::mem::take(internals::unsent_messages(&mut self.node));
+        if self.node.raft.state != StateRole::Leader {
+            messages = self.send_urgent(messages);
+        } else if self.is_term_synced() {
+            self.outgoing.append(&mut messages);
+        }
+        // Put the remaining messages back, so that raft's next `Ready` includes them. Behind a
+        // stalled disk they would pile up, so they are dropped, and raft asks for them again.
+        if !self.slow_disks.own.is_stalled() {
+            *internals::unsent_messages(&mut self.node) = messages;
         }
     }
 
@@ -662,8 +679,8 @@ impl<S> RaftCore<S> {
     fn finish_appends(&mut self, ready_number: u64) {
         self.durability.record_synced(ready_number);
         self.slow_disks.own.finish_appends(ready_number);
-        while self.appending.front().is_some_and(|append| append.ready_number <= ready_number) {
-            self.appending.pop_front();
+        while let Some(append) = self.appending.pop_front_if(|it| it.ready_number <= ready_number) {
+            self.synced_term = append.term;
         }
         // Find the last durable `Ready`. A `Ready` with nothing to write has no append of its own,
         // and counts as durable once all earlier appends are durable. So every `Ready` before the

@@ -1,4 +1,5 @@
-//! Checks that a member acknowledges entries and casts votes only after they are on its disk.
+//! Checks that a member acknowledges entries and casts votes only after they are on its disk, and
+//! that a leader sends nothing before its term and its own vote are there.
 //!
 //! RaftCore holds back such messages until the WAL has stored their raft `Ready`. This check is
 //! independent of that logic: it compares the content of each message with the state that the WAL
@@ -73,8 +74,7 @@ impl Durability {
         }
     }
 
-    /// Panics if a message acknowledges an entry or casts a vote before that entry or vote is
-    /// synced to the disk.
+    /// Panics if a message relies on an entry or a vote that is not synced to the disk.
     pub(super) fn check(&self, messages: &[Message]) {
         let synced = self.synced;
         let is_vote_synced = |message: &Message, vote: MemberId| {
@@ -90,7 +90,12 @@ impl Durability {
             MessageType::MsgRequestVoteResponse => {
                 is_vote_synced(message, MemberId::new(message.to))
             }
-            MessageType::MsgRequestVote => is_vote_synced(message, MemberId::new(message.from)),
+            MessageType::MsgRequestVote
+            | MessageType::MsgAppend
+            | MessageType::MsgHeartbeat
+            | MessageType::MsgSnapshot
+            | MessageType::MsgTimeoutNow
+            | MessageType::MsgReadIndexResp => is_vote_synced(message, MemberId::new(message.from)),
             _ => true,
         };
         // A rejection promises nothing, so it is not checked.

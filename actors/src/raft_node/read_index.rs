@@ -38,7 +38,7 @@ pub(crate) fn read_spacing(unanswered: usize) -> Duration {
 /// ignores the response, as it would ignore a heartbeat.
 pub(super) fn step_read_index(node: &mut RawNode<LogStore>, request: Message) {
     let pair = [node.raft.id, request.from].into_iter().collect();
-    if node.raft.prs().has_quorum(&pair) {
+    if node.raft.prs().has_quorum(&pair) || is_injected(InjectedFault::ReadIndexWithoutQuorum) {
         internals::answer_read_index(node, request);
     } else {
         // Ignore step errors: the follower retries.

@@ -66,6 +66,13 @@ pub enum InjectedFault {
     LateVotesIgnored,
     /// A leader with a slow disk gives way, even if the other disks are just as slow.
     HandoverToSlowDisks,
+    /// An only voter sends entries and heartbeats before its term is synced.
+    TermNotSynced,
+    /// A member that has led its term still counts a late vote for that term.
+    LateVoteAfterLeading,
+    /// A leader answers a follower's read index request without heartbeats, even if the two are no
+    /// quorum.
+    ReadIndexWithoutQuorum,
 }
 
 #[cfg(feature = "fault-injection")]
@@ -99,6 +106,9 @@ impl InjectedFault {
         Self::FailedWritePassedOn,
         Self::LateVotesIgnored,
         Self::HandoverToSlowDisks,
+        Self::TermNotSynced,
+        Self::LateVoteAfterLeading,
+        Self::ReadIndexWithoutQuorum,
     ];
 }
 

@@ -39,6 +39,7 @@ impl LateVotes {
                 self.candidacy = Some(Candidacy { term: raft.current_term(), supporters });
             }
             StateRole::PreCandidate => {}
+            _ if is_injected(InjectedFault::LateVoteAfterLeading) => {}
             StateRole::Leader | StateRole::Follower => self.candidacy = None,
         }
     }
