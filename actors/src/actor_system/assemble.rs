@@ -58,6 +58,8 @@ use crate::{LogIndex, MemberId};
 
 /// A read index request is sent again if it is still unanswered after this time, as in etcd.
 const READ_RETRY: Duration = Duration::from_millis(500);
+/// Keeps the leadership from going round when the stores of all members stall again and again.
+const STORE_HANDOVER_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why the actors cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -602,6 +604,7 @@ fn raft_settings(
         member_id,
         election_ticks: to_ticks(config.election),
         request_timeout_ticks: to_ticks(request_timeout(config.election)),
+        store_handover_ticks: to_ticks(STORE_HANDOVER_INTERVAL),
         budgets: config.budgets.raft,
         read_retry_ticks: to_ticks(READ_RETRY).max(Ticks::new(1)),
         seed: incarnation.seed,

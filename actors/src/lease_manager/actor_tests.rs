@@ -8,7 +8,7 @@ use prometheus::Registry;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Runtime};
+use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Publisher, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
 use crate::mvcc::LeaseMeta;
 
@@ -69,6 +69,28 @@ fn new_leader_schedules_leases_in_steps_after_applying_earlier_terms() {
         }
     }
     assert_eq!(finished_ms.map(Duration::from_millis), Some(100 * STEP_PAUSE));
+}
+
+#[test]
+fn leases_do_not_age_while_the_quorum_check_is_delayed() {
+    let (mut manager, own) = manager(1, 10);
+    let leader = RaftStatus { is_leader: true, term: Term::new(2), ..RaftStatus::default() };
+    let status = Publisher::new(leader.clone());
+    manager.edges.raft = status.reader();
+    let clock_ms = Arc::new(AtomicU64::new(0));
+    let runtime = Runtime { clock: Clock::manual(Arc::clone(&clock_ms)), ..Runtime::default() };
+    let mut driver = Driver::new(manager, &runtime);
+    own.try_send(LeaseMessage::TermApplied(Term::new(2))).unwrap();
+    let mut ttls_s = Vec::new();
+    for is_quorum_check_delayed in [false, true, true, false, false] {
+        status.set(RaftStatus { is_quorum_check_delayed, ..leader.clone() }.into());
+        let (reply, mut answer) = oneshot::channel();
+        own.try_send(LeaseMessage::TimeToLive { id: 1, reply }).unwrap();
+        driver.turn(Waker::noop());
+        ttls_s.push(answer.try_recv().unwrap().unwrap().unwrap().ttl_s);
+        clock_ms.fetch_add(1000, Relaxed);
+    }
+    assert_eq!(ttls_s, [10, 9, 9, 9, 8]);
 }
 
 #[test]

@@ -12,11 +12,18 @@ pub(super) struct LeaseClock {
     last_ms: u64,
     /// The total length of all pauses.
     paused_ms: u64,
+    is_stopped: bool,
 }
 
 impl LeaseClock {
     pub(super) fn new(stall_ms: u64, now_ms: u64) -> Self {
-        Self { stall_ms, last_ms: now_ms, paused_ms: 0 }
+        Self { stall_ms, last_ms: now_ms, paused_ms: 0, is_stopped: false }
+    }
+
+    /// Sets whether the time from `now_ms` on counts as a pause.
+    pub(super) fn set_stopped(&mut self, is_stopped: bool, now_ms: u64) {
+        self.subtract_pauses(now_ms);
+        self.is_stopped = is_stopped;
     }
 
     /// Returns the monotonic time `now_ms` minus all pauses so far. A gap of more than `stall_ms`
@@ -24,7 +31,7 @@ impl LeaseClock {
     pub(super) fn subtract_pauses(&mut self, now_ms: u64) -> u64 {
         let now_ms = now_ms.max(self.last_ms);
         let elapsed_ms = now_ms - self.last_ms;
-        if elapsed_ms > self.stall_ms {
+        if self.is_stopped || elapsed_ms > self.stall_ms {
             self.paused_ms += elapsed_ms;
         }
         self.last_ms = now_ms;

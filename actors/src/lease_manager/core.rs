@@ -288,6 +288,11 @@ impl LeaseCore {
         self.settings.promotion_grace_ms
     }
 
+    /// Stops or resumes the countdown of all leases.
+    pub(super) fn set_clock_stopped(&mut self, is_stopped: bool, now_ms: u64) {
+        self.clock.set_stopped(is_stopped, now_ms);
+    }
+
     /// The term in which this member leads; `None` when it does not.
     pub fn leader_term(&self) -> Option<Term> {
         self.leader_term

@@ -22,7 +22,8 @@
 //!   renewed.
 //! - Revocations and checkpoints are valid only in the term in which they were proposed. A
 //!   former leader that was paused cannot revoke leases that its successor has renewed.
-//! - Time in which the member's process was paused does not count towards a TTL.
+//! - Time in which the member's process was paused does not count towards a TTL. Neither does time
+//!   in which the leader puts off its quorum check, because keep-alives may not reach that leader.
 //! - If a keep-alive reaches the leader's LeaseManager before the lease expires, the lease is not
 //!   revoked while the keep-alive waits for its answer.
 //!

@@ -305,6 +305,7 @@ impl<S> RaftCore<S> {
                 if answers_removal(&message) {
                     self.removal.record_response(&message);
                 } else {
+                    self.slow_disks.record_heartbeat_response(&message);
                     self.flow_control.step_heartbeat_response(&mut self.node, message);
                 }
             }
@@ -385,7 +386,8 @@ impl<S> RaftCore<S> {
         }
         self.is_commit_due = true;
         self.flow_control.tick();
-        self.slow_disks.tick(&mut self.node, &self.connected_since);
+        let is_backlog_full = self.flow_control.room_to_propose(&self.node.raft, self.applied) == 0;
+        self.slow_disks.tick(&mut self.node, &self.connected_since, is_backlog_full);
         if let Some(quarantine) = &mut self.quarantine {
             quarantine.tick(&mut self.node, &self.connected_since, self.now);
         }
@@ -477,6 +479,7 @@ impl<S> RaftCore<S> {
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
+        self.slow_disks.report_stall(&mut self.outgoing);
         if self.quarantine.is_some() {
             self.withhold_snapshots();
         }
@@ -866,6 +869,8 @@ impl<S> RaftCore<S> {
         }
         let elected_at = self.elections.elected_at;
         next.is_elected_early = next.is_leader && self.elections.failover.is_early(elected_at);
+        next.is_quorum_check_delayed =
+            next.is_leader && self.slow_disks.is_timer_stopped(&self.node.raft);
         if next != self.status {
             self.status = next.clone();
             effects.status = Some(next);

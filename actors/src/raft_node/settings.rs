@@ -29,6 +29,8 @@ pub struct RaftSettings {
     pub run: u64,
     /// Ticks after which a proposal or a read without an outcome fails.
     pub request_timeout_ticks: Ticks,
+    /// Minimum ticks between two handovers of the leadership because of this member's store.
+    pub store_handover_ticks: Ticks,
     /// Limits on the memory that log entries use.
     pub budgets: RaftBudgets,
     /// Ticks after which a read index request without an answer is repeated.

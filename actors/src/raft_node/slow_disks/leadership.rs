@@ -29,6 +29,8 @@ struct Follower {
     disk: Pace,
     /// The time since the last response of any kind.
     silence: Ticks,
+    /// Whether the last heartbeat response has reported a stalled disk.
+    is_stalled: bool,
 }
 
 /// What the leader of one term knows about the disks.
@@ -81,6 +83,12 @@ impl Leadership {
         }
     }
 
+    pub(super) fn set_stalled(&mut self, id: MemberId, is_stalled: bool) {
+        if let Some(follower) = self.followers.get_mut(&id) {
+            follower.is_stalled = is_stalled;
+        }
+    }
+
     fn measure(&mut self, raft: &Raft<LogStore>, connected_since: &BTreeMap<MemberId, Tick>) {
         self.own_disk.tick(raft.persisted_index(), raft.last_index());
         self.behind_commit.tick(raft.persisted_index(), raft.committed_index());
@@ -100,21 +108,31 @@ impl Leadership {
         }
     }
 
+    fn is_own_disk_stalled(&self) -> bool {
+        self.own_disk.waiting() >= self.request_timeout
+    }
+
     /// Whether this many voters are a majority.
     fn is_majority(&self, count: usize) -> bool {
         2 * count > self.followers.len() + 1
     }
 
-    /// Whether a follower responds, and syncs in a fraction of the leader's `wait`.
+    /// Whether a follower responds, and reports no stall.
+    fn is_working(&self, raft: &Raft<LogStore>, id: MemberId) -> bool {
+        let follower = self.followers[&id];
+        !follower.is_stalled && follower.silence < raft.timeout_ticks()
+    }
+
+    /// Whether a follower works, and syncs in a fraction of the leader's `wait`.
     fn is_faster(&self, raft: &Raft<LogStore>, id: MemberId, wait: Ticks) -> bool {
         let follower = self.followers[&id];
         let is_fast = FASTER_FACTOR * follower.disk.time() <= wait
             || is_injected(InjectedFault::HandoverToSlowDisks);
-        is_fast && follower.silence < raft.timeout_ticks()
+        is_fast && self.is_working(raft, id)
     }
 
-    /// The fastest follower, if the leader's disk has lacked committed entries for an election
-    /// timeout, and a majority is faster.
+    /// The fastest follower, if the leader's disk has lacked committed entries for too long, and a
+    /// majority is faster.
     ///
     /// A successor that has not won may be cut off from the others, and each try costs an election.
     /// So only a stalled leader chooses the same successor again.
@@ -124,7 +142,10 @@ impl Leadership {
         connected_since: &BTreeMap<MemberId, Tick>,
         tried: &BTreeSet<MemberId>,
     ) -> Option<MemberId> {
-        if self.behind_commit.waiting() < raft.timeout_ticks() {
+        // Each election restarts all TTLs, so a single short stall must not cause an election.
+        let timeout = raft.timeout_ticks();
+        let wait_max = if self.own_disk.last() >= timeout { timeout } else { 2 * timeout };
+        if self.behind_commit.waiting() < wait_max {
             return None;
         }
         let mut faster = successors(raft, connected_since);
@@ -132,10 +153,31 @@ impl Leadership {
         if !self.is_majority(faster.len()) {
             return None;
         }
-        if self.own_disk.waiting() < self.request_timeout {
+        if !self.is_own_disk_stalled() {
             faster.retain(|id| !tried.contains(id));
         }
         faster.into_iter().min_by_key(|id| (tried.contains(id), self.followers[id].disk.time()))
+    }
+
+    /// A follower to take over from a stalled store, if a majority works and has the whole log.
+    /// That majority must do without this member, which refuses further entries.
+    pub(super) fn caught_up_successor(
+        &self,
+        raft: &Raft<LogStore>,
+        connected_since: &BTreeMap<MemberId, Tick>,
+        tried: &BTreeSet<MemberId>,
+    ) -> Option<MemberId> {
+        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
+            return None;
+        }
+        let has_whole_log =
+            |id| raft.progress(id).is_some_and(|it| it.matched == raft.last_index().get());
+        let mut caught_up = successors(raft, connected_since);
+        caught_up.retain(|id| self.is_working(raft, *id) && has_whole_log(*id));
+        if !self.is_majority(caught_up.len()) {
+            return None;
+        }
+        caught_up.into_iter().min_by_key(|id| tried.contains(id))
     }
 
     fn hand_over(
@@ -156,20 +198,31 @@ impl Leadership {
     }
 
     /// Whether nothing has committed for a request timeout, although a majority may work: the
-    /// followers with working disks, together with the followers that the leader cannot reach. The
+    /// members with working disks, together with the followers that the leader cannot reach. The
     /// leader then owes its quorum to a hung disk, and its heartbeats prevent an election.
     fn is_blocking_others(&self, raft: &Raft<LogStore>) -> bool {
         let wait = self.commits.waiting();
-        if wait < self.request_timeout {
+        if wait < self.request_timeout || !self.needs_stalled_member() {
             return false;
         }
-        let mut may_work = 0;
-        for (id, follower) in &self.followers {
-            if follower.silence >= self.request_timeout || self.is_faster(raft, *id, wait) {
-                may_work += 1;
-            }
+        let silent =
+            self.followers.values().filter(|it| it.silence >= self.request_timeout).count();
+        let working = self.followers.keys().filter(|id| self.is_faster(raft, **id, wait)).count();
+        // This member can support only a successor that it reaches.
+        let can_follow = working > 0 && !self.is_own_disk_stalled();
+        self.is_majority(silent + working + usize::from(can_follow))
+    }
+
+    /// Whether the members that respond, including the leader, are a majority only together with a
+    /// stalled member. A follower that catches up is not stalled, however long it takes.
+    fn needs_stalled_member(&self) -> bool {
+        let mut responding = 1;
+        let mut stalled = usize::from(self.is_own_disk_stalled());
+        for follower in self.followers.values().filter(|it| it.silence < self.request_timeout) {
+            responding += 1;
+            stalled += usize::from(follower.is_stalled);
         }
-        self.is_majority(may_work)
+        stalled > 0 && !self.is_majority(responding - stalled)
     }
 
     /// Whether a transfer gets another tick for its target's syncs. A transfer blocks writes, so a

@@ -6,54 +6,29 @@
 //! - Timers would expire while the messages that they wait for still wait for a disk. So a slow
 //!   sync stops the election timer.
 //! - A member with a hung disk still sends and answers heartbeats, so raft takes it for healthy. So
-//!   each member times its own disk (`own_disk`), and a leader also times its followers' disks
-//!   (`leadership`).
+//!   each member times its own disk (`own_disk`), and reports a stall to its leader. The leader
+//!   also times its store (`own_store`), and decides whether to give way (`leadership`).
 //!
 //! A disk is *slow* while an append has waited for more than a heartbeat interval. It is *stalled*
-//! instead when appends wait, and none has finished for a request timeout. The leader times its
-//! followers' fsyncs by their acknowledgements. A follower is *faster* if its fsync takes at most a
-//! third of the time that the leader has been waiting.
+//! instead when appends wait, and none has finished for a request timeout.
 //!
-//! - The disk of a follower or candidate is slow: the member stops its election timer, as in etcd.
-//!   Reason: its votes and vote requests still wait for the disk.
-//! - A vote arrives after the candidate's election timeout, in the same term: the member counts the
-//!   vote. Reason: a slow voter would be too late in every election.
-//! - A voter syncs its vote: the member ignores pre-votes. Reason: its answer would depose the
-//!   winner.
-//! - Committed entries have waited an election timeout for the leader's fsync, and a majority of
-//!   the voters is faster: the member transfers the leadership to the fastest follower, and steps
-//!   down if that fails. Reason: the leader's own clients wait.
-//! - A transfer to a follower has failed, and that follower has not led since: the leader tries it
-//!   again only if the leader's disk is stalled. Reason: the follower may reach no majority, and
-//!   each try costs an election.
-//! - Nothing has committed for a request timeout, and the faster and the unreachable followers
-//!   together are a majority of the voters: the member steps down. Reason: a hung member answers
-//!   heartbeats, and so keeps a useless leader in office.
-//! - The leader and the target of a transfer have slow disks: the member allows the transfer four
-//!   more fsyncs, at most a request timeout. Reason: the target must catch up and sync its vote.
-//! - The leader's disk is slow, and a peer runs etcd: the member puts off a failing quorum check,
-//!   at most for a request timeout. Reason: etcd answers no heartbeats during its own fsync.
-//! - The last fsync took 50 ms or more: the member lets WalWriter write for that long before the
-//!   next fsync. Reason: a vote would wait behind an fsync for each MiB of backlog.
-//! - The disk is stalled: the member fails `/health` and `/readyz`, and drops new messages that
-//!   would wait for the disk. Reason: it stores nothing, and the messages would fill its memory.
-//! - The disk is stalled while the others commit: the member refuses reads, writes and watches
-//!   whose client requires a leader, and ends such streams after three election timeouts. It still
-//!   forwards keep-alives. Reason: their clients then move to another member.
+//! `docs/internals/ELECTIONS.md` lists each rule with its reason and its test.
 
 mod late_votes;
 mod leadership;
 mod own_disk;
+mod own_store;
 mod pace;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
 
 pub(super) use self::late_votes::LateVotes;
 use self::leadership::Leadership;
 use self::own_disk::OwnDisk;
+use self::own_store::OwnStore;
 use self::pace::Pace;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
@@ -65,6 +40,7 @@ use crate::{LogIndex, MemberId};
 pub(super) struct SlowDisks {
     request_timeout: Ticks,
     pub(super) own: OwnDisk,
+    store: OwnStore,
     /// Whether a peer runs etcd, which answers no heartbeats during an fsync.
     pub(super) has_etcd_peers: bool,
     /// The highest commit index in a leader's append message. Unlike raft's commit index, it also
@@ -82,6 +58,7 @@ impl SlowDisks {
         Self {
             request_timeout: settings.request_timeout_ticks,
             own: OwnDisk::new(settings),
+            store: OwnStore::new(settings),
             has_etcd_peers: false,
             announced_commit: LogIndex::ZERO,
             commits: Pace::default(),
@@ -96,9 +73,11 @@ impl SlowDisks {
         &mut self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
+        is_backlog_full: bool,
     ) {
         let raft = &node.raft;
         self.own.tick();
+        self.store.tick(raft, is_backlog_full);
         self.commits.tick(self.known_commit(raft), raft.last_index());
         if raft.state != StateRole::Leader {
             self.leadership = None;
@@ -111,6 +90,37 @@ impl SlowDisks {
             self.leadership.get_or_insert_with(|| Leadership::new(term, self.request_timeout));
         let peers_may_be_syncing = self.has_etcd_peers && self.own.is_slow();
         leadership.tick(node, connected_since, &mut self.tried_successors, peers_may_be_syncing);
+        if self.store.wants_handover()
+            && let Some(successor) =
+                leadership.caught_up_successor(&node.raft, connected_since, &self.tried_successors)
+        {
+            tracing::warn!(to = %successor, "the store is stalled: transferring the leadership");
+            node.transfer_leader(successor.get());
+            self.tried_successors.insert(successor);
+            self.store.begin_handover();
+        }
+    }
+
+    /// Sets `reject` in the heartbeat responses of a stalled member. raft-rs and etcd ignore that
+    /// field. Missing acknowledgements would not tell the leader a hung disk from a narrow link.
+    pub(super) fn report_stall(&self, outgoing: &mut [Message]) {
+        if !self.own.is_stalled() {
+            return;
+        }
+        for message in outgoing {
+            if message.msg_type() == MessageType::MsgHeartbeatResponse {
+                message.reject = true;
+            }
+        }
+    }
+
+    /// Notes whether a follower reports a stall; see [`Self::report_stall`].
+    pub(super) fn record_heartbeat_response(&mut self, response: &Message) {
+        if let Some(leadership) = &mut self.leadership
+            && leadership.term.get() == response.term
+        {
+            leadership.set_stalled(MemberId::new(response.from), response.reject);
+        }
     }
 
     /// Whether raft's election timer stands still in this tick. On a leader, that timer triggers

@@ -33,6 +33,7 @@ pub(super) fn settings(applied: u64) -> RaftSettings {
         applied: LogIndex::new(applied),
         run: 1,
         request_timeout_ticks: Ticks::new(50),
+        store_handover_ticks: Ticks::new(6000),
         budgets: crate::raft_node::RaftBudgets::with_backlog(1 << 20),
         read_retry_ticks: Ticks::new(5),
         seed: 1,

@@ -1,15 +1,18 @@
 //! A simulated cluster of RaftCores in one thread, with network, disks, state machines and clients.
 //! A seed determines the whole run. The simulation checks that all members apply the same entries,
-//! that there is one leader per term, and that reads see all earlier acknowledged writes.
+//! that each term is led once, and that reads see all earlier acknowledged writes.
 
 mod clients;
 mod failover;
 mod faults;
 mod flow_control;
 mod messages;
+mod narrow_links;
 mod scenarios;
+mod sequences;
 mod slow_disks;
 mod snapshots;
+mod stalled_stores;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,6 +23,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use self::clients::Clients;
+use self::narrow_links::NarrowLink;
 use self::storage::{ApplyTask, Disk, State, Write};
 use crate::cluster::{MemberChange, MemberInfo};
 use crate::raft_node::SnapshotHold;
@@ -30,7 +34,27 @@ use crate::{LogIndex, MemberId, Term};
 
 pub(super) const ELECTION_TICKS: usize = 10;
 const REQUEST_TIMEOUT_TICKS: u64 = 70;
+const STALL_TICKS: usize = REQUEST_TIMEOUT_TICKS as usize;
+const STORE_HANDOVER_TICKS: usize = 6 * STALL_TICKS;
 const BACKLOG_BYTES_MAX: u64 = 64 << 10;
+
+/// The settings that all members of a cluster share.
+#[derive(Clone, Copy)]
+struct Options {
+    snapshot_count: u64,
+    election_ticks: usize,
+    request_timeout_ticks: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            snapshot_count: 1000,
+            election_ticks: ELECTION_TICKS,
+            request_timeout_ticks: REQUEST_TIMEOUT_TICKS,
+        }
+    }
+}
 
 #[derive(Default)]
 struct Member {
@@ -59,13 +83,17 @@ struct Sim {
     network: VecDeque<Message>,
     /// Links that lose all messages, each as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
+    /// Links on which large messages take time, by their receiver.
+    narrow_links: BTreeMap<u64, NarrowLink>,
     /// The data of each entry that at least one member has applied, by log index.
     applied: BTreeMap<LogIndex, Bytes>,
     /// Leaders by term.
     leaders: BTreeMap<Term, u64>,
+    /// The terms whose leader has sent entries or heartbeats.
+    announced_terms: BTreeSet<Term>,
     clients: Clients,
     snapshots_installed: u64,
-    snapshot_count: u64,
+    options: Options,
     pre_vote: bool,
     /// Hash of all sent messages.
     trace: u64,
@@ -74,26 +102,28 @@ struct Sim {
 impl Sim {
     /// A new cluster with these members, all running.
     fn new(seed: u64, voters: &[u64]) -> Self {
-        Self::with_snapshot_count(seed, voters, 1000)
+        Self::with_options(seed, voters, Options::default())
     }
 
     /// A new cluster whose members keep only a few entries in memory.
     fn with_short_logs(seed: u64, voters: &[u64]) -> Self {
-        Self::with_snapshot_count(seed, voters, 10)
+        Self::with_options(seed, voters, Options { snapshot_count: 10, ..Options::default() })
     }
 
-    fn with_snapshot_count(seed: u64, voters: &[u64], snapshot_count: u64) -> Self {
+    fn with_options(seed: u64, voters: &[u64], options: Options) -> Self {
         let mut sim = Self {
             rng: StdRng::seed_from_u64(seed),
             seed,
             members: BTreeMap::new(),
             network: VecDeque::new(),
             cut: BTreeSet::new(),
+            narrow_links: BTreeMap::new(),
             applied: BTreeMap::new(),
             leaders: BTreeMap::new(),
+            announced_terms: BTreeSet::new(),
             clients: Clients::default(),
             snapshots_installed: 0,
-            snapshot_count,
+            options,
             pre_vote: true,
             trace: 0,
         };
@@ -126,15 +156,16 @@ impl Sim {
     fn settings(&self, id: u64) -> RaftSettings {
         RaftSettings {
             member_id: MemberId::new(id),
-            election_ticks: Ticks::from_raft(ELECTION_TICKS),
+            election_ticks: Ticks::from_raft(self.options.election_ticks),
             pre_vote: self.pre_vote,
             serves_as_learner: true,
             campaign_at_once: true,
-            snapshot_count: self.snapshot_count,
-            catchup_entries: self.snapshot_count / 2,
+            snapshot_count: self.options.snapshot_count,
+            catchup_entries: self.options.snapshot_count / 2,
             applied: LogIndex::ZERO,
             run: 0,
-            request_timeout_ticks: Ticks::new(REQUEST_TIMEOUT_TICKS),
+            request_timeout_ticks: Ticks::new(self.options.request_timeout_ticks),
+            store_handover_ticks: Ticks::from_raft(STORE_HANDOVER_TICKS),
             budgets: crate::raft_node::RaftBudgets::with_backlog(BACKLOG_BYTES_MAX),
             read_retry_ticks: Ticks::new(5),
             seed: self.seed,
@@ -166,9 +197,12 @@ impl Sim {
     fn carry_out(&mut self, id: u64, effects: Effects<State>) {
         let member = self.members.get_mut(&id).unwrap();
         if let Some(status) = effects.status {
-            if status.is_leader {
+            let was_leader = member.status.is_leader && member.status.term == status.term;
+            if status.is_leader && !was_leader {
                 let leader = *self.leaders.entry(status.term).or_insert(id);
                 assert_eq!(leader, id, "term {} has two leaders", status.term);
+                let is_announced = self.announced_terms.contains(&status.term);
+                assert!(!is_announced, "term {} is led twice", status.term);
             }
             member.status = status;
         }
@@ -177,11 +211,17 @@ impl Sim {
         member.writes.extend(effects.release.map(Write::Release));
         member.apply_tasks.extend(effects.committed.into_iter().map(ApplyTask::Apply));
         member.apply_tasks.extend(effects.install.map(ApplyTask::Install));
-        for message in &effects.messages {
+        for message in effects.messages {
             assert_eq!(message.from, id);
-            self.trace = hash(self.trace, message);
+            self.trace = hash(self.trace, &message);
+            if matches!(message.msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat) {
+                self.announced_terms.insert(Term::new(message.term));
+            }
+            match self.narrow_links.get_mut(&message.to) {
+                Some(link) => self.network.extend(link.pass_or_queue(message)),
+                None => self.network.push_back(message),
+            }
         }
-        self.network.extend(effects.messages);
         if let Some(fatal) = effects.fatal {
             member.fatal = Some(fatal);
             self.crash(id, 0);
@@ -293,9 +333,8 @@ impl Sim {
 
     fn tick(&mut self, id: u64) {
         let running = self.running();
-        let connected = running.into_iter().filter(|other| {
-            *other != id && !self.cut.contains(&(id, *other)) && !self.cut.contains(&(*other, id))
-        });
+        let connected =
+            running.into_iter().filter(|other| *other != id && self.is_linked(id, *other));
         let connected: Vec<MemberId> = connected.map(MemberId::new).collect();
         self.step(id, |core, _| {
             core.set_connected(connected);
@@ -341,6 +380,9 @@ impl Sim {
     /// Ticks all running members, and runs until the cluster is idle. Drops the messages for which
     /// `is_lost` returns true.
     fn run_tick_dropping(&mut self, is_lost: impl FnMut(&Message) -> bool) {
+        for link in self.narrow_links.values_mut() {
+            self.network.extend(link.tick());
+        }
         for id in self.running() {
             self.tick(id);
         }
@@ -383,9 +425,23 @@ impl Sim {
         self.leader().unwrap()
     }
 
+    /// The running members other than `leader`.
+    fn followers(&self, leader: u64) -> Vec<u64> {
+        self.running().into_iter().filter(|id| *id != leader).collect()
+    }
+
     /// The id of a running member that is not in `excluded`.
     fn other_than(&self, excluded: &[u64]) -> u64 {
         self.running().into_iter().find(|id| !excluded.contains(id)).unwrap()
+    }
+
+    /// Whether messages pass in both directions.
+    fn is_linked(&self, one: u64, other: u64) -> bool {
+        !self.cut.contains(&(one, other)) && !self.cut.contains(&(other, one))
+    }
+
+    fn cut_link(&mut self, one: u64, other: u64) {
+        self.cut.extend([(one, other), (other, one)]);
     }
 
     fn isolate(&mut self, id: u64) {
@@ -398,6 +454,14 @@ impl Sim {
     fn heal(&mut self) {
         self.cut.clear();
     }
+}
+
+/// A cluster whose members have all entries, and its leader.
+fn settled(seed: u64, voters: &[u64]) -> (Sim, u64) {
+    let mut sim = Sim::new(seed, voters);
+    let leader = sim.wait_for_leader();
+    sim.run_ticks(2);
+    (sim, leader)
 }
 
 fn hash(trace: u64, message: &Message) -> u64 {

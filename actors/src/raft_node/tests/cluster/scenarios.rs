@@ -303,8 +303,8 @@ fn leader_transfers_leadership_when_its_disk_stalls() {
         !sim.clients.is_acknowledged(write),
         "the leader does not apply an entry before it is durable"
     );
-    sim.run_ticks(ELECTION_TICKS + 1);
-    assert_ne!(sim.leader(), Some(leader), "it transfers after an election timeout");
+    sim.run_ticks(2 * ELECTION_TICKS + 1);
+    assert_ne!(sim.leader(), Some(leader), "it transfers after two election timeouts");
     sim.run_ticks(20 * ELECTION_TICKS);
     assert_ne!(sim.leader(), Some(leader), "it does not campaign while its disk stalls");
     let follower = sim.other_than(&[leader]);
@@ -323,7 +323,7 @@ fn leader_with_stalled_disk_steps_down_when_transfer_fails() {
     sim.members.get_mut(&leader).unwrap().is_disk_stalled = true;
     sim.write(leader);
     // Drop each `MsgTimeoutNow`, so that the transfer fails. All other messages are delivered.
-    for _ in 0..3 * ELECTION_TICKS {
+    for _ in 0..4 * ELECTION_TICKS {
         sim.run_tick_dropping(|message| message.msg_type() == MessageType::MsgTimeoutNow);
     }
     assert!(!sim.status(leader).is_leader);
@@ -493,7 +493,7 @@ fn writes_succeed_when_the_leaders_disk_stalls_on_a_committed_removal() {
         sim.run_until_idle();
         assert!(sim.clients.is_acknowledged(write), "removal of {removed}");
 
-        sim.run_ticks(ELECTION_TICKS + 1);
+        sim.run_ticks(2 * ELECTION_TICKS + 1);
         assert_ne!(sim.wait_for_leader(), leader, "removal of {removed}");
     }
 }

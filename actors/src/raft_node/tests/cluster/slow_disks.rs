@@ -6,13 +6,12 @@ use raft::StateRole;
 use raft::eraftpb::{ConfChangeType, MessageType};
 
 use super::storage::Write;
-use super::{ELECTION_TICKS, REQUEST_TIMEOUT_TICKS, Sim};
+use super::{ELECTION_TICKS, STALL_TICKS, Sim, settled};
 use crate::MemberId;
 use crate::raft_node::RaftInbound;
 use crate::raft_node::flow_control::APPEND_WINDOW;
 
 const SLOW_SYNC_TICKS: usize = ELECTION_TICKS + 3;
-const STALL_TICKS: usize = REQUEST_TIMEOUT_TICKS as usize;
 /// The sync time of a hung disk.
 const HUNG: usize = 1_000_000;
 
@@ -71,18 +70,6 @@ impl Disks {
             self.now += 1;
         }
     }
-}
-
-/// A cluster whose members have all entries, and its leader.
-fn settled(seed: u64, voters: &[u64]) -> (Sim, u64) {
-    let mut sim = Sim::new(seed, voters);
-    let leader = sim.wait_for_leader();
-    sim.run_ticks(2);
-    (sim, leader)
-}
-
-fn cut(sim: &mut Sim, one: u64, other: u64) {
-    sim.cut.extend([(one, other), (other, one)]);
 }
 
 /// Lets a stalled disk carry out its next `count` writes.
@@ -269,12 +256,12 @@ fn leader_stays_when_the_other_disks_are_not_much_faster() {
 
 #[test]
 fn leader_hands_over_when_the_other_disks_are_much_faster() {
-    for (own, others) in [(13, 0), (50, 7), (HUNG, 7), (HUNG, 13), (HUNG, 25)] {
+    for (own, others) in [(23, 0), (50, 7), (HUNG, 7), (HUNG, 13), (HUNG, 25)] {
         for write_interval in [1, 100] {
             let (mut sim, leader) = settled(15, &[1, 2, 3]);
             let term = sim.status(leader).term.get();
             let disks = Disks::new(&mut sim, |id| if id == leader { own } else { others });
-            disks.with_writes(write_interval).run(&mut sim, ELECTION_TICKS + 2 + 8 * others);
+            disks.with_writes(write_interval).run(&mut sim, 2 * ELECTION_TICKS + 2 + 8 * others);
             let elected_in = sim.leader().map(|id| sim.status(id).term.get());
             assert_eq!(elected_in, Some(term + 1), "{own} beside {others}, {write_interval}");
             assert_ne!(sim.leader(), Some(leader));
@@ -283,12 +270,34 @@ fn leader_hands_over_when_the_other_disks_are_much_faster() {
 }
 
 #[test]
+fn steadily_slow_leader_hands_over_during_its_second_sync() {
+    for write_interval in [1, 100] {
+        let (mut sim, leader) = settled(15, &[1, 2, 3]);
+        let disks = Disks::new(&mut sim, |id| if id == leader { SLOW_SYNC_TICKS } else { 0 });
+        let second_sync_at = write_interval.max(SLOW_SYNC_TICKS);
+        disks.with_writes(write_interval).run(&mut sim, second_sync_at + SLOW_SYNC_TICKS);
+        assert!(sim.leader().is_some_and(|id| id != leader), "{write_interval}");
+    }
+}
+
+#[test]
+fn leader_stays_when_short_stalls_repeat() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    for stall_ticks in ELECTION_TICKS..2 * ELECTION_TICKS {
+        let stalled = Disks::new(&mut sim, |id| if id == leader { HUNG } else { 0 });
+        stalled.with_writes(1).run(&mut sim, stall_ticks - 1);
+        Disks::new(&mut sim, |_| 0).with_writes(1).run(&mut sim, ELECTION_TICKS);
+    }
+    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
+}
+
+#[test]
 fn slow_leader_stays_when_no_successor_reaches_a_majority() {
     let (mut sim, leader) = settled(15, &[1, 2, 3, 4, 5]);
     let followers: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
     for one in &followers {
         for other in &followers {
-            cut(&mut sim, *one, *other);
+            sim.cut_link(*one, *other);
         }
     }
     let mut disks = Disks::new(&mut sim, |id| if id == leader { 25 } else { 0 }).with_writes(2);
@@ -308,7 +317,7 @@ fn leader_hands_over_again_to_successors_that_have_led() {
     let (mut sim, leader) = settled(15, &[1, 2, 3]);
     for round in 0..4 {
         let disks = Disks::new(&mut sim, |id| if id == leader { HUNG } else { 0 });
-        disks.with_writes(2).run(&mut sim, ELECTION_TICKS + 4);
+        disks.with_writes(2).run(&mut sim, 2 * ELECTION_TICKS + 4);
         let successor = sim.leader().unwrap();
         assert_ne!(successor, leader, "round {round}");
 
@@ -329,7 +338,7 @@ fn past_stall_of_a_follower_does_not_keep_a_hung_leader() {
 
     let mut disks = Disks::new(&mut sim, |id| if id == leader { HUNG } else { 0 });
     sim.write(leader);
-    disks.run(&mut sim, ELECTION_TICKS + 2);
+    disks.run(&mut sim, 2 * ELECTION_TICKS + 2);
     assert!(sim.leader().is_some_and(|id| id != leader));
 }
 
@@ -366,6 +375,7 @@ fn slow_leader_that_is_cut_off_steps_down_and_confirms_nothing() {
         sim.read(leader);
         disks.run(&mut sim, 2 * ELECTION_TICKS);
         assert_eq!(sim.status(leader).is_leader, has_etcd_peers);
+        assert_eq!(sim.status(leader).is_quorum_check_delayed, has_etcd_peers);
         disks.run(&mut sim, STALL_TICKS);
         assert!(!sim.status(leader).is_leader);
         assert_eq!(sim.clients.reads_done, 0);
@@ -380,13 +390,25 @@ fn leader_steps_down_when_it_owes_its_quorum_to_a_hung_disk() {
         let (reached, cut_off) = followers.split_at(followers.len() / 2);
         let hung = if reached.len() == 1 { leader } else { reached[0] };
         for id in cut_off {
-            cut(&mut sim, leader, *id);
+            sim.cut_link(leader, *id);
         }
         let disks = Disks::new(&mut sim, |id| if id == hung { HUNG } else { 0 });
         disks.with_writes(2).run(&mut sim, STALL_TICKS + 5 * ELECTION_TICKS);
         let write = sim.write(cut_off[0]);
         sim.run_until_idle();
         assert!(sim.clients.is_acknowledged(write), "{voters:?}");
+    }
+}
+
+#[test]
+fn leader_stays_beside_a_dead_follower_when_no_other_member_could_do_better() {
+    for (voters, sync_ticks) in [(&[1, 2, 3][..], HUNG), (&[1, 2, 3, 4], STALL_TICKS - 5)] {
+        let (mut sim, leader) = settled(15, voters);
+        sim.crash(sim.other_than(&[leader]), 0);
+        let sick = sim.other_than(&[leader]);
+        let disks = Disks::new(&mut sim, |id| if id == sick { sync_ticks } else { 0 });
+        disks.with_writes(2).run(&mut sim, 4 * STALL_TICKS);
+        assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1), "{voters:?}");
     }
 }
 

@@ -212,6 +212,7 @@ impl State {
                 learners.push(id);
                 true
             }
+            ConfChangeType::RemoveNode if *voters == [id] => false,
             ConfChangeType::RemoveNode if voters.contains(&id) || learners.contains(&id) => {
                 voters.retain(|voter| *voter != id);
                 learners.retain(|learner| *learner != id);

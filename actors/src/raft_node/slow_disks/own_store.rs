@@ -1,0 +1,65 @@
+//! Times this member's store. With `--wal-dir`, the store's disk can hang while the log's disk
+//! works. A leader then takes proposals until its backlog is full, and so stops all writes.
+
+use raft::Raft;
+
+use super::pace::Pace;
+use crate::MemberId;
+use crate::raft_node::log_store::LogStore;
+use crate::raft_node::settings::RaftSettings;
+use crate::raft_node::tick::Ticks;
+use crate::raft_node::typed::TypedRaft;
+
+#[derive(Debug)]
+pub(super) struct OwnStore {
+    request_timeout: Ticks,
+    handover_interval: Ticks,
+    applies: Pace,
+    /// Whether this member leads with a full backlog, and has applied nothing for a request timeout.
+    is_stalled: bool,
+    /// The time until the store may cause another transfer of the leadership.
+    handover_pause: Ticks,
+    is_handing_over: bool,
+}
+
+impl OwnStore {
+    pub(super) fn new(settings: &RaftSettings) -> Self {
+        Self {
+            request_timeout: settings.request_timeout_ticks,
+            handover_interval: settings.store_handover_ticks,
+            applies: Pace::default(),
+            is_stalled: false,
+            handover_pause: Ticks::ZERO,
+            is_handing_over: false,
+        }
+    }
+
+    pub(super) fn tick(&mut self, raft: &Raft<LogStore>, is_backlog_full: bool) {
+        // Entries that wait for the log's disk say nothing about the store.
+        let applicable = raft.committed_index().min(raft.persisted_index());
+        self.applies.tick(raft.applied_index(), applicable);
+        let is_stalled = is_backlog_full && self.applies.waiting() >= self.request_timeout;
+        if is_stalled && !self.is_stalled {
+            tracing::warn!("the store is stalled: it applies nothing, and holds back proposals");
+        }
+        self.is_stalled = is_stalled;
+
+        self.handover_pause = self.handover_pause.saturating_sub(Ticks::ONE);
+        let has_successor = ![MemberId::NONE, raft.own_id()].contains(&raft.leader());
+        if has_successor && std::mem::take(&mut self.is_handing_over) {
+            self.handover_pause = self.handover_interval;
+        } else if self.handover_pause == Ticks::ZERO {
+            self.is_handing_over = false;
+        }
+    }
+
+    pub(super) fn wants_handover(&self) -> bool {
+        self.is_stalled && self.handover_pause == Ticks::ZERO
+    }
+
+    /// A transfer that has not succeeded within a request timeout may be repeated.
+    pub(super) fn begin_handover(&mut self) {
+        self.is_handing_over = true;
+        self.handover_pause = self.request_timeout;
+    }
+}
