@@ -226,6 +226,12 @@ impl Mvcc {
         self.stalled_since.is_some()
     }
 
+    /// Whether the lease exists.
+    #[cfg(feature = "sim")]
+    pub fn has_lease(&self, id: i64) -> bool {
+        self.store.leases().contains(id)
+    }
+
     /// Whether the mailboxes of the other actors have room for all messages that one call of `step`
     /// can send. `step` blocks on a full mailbox, so the simulator waits until this is true.
     #[cfg(feature = "sim")]

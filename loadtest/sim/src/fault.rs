@@ -82,8 +82,9 @@ pub(crate) enum Fault {
     CrashVoter { downtime: Nanos },
     /// Ends [`Fault::CrashVoter`].
     EndVoterCrash,
-    /// The leader is cut off from the other members, but not from clients.
-    IsolateLeader { duration: Nanos },
+    /// The leader is cut off from the other members, but not from clients. The companion stays on
+    /// the leader's side.
+    IsolateLeader { companion: Option<u64>, duration: Nanos },
     /// The connections between the leader and this many followers are reset, and new ones refused.
     RefuseLeader { followers: usize, duration: Nanos },
     /// Ends [`Fault::RefuseLeader`] in these directions.

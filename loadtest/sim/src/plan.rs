@@ -257,7 +257,10 @@ fn draw_fault(
             let downtime = rng.random_range(SECOND..4 * SECOND);
             (Fault::CrashVoter { downtime }, until(Fault::EndVoterCrash))
         }
-        FaultKind::IsolateLeader => (Fault::IsolateLeader { duration }, None),
+        FaultKind::IsolateLeader => {
+            let companion = (members >= 5 && rng.random_bool(0.7)).then_some(member);
+            (Fault::IsolateLeader { companion, duration }, None)
+        }
         FaultKind::RefuseLeader => {
             let followers = rng.random_range(1..=members) as usize;
             (Fault::RefuseLeader { followers, duration }, None)

@@ -109,7 +109,8 @@ pub fn run(settings: &Settings) -> Outcome {
     let trace = Trace::new(settings.verbose);
     let mut world =
         World::new(RandomSource::seeded(rng.random()), config, plan.fault_profile.clone(), trace);
-    world.bootstrap(members);
+    let has_replica = members == 2 && rng.random_bool(0.5);
+    world.bootstrap(members, members - u64::from(has_replica));
     schedule_faults(&mut world, &plan.faults, &settings.without);
     add_clients(&mut world, &mut rng, settings.profile, members);
     world.run_until(settings.span);
@@ -189,7 +190,8 @@ fn check_liveness(world: &mut World, profile: Profile, rng: &mut StdRng) {
 /// Returns the voters, once all members use the same configuration.
 fn settle_voters(world: &mut World, profile: Profile) -> Vec<u64> {
     if profile != Profile::Membership {
-        return world.active_members();
+        let founders = world.members[&1].initial_state.cluster();
+        return founders.voters().map(|member| member.id.get()).collect();
     }
     recover(world);
     let Some(view) = world.latest_view() else { return Vec::new() };

@@ -18,7 +18,7 @@ pub(crate) use lease_holder::{EXPIRY_DELAY_MAX, LeaseHolder};
 pub(crate) use lock::LockClient;
 pub(crate) use maintenance::MaintenanceClient;
 pub(crate) use membership::MembershipClient;
-pub(crate) use steady::{RENEWAL, SteadyClient};
+pub(crate) use steady::{ABANDONED_LEASE, RENEWAL, SteadyClient};
 pub(crate) use watcher::Watcher;
 
 use crate::request::{CallId, Failure, Reply};

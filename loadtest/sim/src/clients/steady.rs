@@ -1,5 +1,5 @@
 //! The client of the lasting faults. It writes and renews a lease at a steady pace, without waiting
-//! for responses. It may also make one membership change.
+//! for responses. It abandons a second lease, and may make one membership change.
 
 use castd_actors::cluster::MemberChange;
 use castd_check::Recording;
@@ -13,6 +13,8 @@ use crate::world::World;
 
 /// The name under which the monitor counts this client's renewals.
 pub(crate) const RENEWAL: &str = "lease renewed under lasting faults";
+/// The id of a lease that is granted just before the renewed lease, and never renewed.
+pub(crate) const ABANDONED_LEASE: i64 = i64::MAX;
 
 const REQUEST_TIMEOUT: Nanos = 8 * SECOND;
 const RENEWAL_INTERVAL: Nanos = SECOND;
@@ -97,8 +99,10 @@ impl Client for SteadyClient {
             self.renew_at = world.now + RENEWAL_INTERVAL;
             let id = lease_id(number, 1);
             if self.renewed_at.is_none() {
-                let grant = Op::LeaseGrant(LeaseGrantRequest { ttl: TTL_S, id });
-                call_leader(world, number, Request::Write(grant));
+                for id in [ABANDONED_LEASE, id] {
+                    let grant = Op::LeaseGrant(LeaseGrantRequest { ttl: TTL_S, id });
+                    call_leader(world, number, Request::Write(grant));
+                }
             }
             call_all(world, number, &Request::KeepAlive(id));
         }

@@ -1,8 +1,9 @@
 //! Demands progress while faults last.
 //!
-//! A majority of the voters runs and is connected, but its disks may stay slow. The other members
-//! stay dead, hung or partly cut off. After a time to settle, the cluster must commit writes, renew
-//! a lease, and keep its leader.
+//! A majority of the voters runs and is connected, but its disks may stay slow, and one of its
+//! members may be far behind on a narrow link. The other members stay dead, hung or partly cut off.
+//! After a time to settle, the cluster must commit writes, renew a lease, end an abandoned lease,
+//! and keep its leader.
 
 mod schedule;
 
@@ -13,15 +14,20 @@ use castd_actors::{LogIndex, Term};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use self::schedule::{ONSET, Schedule};
-use crate::clients::{RENEWAL, SteadyClient};
+use self::schedule::{CatchUp, FOREVER, ONSET, Schedule};
+use crate::clients::{ABANDONED_LEASE, RENEWAL, SteadyClient};
+use crate::fault::Fault;
 use crate::member::ELECTION;
 use crate::time::{Nanos, SECOND, seconds};
-use crate::world::{Event, World};
+use crate::world::{Event, NarrowLink, World};
 
 /// The time to settle is the sum of this many election timeouts, and this many slowest syncs.
 const SETTLING_TIMEOUTS: u64 = 30;
 const SETTLING_SYNCS: u64 = 10;
+/// A catch-up adds this many of its transfers, because each new leader begins anew.
+const SETTLING_TRANSFERS: u64 = 4;
+/// How long the member that has to catch up is down.
+const ABSENCE: Nanos = 10 * SECOND;
 /// Each window must have a commit and a renewal.
 const WINDOW: Nanos = 15 * SECOND;
 const WINDOWS: u64 = 4;
@@ -41,7 +47,8 @@ pub(crate) fn check(world: &mut World, voters: &[u64], rng: &mut StdRng) {
     begin(world, &schedule, rng);
     let settling_time =
         SETTLING_TIMEOUTS * ELECTION.as_nanos() as Nanos + SETTLING_SYNCS * schedule.slowest_sync();
-    run_for(world, ONSET + settling_time);
+    let transfer_time = schedule.catch_up.map_or(0, |it| it.transfer_time);
+    run_for(world, ONSET + settling_time + SETTLING_TRANSFERS * transfer_time);
 
     let settled = progress(world, &schedule.majority);
     for _ in 0..WINDOWS {
@@ -63,6 +70,12 @@ pub(crate) fn check(world: &mut World, voters: &[u64], rng: &mut StdRng) {
         let text = format!("from {before:?} to {after:?}, with {schedule:?}:{}", world.describe());
         return world.monitor.report(broken_promise, text);
     }
+    let processes = schedule.majority.iter().filter_map(|id| world.process(*id));
+    let newest = processes.max_by_key(|process| process.actors.raft_status().applied);
+    if newest.is_some_and(|process| process.mvcc.actor().has_lease(ABANDONED_LEASE)) {
+        let text = format!("with {schedule:?}:{}", world.describe());
+        return world.monitor.report("abandoned leases end while faults last", text);
+    }
     world.monitor.count("lasting faults survived");
 }
 
@@ -70,13 +83,27 @@ fn begin(world: &mut World, schedule: &Schedule, rng: &mut StdRng) {
     world.end_faults();
     world.stop_clients();
     world.trace.record(world.now, || format!("== lasting faults: {schedule:?}"));
+    let absence = if schedule.catch_up.is_some() { ABSENCE } else { 0 };
+    let change_at = world.now + absence + rng.random_range(0..ONSET);
+    let client = SteadyClient::new(schedule.write_interval, schedule.change.clone(), change_at);
+    world.add_client(Box::new(client));
+    if let Some(catch_up) = schedule.catch_up {
+        leave_behind(world, catch_up);
+    }
     world.sync_times = schedule.sync_times.clone();
+    world.checkpoint_sync_times = schedule.checkpoint_sync_times.clone();
     for (delay, fault) in &schedule.faults {
         world.schedule(*delay, Event::Fault(fault.clone()));
     }
-    let change_at = world.now + rng.random_range(0..ONSET);
-    let client = SteadyClient::new(schedule.write_interval, schedule.change.clone(), change_at);
-    world.add_client(Box::new(client));
+}
+
+fn leave_behind(world: &mut World, CatchUp { member, transfer_time }: CatchUp) {
+    world.schedule(0, Event::Fault(Fault::Kill { member, downtime: FOREVER }));
+    run_for(world, ABSENCE);
+    let backlog_end = world.latest_view().map_or(LogIndex::ZERO, |view| view.applied_index());
+    world.network.narrow_links.insert(member, NarrowLink::new(transfer_time, backlog_end));
+    world.schedule(0, Event::Start { member });
+    world.monitor.count("member left behind");
 }
 
 fn run_for(world: &mut World, duration: Nanos) {

@@ -18,7 +18,16 @@ const WRITE_INTERVALS: [Nanos; 5] = [25 * MS, 200 * MS, 200 * MS, SECOND, 4 * SE
 /// All faults begin within this time, while the disks are slow already.
 pub(super) const ONSET: Nanos = 8 * SECOND;
 /// Longer than any run.
-const FOREVER: Nanos = 3600 * SECOND;
+pub(super) const FOREVER: Nanos = 3600 * SECOND;
+const TRANSFER_TIME_MAX: Nanos = 30 * SECOND;
+
+/// A member of the majority that returns far behind when the faults begin.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CatchUp {
+    pub(super) member: u64,
+    /// The time that its backlog or a snapshot takes.
+    pub(super) transfer_time: Nanos,
+}
 
 #[derive(Debug)]
 pub(super) struct Schedule {
@@ -26,6 +35,8 @@ pub(super) struct Schedule {
     /// after `change`.
     pub(super) majority: BTreeSet<u64>,
     pub(super) sync_times: BTreeMap<u64, Nanos>,
+    pub(super) checkpoint_sync_times: BTreeMap<u64, Nanos>,
+    pub(super) catch_up: Option<CatchUp>,
     /// Each fault with the time until it begins.
     pub(super) faults: Vec<(Nanos, Fault)>,
     pub(super) change: Option<MemberChange>,
@@ -72,11 +83,35 @@ impl Schedule {
             }
         }
         let write_interval = choose(&WRITE_INTERVALS, rng);
-        Self { majority, sync_times, faults, change, write_interval }
+        let mut checkpoint_sync_times = sync_times.clone();
+        let has_separate_disks = rng.random_bool(0.3);
+        if has_separate_disks {
+            for time in checkpoint_sync_times.values_mut() {
+                *time = choose(&SYNC_TIMES, rng);
+            }
+        }
+        let member = choose(voters, rng);
+        let transfer_time = rng.random_range(SECOND..=TRANSFER_TIME_MAX);
+        let is_behind = voters.len() >= 3 && majority.contains(&member) && rng.random_bool(0.4);
+        let catch_up = is_behind.then_some(CatchUp { member, transfer_time });
+        Self {
+            majority,
+            sync_times,
+            checkpoint_sync_times,
+            catch_up,
+            faults,
+            change,
+            write_interval,
+        }
     }
 
     pub(super) fn slowest_sync(&self) -> Nanos {
-        self.sync_times.values().copied().max().unwrap_or(0)
+        self.sync_times
+            .values()
+            .chain(self.checkpoint_sync_times.values())
+            .copied()
+            .max()
+            .unwrap_or(0)
     }
 }
 

@@ -119,7 +119,7 @@ impl Runner {
         let delay_max = 2 * MS - 50 * US;
         let fault_profile = FaultProfile { delay_max, ..FaultProfile::none() };
         let mut world = World::new(RandomSource::fixed(), config, fault_profile, Trace::new(true));
-        world.bootstrap(count);
+        world.bootstrap(count, count);
         world.add_client(Box::new(ScriptClient(Rc::clone(&self.client))));
         self.world = Some(world);
         Ok(())

@@ -73,7 +73,9 @@ impl World {
             }
             Fault::CrashVoter { downtime } => self.start_voter_crash(downtime),
             Fault::EndVoterCrash => self.end_voter_crash(),
-            Fault::IsolateLeader { duration } => self.isolate_leader(duration),
+            Fault::IsolateLeader { companion, duration } => {
+                self.isolate_leader(companion, duration)
+            }
             Fault::RefuseLeader { followers, duration } => self.refuse_leader(followers, duration),
             Fault::EndRefusal(directions) => {
                 self.network.cut.remove(&directions);
@@ -155,10 +157,12 @@ impl World {
         }
     }
 
-    /// Cuts the leader off from the other members. Clients can still reach it.
-    fn isolate_leader(&mut self, duration: Nanos) {
+    /// Cuts the leader and its companion off from the other members, but not from clients.
+    fn isolate_leader(&mut self, companion: Option<u64>, duration: Nanos) {
         let Some(leader) = self.leader() else { return };
-        let directions = self.all_directions(leader);
+        let side: Vec<u64> = companion.into_iter().chain([leader]).collect();
+        let mut directions: Vec<_> = side.iter().flat_map(|id| self.all_directions(*id)).collect();
+        directions.retain(|(from, to)| side.contains(from) != side.contains(to));
         if directions.is_empty() {
             return;
         }

@@ -7,6 +7,7 @@ mod events;
 mod faults;
 mod links;
 mod monitor;
+mod narrow_link;
 mod network;
 mod processes;
 mod recovery;
@@ -22,6 +23,7 @@ use self::calls::Calls;
 pub(crate) use self::events::Event;
 use self::events::ScheduledEvent;
 pub(crate) use self::monitor::Monitor;
+pub(crate) use self::narrow_link::NarrowLink;
 use self::network::Network;
 pub(crate) use self::processes::Termination;
 use crate::clients::Client;
@@ -49,6 +51,8 @@ pub(crate) struct World {
     pub(crate) fault_profile: FaultProfile,
     /// The lasting time of a sync, by member. Each sync deviates by up to 15 %.
     pub(crate) sync_times: BTreeMap<u64, Nanos>,
+    /// The same for the checkpoints, which may have a disk of their own.
+    pub(crate) checkpoint_sync_times: BTreeMap<u64, Nanos>,
     clients: Vec<Option<Box<dyn Client>>>,
     calls: Calls,
     pub(crate) monitor: Monitor,
@@ -77,6 +81,7 @@ impl World {
             network: Network::default(),
             fault_profile,
             sync_times: BTreeMap::new(),
+            checkpoint_sync_times: BTreeMap::new(),
             clients: Vec::new(),
             calls: Calls::default(),
             monitor: Monitor::default(),
@@ -86,10 +91,12 @@ impl World {
         }
     }
 
-    /// Adds the members of a new cluster, with ids from 1 on.
-    pub(crate) fn bootstrap(&mut self, members: u64) {
+    /// Adds the members of a new cluster, with ids from 1 on. The first `voters` of them vote.
+    pub(crate) fn bootstrap(&mut self, members: u64, voters: u64) {
         let cluster = ClusterState {
-            members: (1..=members).map(|id| (MemberId::new(id), founding_member(id))).collect(),
+            members: (1..=members)
+                .map(|id| (MemberId::new(id), founding_member(id, id > voters)))
+                .collect(),
             ..ClusterState::default()
         };
         for id in 1..=members {
@@ -220,7 +227,7 @@ impl World {
             {
                 stalled + time * rng.random_range(85..=115) / 100
             }
-            ActorKind::Checkpointer if let Some(time) = lasting_sync => {
+            ActorKind::Checkpointer if let Some(time) = self.checkpoint_sync_times.get(&id) => {
                 stalled + CHECKPOINT_SYNCS * time
             }
             ActorKind::WalWriter => {
@@ -242,8 +249,8 @@ impl World {
     }
 }
 
-fn founding_member(id: u64) -> MemberInfo {
-    MemberInfo { name: format!("m{id}"), ..joining_member(id, false) }
+fn founding_member(id: u64, is_learner: bool) -> MemberInfo {
+    MemberInfo { name: format!("m{id}"), ..joining_member(id, is_learner) }
 }
 
 /// A member in the member list, before it has published its name.

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castd_actors::cluster_monitor::ComparedPeers;
 use castd_actors::mvcc::{Record, Revision};
-use castd_actors::{ClusterState, EtcdVersion, LogIndex};
+use castd_actors::{ClusterState, EtcdVersion, LogIndex, Term};
 use castd_check::{Event, FIRST_LEASE_KEY, Fingerprint, Kv, Problem, Value};
 use castd_proto::etcdserverpb::AlarmType;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 
 use super::World;
 use crate::WAIT;
@@ -38,6 +38,10 @@ pub(crate) struct Monitor {
     pub(crate) overtaken_writes: BTreeMap<Value, i64>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
+    /// The term that each process led in its last turn, by member and incarnation.
+    leading: BTreeMap<(u64, u16), Term>,
+    /// The terms from whose leader another member has heard.
+    announced_terms: BTreeSet<Term>,
     /// Processes that have refused appends, by member and incarnation.
     overloaded: BTreeSet<(u64, u16)>,
     pub(crate) fingerprints: Vec<Fingerprint>,
@@ -63,7 +67,10 @@ impl Monitor {
         *self.turns.entry(actor.name()).or_default() += 1;
     }
 
-    pub(super) fn count_message(&mut self, message: &Message) {
+    pub(super) fn record_message(&mut self, message: &Message) {
+        if matches!(message.msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat) {
+            self.announced_terms.insert(Term::new(message.term));
+        }
         *self.messages.entry(message.msg_type().as_str_name()).or_default() += 1;
     }
 
@@ -216,7 +223,7 @@ impl World {
         }
     }
 
-    /// Checks that a term has one leader.
+    /// Checks that a term has one leader, which leads it only once.
     pub(super) fn check_raft(&mut self, id: u64) {
         let Some(process) = self.process(id) else { return };
         let incarnation = process.incarnation;
@@ -225,6 +232,10 @@ impl World {
             self.monitor.count("appends refused");
         }
         if !status.is_leader {
+            self.monitor.leading.remove(&(id, incarnation));
+            return;
+        }
+        if self.monitor.leading.insert((id, incarnation), status.term) == Some(status.term) {
             return;
         }
         let before = self.monitor.leaders.insert(status.term.get(), id);
@@ -236,6 +247,10 @@ impl World {
             Some(other) if other != id => {
                 let text = format!("m{other} and m{id} lead in term {}", status.term);
                 self.monitor.report("a term has one leader", text);
+            }
+            Some(_) if self.monitor.announced_terms.contains(&status.term) => {
+                let text = format!("m{id} leads in term {} again", status.term);
+                self.monitor.report("a term is led once", text);
             }
             Some(_) => {}
         }

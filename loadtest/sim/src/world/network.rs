@@ -20,6 +20,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::World;
 use super::events::Event;
 use super::links::Link;
+use super::narrow_link::NarrowLink;
 use super::voter_crash::{VoterCrash, granted_vote};
 use crate::member::HEARTBEAT;
 use crate::request::TaskOutput;
@@ -96,6 +97,10 @@ pub(crate) struct Network {
     pub(crate) cut: CutLinks,
     /// Cut directions in which connections are refused, as by a firewall.
     pub(crate) refused: CutLinks,
+    /// By the member that catches up.
+    pub(crate) narrow_links: BTreeMap<u64, NarrowLink>,
+    /// The last vote that each member has received.
+    last_votes: BTreeMap<u64, Message>,
     /// Members whose last process has ended with a power cut. Their machines refuse nothing.
     pub(super) powered_off: BTreeSet<u64>,
     /// Members that clients cannot reach.
@@ -140,6 +145,18 @@ impl Payload {
         messages.iter().any(|(_, bytes)| decode(bytes).msg_type() == MessageType::MsgPropose)
     }
 
+    /// The earliest arrival over a narrow link.
+    fn arrival(&self, link: &mut NarrowLink, now: Nanos) -> Nanos {
+        let mut arrival = |bytes: &Bytes| link.arrival(&decode(bytes), now);
+        match self {
+            Self::Messages(all) => {
+                all.iter().map(|(_, bytes)| arrival(bytes)).fold(now, Nanos::max)
+            }
+            Self::Snapshot(message, _) => arrival(message),
+            Self::Question(..) | Self::Answer(..) => now,
+        }
+    }
+
     fn record_loss(&self, now: Nanos, trace: &mut Trace) {
         let Self::Messages(messages) = self else { return };
         for (_, message) in messages.iter() {
@@ -167,10 +184,14 @@ impl World {
         let mut outgoing = BTreeMap::new();
         let mut snapshots = Vec::new();
         let mut questions = Vec::new();
+        let mut campaigns = false;
         while let Some(batch) = process.peers.messages.try_take() {
             for message in batch {
                 match message {
                     PeerMessage::Send(messages) => {
+                        campaigns |= messages
+                            .iter()
+                            .any(|it| it.msg_type() == MessageType::MsgRequestPreVote);
                         sort_by_lane(messages, &mut outgoing, &mut snapshots);
                     }
                     PeerMessage::Members(_)
@@ -184,6 +205,9 @@ impl World {
                 }
             }
         }
+        if campaigns && self.fault_profile.duplicate_rate > 0.0 {
+            self.repeat_last_vote(id);
+        }
         self.connect_to_members(id, incarnation);
         for ((to, lane), messages) in outgoing {
             self.send(id, incarnation, to, lane, &Payload::Messages(messages.into()));
@@ -194,6 +218,14 @@ impl World {
         for (pending, question) in questions {
             self.send_question(incarnation, pending, question);
         }
+    }
+
+    /// Delivers a late copy of a vote during a pre-vote, which is when a member counts late votes.
+    fn repeat_last_vote(&mut self, id: u64) {
+        let Some(vote) = self.network.last_votes.remove(&id) else { return };
+        let Some(process) = self.process(id) else { return };
+        // A full mailbox loses the copy.
+        let _ = process.peers.edges.raft.try_send(RaftInbound::Step(vec![vote]));
     }
 
     fn send_question(&mut self, incarnation: u16, pending: PendingQuestion, question: Question) {
@@ -241,6 +273,9 @@ impl World {
         for (copy, delay) in delays.into_iter().enumerate() {
             let payload = if copy == 0 { payload.clone() } else { payload.duplicate() };
             let mut at = self.now + delay + size_bytes * NANOS_PER_BYTE;
+            if let Some(link) = self.network.narrow_links.get_mut(&to) {
+                at = at.max(payload.arrival(link, self.now));
+            }
             let last = self.network.last_arrival.entry(lane_key).or_default();
             if reorders {
                 self.monitor.count("message reordered");
@@ -348,7 +383,10 @@ impl World {
                 let messages: Vec<Message> =
                     encoded.iter().map(|(_, bytes)| decode(bytes)).collect();
                 for message in &messages {
-                    self.monitor.count_message(message);
+                    self.monitor.record_message(message);
+                    if message.msg_type() == MessageType::MsgRequestVoteResponse {
+                        self.network.last_votes.insert(to, message.clone());
+                    }
                     self.trace.record_message(self.now, message);
                 }
                 let vote = granted_vote(&messages);

@@ -17,6 +17,8 @@ impl World {
         // The end of an earlier fault must not end a later fault.
         self.queue.retain(|next| !matches!(next.event, Event::Fault(_) | Event::Start { .. }));
         self.sync_times.clear();
+        self.checkpoint_sync_times.clear();
+        self.network.narrow_links.clear();
         self.network.cut.clear();
         self.network.refused.clear();
         self.network.clients_isolated.clear();
