@@ -271,6 +271,7 @@ impl Run {
         for link in std::mem::take(&mut self.sim.narrow_links).into_values() {
             self.sim.network.extend(link.queue);
         }
+        self.sim.run_until_idle();
         assert!(self.check_progress(), "no majority works after all faults have ended");
         let members = self.members();
         let last = *self.sim.applied.last_key_value().unwrap().0;
