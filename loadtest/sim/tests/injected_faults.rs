@@ -21,6 +21,7 @@ const LOCK: &str = "a lock has one holder";
 const TOGETHER: &str = "the keys of a lease are deleted together";
 const FOLLOWS: &str = "each event follows from the previous one";
 const ONE_LEADER: &str = "a term has one leader";
+const LED_ONCE: &str = "a term is led once";
 const VALID: &str = "responses are valid";
 const EARLY: &str = "a write that fails early is not applied later";
 const CONFIGURATION: &str = "raft's configuration matches the members";
@@ -80,6 +81,9 @@ const CASES: &[Case] = &[
     (InjectedFault::FailedWritePassedOn, Profile::Wild, 800, &[EARLY]),
     (InjectedFault::LateVotesIgnored, Profile::Disk, 100, PROGRESS),
     (InjectedFault::HandoverToSlowDisks, Profile::Disk, 200, PROGRESS),
+    (InjectedFault::TermNotSynced, Profile::Wild, 1600, &[LED_ONCE, RESTART]),
+    (InjectedFault::LateVoteAfterLeading, Profile::Wild, 200, &[LED_ONCE, UP]),
+    (InjectedFault::ReadIndexWithoutQuorum, Profile::Wild, 1600, STALE_READ),
 ];
 
 /// Runs seeds until one finds the fault. Returns the seed and the promise that was broken.

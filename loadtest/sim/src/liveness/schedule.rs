@@ -94,6 +94,12 @@ impl Schedule {
         let transfer_time = rng.random_range(SECOND..=TRANSFER_TIME_MAX);
         let is_behind = voters.len() >= 3 && majority.contains(&member) && rng.random_bool(0.4);
         let catch_up = is_behind.then_some(CatchUp { member, transfer_time });
+        let is_needed_for_quorum = is_behind && rng.random_bool(0.5);
+        if is_needed_for_quorum {
+            for &member in voters.iter().filter(|id| !majority.contains(id)) {
+                faults.push((MS, Fault::Kill { member, downtime: FOREVER }));
+            }
+        }
         Self {
             majority,
             sync_times,

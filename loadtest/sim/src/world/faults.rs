@@ -169,6 +169,12 @@ impl World {
         self.monitor.count("leader isolated");
         self.network.cut.add(&directions);
         self.schedule(duration, Event::Fault(Fault::Heal(directions)));
+        if companion.is_some() {
+            // After an early election, both sides have a leader until the next quorum check.
+            for id in self.active_members().into_iter().filter(|id| !side.contains(id)) {
+                self.report_gone(id, leader);
+            }
+        }
     }
 
     /// Resets and refuses the connections between the leader, which lives on, and some followers.

@@ -1,13 +1,16 @@
 //! Kills the leader, and then the first member that votes, as soon as its vote was received. The
 //! candidate is cut off, so that the others elect a leader in a term in which one of them has
 //! already voted: it must remember its vote. By chance this is rare even in thousands of worlds.
+//!
+//! An only voter sends no vote. It loses power instead while its vote for itself waits for the disk.
 
 use raft::eraftpb::{Message, MessageType};
 use rand::Rng;
 
-use super::World;
 use super::processes::Termination;
-use crate::time::{MS, Nanos};
+use super::{Event, World};
+use crate::fault::Fault;
+use crate::time::{MS, Nanos, SECOND};
 
 #[derive(Debug, Default)]
 pub(super) enum VoterCrash {
@@ -23,6 +26,11 @@ impl World {
     pub(super) fn start_voter_crash(&mut self, downtime: Nanos) {
         let Some(leader) = self.leader() else { return };
         self.end_voter_crash();
+        if self.process(leader).is_some_and(|process| process.actors.raft_status().voters == 1) {
+            self.apply_fault(Fault::StallDisk { member: leader, duration: downtime + SECOND });
+            let power_cut = Fault::PowerCut { member: leader, downtime: SECOND };
+            self.schedule(downtime + SECOND / 2, Event::Fault(power_cut));
+        }
         self.terminate_for(leader, Termination::Kill, "process killed", downtime);
         self.network.voter_crash = VoterCrash::Armed;
     }
