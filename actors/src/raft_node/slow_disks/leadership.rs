@@ -40,6 +40,7 @@ pub(super) struct Leadership {
     request_timeout: Ticks,
     followers: BTreeMap<MemberId, Follower>,
     own_disk: Pace,
+    pub(super) is_own_disk_stalled: bool,
     /// Counts only the time in which the leader's disk lacks committed entries.
     behind_commit: Pace,
     commits: Pace,
@@ -108,10 +109,6 @@ impl Leadership {
         }
     }
 
-    fn is_own_disk_stalled(&self) -> bool {
-        self.own_disk.waiting() >= self.request_timeout
-    }
-
     /// Whether this many voters are a majority.
     fn is_majority(&self, count: usize) -> bool {
         2 * count > self.followers.len() + 1
@@ -153,7 +150,7 @@ impl Leadership {
         if !self.is_majority(faster.len()) {
             return None;
         }
-        if !self.is_own_disk_stalled() {
+        if !self.is_own_disk_stalled {
             faster.retain(|id| !tried.contains(id));
         }
         faster.into_iter().min_by_key(|id| (tried.contains(id), self.followers[id].disk.time()))
@@ -209,7 +206,7 @@ impl Leadership {
             self.followers.values().filter(|it| it.silence >= self.request_timeout).count();
         let working = self.followers.keys().filter(|id| self.is_faster(raft, **id, wait)).count();
         // This member can support only a successor that it reaches.
-        let can_follow = working > 0 && !self.is_own_disk_stalled();
+        let can_follow = working > 0 && !self.is_own_disk_stalled;
         self.is_majority(silent + working + usize::from(can_follow))
     }
 
@@ -217,7 +214,7 @@ impl Leadership {
     /// stalled member. A follower that catches up is not stalled, however long it takes.
     fn needs_stalled_member(&self) -> bool {
         let mut responding = 1;
-        let mut stalled = usize::from(self.is_own_disk_stalled());
+        let mut stalled = usize::from(self.is_own_disk_stalled);
         for follower in self.followers.values().filter(|it| it.silence < self.request_timeout) {
             responding += 1;
             stalled += usize::from(follower.is_stalled);

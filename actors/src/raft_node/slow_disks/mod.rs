@@ -88,6 +88,7 @@ impl SlowDisks {
         self.leadership.take_if(|leadership| leadership.term != term);
         let leadership =
             self.leadership.get_or_insert_with(|| Leadership::new(term, self.request_timeout));
+        leadership.is_own_disk_stalled = self.own.is_stalled();
         let peers_may_be_syncing = self.has_etcd_peers && self.own.is_slow();
         leadership.tick(node, connected_since, &mut self.tried_successors, peers_may_be_syncing);
         if self.store.wants_handover()

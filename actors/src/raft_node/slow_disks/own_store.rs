@@ -48,7 +48,7 @@ impl OwnStore {
         let has_successor = ![MemberId::NONE, raft.own_id()].contains(&raft.leader());
         if has_successor && std::mem::take(&mut self.is_handing_over) {
             self.handover_pause = self.handover_interval;
-        } else if self.handover_pause == Ticks::ZERO {
+        } else if self.handover_pause == Ticks::ZERO && raft.leader() == raft.own_id() {
             self.is_handing_over = false;
         }
     }

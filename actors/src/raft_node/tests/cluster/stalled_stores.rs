@@ -25,6 +25,24 @@ fn leader_with_a_stalled_store_hands_over_once_in_each_interval() {
     let (mut sim, leader) = settled(15, &[1, 2, 3]);
     stall_and_fill(&mut sim, leader);
     sim.run_ticks(STALL_TICKS + 2);
+    assert_next_handover_waits(sim, leader);
+}
+
+#[test]
+fn handover_with_a_long_election_also_begins_the_interval() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    stall_and_fill(&mut sim, leader);
+    for _ in 0..3 * STALL_TICKS {
+        sim.run_tick_dropping(|message| message.msg_type() == MessageType::MsgRequestVoteResponse);
+    }
+    while sim.leader().is_none() {
+        sim.run_tick_dropping(|message| message.from == leader);
+    }
+    assert_next_handover_waits(sim, leader);
+}
+
+/// Gives the leadership back to the former `leader`, and stalls its store again.
+fn assert_next_handover_waits(mut sim: Sim, leader: u64) {
     let successor = sim.leader().unwrap();
     let write = sim.write(successor);
     sim.run_until_idle();
@@ -69,6 +87,17 @@ fn leader_with_a_stalled_store_stays_beside_a_dead_or_stalled_follower() {
         sim.run_until_idle();
         assert_eq!((sim.leaders.len(), sim.clients.reads_done), (1, 1), "{is_dead}");
     }
+}
+
+#[test]
+fn leader_stays_when_all_stores_stall() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    for id in sim.followers(leader) {
+        set_stalled(&mut sim, id, true);
+    }
+    stall_and_fill(&mut sim, leader);
+    sim.run_ticks(4 * STALL_TICKS);
+    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
 }
 
 #[test]
