@@ -191,3 +191,29 @@ func TestSlowLeaderOfEtcdsStaysUntilItIsCutOff(t *testing.T) {
 	}
 	leader.WaitForPage(t, "/metrics", http.StatusOK, "\netcd_server_is_leader 0")
 }
+
+func TestEtcdLeaderCountsTheHeartbeatResponsesOfAStalledFollower(t *testing.T) {
+	t.Parallel()
+	for _, version := range []string{"3.5", "3.7"} {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			c := harness.PrepareCluster(t, 3)
+			c.UseBinary(harness.Etcd(t, version))
+			c.StartOnSlowDisks(t)
+			c.WaitForVersion(t, version)
+			leader := c.Members[0]
+			hung := c.Members[1]
+			hung.SwapToCastd(t)
+			c.MakeLeader(t, leader)
+			harness.SetFsyncTime(harness.Hung, hung)
+			term(t, leader)
+			hung.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "the disk is stalled")
+			c.Members[2].Kill(t)
+			_, err := leader.SingleClient(t).Get(ctx(t), "term")
+			harness.Fatal(t, err)
+
+			harness.SetFsyncTime(0, hung)
+			term(t, hung)
+		})
+	}
+}

@@ -7,6 +7,7 @@ use rand::seq::SliceRandom;
 use super::{ELECTION_TICKS, RaftInbound, Sim};
 use crate::MemberId;
 use crate::framework::Error;
+use crate::raft_node::RaftMessage;
 
 impl Sim {
     fn report_gone(&mut self, id: u64, peer: u64) {
@@ -257,4 +258,18 @@ fn write_is_not_proposed_after_its_client_has_left() {
     sim.heal();
     sim.run_ticks(ELECTION_TICKS);
     assert!(!sim.is_applied(write));
+}
+
+#[test]
+fn quarantined_member_with_the_longest_log_campaigns_late_and_hands_over() {
+    let (mut sim, leader) = settled(15, 3);
+    let [quarantined, behind] = sim.followers(leader).try_into().unwrap();
+    sim.step(quarantined, |core, _| core.request(vec![RaftMessage::SetQuarantined(true)]));
+    sim.write(leader);
+    sim.run_until_idle_dropping(|message| message.to == behind);
+    sim.crash(leader, 0);
+    sim.run_ticks(3 * ELECTION_TICKS);
+    assert_eq!(sim.leader(), None);
+    sim.run_ticks(3 * ELECTION_TICKS);
+    assert_eq!(sim.leader(), Some(behind));
 }

@@ -3,6 +3,7 @@
 use raft::eraftpb::MessageType;
 
 use super::Sim;
+use crate::raft_node::RaftInbound;
 
 fn count_messages(sim: &mut Sim) -> usize {
     let mut count = 0;
@@ -23,6 +24,21 @@ fn followers_do_not_acknowledge_a_commit() {
         6,
         "an append, its response and a commit for each follower"
     );
+}
+
+#[test]
+fn follower_acknowledges_a_batch_of_appends_once() {
+    let mut sim = Sim::new(1, &[1, 2]);
+    let leader = sim.wait_for_leader();
+    let follower = sim.other_than(&[leader]);
+    for _ in 0..8 {
+        sim.write(leader);
+    }
+    let appends: Vec<_> = sim.network.drain(..).collect();
+    assert_eq!(appends.len(), 8);
+    sim.step(follower, |core, effects| core.inbound(vec![RaftInbound::Step(appends)], effects));
+    while sim.write_next(follower) {}
+    assert_eq!(sim.network.len(), 1);
 }
 
 #[test]
