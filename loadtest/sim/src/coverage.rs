@@ -6,7 +6,7 @@ use crate::member::ActorKind;
 use crate::run::Outcome;
 
 /// Names of faults, as they are counted when they occur.
-const FAULTS: [&str; 19] = [
+const FAULTS: [&str; 20] = [
     "actor slow",
     "bit flipped",
     "clients isolated",
@@ -25,11 +25,12 @@ const FAULTS: [&str; 19] = [
     "power cut",
     "process killed",
     "process paused",
+    "store hung",
     "voter killed",
 ];
 
 /// Names of states and events. Others may be counted, too.
-const STATES: [&str; 40] = [
+const STATES: [&str; 41] = [
     "alarm deactivated",
     "alarm activated",
     "cluster version decided",
@@ -49,6 +50,7 @@ const STATES: [&str; 40] = [
     "mailbox full",
     "member added",
     "member joined",
+    "member left behind",
     "member published",
     "member removed",
     "old revision read",

@@ -66,6 +66,8 @@ pub(crate) enum Fault {
     Resume(u64),
     /// Disk operations do not complete.
     StallDisk { member: u64, duration: Nanos },
+    /// The store waits for its disk until all faults end. The log has another disk, which works.
+    HangStore(u64),
     /// The disk is slower by a factor; 1 ends the fault.
     SlowDisk { member: u64, factor: u64 },
     /// Writes fail when the free space is used up.

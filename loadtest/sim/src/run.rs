@@ -302,8 +302,14 @@ fn draw_config(rng: &mut StdRng) -> MemberConfig {
 }
 
 /// In some worlds, the few simulated clients fill mailboxes, or write faster than checkpoints save.
+/// A limit for a leader's backlog that the lasting faults can reach.
+pub(crate) const SMALL_LOG_BYTES: u64 = 256 << 10;
+
 fn draw_budgets(rng: &mut StdRng) -> Budgets {
-    let raft = RaftBudgets::with_backlog(rng.random_range(1..32) << 10);
+    let mut raft = RaftBudgets::with_backlog(rng.random_range(1..32) << 10);
+    if raft.backlog_bytes <= 10 << 10 {
+        raft.log_bytes = SMALL_LOG_BYTES;
+    }
     let mut budgets = Budgets { raft, ..Budgets::default() };
     if rng.random_ratio(1, 3) {
         budgets.mailbox_capacity_max = rng.random_range(2..5);

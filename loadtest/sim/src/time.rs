@@ -9,6 +9,8 @@ pub(crate) const US: Nanos = 1_000;
 pub(crate) const MS: Nanos = 1_000_000;
 /// A second.
 pub const SECOND: Nanos = 1_000_000_000;
+/// Longer than any run.
+pub(crate) const FOREVER: Nanos = 3600 * SECOND;
 
 /// Formats a time in seconds with six decimal places.
 pub(crate) fn seconds(time: Nanos) -> String {

@@ -22,6 +22,7 @@ const TTL_S: i64 = 10;
 
 pub(crate) struct SteadyClient {
     write_interval: Nanos,
+    padding_bytes: usize,
     write_at: Nanos,
     renew_at: Nanos,
     /// The membership change, until a member has applied it.
@@ -35,11 +36,13 @@ pub(crate) struct SteadyClient {
 impl SteadyClient {
     pub(crate) fn new(
         write_interval: Nanos,
+        padding_bytes: usize,
         change: Option<MemberChange>,
         change_at: Nanos,
     ) -> Self {
         Self {
             write_interval,
+            padding_bytes,
             write_at: 0,
             renew_at: 0,
             change,
@@ -92,7 +95,8 @@ impl Client for SteadyClient {
         if world.now >= self.write_at {
             self.write_at = world.now + self.write_interval;
             // The key does not exist, so the write needs no place in the checked history.
-            let delete = DeleteRangeRequest { key: "absent".into(), ..Default::default() };
+            let key = format!("absent{}", "-".repeat(self.padding_bytes));
+            let delete = DeleteRangeRequest { key: key.into(), ..Default::default() };
             call_leader(world, number, Request::Write(Op::DeleteRange(delete)));
         }
         if world.now >= self.renew_at {

@@ -14,11 +14,11 @@ use castd_actors::{LogIndex, Term};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use self::schedule::{CatchUp, FOREVER, ONSET, Schedule};
+use self::schedule::{CatchUp, ONSET, Schedule};
 use crate::clients::{ABANDONED_LEASE, RENEWAL, SteadyClient};
 use crate::fault::Fault;
 use crate::member::ELECTION;
-use crate::time::{Nanos, SECOND, seconds};
+use crate::time::{FOREVER, Nanos, SECOND, seconds};
 use crate::world::{Event, NarrowLink, World};
 
 /// The time to settle is the sum of this many election timeouts, and this many slowest syncs.
@@ -85,7 +85,12 @@ fn begin(world: &mut World, schedule: &Schedule, rng: &mut StdRng) {
     world.trace.record(world.now, || format!("== lasting faults: {schedule:?}"));
     let absence = if schedule.catch_up.is_some() { ABSENCE } else { 0 };
     let change_at = world.now + absence + rng.random_range(0..ONSET);
-    let client = SteadyClient::new(schedule.write_interval, schedule.change.clone(), change_at);
+    let client = SteadyClient::new(
+        schedule.write_interval,
+        schedule.padding_bytes,
+        schedule.change.clone(),
+        change_at,
+    );
     world.add_client(Box::new(client));
     if let Some(catch_up) = schedule.catch_up {
         leave_behind(world, catch_up);

@@ -9,7 +9,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use crate::fault::Fault;
-use crate::time::{MS, Nanos, SECOND};
+use crate::run::SMALL_LOG_BYTES;
+use crate::time::{FOREVER, MS, Nanos, SECOND};
 use crate::world::{World, joining_member};
 
 const SYNC_TIMES: [Nanos; 5] = [MS, 300 * MS, 700 * MS, 1300 * MS, 2500 * MS];
@@ -17,9 +18,9 @@ const SYNC_TIMES: [Nanos; 5] = [MS, 300 * MS, 700 * MS, 1300 * MS, 2500 * MS];
 const WRITE_INTERVALS: [Nanos; 5] = [25 * MS, 200 * MS, 200 * MS, SECOND, 4 * SECOND];
 /// All faults begin within this time, while the disks are slow already.
 pub(super) const ONSET: Nanos = 8 * SECOND;
-/// Longer than any run.
-pub(super) const FOREVER: Nanos = 3600 * SECOND;
 const TRANSFER_TIME_MAX: Nanos = 30 * SECOND;
+/// The time in which writes fill the backlog of a leader with a hung store.
+const FILL_TIME: Nanos = 8 * SECOND;
 
 /// A member of the majority that returns far behind when the faults begin.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +42,7 @@ pub(super) struct Schedule {
     pub(super) faults: Vec<(Nanos, Fault)>,
     pub(super) change: Option<MemberChange>,
     pub(super) write_interval: Nanos,
+    pub(super) padding_bytes: usize,
 }
 
 impl Schedule {
@@ -100,7 +102,7 @@ impl Schedule {
                 faults.push((MS, Fault::Kill { member, downtime: FOREVER }));
             }
         }
-        Self {
+        let mut schedule = Self {
             majority,
             sync_times,
             checkpoint_sync_times,
@@ -108,7 +110,23 @@ impl Schedule {
             faults,
             change,
             write_interval,
+            padding_bytes: 0,
+        };
+        let is_plain = schedule.change.is_none() && schedule.catch_up.is_none();
+        if let Some(leader) = world.leader()
+            && is_plain
+            && !schedule.majority.contains(&leader)
+            && world.config.budgets.raft.log_bytes == SMALL_LOG_BYTES
+        {
+            schedule.hang_store(leader, rng);
         }
+        schedule
+    }
+
+    /// Replaces the faults by a hung store of the leader, and makes the writes fill its backlog.
+    fn hang_store(&mut self, leader: u64, rng: &mut StdRng) {
+        self.faults = vec![(rng.random_range(MS..ONSET), Fault::HangStore(leader))];
+        self.padding_bytes = (SMALL_LOG_BYTES * self.write_interval / FILL_TIME) as usize;
     }
 
     pub(super) fn slowest_sync(&self) -> Nanos {

@@ -29,6 +29,7 @@ pub(crate) struct Member {
     pub(crate) paused: bool,
     /// No disk operation completes before.
     pub(crate) stalled_until: Nanos,
+    pub(crate) is_store_hung: bool,
     /// Factor by which disk operations take longer.
     pub(crate) disk_slowdown: u64,
     /// An actor, and the factor by which its turns take longer.
@@ -56,6 +57,7 @@ impl Member {
             clock,
             paused: false,
             stalled_until: 0,
+            is_store_hung: false,
             disk_slowdown: 1,
             slow_actor: (ActorKind::RaftNode, 1),
             corrupted: None,

@@ -41,6 +41,9 @@ impl World {
                 let until = self.now + duration;
                 self.change(member, "disk stalled", |member| member.stalled_until = until);
             }
+            Fault::HangStore(id) => {
+                self.change(id, "store hung", |member| member.is_store_hung = true);
+            }
             Fault::SlowDisk { member, factor: 1 } => {
                 if let Some(member) = self.members.get_mut(&member) {
                     member.disk_slowdown = 1;

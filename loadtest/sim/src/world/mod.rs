@@ -30,7 +30,7 @@ use crate::clients::Client;
 use crate::fault::FaultProfile;
 use crate::member::{ActorKind, DiskWork, Member, MemberClock, MemberConfig};
 use crate::random::RandomSource;
-use crate::time::{MS, Nanos, SECOND, US};
+use crate::time::{FOREVER, MS, Nanos, SECOND, US};
 use crate::trace::Trace;
 
 /// Longest turn of an actor that [`Fault::SlowActor`](crate::fault::Fault::SlowActor) slows down.
@@ -220,6 +220,7 @@ impl World {
         let stalled = member.stalled_until.saturating_sub(self.now);
         let lasting_sync = self.sync_times.get(&id);
         let latency = match actor {
+            ActorKind::Mvcc | ActorKind::Checkpointer if member.is_store_hung => FOREVER,
             ActorKind::WalWriter if wal_work == DiskWork::None => 0,
             ActorKind::WalWriter
                 if wal_work == DiskWork::Sync

@@ -27,6 +27,7 @@ impl World {
         for id in ids {
             let Some(member) = self.members.get_mut(&id) else { continue };
             member.stalled_until = 0;
+            member.is_store_hung = false;
             member.disk_slowdown = 1;
             member.slow_actor = (ActorKind::RaftNode, 1);
             member.full = false;
