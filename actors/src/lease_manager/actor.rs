@@ -96,7 +96,7 @@ impl LeaseManager {
     /// term.
     fn update_role(&mut self, context: &Context<Self>) -> Role {
         let status = self.edges.raft.get();
-        self.core.set_clock_stopped(status.is_quorum_check_delayed, context.now_ms());
+        self.core.set_clock_stopped(status.is_quorum_overdue, context.now_ms());
         let is_ready_leader = status.is_leader && self.applied_term == status.term;
         let leader_term = is_ready_leader.then_some(status.term);
         if status.is_elected_early {

@@ -82,8 +82,8 @@ fn leases_do_not_age_while_the_quorum_check_is_delayed() {
     let mut driver = Driver::new(manager, &runtime);
     own.try_send(LeaseMessage::TermApplied(Term::new(2))).unwrap();
     let mut ttls_s = Vec::new();
-    for is_quorum_check_delayed in [false, true, true, false, false] {
-        status.set(RaftStatus { is_quorum_check_delayed, ..leader.clone() }.into());
+    for is_quorum_overdue in [false, true, true, false, false] {
+        status.set(RaftStatus { is_quorum_overdue, ..leader.clone() }.into());
         let (reply, mut answer) = oneshot::channel();
         own.try_send(LeaseMessage::TimeToLive { id: 1, reply }).unwrap();
         driver.turn(Waker::noop());

@@ -386,7 +386,9 @@ impl<S> RaftCore<S> {
         }
         self.is_commit_due = true;
         self.flow_control.tick();
-        let is_backlog_full = self.flow_control.room_to_propose(&self.node.raft, self.applied) == 0;
+        // A snapshot replaces the backlog, and its installation may take long on a working disk.
+        let is_backlog_full = !self.snapshots.is_busy()
+            && self.flow_control.is_backlog_full(&self.node.raft, self.applied);
         self.slow_disks.tick(&mut self.node, &self.connected_since, is_backlog_full);
         if let Some(quarantine) = &mut self.quarantine {
             quarantine.tick(&mut self.node, &self.connected_since, self.now);
@@ -869,8 +871,7 @@ impl<S> RaftCore<S> {
         }
         let elected_at = self.elections.elected_at;
         next.is_elected_early = next.is_leader && self.elections.failover.is_early(elected_at);
-        next.is_quorum_check_delayed =
-            next.is_leader && self.slow_disks.is_timer_stopped(&self.node.raft);
+        next.is_quorum_overdue = next.is_leader && self.slow_disks.is_quorum_overdue();
         if next != self.status {
             self.status = next.clone();
             effects.status = Some(next);

@@ -21,8 +21,8 @@ pub struct RaftStatus {
     /// Whether this member is the leader and was elected before its election timeout would have
     /// expired. Such an early election starts when the previous leader is reported as gone.
     pub is_elected_early: bool,
-    /// Whether this member leads, and puts off its quorum check because of slow disks.
-    pub is_quorum_check_delayed: bool,
+    /// Whether this member leads, and has put off its quorum check for longer than a sync takes.
+    pub is_quorum_overdue: bool,
     /// Whether this member is a learner, or otherwise not a voter.
     pub is_learner: bool,
     /// The current term.

@@ -29,7 +29,7 @@ struct Follower {
     disk: Pace,
     /// The time since the last response of any kind.
     silence: Ticks,
-    /// Whether the last heartbeat response has reported a stalled disk.
+    /// Whether the last heartbeat response has reported a stalled disk or store.
     is_stalled: bool,
 }
 
@@ -235,6 +235,12 @@ impl Leadership {
         self.target_sync_time = self.target_sync_time.max(target.disk.last());
         let sync_time = self.target_sync_time.min(self.own_disk.time());
         self.transfer_time <= (TRANSFER_SYNCS * sync_time).min(self.request_timeout)
+    }
+
+    /// Whether the quorum check has been put off for longer than the leader's last sync took.
+    /// Between equally slow disks, a shorter delay comes with each check, and shows no outage.
+    pub(super) fn is_quorum_overdue(&self) -> bool {
+        self.is_timer_stopped && self.check_delay > self.own_disk.last()
     }
 
     /// Whether a quorum check that would fail is put off for another tick.

@@ -6,8 +6,8 @@
 //! - Timers would expire while the messages that they wait for still wait for a disk. So a slow
 //!   sync stops the election timer.
 //! - A member with a hung disk still sends and answers heartbeats, so raft takes it for healthy. So
-//!   each member times its own disk (`own_disk`), and reports a stall to its leader. The leader
-//!   also times its store (`own_store`), and decides whether to give way (`leadership`).
+//!   each member times its own disk (`own_disk`) and its store (`own_store`), and reports a stall
+//!   to its leader. The leader decides whether to give way (`leadership`).
 //!
 //! A disk is *slow* while an append has waited for more than a heartbeat interval. It is *stalled*
 //! instead when appends wait, and none has finished for a request timeout.
@@ -105,7 +105,7 @@ impl SlowDisks {
     /// Sets `reject` in the heartbeat responses of a stalled member. raft-rs and etcd ignore that
     /// field. Missing acknowledgements would not tell the leader a hung disk from a narrow link.
     pub(super) fn report_stall(&self, outgoing: &mut [Message]) {
-        if !self.own.is_stalled() {
+        if !self.own.is_stalled() && !self.store.is_stalled() {
             return;
         }
         for message in outgoing {
@@ -132,6 +132,10 @@ impl SlowDisks {
         } else {
             self.own.is_slow()
         }
+    }
+
+    pub(super) fn is_quorum_overdue(&self) -> bool {
+        self.leadership.as_ref().is_some_and(Leadership::is_quorum_overdue)
     }
 
     /// Whether to ignore a pre-vote request for a later term, because this member is still syncing

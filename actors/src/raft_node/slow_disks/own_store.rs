@@ -1,5 +1,5 @@
 //! Times this member's store. With `--wal-dir`, the store's disk can hang while the log's disk
-//! works. A leader then takes proposals until its backlog is full, and so stops all writes.
+//! works. The member then takes entries until its backlog is full. If it leads, all writes stop.
 
 use raft::Raft;
 
@@ -15,7 +15,7 @@ pub(super) struct OwnStore {
     request_timeout: Ticks,
     handover_interval: Ticks,
     applies: Pace,
-    /// Whether this member leads with a full backlog, and has applied nothing for a request timeout.
+    /// Whether this member has a full backlog, and has applied nothing for a request timeout.
     is_stalled: bool,
     /// The time until the store may cause another transfer of the leadership.
     handover_pause: Ticks,
@@ -41,6 +41,8 @@ impl OwnStore {
         let is_stalled = is_backlog_full && self.applies.waiting() >= self.request_timeout;
         if is_stalled && !self.is_stalled {
             tracing::warn!("the store is stalled: it applies nothing, and holds back proposals");
+        } else if self.is_stalled && !is_stalled {
+            tracing::info!("the store takes entries again");
         }
         self.is_stalled = is_stalled;
 
@@ -51,6 +53,10 @@ impl OwnStore {
         } else if self.handover_pause == Ticks::ZERO && raft.leader() == raft.own_id() {
             self.is_handing_over = false;
         }
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.is_stalled
     }
 
     pub(super) fn wants_handover(&self) -> bool {

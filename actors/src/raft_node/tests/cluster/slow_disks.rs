@@ -375,7 +375,9 @@ fn slow_leader_that_is_cut_off_steps_down_and_confirms_nothing() {
         sim.read(leader);
         disks.run(&mut sim, 2 * ELECTION_TICKS);
         assert_eq!(sim.status(leader).is_leader, has_etcd_peers);
-        assert_eq!(sim.status(leader).is_quorum_check_delayed, has_etcd_peers);
+        assert!(!sim.status(leader).is_quorum_overdue, "etcd is silent for a whole sync");
+        disks.run(&mut sim, 2 * ELECTION_TICKS);
+        assert_eq!(sim.status(leader).is_quorum_overdue, has_etcd_peers);
         disks.run(&mut sim, STALL_TICKS);
         assert!(!sim.status(leader).is_leader);
         assert_eq!(sim.clients.reads_done, 0);

@@ -115,15 +115,36 @@ fn leader_stays_while_its_slow_store_makes_progress() {
 }
 
 #[test]
-fn leader_stays_when_its_quorum_needs_a_follower_with_a_stalled_store() {
-    let (mut sim, leader) = settled(15, &[1, 2, 3, 4]);
-    let [stalled, dead, _] = sim.followers(leader).try_into().unwrap();
+fn leader_steps_down_when_it_owes_its_quorum_to_a_stalled_store() {
+    for voters in [&[1, 2, 3, 4][..], &[1, 2, 3, 4, 5]] {
+        let (mut sim, leader) = settled(15, voters);
+        let followers = sim.followers(leader);
+        for &id in &followers[2..] {
+            sim.cut_link(leader, id);
+        }
+        stall_follower(&mut sim, leader, followers[0]);
+        sim.run_ticks(6 * STALL_TICKS);
+        let write = sim.write(followers[1]);
+        sim.run_until_idle();
+        assert!(sim.clients.is_acknowledged(write), "{voters:?}");
+    }
+}
+
+#[test]
+fn leader_of_three_stays_beside_a_dead_follower_and_a_stalled_store() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    let [stalled, dead] = sim.followers(leader).try_into().unwrap();
     sim.crash(dead, 0);
-    set_stalled(&mut sim, stalled, true);
-    for _ in 0..2 {
+    stall_follower(&mut sim, leader, stalled);
+    sim.run_ticks(3 * STALL_TICKS);
+    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
+}
+
+/// Stalls a follower's store, and writes until that follower drops an entry.
+fn stall_follower(sim: &mut Sim, leader: u64, follower: u64) {
+    set_stalled(sim, follower, true);
+    while sim.status(follower).refused_appends == 0 {
         sim.write_padded(leader, VALUE_BYTES);
         sim.run_until_idle();
     }
-    sim.run_ticks(3 * STALL_TICKS);
-    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
 }
