@@ -45,10 +45,12 @@ struct Progress {
 pub(crate) fn check(world: &mut World, voters: &[u64], rng: &mut StdRng) {
     let schedule = Schedule::draw(world, voters, rng);
     begin(world, &schedule, rng);
+    let backlog_end = progress(world, &schedule.majority).applied;
     let settling_time =
         SETTLING_TIMEOUTS * ELECTION.as_nanos() as Nanos + SETTLING_SYNCS * schedule.slowest_sync();
     let transfer_time = schedule.catch_up.map_or(0, |it| it.transfer_time);
     run_for(world, ONSET + settling_time + SETTLING_TRANSFERS * transfer_time);
+    wait_for_backlog(world, &schedule.majority, backlog_end);
 
     let settled = progress(world, &schedule.majority);
     for _ in 0..WINDOWS {
@@ -109,6 +111,20 @@ fn leave_behind(world: &mut World, CatchUp { member, transfer_time }: CatchUp) {
     world.network.narrow_links.insert(member, NarrowLink::new(transfer_time, backlog_end));
     world.schedule(0, Event::Start { member });
     world.monitor.count("member left behind");
+}
+
+/// Waits while the slowest member works through the entries from before the lasting faults. With
+/// little memory for unsaved values and slow checkpoints, that takes minutes.
+fn wait_for_backlog(world: &mut World, majority: &BTreeSet<u64>, end: LogIndex) {
+    let slowest = |world: &World| {
+        let processes = majority.iter().filter_map(|id| world.process(*id));
+        processes.map(|process| process.actors.raft_status().applied).min().unwrap_or(end)
+    };
+    let mut before = LogIndex::ZERO;
+    while before < slowest(world) && slowest(world) < end {
+        before = slowest(world);
+        run_for(world, WINDOW);
+    }
 }
 
 fn run_for(world: &mut World, duration: Nanos) {
