@@ -284,6 +284,9 @@ impl<S> RaftCore<S> {
                 return;
             }
         }
+        if matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
+            self.slow_disks.record_vote_request(&self.node.raft);
+        }
         match kind {
             MessageType::MsgPropose => {
                 // Forwarded proposals are queued, and proposed together with this member's own.

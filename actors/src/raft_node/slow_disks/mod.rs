@@ -34,6 +34,7 @@ use super::log_store::LogStore;
 use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
+use super::validation::has_live_leader;
 use crate::{LogIndex, MemberId};
 
 #[derive(Debug)]
@@ -105,13 +106,19 @@ impl SlowDisks {
     /// Sets `reject` in the heartbeat responses of a stalled member. raft-rs and etcd ignore that
     /// field. Missing acknowledgements would not tell the leader a hung disk from a narrow link.
     pub(super) fn report_stall(&self, outgoing: &mut [Message]) {
-        if !self.own.is_stalled() && !self.store.is_stalled() {
+        if !self.own.is_stalled() && !self.store.wants_other_leader() {
             return;
         }
         for message in outgoing {
             if message.msg_type() == MessageType::MsgHeartbeatResponse {
                 message.reject = true;
             }
+        }
+    }
+
+    pub(super) fn record_vote_request(&mut self, raft: &Raft<LogStore>) {
+        if has_live_leader(raft) {
+            self.store.record_candidate();
         }
     }
 

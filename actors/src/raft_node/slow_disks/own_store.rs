@@ -20,6 +20,8 @@ pub(super) struct OwnStore {
     /// The time until the store may cause another transfer of the leadership.
     handover_pause: Ticks,
     is_handing_over: bool,
+    /// How long the last vote request still counts.
+    candidate_time: Ticks,
 }
 
 impl OwnStore {
@@ -31,6 +33,7 @@ impl OwnStore {
             is_stalled: false,
             handover_pause: Ticks::ZERO,
             is_handing_over: false,
+            candidate_time: Ticks::ZERO,
         }
     }
 
@@ -41,10 +44,9 @@ impl OwnStore {
         let is_stalled = is_backlog_full && self.applies.waiting() >= self.request_timeout;
         if is_stalled && !self.is_stalled {
             tracing::warn!("the store is stalled: it applies nothing, and holds back proposals");
-        } else if self.is_stalled && !is_stalled {
-            tracing::info!("the store takes entries again");
         }
         self.is_stalled = is_stalled;
+        self.candidate_time = self.candidate_time.saturating_sub(Ticks::ONE);
 
         self.handover_pause = self.handover_pause.saturating_sub(Ticks::ONE);
         let has_successor = ![MemberId::NONE, raft.own_id()].contains(&raft.leader());
@@ -55,8 +57,15 @@ impl OwnStore {
         }
     }
 
-    pub(super) fn is_stalled(&self) -> bool {
-        self.is_stalled
+    /// Notes a vote request of a member that does not hear this member's leader.
+    pub(super) fn record_candidate(&mut self) {
+        self.candidate_time = self.request_timeout;
+    }
+
+    /// Whether the store is stalled while another voter runs without a leader. Beside dead voters,
+    /// a new leader could not commit its first entry, and so reads and renewals would stop too.
+    pub(super) fn wants_other_leader(&self) -> bool {
+        self.is_stalled && self.candidate_time > Ticks::ZERO
     }
 
     pub(super) fn wants_handover(&self) -> bool {

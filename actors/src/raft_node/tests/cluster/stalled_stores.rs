@@ -131,13 +131,17 @@ fn leader_steps_down_when_it_owes_its_quorum_to_a_stalled_store() {
 }
 
 #[test]
-fn leader_of_three_stays_beside_a_dead_follower_and_a_stalled_store() {
-    let (mut sim, leader) = settled(15, &[1, 2, 3]);
-    let [stalled, dead] = sim.followers(leader).try_into().unwrap();
-    sim.crash(dead, 0);
-    stall_follower(&mut sim, leader, stalled);
-    sim.run_ticks(3 * STALL_TICKS);
-    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
+fn leader_stays_beside_dead_followers_and_a_stalled_store() {
+    for voters in [&[1, 2, 3][..], &[1, 2, 3, 4], &[1, 2, 3, 4, 5]] {
+        let (mut sim, leader) = settled(15, voters);
+        let followers = sim.followers(leader);
+        for &id in &followers[voters.len() / 2..] {
+            sim.crash(id, 0);
+        }
+        stall_follower(&mut sim, leader, followers[0]);
+        sim.run_ticks(3 * STALL_TICKS);
+        assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1), "{voters:?}");
+    }
 }
 
 /// Stalls a follower's store, and writes until that follower drops an entry.
