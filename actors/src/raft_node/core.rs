@@ -31,7 +31,7 @@ use super::quarantine::Quarantine;
 use super::read_index::{ExpiredRead, ReadRequests, ReadRounds, step_read_index};
 use super::removal::{Removal, answers_removal};
 use super::settings::RaftSettings;
-use super::slow_disks::{LateVotes, SlowDisks};
+use super::slow_disks::{LateVotes, SlowDisks, StoreLoad};
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
 use super::tick::{Tick, Ticks};
@@ -284,9 +284,6 @@ impl<S> RaftCore<S> {
                 return;
             }
         }
-        if matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
-            self.slow_disks.record_vote_request(&self.node.raft);
-        }
         match kind {
             MessageType::MsgPropose => {
                 // Forwarded proposals are queued, and proposed together with this member's own.
@@ -389,10 +386,11 @@ impl<S> RaftCore<S> {
         }
         self.is_commit_due = true;
         self.flow_control.tick();
-        // A snapshot replaces the backlog, and its installation may take long on a working disk.
-        let is_backlog_full = !self.snapshots.is_busy()
-            && self.flow_control.is_backlog_full(&self.node.raft, self.applied);
-        self.slow_disks.tick(&mut self.node, &self.connected_since, is_backlog_full);
+        let store_load = StoreLoad {
+            is_installing_snapshot: self.snapshots.is_busy(),
+            is_backlog_full: self.flow_control.room_to_propose(&self.node.raft, self.applied) == 0,
+        };
+        self.slow_disks.tick(&mut self.node, &self.connected_since, store_load);
         if let Some(quarantine) = &mut self.quarantine {
             quarantine.tick(&mut self.node, &self.connected_since, self.now);
         }
@@ -484,7 +482,7 @@ impl<S> RaftCore<S> {
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
-        self.slow_disks.report_stall(&mut self.outgoing);
+        self.slow_disks.add_report(&mut self.outgoing);
         if self.quarantine.is_some() {
             self.withhold_snapshots();
         }

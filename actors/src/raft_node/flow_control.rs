@@ -121,15 +121,6 @@ impl FlowControl {
         usize::try_from(room).unwrap_or(usize::MAX)
     }
 
-    /// Whether a leader takes no more proposals, or a follower no more entries.
-    pub(super) fn is_backlog_full(&self, raft: &Raft<LogStore>, applied: LogIndex) -> bool {
-        if raft.state == StateRole::Leader {
-            self.room_to_propose(raft, applied) == 0
-        } else {
-            backlog_bytes(raft, applied) > self.budgets.backlog_bytes
-        }
-    }
-
     /// Whether this follower has room for the entries of an append message. If not, the refusal is
     /// counted, and the caller must drop the message. The leader then keeps probing this follower
     /// until there is room.

@@ -94,6 +94,23 @@ func TestStallOfAllDisksKeepsLeaderWatchesRenewalsAndReads(t *testing.T) {
 	}
 }
 
+func TestHungFollowerBesideADeadOneKeepsLeaderAndRenewals(t *testing.T) {
+	t.Parallel()
+	c := start(t, 4)
+	leader := c.Leader(t)
+	followers := c.Followers(t)
+	before := term(t, leader)
+	lease := grant(t, leader, 5)
+	followers[0].Kill(t)
+	harness.SetFsyncTime(harness.Hung, followers[1])
+	startWrites(t, writeInterval, leader)
+	followers[1].WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "the disk is stalled")
+	renewFor(t, followers[2], lease, 5*time.Second)
+
+	harness.SetFsyncTime(0, followers[1])
+	harness.Equal(t, "term", term(t, leader), before)
+}
+
 func TestSlowDisksKeepLeaderAndRenewals(t *testing.T) {
 	t.Parallel()
 	for name, disks := range map[string]struct{ leader, followers, writeInterval time.Duration }{

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::{Raft, RawNode, StateRole};
+use raft::{ProgressState, Raft, RawNode, StateRole};
 
 use super::pace::Pace;
 use crate::framework::{InjectedFault, is_injected};
@@ -23,14 +23,22 @@ const FASTER_FACTOR: u64 = 3;
 /// The target of a transfer needs up to three syncs to catch up, and one for its own vote.
 const TRANSFER_SYNCS: u64 = 4;
 
+/// What a follower says in a heartbeat response. etcd and releases up to 0.5 send the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Report {
+    /// Whether the follower's disk or store is stalled.
+    pub(super) is_stalled: bool,
+    /// Number of voters that the follower is connected to, including itself.
+    pub(super) connected_voters: u64,
+}
+
 /// A voter other than the leader.
 #[derive(Clone, Copy, Debug, Default)]
 struct Follower {
     disk: Pace,
     /// The time since the last response of any kind.
     silence: Ticks,
-    /// Whether the last heartbeat response has reported a stalled disk or store.
-    is_stalled: bool,
+    report: Report,
 }
 
 /// What the leader of one term knows about the disks.
@@ -84,9 +92,9 @@ impl Leadership {
         }
     }
 
-    pub(super) fn set_stalled(&mut self, id: MemberId, is_stalled: bool) {
+    pub(super) fn set_report(&mut self, id: MemberId, report: Report) {
         if let Some(follower) = self.followers.get_mut(&id) {
-            follower.is_stalled = is_stalled;
+            follower.report = report;
         }
     }
 
@@ -117,7 +125,7 @@ impl Leadership {
     /// Whether a follower responds, and reports no stall.
     fn is_working(&self, raft: &Raft<LogStore>, id: MemberId) -> bool {
         let follower = self.followers[&id];
-        !follower.is_stalled && follower.silence < raft.timeout_ticks()
+        !follower.report.is_stalled && follower.silence < raft.timeout_ticks()
     }
 
     /// Whether a follower works, and syncs in a fraction of the leader's `wait`.
@@ -156,8 +164,9 @@ impl Leadership {
         faster.into_iter().min_by_key(|id| (tried.contains(id), self.followers[id].disk.time()))
     }
 
-    /// A follower to take over from a stalled store, if a majority works and has the whole log.
-    /// That majority must do without this member, which refuses further entries.
+    /// A follower to take over from a stalled store, if a majority works without this member, which
+    /// refuses further entries. That majority must have the whole log, except for voters that only
+    /// a successor can help: they are cut off from this member, or wait for its store's snapshot.
     pub(super) fn caught_up_successor(
         &self,
         raft: &Raft<LogStore>,
@@ -167,11 +176,20 @@ impl Leadership {
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
             return None;
         }
-        let has_whole_log =
-            |id| raft.progress(id).is_some_and(|it| it.matched == raft.last_index().get());
-        let mut caught_up = successors(raft, connected_since);
-        caught_up.retain(|id| self.is_working(raft, *id) && has_whole_log(*id));
-        if !self.is_majority(caught_up.len()) {
+        let mut caught_up = Vec::new();
+        let mut awaiting_snapshot = 0;
+        for id in successors(raft, connected_since) {
+            if !self.is_working(raft, id) {
+                continue;
+            }
+            let progress = raft.progress(id).expect("raft tracks each voter");
+            if progress.matched == raft.last_index().get() {
+                caught_up.push(id);
+            } else if progress.state == ProgressState::Snapshot {
+                awaiting_snapshot += 1;
+            }
+        }
+        if !self.is_majority(caught_up.len() + awaiting_snapshot + self.cut_voters()) {
             return None;
         }
         caught_up.into_iter().min_by_key(|id| tried.contains(id))
@@ -202,23 +220,37 @@ impl Leadership {
         if wait < self.request_timeout || !self.needs_stalled_member() {
             return false;
         }
-        let silent =
-            self.followers.values().filter(|it| it.silence >= self.request_timeout).count();
+        // Beside dead voters, an election would only stop reads and renewals too. A stalled leader
+        // does not wait for evidence, because its followers may be unable to send reports.
+        if !self.is_own_disk_stalled && self.cut_voters() == 0 {
+            return false;
+        }
+        let silent = self.followers.len() - self.responding().count();
         let working = self.followers.keys().filter(|id| self.is_faster(raft, **id, wait)).count();
         // This member can support only a successor that it reaches.
         let can_follow = working > 0 && !self.is_own_disk_stalled;
         self.is_majority(silent + working + usize::from(can_follow))
     }
 
+    /// The followers that have responded within a request timeout.
+    fn responding(&self) -> impl Iterator<Item = &Follower> {
+        self.followers.values().filter(|it| it.silence < self.request_timeout)
+    }
+
+    /// Number of silent voters that must be alive, because a follower reaches more voters than the
+    /// leader does.
+    fn cut_voters(&self) -> usize {
+        let reported = self.responding().map(|it| it.report.connected_voters).max().unwrap_or(0);
+        let alive = reported.min(self.followers.len() as u64 + 1) as usize;
+        alive.saturating_sub(1 + self.responding().count())
+    }
+
     /// Whether the members that respond, including the leader, are a majority only together with a
     /// stalled member. A follower that catches up is not stalled, however long it takes.
     fn needs_stalled_member(&self) -> bool {
-        let mut responding = 1;
-        let mut stalled = usize::from(self.is_own_disk_stalled);
-        for follower in self.followers.values().filter(|it| it.silence < self.request_timeout) {
-            responding += 1;
-            stalled += usize::from(follower.is_stalled);
-        }
+        let responding = 1 + self.responding().count();
+        let stalled_followers = self.responding().filter(|it| it.report.is_stalled).count();
+        let stalled = stalled_followers + usize::from(self.is_own_disk_stalled);
         stalled > 0 && !self.is_majority(responding - stalled)
     }
 

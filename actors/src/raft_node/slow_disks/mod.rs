@@ -26,15 +26,16 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
 
 pub(super) use self::late_votes::LateVotes;
-use self::leadership::Leadership;
+use self::leadership::{Leadership, Report};
 use self::own_disk::OwnDisk;
 use self::own_store::OwnStore;
+pub(super) use self::own_store::StoreLoad;
 use self::pace::Pace;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
-use super::validation::has_live_leader;
+use super::voters::voters;
 use crate::{LogIndex, MemberId};
 
 #[derive(Debug)]
@@ -44,6 +45,8 @@ pub(super) struct SlowDisks {
     store: OwnStore,
     /// Whether a peer runs etcd, which answers no heartbeats during an fsync.
     pub(super) has_etcd_peers: bool,
+    /// Number of voters that this member was connected to at the last tick, including itself.
+    connected_voters: u64,
     /// The highest commit index in a leader's append message. Unlike raft's commit index, it also
     /// advances while this member has no room for the entries.
     announced_commit: LogIndex,
@@ -61,6 +64,7 @@ impl SlowDisks {
             own: OwnDisk::new(settings),
             store: OwnStore::new(settings),
             has_etcd_peers: false,
+            connected_voters: 0,
             announced_commit: LogIndex::ZERO,
             commits: Pace::default(),
             leadership: None,
@@ -74,12 +78,14 @@ impl SlowDisks {
         &mut self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
-        is_backlog_full: bool,
+        store_load: StoreLoad,
     ) {
         let raft = &node.raft;
         self.own.tick();
-        self.store.tick(raft, is_backlog_full);
+        self.store.tick(raft, store_load);
         self.commits.tick(self.known_commit(raft), raft.last_index());
+        let is_connected = |id: &MemberId| *id == raft.own_id() || connected_since.contains_key(id);
+        self.connected_voters = voters(raft).into_iter().filter(is_connected).count() as u64;
         if raft.state != StateRole::Leader {
             self.leadership = None;
             self.tried_successors.remove(&raft.leader());
@@ -103,31 +109,28 @@ impl SlowDisks {
         }
     }
 
-    /// Sets `reject` in the heartbeat responses of a stalled member. raft-rs and etcd ignore that
-    /// field. Missing acknowledgements would not tell the leader a hung disk from a narrow link.
-    pub(super) fn report_stall(&self, outgoing: &mut [Message]) {
-        if !self.own.is_stalled() && !self.store.wants_other_leader() {
-            return;
-        }
+    /// Adds a report to each heartbeat response, in two fields that raft-rs and etcd ignore there.
+    ///
+    /// `reject` says that this member is stalled: missing acknowledgements would not tell the
+    /// leader a hung disk from a narrow link. `reject_hint` is the number of connected voters: the
+    /// leader alone cannot tell a dead voter from a cut link.
+    pub(super) fn add_report(&self, outgoing: &mut [Message]) {
         for message in outgoing {
             if message.msg_type() == MessageType::MsgHeartbeatResponse {
-                message.reject = true;
+                message.reject = self.own.is_stalled() || self.store.is_stalled();
+                message.reject_hint = self.connected_voters;
             }
         }
     }
 
-    pub(super) fn record_vote_request(&mut self, raft: &Raft<LogStore>) {
-        if has_live_leader(raft) {
-            self.store.record_candidate();
-        }
-    }
-
-    /// Notes whether a follower reports a stall; see [`Self::report_stall`].
+    /// Notes a follower's report; see [`Self::add_report`].
     pub(super) fn record_heartbeat_response(&mut self, response: &Message) {
         if let Some(leadership) = &mut self.leadership
             && leadership.term.get() == response.term
         {
-            leadership.set_stalled(MemberId::new(response.from), response.reject);
+            let report =
+                Report { is_stalled: response.reject, connected_voters: response.reject_hint };
+            leadership.set_report(MemberId::new(response.from), report);
         }
     }
 

@@ -4,49 +4,63 @@
 use raft::Raft;
 
 use super::pace::Pace;
-use crate::MemberId;
 use crate::raft_node::log_store::LogStore;
 use crate::raft_node::settings::RaftSettings;
 use crate::raft_node::tick::Ticks;
 use crate::raft_node::typed::TypedRaft;
+use crate::{LogIndex, MemberId};
+
+/// What RaftCore knows about the store in one tick.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoreLoad {
+    pub(crate) is_installing_snapshot: bool,
+    /// Whether this member leads, and has no room for proposals.
+    pub(crate) is_backlog_full: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct OwnStore {
+    election_timeout: Ticks,
     request_timeout: Ticks,
     handover_interval: Ticks,
     applies: Pace,
-    /// Whether this member has a full backlog, and has applied nothing for a request timeout.
-    is_stalled: bool,
+    /// How long this leader has had a full backlog without applying an entry.
+    held_back: Ticks,
     /// The time until the store may cause another transfer of the leadership.
     handover_pause: Ticks,
     is_handing_over: bool,
-    /// How long the last vote request still counts.
-    candidate_time: Ticks,
 }
 
 impl OwnStore {
     pub(super) fn new(settings: &RaftSettings) -> Self {
         Self {
+            election_timeout: settings.election_ticks,
             request_timeout: settings.request_timeout_ticks,
             handover_interval: settings.store_handover_ticks,
             applies: Pace::default(),
-            is_stalled: false,
+            held_back: Ticks::ZERO,
             handover_pause: Ticks::ZERO,
             is_handing_over: false,
-            candidate_time: Ticks::ZERO,
         }
     }
 
-    pub(super) fn tick(&mut self, raft: &Raft<LogStore>, is_backlog_full: bool) {
-        // Entries that wait for the log's disk say nothing about the store.
-        let applicable = raft.committed_index().min(raft.persisted_index());
+    pub(super) fn tick(&mut self, raft: &Raft<LogStore>, load: StoreLoad) {
+        // A snapshot may take long on a working disk. Entries that wait for the log's disk say
+        // nothing about the store either.
+        let applicable = if load.is_installing_snapshot {
+            LogIndex::ZERO
+        } else {
+            raft.committed_index().min(raft.persisted_index())
+        };
         self.applies.tick(raft.applied_index(), applicable);
-        let is_stalled = is_backlog_full && self.applies.waiting() >= self.request_timeout;
-        if is_stalled && !self.is_stalled {
+        self.held_back = if load.is_backlog_full {
+            self.applies.waiting().min(self.held_back + Ticks::ONE)
+        } else {
+            Ticks::ZERO
+        };
+        if self.held_back == self.request_timeout {
             tracing::warn!("the store is stalled: it applies nothing, and holds back proposals");
         }
-        self.is_stalled = is_stalled;
-        self.candidate_time = self.candidate_time.saturating_sub(Ticks::ONE);
 
         self.handover_pause = self.handover_pause.saturating_sub(Ticks::ONE);
         let has_successor = ![MemberId::NONE, raft.own_id()].contains(&raft.leader());
@@ -57,19 +71,14 @@ impl OwnStore {
         }
     }
 
-    /// Notes a vote request of a member that does not hear this member's leader.
-    pub(super) fn record_candidate(&mut self) {
-        self.candidate_time = self.request_timeout;
-    }
-
-    /// Whether the store is stalled while another voter runs without a leader. Beside dead voters,
-    /// a new leader could not commit its first entry, and so reads and renewals would stop too.
-    pub(super) fn wants_other_leader(&self) -> bool {
-        self.is_stalled && self.candidate_time > Ticks::ZERO
+    /// Whether entries wait, and none has been applied for an election timeout. This is much shorter
+    /// than the leader's wait, so that the leader knows of a stall that began together with its own.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.applies.waiting() >= self.election_timeout
     }
 
     pub(super) fn wants_handover(&self) -> bool {
-        self.is_stalled && self.handover_pause == Ticks::ZERO
+        self.held_back >= self.request_timeout && self.handover_pause == Ticks::ZERO
     }
 
     /// A transfer that has not succeeded within a request timeout may be repeated.

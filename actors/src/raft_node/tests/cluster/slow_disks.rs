@@ -403,14 +403,35 @@ fn leader_steps_down_when_it_owes_its_quorum_to_a_hung_disk() {
 }
 
 #[test]
-fn leader_stays_beside_a_dead_follower_when_no_other_member_could_do_better() {
-    for (voters, sync_ticks) in [(&[1, 2, 3][..], HUNG), (&[1, 2, 3, 4], STALL_TICKS - 5)] {
-        let (mut sim, leader) = settled(15, voters);
-        sim.crash(sim.other_than(&[leader]), 0);
-        let sick = sim.other_than(&[leader]);
-        let disks = Disks::new(&mut sim, |id| if id == sick { sync_ticks } else { 0 });
-        disks.with_writes(2).run(&mut sim, 4 * STALL_TICKS);
-        assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1), "{voters:?}");
+fn leader_steps_down_beside_a_hung_disk_when_its_links_work_in_one_direction() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3, 4, 5]);
+    let [hung, healthy, first, second] = sim.followers(leader).try_into().unwrap();
+    for id in [first, second] {
+        sim.cut.insert((id, leader));
+        sim.cut_link(id, hung);
+    }
+    let disks = Disks::new(&mut sim, |id| if id == hung { HUNG } else { 0 });
+    disks.with_writes(2).run(&mut sim, STALL_TICKS + 10 * ELECTION_TICKS);
+    let write = sim.write(healthy);
+    sim.run_until_idle();
+    assert!(sim.clients.is_acknowledged(write));
+}
+
+/// An append can outlast a request timeout on a working disk, if it waits for a new segment.
+#[test]
+fn leader_stays_beside_dead_followers_and_a_slow_or_hung_disk() {
+    for voters in [&[1, 2, 3][..], &[1, 2, 3, 4], &[1, 2, 3, 4, 5]] {
+        for sync_ticks in [STALL_TICKS - 5, 2 * STALL_TICKS, HUNG] {
+            let (mut sim, leader) = settled(15, voters);
+            let followers = sim.followers(leader);
+            for &id in &followers[voters.len() / 2..] {
+                sim.crash(id, 0);
+            }
+            let disks = Disks::new(&mut sim, |id| if id == followers[0] { sync_ticks } else { 0 });
+            disks.with_writes(2).run(&mut sim, 4 * STALL_TICKS);
+            let outcome = (sim.leader(), sim.leaders.len());
+            assert_eq!(outcome, (Some(leader), 1), "{voters:?}, {sync_ticks}");
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use raft::eraftpb::MessageType;
 
+use super::narrow_links::NarrowLink;
 use super::{BACKLOG_BYTES_MAX, ELECTION_TICKS, STALL_TICKS, STORE_HANDOVER_TICKS, Sim, settled};
 use crate::raft_node::RaftBudgets;
 
@@ -14,7 +15,16 @@ fn set_stalled(sim: &mut Sim, id: u64, is_stalled: bool) {
 /// Stalls the leader's store, and writes until its backlog is full.
 fn stall_and_fill(sim: &mut Sim, leader: u64) {
     set_stalled(sim, leader, true);
-    for _ in 0..RaftBudgets::with_backlog(BACKLOG_BYTES_MAX).log_bytes as usize / VALUE_BYTES {
+    write_large(sim, leader, backlog_values());
+}
+
+/// Number of large values that fill a leader's backlog.
+fn backlog_values() -> usize {
+    RaftBudgets::with_backlog(BACKLOG_BYTES_MAX).log_bytes as usize / VALUE_BYTES
+}
+
+fn write_large(sim: &mut Sim, leader: u64, count: usize) {
+    for _ in 0..count {
         sim.write_padded(leader, VALUE_BYTES);
         sim.run_until_idle();
     }
@@ -90,6 +100,52 @@ fn leader_with_a_stalled_store_stays_beside_a_dead_or_stalled_follower() {
 }
 
 #[test]
+fn leader_with_a_stalled_store_hands_over_when_a_follower_waits_for_its_snapshot() {
+    let mut sim = Sim::with_short_logs(15, &[1, 2, 3]);
+    let leader = sim.wait_for_leader();
+    let [behind, successor] = sim.followers(leader).try_into().unwrap();
+    sim.crash(behind, 0);
+    for _ in 0..30 {
+        sim.write(leader);
+        sim.run_tick();
+    }
+    stall_and_fill(&mut sim, leader);
+    sim.narrow_links.insert(behind, NarrowLink::new(usize::MAX));
+    sim.start(behind);
+    sim.run_ticks(2 * STALL_TICKS);
+    assert_eq!(sim.leader(), Some(successor));
+}
+
+#[test]
+fn leader_with_a_stalled_store_hands_over_to_followers_that_reach_each_other() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    let [cut_off, successor] = sim.followers(leader).try_into().unwrap();
+    sim.cut_link(leader, cut_off);
+    stall_and_fill(&mut sim, leader);
+    sim.run_ticks(2 * STALL_TICKS);
+    let write = sim.write(successor);
+    sim.run_until_idle();
+    assert!(sim.clients.is_acknowledged(write));
+}
+
+#[test]
+fn leader_stays_when_the_other_stores_stall_later_and_still_have_room() {
+    for stalled_followers in [1, 2] {
+        let (mut sim, leader) = settled(15, &[1, 2, 3]);
+        set_stalled(&mut sim, leader, true);
+        sim.write(leader);
+        sim.run_ticks(2 * STALL_TICKS);
+        write_large(&mut sim, leader, backlog_values() - 1);
+        for id in sim.followers(leader).into_iter().take(stalled_followers) {
+            set_stalled(&mut sim, id, true);
+        }
+        write_large(&mut sim, leader, 1);
+        sim.run_ticks(4 * STALL_TICKS);
+        assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1), "{stalled_followers}");
+    }
+}
+
+#[test]
 fn leader_stays_when_all_stores_stall() {
     let (mut sim, leader) = settled(15, &[1, 2, 3]);
     for id in sim.followers(leader) {
@@ -128,6 +184,27 @@ fn leader_steps_down_when_it_owes_its_quorum_to_a_stalled_store() {
         sim.run_until_idle();
         assert!(sim.clients.is_acknowledged(write), "{voters:?}");
     }
+}
+
+#[test]
+fn leader_steps_down_when_a_stalled_store_has_room_but_needs_a_snapshot() {
+    let mut sim = Sim::with_short_logs(15, &[1, 2, 3, 4]);
+    let leader = sim.wait_for_leader();
+    let [sick, healthy, cut_off] = sim.followers(leader).try_into().unwrap();
+    set_stalled(&mut sim, sick, true);
+    sim.write(leader);
+    sim.run_tick();
+    sim.narrow_links.insert(sick, NarrowLink::new(usize::MAX));
+    for _ in 0..30 {
+        sim.write(leader);
+        sim.run_until_idle_dropping(|message| message.to == sick);
+    }
+    sim.cut_link(leader, cut_off);
+    sim.write(leader);
+    sim.run_ticks(6 * STALL_TICKS);
+    let write = sim.write(healthy);
+    sim.run_until_idle();
+    assert!(sim.clients.is_acknowledged(write));
 }
 
 #[test]
