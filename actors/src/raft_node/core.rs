@@ -330,7 +330,8 @@ impl<S> RaftCore<S> {
     /// disk or state machine.
     fn step_append(&mut self, append: Message) {
         self.slow_disks.record_commit(&self.node.raft, &append);
-        if self.flow_control.accepts_append(&append, &self.node.raft, self.applied, self.now) {
+        let raft = &self.node.raft;
+        if let Some(append) = self.flow_control.admit_append(append, raft, self.applied, self.now) {
             self.acknowledgements.step_append(&mut self.node, append);
         }
     }

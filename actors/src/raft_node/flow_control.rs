@@ -121,18 +121,23 @@ impl FlowControl {
         usize::try_from(room).unwrap_or(usize::MAX)
     }
 
-    /// Whether this follower has room for the entries of an append message. If not, the refusal is
-    /// counted, and the caller must drop the message. The leader then keeps probing this follower
-    /// until there is room.
-    pub(super) fn accepts_append(
+    /// Returns the part of an append message that this follower has room for, and counts a
+    /// refusal. The leader keeps probing this follower until there is room.
+    ///
+    /// There is always room for a new leader's empty entry. Until that entry commits, the leader
+    /// can neither confirm reads nor renew leases.
+    pub(super) fn admit_append(
         &mut self,
-        append: &Message,
+        mut append: Message,
         raft: &Raft<LogStore>,
         applied: LogIndex,
         now: Tick,
-    ) -> bool {
-        if append.entries.is_empty() || backlog_bytes(raft, applied) <= self.budgets.backlog_bytes {
-            return true;
+    ) -> Option<Message> {
+        let empty_entries = append.entries.iter().take_while(|entry| entry.data.is_empty()).count();
+        if empty_entries == append.entries.len()
+            || backlog_bytes(raft, applied) <= self.budgets.backlog_bytes
+        {
+            return Some(append);
         }
         self.refused_appends += 1;
         // Warn only if no other message was refused during the last election timeout.
@@ -141,7 +146,8 @@ impl FlowControl {
         if should_warn {
             tracing::warn!("cannot keep up with the leader: dropping new entries");
         }
-        false
+        append.entries.truncate(empty_entries);
+        (empty_entries > 0).then_some(append)
     }
 
     /// Passes a heartbeat response to raft, but lets raft resend entries at most once per tick to

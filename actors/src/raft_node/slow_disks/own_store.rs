@@ -24,6 +24,8 @@ pub(super) struct OwnStore {
     request_timeout: Ticks,
     handover_interval: Ticks,
     applies: Pace,
+    /// The last entry that waited during a stall. `None` once that entry is applied.
+    stall_end: Option<LogIndex>,
     /// How long this leader has had a full backlog without applying an entry.
     held_back: Ticks,
     /// The time until the store may cause another transfer of the leadership.
@@ -38,6 +40,7 @@ impl OwnStore {
             request_timeout: settings.request_timeout_ticks,
             handover_interval: settings.store_handover_ticks,
             applies: Pace::default(),
+            stall_end: None,
             held_back: Ticks::ZERO,
             handover_pause: Ticks::ZERO,
             is_handing_over: false,
@@ -53,6 +56,10 @@ impl OwnStore {
             raft.committed_index().min(raft.persisted_index())
         };
         self.applies.tick(raft.applied_index(), applicable);
+        if self.applies.waiting() >= self.election_timeout {
+            self.stall_end = Some(applicable);
+        }
+        self.stall_end.take_if(|end| *end <= raft.applied_index());
         self.held_back = if load.is_backlog_full {
             self.applies.waiting().min(self.held_back + Ticks::ONE)
         } else {
@@ -71,10 +78,13 @@ impl OwnStore {
         }
     }
 
-    /// Whether entries wait, and none has been applied for an election timeout. This is much shorter
-    /// than the leader's wait, so that the leader knows of a stall that began together with its own.
+    /// A stall begins when entries wait, and none is applied for an election timeout. That is much
+    /// shorter than a leader's wait, so the leader knows of a stall that began together with its own.
+    ///
+    /// The stall ends when all those entries are applied. A single batch proves nothing, because
+    /// Mvcc applies one after each pause, even if its disk hangs.
     pub(super) fn is_stalled(&self) -> bool {
-        self.applies.waiting() >= self.election_timeout
+        self.stall_end.is_some()
     }
 
     pub(super) fn wants_handover(&self) -> bool {

@@ -146,6 +146,51 @@ fn leader_stays_when_the_other_stores_stall_later_and_still_have_room() {
 }
 
 #[test]
+fn leader_stays_when_the_other_stores_apply_a_batch_after_each_pause() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    set_stalled(&mut sim, leader, true);
+    write_large(&mut sim, leader, backlog_values() - 3);
+    let followers = sim.followers(leader);
+    for &id in &followers {
+        set_stalled(&mut sim, id, true);
+    }
+    write_large(&mut sim, leader, 3);
+    sim.run_ticks(2 * STALL_TICKS);
+    for &id in &followers {
+        set_stalled(&mut sim, id, false);
+        sim.apply_next(id);
+        set_stalled(&mut sim, id, true);
+    }
+    sim.run_ticks(STALL_TICKS);
+    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
+
+    for &id in &followers {
+        set_stalled(&mut sim, id, false);
+    }
+    sim.run_ticks(ELECTION_TICKS);
+    assert!(sim.leader().is_some_and(|id| id != leader), "the stall has ended");
+}
+
+#[test]
+fn successor_confirms_reads_when_it_reaches_only_the_stalled_store() {
+    for loses_first_append in [false, true] {
+        let (mut sim, leader) = settled(15, &[1, 2, 3]);
+        let [one, other] = sim.followers(leader).try_into().unwrap();
+        sim.cut_link(one, other);
+        stall_and_fill(&mut sim, leader);
+        while sim.leader().is_none_or(|id| id == leader) {
+            sim.run_tick_dropping(|message| loses_first_append && !message.entries.is_empty());
+        }
+        let successor = sim.leader().unwrap();
+        sim.write(successor);
+        sim.run_ticks(4 * STALL_TICKS);
+        sim.read(successor);
+        sim.run_until_idle();
+        assert_eq!((sim.leaders.len(), sim.clients.reads_done), (2, 1), "{loses_first_append}");
+    }
+}
+
+#[test]
 fn leader_stays_when_all_stores_stall() {
     let (mut sim, leader) = settled(15, &[1, 2, 3]);
     for id in sim.followers(leader) {
