@@ -124,8 +124,8 @@ impl FlowControl {
     /// Returns the part of an append message that this follower has room for, and counts a
     /// refusal. The leader keeps probing this follower until there is room.
     ///
-    /// There is always room for a new leader's empty entry. Until that entry commits, the leader
-    /// can neither confirm reads nor renew leases.
+    /// A new leader's empty entry needs no room, although the entries before it do. Until that
+    /// entry commits, the leader can neither confirm reads nor renew leases.
     pub(super) fn admit_append(
         &mut self,
         mut append: Message,

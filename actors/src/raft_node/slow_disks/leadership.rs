@@ -192,7 +192,16 @@ impl Leadership {
         if !self.is_majority(caught_up.len() + awaiting_snapshot + self.cut_voters()) {
             return None;
         }
+        caught_up.retain(|id| self.reaches_majority_without_leader(*id));
         caught_up.into_iter().min_by_key(|id| tried.contains(id))
+    }
+
+    /// A follower that sends no report is taken to reach all voters.
+    fn reaches_majority_without_leader(&self, id: MemberId) -> bool {
+        match self.followers[&id].report.connected_voters.checked_sub(1) {
+            Some(others) => self.is_majority(others.min(self.followers.len() as u64) as usize),
+            None => true,
+        }
     }
 
     fn hand_over(

@@ -149,12 +149,14 @@ fn leader_stays_when_the_other_stores_stall_later_and_still_have_room() {
 fn leader_stays_when_the_other_stores_apply_a_batch_after_each_pause() {
     let (mut sim, leader) = settled(15, &[1, 2, 3]);
     set_stalled(&mut sim, leader, true);
-    write_large(&mut sim, leader, backlog_values() - 3);
+    write_large(&mut sim, leader, backlog_values() - 1);
     let followers = sim.followers(leader);
     for &id in &followers {
         set_stalled(&mut sim, id, true);
     }
-    write_large(&mut sim, leader, 3);
+    sim.write(leader);
+    sim.run_until_idle();
+    write_large(&mut sim, leader, 1);
     sim.run_ticks(2 * STALL_TICKS);
     for &id in &followers {
         set_stalled(&mut sim, id, false);
@@ -172,16 +174,24 @@ fn leader_stays_when_the_other_stores_apply_a_batch_after_each_pause() {
 }
 
 #[test]
+fn leader_with_a_stalled_store_stays_when_its_followers_are_cut_from_each_other() {
+    let (mut sim, leader) = settled(15, &[1, 2, 3]);
+    let [one, other] = sim.followers(leader).try_into().unwrap();
+    sim.cut_link(one, other);
+    stall_and_fill(&mut sim, leader);
+    sim.run_ticks(4 * STALL_TICKS);
+    assert_eq!((sim.leader(), sim.leaders.len()), (Some(leader), 1));
+}
+
+#[test]
 fn successor_confirms_reads_when_it_reaches_only_the_stalled_store() {
     for loses_first_append in [false, true] {
         let (mut sim, leader) = settled(15, &[1, 2, 3]);
-        let [one, other] = sim.followers(leader).try_into().unwrap();
-        sim.cut_link(one, other);
+        let [successor, other] = sim.followers(leader).try_into().unwrap();
+        sim.cut_link(successor, other);
         stall_and_fill(&mut sim, leader);
-        while sim.leader().is_none_or(|id| id == leader) {
-            sim.run_tick_dropping(|message| loses_first_append && !message.entries.is_empty());
-        }
-        let successor = sim.leader().unwrap();
+        let _transfer = sim.transfer_leader(leader, successor);
+        sim.run_until_idle_dropping(|message| loses_first_append && !message.entries.is_empty());
         sim.write(successor);
         sim.run_ticks(4 * STALL_TICKS);
         sim.read(successor);
