@@ -119,9 +119,16 @@ impl Balancer {
         checked.needs_leader |= kind != CallKind::Stream;
         let mut position = self.first_position(kind, metadata);
         let mut leaderless: Option<(usize, Status)> = None;
+        // Learners and quarantined members would refuse again, and so use up an attempt that an
+        // endpoint with a slow connection needs.
+        let mut refusing = Vec::new();
+        let mut last_refusal = None;
         let mut attempts = 0;
         let last_error = loop {
-            position = self.reach(position).await?;
+            position = match self.reach(position, &refusing).await {
+                Ok(reached) => reached,
+                Err(error) => break last_refusal.ok_or(error)?,
+            };
             let route = self.route(position, checked.clone());
             let sent = pin!(request(route.clone()));
             let status = match self.attempt(kind, &route, sent).await {
@@ -131,6 +138,10 @@ impl Balancer {
             self.leave(&route.dialer);
             if leaderless.is_none() && has_no_leader(&status) {
                 leaderless = Some((position, status.clone()));
+            }
+            if is_for_another_member(&status) && !has_no_leader(&status) {
+                refusing.push(position);
+                last_refusal = Some(status.clone());
             }
             attempts += 1;
             if attempts == count {
@@ -190,7 +201,7 @@ impl Balancer {
 
     /// The current endpoint, or the next one at which a server answers.
     pub(crate) async fn reach_any(&self) -> Result<&Dialer, ConnectError> {
-        Ok(&self.dialers[self.reach(self.cursor.position()).await?])
+        Ok(&self.dialers[self.reach(self.cursor.position(), &[]).await?])
     }
 
     /// As [`Self::reach_any`]. At the deadline, it returns the endpoint's last connection error.
@@ -204,14 +215,18 @@ impl Balancer {
         }
     }
 
-    /// The first position from `first` on whose endpoint can be reached. Leaves the endpoints before it.
-    async fn reach(&self, first: usize) -> Result<usize, ConnectError> {
-        if self.dialers[first].link().is_connected() {
+    /// The first position from `first` on whose endpoint can be reached, apart from the `excluded`
+    /// positions, which must not be all. Leaves the endpoints before it.
+    async fn reach(&self, first: usize, excluded: &[usize]) -> Result<usize, ConnectError> {
+        if self.dialers[first].link().is_connected() && !excluded.contains(&first) {
             return Ok(first);
         }
         let count = self.dialers.len();
-        let reach = |position: usize| self.dialers[position].reach();
-        let (reached, ()) = Box::pin(first_reachable(first, count, reach)).await?;
+        let mut candidates: Vec<usize> = (first..count).chain(0..first).collect();
+        candidates.retain(|position| !excluded.contains(position));
+        let reach = |number: usize| self.dialers[candidates[number]].reach();
+        let (number, ()) = Box::pin(first_reachable(0, candidates.len(), reach)).await?;
+        let reached = candidates[number];
         let mut skipped = first;
         while skipped != reached {
             self.leave(&self.dialers[skipped]);

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -78,7 +79,9 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	wantText(t, check(t, etcd, 1), "FAIL hashes", quarantined)
 	ctl(t, ours, 0, "endpoint hashkv")
 	wantText(t, ctl(t, ours, 0, "--endpoints "+etcd.URL()+" get damaged"), "RIGHT-VALUE")
-	ctl(t, ours, 0, "--endpoints "+etcd.URL()+" put elsewhere value")
+	slow := harness.StartProxy(t, etcd)
+	slow.SetSetupTime(time.Second)
+	ctl(t, ours, 0, "--endpoints http://"+slow.Addr+" --dial-timeout 1m --command-timeout 1m put elsewhere value")
 	harness.Equal(t, "alarms", ctl(t, ours, 0, "alarm list"), "")
 	wantText(t, ctl(t, ours, 0, "snapshot save "+t.TempDir()+"/backup"), "Warning: "+quarantined)
 
