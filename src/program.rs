@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use castd_common::logging::{self, FATAL};
 
 use crate::config::{self, Config, Exit, Outcome};
-use crate::node::{self, PurgeSchedule, StopReason};
+use crate::node::{self, MigrationError, PurgeSchedule, RunError, StopReason};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
@@ -109,6 +109,8 @@ fn serve(config: Config) -> ExitCode {
     if castd_build::IS_UNOPTIMISED {
         tracing::warn!("this is an unoptimised build: use --release to measure or deploy castd");
     }
+    let snap_dir = config.snap_dir();
+    let wal_dir = config.wal_dir();
     let run = async {
         actix::spawn(purge_memory());
         node::run(config).await
@@ -117,6 +119,12 @@ fn serve(config: Config) -> ExitCode {
         Ok(StopReason::Signal(signal)) => exit_by_signal(signal),
         Ok(StopReason::Removed) => ExitCode::SUCCESS,
         Err(error) => {
+            let error = match error {
+                RunError::Migration(MigrationError::Both(_)) => {
+                    node::describe_both(&snap_dir, &wal_dir)
+                }
+                error => error.to_string(),
+            };
             tracing::error!(target: FATAL, %error, "castd failed");
             ExitCode::FAILURE
         }

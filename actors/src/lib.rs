@@ -11,6 +11,7 @@
 //! | [`compactor`] | compacts automatically, and frees compacted revisions in small steps |
 //! | [`checkpointer`] | writes checkpoints of the store to disk |
 //! | [`cluster_monitor`] | compares versions and hashes with the other members |
+//! | [`storage_monitor`] | decides whether a failure of the storage ends the member |
 //! | [`peer_transport`] | connections to the other members |
 //!
 //! Three modules have no actor. [`data_dir`] opens a member's data. [`actor_system`] starts the
@@ -37,6 +38,7 @@ pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;
 pub mod raft_node;
+pub mod storage_monitor;
 pub mod wal_writer;
 pub mod watch_hub;
 

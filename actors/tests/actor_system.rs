@@ -10,6 +10,8 @@ use castd_actors::actor_system::{
 use castd_actors::auth::{Access, Caller};
 use castd_actors::block_file::{MayWait, NoWait, ValueCache};
 use castd_actors::cluster::{Alarm, ClusterState, MemberInfo};
+use castd_actors::data_dir::RealDataDir;
+use castd_actors::disk::RealDisk;
 use castd_actors::framework::Error;
 use castd_actors::mvcc::{CheckpointPolicy, Outcome};
 use castd_actors::quota::Quota;
@@ -38,8 +40,9 @@ fn config(checkpoint_policy: CheckpointPolicy) -> ActorSystemConfig {
 }
 
 const NO_CHECKPOINTS: CheckpointPolicy =
-    CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX };
-const MANY_CHECKPOINTS: CheckpointPolicy = CheckpointPolicy { log_bytes: u64::MAX, entries: 20 };
+    CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX, save_interval: None };
+const MANY_CHECKPOINTS: CheckpointPolicy =
+    CheckpointPolicy { log_bytes: u64::MAX, entries: 20, save_interval: None };
 
 fn start_member(dir: &Path, checkpoint_policy: CheckpointPolicy) -> (ActorSystem, Running) {
     start_with(dir, &config(checkpoint_policy))
@@ -51,9 +54,9 @@ fn start_with(dir: &Path, config: &ActorSystemConfig) -> (ActorSystem, Running) 
     let bootstrap = ClusterState { members: [(MEMBER, member)].into(), ..ClusterState::default() };
     let wal = WalOptions { segment_bytes: 1 << 20, ..WalOptions::new(dir.join("wal")) };
     let values = Arc::new(ValueCache::without_metrics(1 << 20));
-    let opened =
-        open(wal, &dir.join("snap"), values, identity, &InitialState::Bootstrap(bootstrap), false)
-            .expect("the directory is usable");
+    let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
+    let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false)
+        .expect("the directory is usable");
     start(opened, config).expect("the actors start")
 }
 

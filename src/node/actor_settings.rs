@@ -9,24 +9,22 @@ use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig,
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::damage::WAYS_OUT;
-use castd_actors::data_dir::BlockFileFailure;
+use castd_actors::data_dir::RealDataDir;
+use castd_actors::disk::RealDisk;
 use castd_actors::failure::Failure;
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
-use castd_actors::pinned;
 use castd_actors::quota::Quota;
+use castd_actors::storage_monitor::StorageSettings;
 use castd_actors::wal_writer::WalOptions;
 use castd_common::logging::FATAL;
 use prometheus::Registry;
 
 use super::descriptors;
-use super::dir_watch::PostponedDamage;
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
-use super::shutdown::DataUser;
 use crate::config::{self, Config, ETCD_VERSION};
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
@@ -35,7 +33,12 @@ use crate::services::MESSAGE_OVERHEAD_BYTES;
 /// A restart may replay up to twice as much, because writes continue while a checkpoint is written.
 /// Values stay in memory until a checkpoint has saved them.
 const CHECKPOINT_POLICY: CheckpointPolicy =
-    CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000 };
+    CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000, save_interval: Some(SAVE_INTERVAL) };
+
+/// Leaves a checkpoint one minute, so that it has each write at most ten minutes after the write.
+const SAVE_INTERVAL: Duration = Duration::from_secs(9 * 60);
+
+const INSPECTION_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of entries between two truncations of the in-memory raft log, even if
 /// `--snapshot-count` is higher. etcd has had the same limit since 3.6.
@@ -43,9 +46,12 @@ const TRUNCATION_ENTRIES_MAX: u64 = 100;
 
 /// The WAL's options. A positive `--max-wals` limits the number of old segments that are kept for
 /// reuse.
-pub(super) fn wal_options(config: &Config) -> WalOptions {
-    let mut wal =
-        WalOptions { unsafe_no_fsync: config.unsafe_no_fsync, ..WalOptions::new(config.wal_dir()) };
+fn wal_options(config: &Config) -> WalOptions {
+    let mut wal = WalOptions {
+        unsafe_no_fsync: config.unsafe_no_fsync,
+        covered_entries_max: config.snapshot_catchup_entries,
+        ..WalOptions::new(config.wal_dir())
+    };
     if let Ok(max_wals) = usize::try_from(config.max_wals)
         && max_wals > 0
     {
@@ -54,37 +60,22 @@ pub(super) fn wal_options(config: &Config) -> WalOptions {
     wal
 }
 
-/// Creates the cache of values that are saved on disk. A storage failure that the cache reports
-/// exits the process. While the data directory is gone, it is recorded in `damage` instead.
-///
-/// The cache keeps `data_user`, because each thread that uses the store's files holds the cache.
-pub(super) fn value_cache(
+/// The member's directories on `disk`, with the cache of the values that are saved there.
+pub(super) fn directories(
     config: &Config,
-    damage: PostponedDamage,
-    data_user: Option<DataUser>,
+    disk: &RealDisk,
     plan: &Plan,
     registry: &Registry,
-) -> Result<Arc<ValueCache>, StartError> {
-    let metrics = CacheMetrics::register(registry)?;
-    let fatal = fatal(config);
-    let member_dir = config.member_dir();
-    let fail = move |failure: Failure| {
-        // Moves `data_user` into the closure, which lives as long as the cache.
-        let _kept = &data_user;
-        if pinned::find_lost(&member_dir).is_some() {
-            let reason = failure.reason;
-            // The process may have the last copy of all other values, so only the reader ends.
-            let error = reason.replace(WAYS_OUT, "save a snapshot before you stop this member");
-            tracing::error!(error, "a request has failed: it needs a damaged value");
-            damage.get_or_init(|| reason.clone());
-            std::panic::resume_unwind(Box::new(BlockFileFailure(reason)));
-        }
-        fatal("storage", failure);
-    };
-    let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail))
+) -> Result<RealDataDir, StartError> {
+    let values = ValueCache::new(plan.cache_bytes, CacheMetrics::register(registry)?)
         .with_unsaved_bytes_max(plan.actors.unsaved_bytes)
         .with_files_max(plan.block_files);
-    Ok(Arc::new(cache))
+    Ok(RealDataDir {
+        disk: disk.clone(),
+        wal: wal_options(config),
+        snap: config.snap_dir(),
+        values: Arc::new(values),
+    })
 }
 
 pub(super) fn actor_system_config(
@@ -128,7 +119,16 @@ pub(super) fn actor_system_config(
         token_ttl: config.auth.simple_token_ttl,
         version: ETCD_VERSION.to_owned(),
         registry: registry.clone(),
+        storage: storage_settings(config),
         fatal: fatal(config),
+    }
+}
+
+fn storage_settings(config: &Config) -> StorageSettings {
+    let client_url = config.advertise_client_urls.first().map_or("URL", |url| url.as_str());
+    StorageSettings {
+        inspection_interval: Some(INSPECTION_INTERVAL),
+        client_url: client_url.to_owned(),
     }
 }
 
@@ -136,6 +136,7 @@ pub(super) fn actor_system_config(
 /// `is_taken_over` says whether etcd's data was imported during this startup.
 pub(super) fn monitor_settings(
     config: &Config,
+    disk: &RealDisk,
     is_taken_over: bool,
 ) -> Result<MonitorSettings, FileError> {
     let snap_dir = config.snap_dir();
@@ -147,7 +148,7 @@ pub(super) fn monitor_settings(
         is_taken_over,
         has_initial_check: config.initial_corrupt_check,
         quarantine: Quarantine::read(&snap_dir).map_err(failed("read", &snap_dir))?,
-        quarantine_dir: Some(snap_dir),
+        quarantine_dir: Some((disk.clone(), snap_dir)),
     })
 }
 

@@ -27,6 +27,7 @@ use castd_tls::Connector;
 use futures::future::join_all;
 use rustix::fs::{Access, access};
 
+use super::both_data::describe_both;
 use super::check_advice::{CALLS_THAT_NEED_A_LOGIN, commands_to_split, operations_to_avoid};
 use super::check_hashes::{Compared, HashCheck};
 use super::check_memory::check_memory;
@@ -52,6 +53,8 @@ const COMPACTED_MEANWHILE: &str = "after the cluster's last compaction, the data
 /// A problem that must be solved before castd replaces etcd.
 #[derive(Debug, thiserror::Error)]
 enum Problem {
+    #[error("{0}")]
+    Both(String),
     #[error(transparent)]
     Migration(#[from] MigrationError),
     #[error(transparent)]
@@ -223,7 +226,13 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         access(nearest_existing(path), rights)
             .map_err(|error| Problem::File(path.clone(), error.into()))?;
     }
-    if has_etcd_data(&snap_dir)? {
+    let has_etcd_data = match has_etcd_data(&snap_dir) {
+        Err(MigrationError::Both(_)) => {
+            return Err(Problem::Both(describe_both(&snap_dir, &wal_dir)));
+        }
+        found => found?,
+    };
+    if has_etcd_data {
         // The migration will move etcd's files aside and keep them, so their new paths must be
         // free.
         check_no_kept_files(&snap_dir, &wal_dir)?;

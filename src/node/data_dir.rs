@@ -6,8 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castd_actors::disk::{private_dir, private_file};
-use castd_actors::pinned::PinnedDir;
+use castd_actors::disk::{Disk, RealDisk, private_dir, private_file};
 use rustix::fs::{FlockOperation, flock};
 
 use super::exchange::{self, FileError, exists};
@@ -51,13 +50,14 @@ impl From<FileError> for DataDirError {
 /// A data directory, locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
-    /// Kept open, to detect if it is replaced, for example by a mount.
-    member_dir: PinnedDir,
-    watched: Vec<PinnedDir>,
-    /// The locked file. The operating system releases the lock when the
-    /// process ends, even after a crash.
-    lock: File,
+    /// Keeps the member's directories open, to detect if they are replaced, for example by a mount.
+    disk: RealDisk,
+    lock: LockFile,
 }
+
+/// A locked file. The operating system releases the lock when the process ends, even after a crash.
+#[derive(Debug)]
+struct LockFile(File);
 
 impl DataDir {
     /// Creates the data directory if it is missing, and locks it. If another process holds the
@@ -99,7 +99,8 @@ impl DataDir {
         let _owner = AsOwner::of(&member_dir.join("snap"))?;
         private_dir().recursive(true).create(member_dir).map_err(failed("create", member_dir))?;
         warn_about_permissions(data_dir);
-        let pinned = PinnedDir::open(member_dir).map_err(failed("open", member_dir))?;
+        let disk = RealDisk::default();
+        disk.pin(member_dir).map_err(failed("open", member_dir))?;
         let path = member_dir.join("lock");
         let lock = private_file()
             .create(true)
@@ -107,7 +108,7 @@ impl DataDir {
             .open(&path)
             .map_err(failed("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { member_dir: pinned, watched: Vec::new(), lock }),
+            Ok(()) => Ok(Self { disk, lock: LockFile(lock) }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse(data_dir.to_path_buf())),
             Err(error) => Err(failed("lock", &path)(error.into())),
         }
@@ -115,22 +116,31 @@ impl DataDir {
 
     /// Keeps `dir` open, to detect that it is replaced or lost. Watching the data directory is not
     /// enough, because `dir` may be on another file system.
-    pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
-        self.watched.push(self.member_dir.watch(dir).map_err(exchange::failed("open", dir))?);
-        Ok(())
+    pub(super) fn watch(&self, dir: &Path) -> Result<(), FileError> {
+        self.disk.watch(dir).map_err(exchange::failed("open", dir))
+    }
+
+    /// The disk through which the files of this directory are used.
+    pub(crate) fn disk(&self) -> &RealDisk {
+        &self.disk
     }
 
     /// The lock file.
     pub(super) fn lock_file(&self) -> &File {
-        &self.lock
+        &self.lock.0
+    }
+
+    /// Blocks until no thread has the [disk](Self::disk) any more, and then unlocks the directory.
+    pub(super) fn unlock_when_unused(self) {
+        self.disk.wait_until_unused();
+        drop(self.lock);
     }
 }
 
-impl Drop for DataDir {
+impl Drop for LockFile {
     fn drop(&mut self) {
-        self.watched.clear();
         // Closing the file is not enough while a child process that is being started has a copy of it.
-        let _ = flock(&self.lock, FlockOperation::Unlock);
+        let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
 
@@ -145,6 +155,18 @@ pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf>
     // it from a snapshot.
     let has_member = |dir: &PathBuf| dir.join("member").metadata().is_ok_and(|it| it.is_dir());
     parent.into_iter().chain(children).filter(has_member)
+}
+
+/// Warns if `dir` is in a place for temporary files. Locks keep only some cleaners away, and only
+/// while the member runs.
+pub(super) fn warn_if_temporary(dir: &Path) {
+    let Ok(real) = dir.canonicalize() else { return };
+    if real.starts_with("/tmp") || real.starts_with("/var/tmp") {
+        tracing::warn!(
+            dir = %real.display(),
+            "the system may delete old files in this directory: keep data outside of /tmp and /var/tmp"
+        );
+    }
 }
 
 /// Logs etcd's warning when other users may access the directory.

@@ -7,6 +7,7 @@ use castd_actors::cluster_monitor::InitialCheckError;
 use castd_actors::data_dir::{BlockFileFailure, OpenError};
 use castd_actors::failure::is_disk_full;
 use castd_actors::pinned::{DirLost, DirReplaced};
+use castd_actors::storage_monitor::StorageExit;
 use castd_actors::wal_writer::WalError;
 
 use super::{
@@ -34,7 +35,7 @@ pub enum RunError {
     /// over it.
     #[error(transparent)]
     DirReplaced(#[from] DirReplaced),
-    /// A directory with the member's data was deleted, moved or forbidden.
+    /// A directory with the member's data was deleted or moved.
     #[error("{0}; put it back, or replace this member with 'castd join'")]
     DirLost(#[from] DirLost),
     /// A stored value is damaged.
@@ -98,6 +99,16 @@ pub enum RunError {
         /// The error of the operating system.
         source: io::Error,
     },
+}
+
+impl From<StorageExit> for RunError {
+    fn from(exit: StorageExit) -> Self {
+        match exit {
+            StorageExit::Damaged(damage) => Self::Damaged(damage.into()),
+            StorageExit::Replaced(replaced) => Self::DirReplaced(replaced),
+            StorageExit::Lost(lost) => Self::DirLost(lost),
+        }
+    }
 }
 
 impl RunError {

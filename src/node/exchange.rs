@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use castd_actors::disk::{Disk, RealDisk, private_file};
 use castd_common::os::sync_parent;
 
-const DISK: RealDisk = RealDisk { unsafe_no_fsync: false };
-
 /// A file operation failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}: {source}")]
@@ -70,8 +68,8 @@ pub(super) fn beside(dir: &Path, extension: &str) -> PathBuf {
 }
 
 /// The sorted names in a directory that pass `is_wanted`. Empty if the directory does not exist.
-pub(super) fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String>, FileError> {
-    let mut names = match DISK.list(dir) {
+pub(super) fn list(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<String>, FileError> {
+    let mut names = match RealDisk::default().list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         names => names.map_err(failed("read", dir))?,
     };
@@ -98,9 +96,9 @@ pub(super) fn move_files(
         names.reverse();
     }
     for name in names {
-        DISK.create_dir(to).map_err(failed("create", to))?;
+        RealDisk::default().create_dir(to).map_err(failed("create", to))?;
         move_entry(&from.join(&name), &to.join(&name))?;
-        DISK.sync_dir(from).map_err(failed("sync", from))?;
+        RealDisk::default().sync_dir(from).map_err(failed("sync", from))?;
     }
     Ok(())
 }
@@ -123,7 +121,10 @@ pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
         }
     }
     if is_dir {
-        DISK.create_dir(to).and_then(|()| sync_parent(to)).map_err(failed("create", to))?;
+        RealDisk::default()
+            .create_dir(to)
+            .and_then(|()| sync_parent(to))
+            .map_err(failed("create", to))?;
         move_files(from, to, |_| true)?;
         remove(from, |path| fs::remove_dir(path))?;
     }

@@ -30,8 +30,8 @@ const MEMORY_BYTES_MIN: u64 = 64 << 20;
 
 /// A cluster member inside this process.
 ///
-/// **A failed file operation, a damaged value or a broken invariant ends the whole process**, as
-/// in etcd. So can a lack of threads. Other errors are returned.
+/// **A failed file operation, a write that needs a damaged value, or a broken invariant ends the
+/// whole process**, as in etcd. So can a lack of threads. Other errors are returned.
 ///
 /// The member leaves the signals, the umask and the limits of the process alone, and logs to the
 /// global subscriber of `tracing`. Dropping it stops it, and blocks until its threads have ended.
@@ -98,7 +98,7 @@ impl Member {
         config.data_dir = dir.path().to_owned();
         // The caller has not chosen these settings, and cannot act on warnings about them.
         config.notices.clear();
-        let launch = Launch { listeners: Some(listeners), ..Launch::default() };
+        let launch = Launch { listeners: Some(listeners), is_temporary: true, ..Launch::default() };
         let member = Self::start_with(config, launch, Some(dir)).await?;
         member.ready().await?;
         Ok(member)

@@ -19,6 +19,7 @@ use std::time::Instant;
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{OpenError, create};
 use castd_actors::block_file::BlockFiles;
+use castd_actors::disk::RealDisk;
 use castd_actors::etcd::{EtcdError, has_never_started, has_unused_database, read_member};
 use castd_actors::wal_writer::WalOptions;
 use castd_common::os::sync_parent;
@@ -54,8 +55,8 @@ pub enum MigrationError {
     Missing(PathBuf),
     /// etcd and castd have both written data into the directory.
     #[error(
-        "{0} has data of castd, and a database that etcd has used: to continue with the data of castd, \
-         move the file db to another place"
+        "{0} has both castd's data and etcd's data: 'castd check' with the member's flags shows the \
+         revision of each, and how to keep it"
     )]
     Both(PathBuf),
     /// A migration was interrupted, and cannot be completed with these settings.
@@ -114,6 +115,15 @@ impl Directory {
 /// # Errors
 /// When etcd is still running, or its files are damaged, incomplete or of a newer version.
 pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
+    migrate_on(&RealDisk::default(), snap_dir, wal_dir)
+}
+
+/// As [`migrate`], and writes castd's files through the member's `disk`.
+pub(super) fn migrate_on(
+    disk: &RealDisk,
+    snap_dir: &Path,
+    wal_dir: &Path,
+) -> Result<(), MigrationError> {
     let _lock = recover(snap_dir, wal_dir)?;
     let snap = Directory::new(snap_dir, "snap")?;
     let wal = Directory::new(wal_dir, "wal")?;
@@ -133,7 +143,7 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     check_no_kept_files(snap_dir, wal_dir)?;
     let started = Instant::now();
     tracing::info!(dir = %snap_dir.display(), "taking over the data of etcd");
-    if let Err(error) = prepare(&snap, &wal) {
+    if let Err(error) = prepare(disk, &snap, &wal) {
         undo(&snap, &wal)?;
         return Err(error);
     }
@@ -165,13 +175,18 @@ pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, M
 /// Checks that no earlier migration has left files at the paths where this migration will keep
 /// etcd's files.
 pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
-    let dirs = [Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?];
-    // etcd's files are kept either inside each directory, or next to it.
-    let kept_paths = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
-    match existing(kept_paths)?.into_iter().next() {
+    match kept_files(snap_dir, wal_dir)?.into_iter().next() {
         Some(earlier) => Err(MigrationError::Exists(earlier)),
         None => Ok(()),
     }
+}
+
+/// The directories in which an earlier migration has kept etcd's files.
+pub(super) fn kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<Vec<PathBuf>, FileError> {
+    let dirs = [Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?];
+    // etcd's files are kept either inside each directory, or next to it.
+    let kept_paths = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
+    existing(kept_paths)
 }
 
 /// Whether the directory holds etcd's data that has not been migrated yet. An unused database next
@@ -232,18 +247,18 @@ fn has_checkpoint(snap_dir: &Path) -> Result<bool, FileError> {
 }
 
 /// Whether `name` is one of etcd's files in `snap`: the database, or a snapshot file.
-fn is_etcd_file(name: &str) -> bool {
+pub(super) fn is_etcd_file(name: &str) -> bool {
     name == "db" || name.contains(".snap")
 }
 
 /// Writes castd's files, moves etcd's WAL aside, and commits the migration (steps 1 to 3).
-fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
+fn prepare(disk: &RealDisk, snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     remove(&wal.import, |path| fs::remove_dir_all(path))?;
     let block_files =
-        BlockFiles::for_import(&snap.import).map_err(failed("create", &snap.import))?;
+        BlockFiles::for_import(disk, &snap.import).map_err(failed("create", &snap.import))?;
     sync_parent(&snap.import).map_err(failed("sync", &snap.import))?;
     let member = read_member(&snap.path, &wal.path, EtcdVersion::V3_7, block_files)?;
-    create(WalOptions::new(&wal.import), &snap.import, member)?;
+    create(disk, WalOptions::new(&wal.import), &snap.import, member)?;
     // Move etcd's WAL aside, leaving only a placeholder that keeps etcd from starting.
     create_file(&wal.path.join(GUARD))?;
     move_files(&wal.path, &wal.kept, |name| name.ends_with(".wal") && name != GUARD)?;

@@ -7,6 +7,7 @@
 
 mod actor_settings;
 mod bootstrap;
+mod both_data;
 mod check;
 mod check_advice;
 mod check_hashes;
@@ -14,7 +15,6 @@ mod check_memory;
 mod control_groups;
 mod data_dir;
 mod descriptors;
-mod dir_watch;
 mod discovery;
 mod discovery_v2;
 mod disk_space;
@@ -45,6 +45,7 @@ mod v2_expiry;
 mod vitals;
 
 pub use bootstrap::restored_cluster;
+pub(crate) use both_data::describe_both;
 pub use check::{CheckReport, check};
 pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};

@@ -10,13 +10,13 @@ use std::path::Path;
 
 use castd_actors::Term;
 use castd_actors::actor_system::open_stopped;
-use castd_actors::disk::private_dir;
+use castd_actors::disk::{RealDisk, private_dir};
 use castd_actors::etcd::read_term;
 use castd_common::os::sync_parent;
 
 use super::RunError;
 use super::exchange::{FileError, exists, failed, list, move_entry, remove};
-use super::migration::{has_etcd_data, migrate, recover};
+use super::migration::{has_etcd_data, migrate_on, recover};
 
 /// The term of a freshly restored WAL. The first election raises the term, so a WAL with this term
 /// is unused.
@@ -24,7 +24,11 @@ const RESTORED_TERM: Term = Term::new(1);
 
 /// Moves a freshly restored WAL from `member_dir/wal` to `wal_dir`, unless `wal_dir` already has a
 /// WAL. Also completes a move that was interrupted.
-pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
+pub(super) fn move_restored_log(
+    disk: &RealDisk,
+    member_dir: &Path,
+    wal_dir: &Path,
+) -> Result<(), RunError> {
     let snap_dir = member_dir.join("snap");
     let restored = member_dir.join("wal");
     // While the restored WAL is being copied, its directory is named `wal.moving`. If that
@@ -42,8 +46,8 @@ pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(),
             if !is_unused {
                 return Ok(());
             }
-            migrate(&snap_dir, &restored)?;
-        } else if read_castd_term(&snap_dir, &restored) != Some(RESTORED_TERM) {
+            migrate_on(disk, &snap_dir, &restored)?;
+        } else if read_castd_term(disk, &snap_dir, &restored) != Some(RESTORED_TERM) {
             return Ok(());
         }
     }
@@ -62,8 +66,8 @@ fn has_log(dir: &Path) -> Result<bool, FileError> {
 }
 
 /// Reads the current term from data in castd's format. Returns `None` if the data cannot be read.
-fn read_castd_term(snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
-    let opened = open_stopped(snap_dir, wal_dir).ok()?;
+fn read_castd_term(disk: &RealDisk, snap_dir: &Path, wal_dir: &Path) -> Option<Term> {
+    let opened = open_stopped(disk, snap_dir, wal_dir).ok()?;
     let (_, hard_state, _) = opened.into_export().ok()?;
     Some(Term::new(hard_state.term))
 }

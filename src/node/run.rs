@@ -1,31 +1,27 @@
 //! Starts a member, runs it, and stops it.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::{StartError, start};
-use castd_actors::block_file::ValueCache;
 use castd_actors::cluster_monitor::Quarantine;
-use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
+use castd_actors::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
+use castd_actors::disk::RealDisk;
 use castd_actors::peer_transport::Dialer;
 use castd_actors::wal_writer;
 use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
 use futures::FutureExt;
 use futures::future::{join3, try_join};
 use prometheus::Registry;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::actor_settings::{
-    actor_system_config, monitor_settings, peer_config, value_cache, wal_options,
-};
+use super::actor_settings::{actor_system_config, directories, monitor_settings, peer_config};
 use super::bootstrap::{bootstrap_or_join, check_supported};
-use super::data_dir::{DataDir, find_data_nearby};
-use super::dir_watch::PostponedDamage;
+use super::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use super::disk_space::DiskSpace;
 use super::exchange::failed;
-use super::migration::{has_etcd_data, log_program_to_start, migrate};
+use super::migration::{has_etcd_data, log_program_to_start, migrate_on};
 use super::options::server_options;
 use super::owner::AsOwner;
 use super::peers::check_before_migration;
@@ -34,7 +30,7 @@ use super::replayed_tokens::Absence;
 use super::shutdown::{Held, transfer_leadership};
 use super::startup::Startup;
 use super::vitals::{Sampler, Vitals};
-use super::{RunError, dir_watch, join, tls, v2_expiry};
+use super::{RunError, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
@@ -53,6 +49,8 @@ pub(super) struct Launch {
     pub(super) waits_for_lock: bool,
     /// Sockets that are already bound to the configured addresses.
     pub(super) listeners: Option<Listeners>,
+    /// Whether the data is removed when the member stops.
+    pub(super) is_temporary: bool,
 }
 
 /// The steps that a member has taken. No field goes back to false.
@@ -114,7 +112,7 @@ async fn run_member(
     held: &mut Held,
     needs_migration: bool,
 ) -> Result<Ending, RunError> {
-    let Launch { startup, waits_for_lock, listeners } = launch;
+    let Launch { startup, waits_for_lock, listeners, is_temporary } = launch;
     join::check_flags(config)?;
     let plan = Plan::new(Resources::of_process(config));
     plan.log();
@@ -148,16 +146,17 @@ async fn run_member(
         DataDir::open(&config.data_dir, &member_dir)?
     };
     let data_dir = held.data_dir.insert(data_dir);
+    let disk = data_dir.disk().clone();
     // The downtime before this start decides which auth tokens stay valid.
     let mut absence = Absence::take(data_dir.lock_file(), config.auth.simple_token_ttl)
         .map_err(failed("read", &member_dir.join("lock")))?;
     tokio::select! {
-        migrated = migrate_from_etcd(config, startup.clone()) => migrated?,
+        migrated = migrate_from_etcd(config, disk.clone(), startup.clone()) => migrated?,
         () = control.stop.cancelled() => return Ok(Ending::Requested),
     }
     // `bootstrap` is `None` if the member already has data.
     let bootstrap = tokio::select! {
-        bootstrap = bootstrap_without_data(config, &plan, &dialer, &listeners) => bootstrap?,
+        bootstrap = bootstrap_without_data(config, &disk, &plan, &dialer, &listeners) => bootstrap?,
         () = control.stop.cancelled() => return Ok(Ending::Requested),
     };
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
@@ -165,18 +164,22 @@ async fn run_member(
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(config, dialer, &plan, &options);
-    let monitor = monitor_settings(config, needs_migration)?;
-    let actors_config = actor_system_config(config, &plan, &registry, peers, monitor);
+    let monitor = monitor_settings(config, &disk, needs_migration)?;
+    let mut actors_config = actor_system_config(config, &plan, &registry, peers, monitor);
+    if is_temporary {
+        actors_config.checkpoint_policy.save_interval = None;
+    }
     // While the data is read, this thread's CPU time shows that the start makes progress.
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
-    let damage = PostponedDamage::default();
-    let (data_user, data_user_gone) = mpsc::channel(1);
-    held.data_user = Some(data_user_gone);
-    let cache = value_cache(config, Arc::clone(&damage), Some(data_user), &plan, &registry)?;
-    let opened = open_data(config, cache, bootstrap)?;
-    data_dir.pin(&config.snap_dir())?;
-    data_dir.pin(&config.wal_dir())?;
+    let opened = open_data(config, &directories(config, &disk, &plan, &registry)?, bootstrap)?;
+    data_dir.watch(&config.snap_dir())?;
+    data_dir.watch(&config.wal_dir())?;
+    if !is_temporary {
+        for dir in std::iter::once(&config.data_dir).chain(&config.dedicated_wal_dir) {
+            warn_if_temporary(dir);
+        }
+    }
     if is_restart {
         absence.set_log_end(opened.log.last());
     }
@@ -210,13 +213,12 @@ async fn run_member(
         drop(startup);
         control.status.send_modify(|status| status.is_ready = true);
     };
+    let duties = Duties { sampler: &sampler, absence: &absence, disk: &disk, check_hashes };
     let ending = tokio::select! {
         () = control.stop.cancelled() => Ending::Requested,
         () = wait_until_removed(&actors, config) => Ending::Removed,
-        Err(error) = serve_clients(&actors, config, &server, &sampler, &absence, check_hashes, on_ready) => {
-            return Err(error);
-        }
-        error = dir_watch::watch(&actors, config, &damage) => return Err(error),
+        Err(error) = serve_clients(&actors, config, &server, duties, on_ready) => return Err(error),
+        exit = running.storage_exit() => return Err(exit.into()),
     };
 
     let was_serving = server.is_accepting_clients();
@@ -250,7 +252,11 @@ fn start_traces(config: &Config) -> Option<Traces> {
 
 /// Migrates the data directory to castd's format, if it has etcd's data. An interrupted migration
 /// is continued or started over at the next start.
-async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunError> {
+async fn migrate_from_etcd(
+    config: &Config,
+    disk: RealDisk,
+    startup: Startup,
+) -> Result<(), RunError> {
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
     let member_dir = config.member_dir();
@@ -259,8 +265,8 @@ async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunE
         startup.follow_this_thread();
         // If root runs the member, new files still get the owner of the existing data.
         let _owner = AsOwner::of(&snap_dir)?;
-        super::restored_log::move_restored_log(&member_dir, &wal_dir)?;
-        Ok(migrate(&snap_dir, &wal_dir)?)
+        super::restored_log::move_restored_log(&disk, &member_dir, &wal_dir)?;
+        Ok(migrate_on(&disk, &snap_dir, &wal_dir)?)
     });
     match migrating.await {
         Ok(migrated) => migrated,
@@ -272,6 +278,7 @@ async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunE
 /// state of this member. Returns `None` and does neither if the member already has data.
 async fn bootstrap_without_data(
     config: &Config,
+    disk: &RealDisk,
     plan: &Plan,
     dialer: &Dialer,
     listeners: &Listeners,
@@ -284,10 +291,7 @@ async fn bootstrap_without_data(
     }
     // An unfinished `castd join` may have left a checkpoint without a WAL.
     if config.join.is_some()
-        && join::has_data(
-            config,
-            value_cache(config, Arc::default(), None, plan, &Registry::new())?,
-        )?
+        && join::has_data(config, &directories(config, disk, plan, &Registry::new())?)?
     {
         return Ok(None);
     }
@@ -303,7 +307,7 @@ async fn bootstrap_without_data(
     let is_rejected = |role: Role| role == Role::Peer || config.join.is_some();
     let entering_cluster = async {
         match config.join {
-            Some(_) => join::register(config, dialer).await,
+            Some(_) => join::register(config, disk, dialer).await,
             None => bootstrap_or_join(config, dialer).await.map_err(RunError::Bootstrap),
         }
     };
@@ -317,7 +321,7 @@ async fn bootstrap_without_data(
 /// state. For a member that already has data, it is `None`.
 fn open_data(
     config: &Config,
-    cache: Arc<ValueCache>,
+    dir: &RealDataDir,
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<Opened, RunError> {
     let has_data = bootstrap.is_none();
@@ -334,11 +338,19 @@ fn open_data(
     }
     // If root runs the member, new files still get the owner of the existing data.
     let owner_guard = AsOwner::of(&config.snap_dir())?;
-    let opened =
-        open(wal_options(config), &config.snap_dir(), cache, identity, &initial_state, force_new)?;
+    let opened = open(dir, identity, &initial_state, force_new)?;
     drop(owner_guard);
     check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
     Ok(opened)
+}
+
+/// What a started member's own tasks need.
+struct Duties<'a> {
+    sampler: &'a Sampler,
+    absence: &'a Absence,
+    disk: &'a RealDisk,
+    /// Whether to run the initial corruption check.
+    check_hashes: bool,
 }
 
 /// Waits until the member has caught up with the cluster, starts accepting clients, and then runs
@@ -351,11 +363,10 @@ async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
-    sampler: &Sampler,
-    absence: &Absence,
-    check_hashes: bool,
+    duties: Duties<'_>,
     on_ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
+    let Duties { sampler, absence, disk, check_hashes } = duties;
     let catching_up = async {
         // Publishing goes through the log. So when it returns, this member has applied all entries
         // that were committed before its start.
@@ -378,7 +389,7 @@ async fn serve_clients(
     // After `castd join`, wait for the promotion to a voter before accepting clients, but for at
     // most one request timeout. A learner would refuse the requests of clients that have already
     // connected, and end their watches.
-    let joining = join::finish(config, actors).shared();
+    let joining = join::finish(config, disk, actors).shared();
     let _ = tokio::time::timeout(config.request_timeout(), joining.clone()).await;
     server.accept_clients();
     // The Testcontainers library waits for this log line to detect that the member is ready.
@@ -443,8 +454,7 @@ async fn stop(
             transfer_leadership(actors, config).await;
             control.disconnect.run_until_cancelled(server.stop()).await;
             actors.raft().write_commit().await;
-            held.stop_actors();
-            held.wait_for_checkpoint().await;
+            held.stop_actors_cleanly().await;
         }
         Ending::Removed => {
             // Pending requests can never complete on a removed member.

@@ -1,21 +1,23 @@
 //! Stops a member, and frees what it holds.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use actix_rt::SystemRunner;
-use castd_actors::actor_system::Running;
+use castd_actors::actor_system::{LastCheckpoint, Running};
+use castd_actors::checkpointer::Checkpointer;
 use castd_actors::framework::Arbiters;
 use castd_actors::{ActorSystem, MemberId};
-use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::DataDir;
 use crate::config::Config;
 
-/// How long a shutdown waits for the final checkpoint. If the checkpoint does not finish in time,
+/// How long a stop waits for a checkpoint that was due. If the checkpoint does not finish in time,
 /// the next start has to replay more of the log.
-const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+const DUE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a stop waits for a checkpoint that only saves the last writes.
+const OPTIONAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A leadership transfer may take one election timeout plus this much time.
 const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
@@ -24,15 +26,10 @@ const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
 /// intervals, because some followers may not know the new leader yet.
 const LEADER_TRANSFER_HEARTBEATS: u32 = 2;
 
-/// The data directory stays locked until this value is dropped.
-pub(super) type DataUser = mpsc::Sender<Infallible>;
-
 /// The threads and the lock that a member has acquired so far.
 #[derive(Default)]
 pub(super) struct Held {
     pub(super) data_dir: Option<DataDir>,
-    /// Closes when the [`DataUser`] is dropped.
-    pub(super) data_user: Option<mpsc::Receiver<Infallible>>,
     pub(super) actors: Option<Running>,
     checkpoint: Option<JoinHandle<()>>,
     pub(super) network: Arbiters,
@@ -41,16 +38,18 @@ pub(super) struct Held {
 impl Held {
     /// Stops the actors, if they run. The last checkpoint is finished in the background.
     pub(super) fn stop_actors(&mut self) {
-        let Some(actors) = self.actors.take() else { return };
-        let checkpointer = actors.stop();
-        // An actor's panic has ended the process, so there is no error.
-        self.checkpoint = Some(spawn_blocking(move || drop(checkpointer.stop())));
+        if let Some(actors) = self.actors.take() {
+            self.checkpoint = Some(finish(actors.stop()));
+        }
     }
 
-    /// Waits a limited time for the last checkpoint.
-    pub(super) async fn wait_for_checkpoint(&mut self) {
-        let Some(finished) = &mut self.checkpoint else { return };
-        if tokio::time::timeout(LAST_CHECKPOINT_TIMEOUT, finished).await.is_err() {
+    /// Stops the actors, and waits a limited time for a checkpoint of the last writes.
+    pub(super) async fn stop_actors_cleanly(&mut self) {
+        let Some(actors) = self.actors.take() else { return };
+        let LastCheckpoint { checkpointer, is_due } = actors.stop_cleanly();
+        let timeout = if is_due { DUE_CHECKPOINT_TIMEOUT } else { OPTIONAL_CHECKPOINT_TIMEOUT };
+        let finished = self.checkpoint.insert(finish(checkpointer));
+        if tokio::time::timeout(timeout, finished).await.is_err() {
             tracing::warn!("last checkpoint timed out; stopping without it");
         }
     }
@@ -66,11 +65,16 @@ impl Held {
         // Dropping the runtime waits for its blocking tasks, such as a migration.
         drop(system);
         // The import of a snapshot, for example, may still create and remove files.
-        if let Some(mut data_user) = self.data_user {
-            data_user.blocking_recv();
+        if let Some(data_dir) = self.data_dir {
+            data_dir.unlock_when_unused();
         }
-        drop(self.data_dir);
     }
+}
+
+/// Waits in the background until the requested checkpoints are written.
+fn finish(checkpointer: Checkpointer) -> JoinHandle<()> {
+    // An actor's panic has ended the process, so there is no error.
+    spawn_blocking(move || drop(checkpointer.stop()))
 }
 
 /// Transfers leadership to another voter, if this member is the leader. Called while clients are

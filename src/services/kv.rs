@@ -67,7 +67,7 @@ impl ViewRead<RangeResponse> for RangeRead {
         view: &View,
         wait: W,
         allowance: &mut Allowance,
-    ) -> Result<RangeResponse, ReadError<W::Miss>> {
+    ) -> Result<RangeResponse, ReadError<W::Error>> {
         let access = view.cluster().auth.access(&self.caller);
         let mut response =
             read_view(services, view, &self.request, &access, wait, allowance, self.started)?;
@@ -86,10 +86,10 @@ fn read_view<W: WaitPolicy>(
     wait: W,
     allowance: &mut Allowance,
     started: Instant,
-) -> Result<RangeResponse, ReadError<W::Miss>> {
+) -> Result<RangeResponse, ReadError<W::Error>> {
     let metrics = &services.metrics.services;
     let result = view.range_within(request, access, wait, allowance);
-    if matches!(result, Err(ReadError::NotInMemory(_))) {
+    if matches!(result, Err(ReadError::Value(_))) {
         // The caller repeats the read on a read thread, and that attempt records the metrics.
         return result;
     }
@@ -163,7 +163,7 @@ impl ViewRead<TxnResponse> for TxnRead {
         view: &View,
         wait: W,
         allowance: &mut Allowance,
-    ) -> Result<TxnResponse, ReadError<W::Miss>> {
+    ) -> Result<TxnResponse, ReadError<W::Error>> {
         let access = view.cluster().auth.access(&self.caller);
         let (mut response, range_count) = view.read_txn(&self.request, &access, wait, allowance)?;
         let counters = services.actors.store_counters();
@@ -244,6 +244,6 @@ pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> 
     match read_view(services, &view, &request, &access, NoWait, &mut allowance, started) {
         Ok(_) => Ok(()),
         Err(ReadError::Refused(error)) => Err(error),
-        Err(ReadError::NotInMemory(_)) => unreachable!("a read of keys only needs no values"),
+        Err(ReadError::Value(_)) => unreachable!("a read of keys only needs no values"),
     }
 }

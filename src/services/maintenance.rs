@@ -1,6 +1,6 @@
 //! The Maintenance service.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use castd_actors::cluster_monitor::storage_version;
 use castd_actors::{Code, Error, MemberId, Outcome};
@@ -90,13 +90,28 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
+/// A defragmentation is answered this long before the call's deadline at the latest.
+const DEFRAGMENT_MARGIN: Duration = Duration::from_secs(1);
+
 pub(crate) async fn defragment(
     call: Call,
     _request: DefragmentRequest,
 ) -> ServiceResult<DefragmentResponse> {
     tracing::info!("starting defragment");
-    call.services.actors.defragment().await?;
-    tracing::info!("finished defragment");
+    // A script that runs `defrag && alarm disarm` must go on, even if the files take longer.
+    let patience = match call.timeout {
+        Some(timeout) => timeout - DEFRAGMENT_MARGIN.min(timeout / 2),
+        None => Duration::MAX,
+    };
+    match tokio::time::timeout(patience, call.services.actors.defragment()).await {
+        Ok(finished) => {
+            finished?;
+            tracing::info!("finished defragment");
+        }
+        Err(_) => {
+            tracing::warn!("answering before the client's deadline; the defragmentation goes on")
+        }
+    }
     // As in etcd, the response has no header.
     Ok(DefragmentResponse::default().into())
 }
@@ -106,6 +121,7 @@ pub(crate) async fn hash(call: Call, _request: HashRequest) -> ServiceResult<Has
     let header = call.header(view.revision(), view.applied_term());
     let started = Instant::now();
     let hash = call.services.read_threads.run(Cost::Scan, move |wait| view.hash(wait)).await?;
+    let hash = hash.map_err(|damage| call.services.damaged(damage))?;
     let metrics = &call.services.metrics.services;
     metrics.hash_seconds.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse { header, hash }.into())
@@ -120,7 +136,11 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> ServiceResult
     // The hashes of the last few compactions are stored. For any other revision, compute the hash.
     let found = match actors.compaction_hash(request.revision) {
         Some(found) => found,
-        None => threads.run(Cost::Scan, move |wait| view.hash_kv(request.revision, wait)).await??,
+        None => {
+            let hashing = move |wait| view.hash_kv(request.revision, wait);
+            let hashed = threads.run(Cost::Scan, hashing).await?;
+            hashed.map_err(|error| call.services.read_failed(error))?
+        }
     };
     let metrics = &call.services.metrics.services;
     metrics.hash_revision_seconds.observe(started.elapsed().as_secs_f64());

@@ -174,11 +174,12 @@ impl Task {
         let plan = Arc::clone(&self.plan);
         let view = Arc::clone(&self.view);
         let read = move |wait| {
-            let piece = plan.read_piece(&view, position, wait);
+            let piece = plan.read_piece(&view, position, wait)?;
             reservation.shrink_to(piece.bytes.capacity());
-            (piece, reservation)
+            Ok((piece, reservation))
         };
-        services.read_threads.run_with(thread_permit, read).await
+        let read = services.read_threads.run_with(thread_permit, read).await?;
+        read.map_err(|damage| services.damaged(damage))
     }
 
     /// Sends `bytes` as small, copied chunks, until all are sent or [`PIECE_TIMEOUT`] has passed.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use castd_actors::auth::Caller;
 use castd_actors::block_file::MayWait;
-use castd_actors::mvcc::{MessagePlan, RangeSummary};
-use castd_actors::{Chunk, Error, View};
+use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
+use castd_actors::{Chunk, View};
 use castd_proto::etcdserverpb::range_request::SortTarget;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -88,9 +88,10 @@ impl RangeReader {
             let view = self.call.services.actors.view();
             let (plan, is_last) = self.plan(&view, wait)?;
             let reader = if is_last { None } else { Some(self) };
-            Ok::<_, Error>((view, plan, reader))
+            Ok((view, plan, reader))
         };
-        let (view, plan, reader) = services.read_threads.run(cost, work).await??;
+        let planned = services.read_threads.run(cost, work).await?;
+        let (view, plan, reader) = planned.map_err(|error| services.read_failed(error))?;
         // Wrap the `RangeResponse` in a `RangeStreamResponse`.
         let message = plan.into_field(RANGE_RESPONSE);
         let chunks = pieces::send(&services, view, message)?;
@@ -99,7 +100,7 @@ impl RangeReader {
 
     /// Selects the pairs of the next page. Returns the plan for encoding the page's
     /// `RangeResponse`, and whether the page is the last.
-    fn plan(&mut self, view: &View, wait: MayWait) -> Result<(MessagePlan, bool), Error> {
+    fn plan(&mut self, view: &View, wait: MayWait) -> Result<(MessagePlan, bool), ReadError> {
         self.call.services.actors.store_counters().ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
         // Halve the key limit until the page is small enough.

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use castd_actors::block_file::{MayWait, NoWait, WaitPolicy};
+use castd_actors::damage::Damage;
 use castd_actors::mvcc::{Allowance, DeferredPairs, MessagePlan, ReadError};
-use castd_actors::{Error, View};
+use castd_actors::{Code, View};
 use castd_proto::etcdserverpb::response_op::Response;
 use prost::Message;
 
@@ -28,14 +29,14 @@ pub(super) trait ViewRead<M>: Send + 'static {
     /// Reads the response from `view`.
     ///
     /// # Errors
-    /// `Refused` with the error for the client, or `NotInMemory` if `wait` forbids a disk read.
+    /// `Refused` with the error for the client, or `Value` if a value cannot be read.
     fn read<W: WaitPolicy>(
         &self,
         services: &Services,
         view: &View,
         wait: W,
         allowance: &mut Allowance,
-    ) -> Result<M, ReadError<W::Miss>>;
+    ) -> Result<M, ReadError<W::Error>>;
 }
 
 /// The result of a read on a read thread.
@@ -45,6 +46,26 @@ enum Read<M> {
     /// A large response that still has to be read piece by piece. The `MessagePlan` describes what
     /// to read from the `View`.
     Planned(Arc<View>, MessagePlan),
+}
+
+impl Services {
+    /// Reports the damage that a request has found, and returns the error for its client. Clients
+    /// repeat a read with this code at another member.
+    pub(super) fn damaged(&self, damage: Damage) -> ServiceError {
+        self.actors.report_damage(damage);
+        ServiceError::new(
+            Code::Unavailable,
+            "castd: the request needs a value that is damaged at this member",
+        )
+    }
+
+    /// The error for the client of a failed read.
+    pub(super) fn read_failed(&self, error: ReadError) -> ServiceError {
+        match error {
+            ReadError::Refused(error) => error.into(),
+            ReadError::Value(damage) => self.damaged(damage),
+        }
+    }
 }
 
 impl Call {
@@ -77,7 +98,7 @@ impl Call {
                 }
                 Err(ReadError::Refused(error)) => return Err(error.into()),
                 // A value has to be read from the disk, so repeat the read on a read thread.
-                Err(ReadError::NotInMemory(_)) => {}
+                Err(ReadError::Value(_)) => {}
             }
         }
         drop(view);
@@ -85,15 +106,15 @@ impl Call {
         self.on_read_thread(cost, move |wait| {
             let view = services.actors.view();
             let mut allowance = allowance(&services);
-            let response =
-                request.read(&services, &view, wait, &mut allowance).map_err(Error::from)?;
+            let response = request.read(&services, &view, wait, &mut allowance);
+            let response = response.map_err(|error| services.read_failed(error))?;
             let mut deferred_ranges = allowance.into_deferred();
             if deferred_ranges.is_empty() {
                 return Reply::counted(response, &services.budget).map(Read::Whole);
             }
             // Some pairs did not fit into the response, so it is sent piece by piece.
             let plan = view.plan_response(kind(response), &mut deferred_ranges, wait);
-            Ok(Read::Planned(view, plan))
+            Ok(Read::Planned(view, plan.map_err(|damage| services.damaged(damage))?))
         })
         .await
     }
@@ -114,9 +135,10 @@ impl Call {
             return Reply::counted(response, &self.services.budget);
         };
         let cost = Cost::of(&deferred.view, deferred.ranges.requests());
+        let services = Arc::clone(&self.services);
         self.on_read_thread(cost, move |wait| {
             let plan = deferred.view.plan_response(kind(response), &mut deferred.ranges, wait);
-            Ok(Read::Planned(deferred.view, plan))
+            Ok(Read::Planned(deferred.view, plan.map_err(|damage| services.damaged(damage))?))
         })
         .await
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use castd_actors::damage::Damage;
 use castd_actors::data_dir::Salvaged;
 use castd_actors::etcd::EtcdDatabase;
 use castd_actors::mvcc::{DamagedValues, View};
@@ -50,6 +51,8 @@ enum Interruption {
     Cancelled,
     #[error("the client has stopped reading its snapshot, and another snapshot waits")]
     Stalled,
+    #[error(transparent)]
+    Damaged(#[from] Damage),
 }
 
 type Chunks = mpsc::Sender<Result<SnapshotResponse, ServiceError>>;
@@ -98,6 +101,7 @@ pub(crate) async fn snapshot(
                     format!("castd: {stalled}"),
                 )));
             }
+            Ok(Err(Interruption::Damaged(damage))) => return Some(Err(services.damaged(damage))),
             Err(error) => return Some(Err(error)),
         }
         None
@@ -109,8 +113,8 @@ pub(crate) async fn snapshot(
     Ok(ReceiverStream::new(received).chain(failure).boxed())
 }
 
-/// Leaves damaged values out of the backup of a member whose directory is gone. Reading them would
-/// end the process, which has the last copy of all other data.
+/// Leaves damaged values out of the backup of a member whose directory is gone. Otherwise they
+/// would fail the backup, and the process has the last copy of all other data.
 fn salvage(export: &Export) -> (Export, DamagedValues) {
     let salvaged = Salvaged::of(export);
     if salvaged.has_lost_history {
@@ -180,7 +184,8 @@ fn send(
     };
     let version = export.meta().cluster.version.clone().unwrap_or_default();
     // Use the format of etcd 3.7, or of the cluster version if that is lower.
-    let database = EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged);
+    let database =
+        EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged)?;
     let total_bytes = database.bytes();
     tracing::info!({ "total-bytes" = total_bytes }, "sending database snapshot to client");
     let mut remaining_bytes = total_bytes;
@@ -201,7 +206,7 @@ fn send(
             std::thread::sleep(pause.min(PAUSE_MAX));
             batch_started = Instant::now();
         }
-        Ok(())
+        Ok::<_, Interruption>(())
     };
     database.write(|mut bytes| {
         while !bytes.is_empty() {
@@ -213,7 +218,7 @@ fn send(
                 send_chunk(&mut chunk)?;
             }
         }
-        Ok(())
+        Ok::<_, Interruption>(())
     })?;
     if !chunk.is_empty() {
         send_chunk(&mut chunk)?;

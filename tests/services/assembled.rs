@@ -12,6 +12,8 @@ use castd_actors::actor_system::{
     self, ActorSystemConfig, InitialState, Running, WatchThreads, open,
 };
 use castd_actors::cluster::{ClusterState, MemberInfo};
+use castd_actors::data_dir::RealDataDir;
+use castd_actors::disk::RealDisk;
 use castd_actors::wal_writer::{Identity, WalOptions};
 use castd_actors::{ClusterId, MemberId};
 
@@ -63,9 +65,8 @@ pub async fn start_in_cluster(
     };
     let wal = WalOptions { segment_bytes: 8 << 20, ..WalOptions::new(dir.join("wal")) };
     let values = Arc::new(castd_actors::block_file::ValueCache::without_metrics(1 << 20));
-    let opened =
-        open(wal, &dir.join("snap"), values, identity, &InitialState::Bootstrap(bootstrap), false)
-            .unwrap();
+    let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
+    let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false).unwrap();
     let (actors, running) = actor_system::start(opened, &config).unwrap();
     if actors.view().cluster().members.len() == 1 {
         actors.read_index().await.unwrap();

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_storage::block_file::BlockFiles;
 use prometheus::Registry;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::{ActorSystem, Shared};
@@ -28,6 +28,7 @@ use crate::cluster_monitor::{
 };
 use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
 use crate::data_dir::Opened;
+use crate::disk::Disk;
 use crate::framework::{
     Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
     ThreadInbox, ThreadMailbox, request_timeout,
@@ -43,11 +44,15 @@ use crate::mvcc::{
 };
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
+    StoreSnapshots,
 };
 use crate::proposer::Proposer;
 use crate::raft_node::{
     LogStore, PromotionMetrics, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage,
     RaftMetrics, RaftNode, RaftSettings, RaftStatus, Ticks,
+};
+use crate::storage_monitor::{
+    FailureInboxes, FailureReporter, StorageEdges, StorageExit, StorageMonitor,
 };
 use crate::v2::V2Store;
 use crate::wal_writer::{
@@ -111,6 +116,10 @@ pub struct Assembled {
     pub compactor: Compactor,
     /// Compares versions and hashes with the other members.
     pub cluster_monitor: ClusterMonitor,
+    /// Decides what follows from a failure of the storage.
+    pub storage_monitor: StorageMonitor,
+    /// Receives StorageMonitor's decision that the member must end.
+    pub storage_exit: oneshot::Receiver<StorageExit>,
     /// Owns the key-value store.
     pub mvcc: Mvcc,
     /// The actor that writes the WAL.
@@ -184,6 +193,7 @@ pub fn assemble(
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
+    let (failures, failure_inboxes) = FailureReporter::new(&mailbox_registry);
 
     let credits = Credits::new(config.budgets.pending_bytes as usize);
     let member_id = identity.member_id;
@@ -201,7 +211,11 @@ pub fn assemble(
     let v2 = Publisher::new(V2Store::clone(&cluster.v2.0));
     let published = PublishedState {
         view: view.reader(),
-        hashes: StoreHashes { view: view.reader(), compactions: compaction_hashes.reader() },
+        hashes: StoreHashes {
+            view: view.reader(),
+            compactions: compaction_hashes.reader(),
+            failures: failures.clone(),
+        },
         raft_status: raft_status.reader(),
         peer_status: peer_status.reader(),
         monitor_status: monitor_status.reader(),
@@ -211,7 +225,7 @@ pub fn assemble(
     let query_permits = Arc::new(Semaphore::new(MVCC_QUERIES_MAX));
     let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), query_permits);
     let assembler =
-        Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc };
+        Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc, failures };
 
     // Create each actor with its inboxes and its publishers.
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
@@ -229,12 +243,18 @@ pub fn assemble(
     let lease_manager = assembler.lease_manager(opened.leases, inboxes.lease_manager)?;
     let compactor = assembler.compactor(inboxes.compactor, compaction_hashes);
     let cluster_monitor = assembler.cluster_monitor(inboxes.cluster_monitor, monitor_status)?;
+    let (storage_monitor, storage_exit) = assembler.storage_monitor(opened.disk, failure_inboxes);
     let hub = assembler.hub(inboxes.hub)?;
     let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files, peer_status)?;
     let apply_loop =
         assembler.apply_loop(cluster, (inboxes.apply_loop, inboxes.token_uses), tokens, v2);
-    let actors =
-        assembler.actors(mailbox_registry, &peers, opened.wal_client_urls, store_counters)?;
+    let actors = assembler.actors(
+        mailbox_registry,
+        &peers,
+        wal_handle.clone(),
+        opened.wal_client_urls,
+        store_counters,
+    )?;
     Ok(Assembled {
         actors,
         raft_node,
@@ -242,6 +262,8 @@ pub fn assemble(
         lease_manager,
         compactor,
         cluster_monitor,
+        storage_monitor,
+        storage_exit,
         mvcc,
         wal,
         checkpoint_writer,
@@ -261,6 +283,7 @@ struct Assembler<'a> {
     published: PublishedState,
     proposer: Proposer,
     mvcc: MvccHandle,
+    failures: FailureReporter,
 }
 
 impl Assembler<'_> {
@@ -278,8 +301,10 @@ impl Assembler<'_> {
         wal: Wal,
         mailbox_registry: &MailboxRegistry,
     ) -> Result<(WalHandle, WalWriter<WalToRaft>), StartError> {
-        let events =
-            WalToRaft { raft: self.mailboxes.raft_completions.clone(), fatal: self.fatal() };
+        let events = WalToRaft {
+            raft: self.mailboxes.raft_completions.clone(),
+            failures: self.failures.clone(),
+        };
         let metrics = WalMetrics::new(self.metrics_registry())?;
         let capacity = wal_writer::MAILBOX_CAPACITY;
         Ok(wal_writer::writer(wal, mailbox_registry, capacity, events, metrics))
@@ -290,7 +315,8 @@ impl Assembler<'_> {
         checkpoints: Box<dyn CheckpointStore>,
         mailbox_registry: &MailboxRegistry,
     ) -> Result<(CheckpointerHandle, CheckpointWriter), StartError> {
-        let events = CheckpointToMvcc { mvcc: self.mailboxes.mvcc.clone(), fatal: self.fatal() };
+        let events =
+            CheckpointToMvcc { mvcc: self.mailboxes.mvcc.clone(), failures: self.failures.clone() };
         let metrics = CheckpointMetrics::register(self.metrics_registry())?;
         Ok(checkpoint_writer(checkpoints, Box::new(events), metrics, mailbox_registry))
     }
@@ -311,6 +337,7 @@ impl Assembler<'_> {
             hub: self.mailboxes.hub_events.clone(),
             compactor: self.mailboxes.compactor.clone(),
             checkpointer,
+            failures: self.failures.clone(),
         };
         let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
         let policy = self.config.checkpoint_policy;
@@ -411,6 +438,7 @@ impl Assembler<'_> {
             view: self.published.view.clone(),
             raft: self.published.raft_status.clone(),
             hashes,
+            failures: self.failures.clone(),
         };
         let clock = &self.incarnation.clock;
         let settings = CompactorSettings {
@@ -445,6 +473,22 @@ impl Assembler<'_> {
         Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
     }
 
+    fn storage_monitor(
+        &self,
+        disk: Arc<dyn Disk>,
+        inboxes: FailureInboxes,
+    ) -> (StorageMonitor, oneshot::Receiver<StorageExit>) {
+        let edges = StorageEdges {
+            disk,
+            raft_requests: self.mailboxes.raft_requests.clone(),
+            raft: self.published.raft_status.clone(),
+            view: self.published.view.clone(),
+            fatal: self.fatal(),
+        };
+        let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
+        StorageMonitor::new(self.config.storage.clone(), unsaved_bytes_max, edges, inboxes)
+    }
+
     /// Prepares the arguments for WatchHub's shards. `shards` has the two inboxes of each shard.
     fn hub(
         &self,
@@ -458,7 +502,7 @@ impl Assembler<'_> {
             log_bytes: log_bytes_per_shard,
             ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
         };
-        let edges = HubEdges { view: self.published.view.clone() };
+        let edges = HubEdges { view: self.published.view.clone(), failures: self.failures.clone() };
         let metrics = HubMetrics::new(self.metrics_registry())?;
         Ok(HubParts { settings, edges, metrics, shards })
     }
@@ -504,7 +548,10 @@ impl Assembler<'_> {
                 status,
                 known_callers,
                 view: self.published.view.clone(),
-                snapshots: Arc::new(self.mvcc.clone()),
+                snapshots: Arc::new(StoreSnapshots {
+                    mvcc: self.mvcc.clone(),
+                    failures: self.failures.clone(),
+                }),
             },
             messages,
             metrics,
@@ -516,6 +563,7 @@ impl Assembler<'_> {
         self,
         mailbox_registry: MailboxRegistry,
         peers: &PeerParts,
+        wal: WalHandle,
         wal_client_urls: BTreeMap<MemberId, Vec<String>>,
         store_counters: StoreCounters,
     ) -> Result<ActorSystem, StartError> {
@@ -524,6 +572,9 @@ impl Assembler<'_> {
             identity: self.identity,
             raft_requests: self.mailboxes.raft_requests,
             mvcc: self.mvcc,
+            wal,
+            failures: self.failures,
+            settle_permit: Arc::new(Semaphore::new(1)),
             lease_manager: self.mailboxes.lease_manager,
             compactor: self.mailboxes.compactor,
             peer_transport: self.mailboxes.peer_transport,
@@ -630,7 +681,7 @@ fn lease_ttl_min_s(election: Duration) -> i64 {
 /// Tells RaftNode which entries are durable.
 pub struct WalToRaft {
     raft: Mailbox<RaftCompletion>,
-    fatal: FatalReport,
+    failures: FailureReporter,
 }
 
 impl WalEvents for WalToRaft {
@@ -639,14 +690,14 @@ impl WalEvents for WalToRaft {
     }
 
     fn failed(&mut self, error: WalError) {
-        (self.fatal)("wal_writer", error.into());
+        self.failures.report_stop("wal_writer", error.into());
     }
 }
 
 /// Tells Mvcc which checkpoints are durable.
 struct CheckpointToMvcc {
     mvcc: ThreadMailbox<MvccMessage>,
-    fatal: FatalReport,
+    failures: FailureReporter,
 }
 
 impl CheckpointEvents for CheckpointToMvcc {
@@ -664,6 +715,6 @@ impl CheckpointEvents for CheckpointToMvcc {
     }
 
     fn failed(&mut self, error: StoreError) {
-        (self.fatal)("checkpointer", error.into());
+        self.failures.report_stop("checkpointer", error.into());
     }
 }

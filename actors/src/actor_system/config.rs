@@ -13,6 +13,7 @@ use crate::mvcc::{CheckpointPolicy, KeyBudget};
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, RaftBudgets};
+use crate::storage_monitor::StorageSettings;
 
 /// Where WatchHub's shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +157,8 @@ pub struct ActorSystemConfig {
     pub version: String,
     /// The registry for metrics.
     pub registry: Registry,
+    /// Settings of StorageMonitor.
+    pub storage: StorageSettings,
     /// Called when an actor fails and its state is lost. The callback must end the process.
     pub fatal: FatalReport,
 }
@@ -176,7 +179,11 @@ impl ActorSystemConfig {
             snapshot_count: 10_000,
             catchup_entries: 5000,
             budgets: Budgets::default(),
-            checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX },
+            checkpoint_policy: CheckpointPolicy {
+                log_bytes: u64::MAX,
+                entries: u64::MAX,
+                save_interval: None,
+            },
             compaction: AutoCompaction::Off,
             scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
             hash_compactions: false,
@@ -190,6 +197,7 @@ impl ActorSystemConfig {
             token_ttl: Duration::from_secs(300),
             version: "3.7.1".to_owned(),
             registry: Registry::new(),
+            storage: StorageSettings::default(),
             fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")),
         }
     }

@@ -18,27 +18,25 @@ use crate::auth::{Caller, SimpleTokens};
 use crate::cluster::{Alarm, MemberInfo};
 use crate::cluster_monitor::{MonitorMessage, MonitorStatus, ProposalCheck, StoreHashes};
 use crate::compactor::CompactorMessage;
+use crate::damage::Damage;
 use crate::framework::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
 use crate::lease_manager::{LeaseHandle, LeaseMessage};
 use crate::log_entry::{is_shallow, prepare_txn};
 use crate::mixed::add_range_guards;
 use crate::mvcc::{
-    Applied, CommitNotice, KeyBudget, MvccHandle, MvccMessage, Outcome, StoreCounters, View,
-    Withdrawal,
+    Applied, CommitNotice, KeyBudget, MvccHandle, Outcome, StoreCounters, View, Withdrawal,
 };
 use crate::peer_transport::{PeerMessage, PeerService, PeerSettings, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, PromotionMetrics, RaftHandle, RaftMessage, RaftStatus};
 use crate::snapshot::Export;
+use crate::storage_monitor::FailureReporter;
 use crate::v2::V2Store;
 use crate::wal_writer::Identity;
+use crate::wal_writer::WalHandle;
 use crate::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
 use crate::{LogIndex, MemberId, Term};
-
-/// Number of records in one step of a defragmentation. A step blocks writes for about a
-/// millisecond.
-const DEFRAGMENT_RECORDS: usize = 2000;
 
 /// A handle to the running actors. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]
@@ -58,6 +56,10 @@ pub(super) struct Shared {
     pub(super) identity: Identity,
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) mvcc: MvccHandle,
+    pub(super) wal: WalHandle,
+    pub(super) failures: FailureReporter,
+    /// Has one permit, so that only one `Settle` message waits for Mvcc or WalWriter.
+    pub(super) settle_permit: Arc<Semaphore>,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
     /// Limits the number of keep-alive requests that wait in LeaseManager.
     pub(super) keep_alive_permits: Arc<Semaphore>,
@@ -491,24 +493,8 @@ impl ActorSystem {
         self.shared.mvcc.export().await
     }
 
-    /// Frees the disk space of compacted revisions, by rewriting the store's blocks that still
-    /// contain such revisions. Reads and writes continue meanwhile.
-    ///
-    /// # Errors
-    /// [`Error::NoRoomToDefragment`], [`Error::DirectoryLost`],
-    /// [`Error::TooManyRequests`], [`Error::Stopped`].
-    pub async fn defragment(&self) -> Result<(), Error> {
-        if self.raft_status().is_directory_lost {
-            return Err(Error::DirectoryLost);
-        }
-        self.shared.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
-        // Each `Scrub` message makes Mvcc do one short step of the rewrite.
-        loop {
-            let next_step = |progress| MvccMessage::Scrub { records: DEFRAGMENT_RECORDS, progress };
-            let step = self.shared.mvcc.ask(next_step).await?;
-            if step.done {
-                return if step.has_lacked_room { Err(Error::NoRoomToDefragment) } else { Ok(()) };
-            }
-        }
+    /// Reports that a read has found a damaged value. StorageMonitor decides what follows.
+    pub fn report_damage(&self, damage: Damage) {
+        self.shared.failures.report_damage(damage);
     }
 }

@@ -59,10 +59,11 @@ const _: () = {
     // Compactor may have one `Scrub` and one `Defragment` message queued. They do not count toward
     // `MVCC_QUERIES_MAX`.
     let from_compactor = 2;
+    let settle = 1;
     let stop = 1;
     assert!(
         MVCC_MESSAGES
-            > from_apply_loop + MVCC_QUERIES_MAX + from_compactor + CHECKPOINTS_MAX + stop,
+            > from_apply_loop + MVCC_QUERIES_MAX + from_compactor + CHECKPOINTS_MAX + settle + stop,
         "Mvcc's mailbox must hold the commit window and all queries"
     );
 };

@@ -18,6 +18,7 @@
 
 mod assemble;
 mod config;
+mod defragment;
 mod handle;
 mod mailboxes;
 #[cfg(test)]
@@ -35,4 +36,4 @@ pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalT
 pub use config::{ActorSystemConfig, Budgets, PeerConfig, WatchThreads};
 pub use handle::ActorSystem;
 pub use request_batcher::RequestBatcher;
-pub use start::{Running, start};
+pub use start::{LastCheckpoint, Running, start};

@@ -4,6 +4,7 @@ use std::mem::ManuallyDrop;
 use std::thread::JoinHandle;
 
 use actix::ArbiterHandle;
+use tokio::sync::oneshot;
 
 use super::assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
 use super::config::ActorSystemConfig;
@@ -11,8 +12,9 @@ use super::handle::ActorSystem;
 use crate::checkpointer::Checkpointer;
 use crate::data_dir::Opened;
 use crate::framework::{Arbiters, FatalReport, Runtime};
-use crate::mvcc::MvccHandle;
+use crate::mvcc::{MvccHandle, MvccMessage, QueryReply};
 use crate::peer_transport::PeerTransport;
+use crate::storage_monitor::StorageExit;
 use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 
@@ -27,6 +29,16 @@ pub struct Running {
     mvcc: MvccHandle,
     mvcc_thread: JoinHandle<()>,
     checkpointer: Checkpointer,
+    storage_exit: oneshot::Receiver<StorageExit>,
+}
+
+/// What still runs after [`Running::stop_cleanly`].
+#[derive(Debug)]
+pub struct LastCheckpoint {
+    /// May still be writing; see [`Running::stop`].
+    pub checkpointer: Checkpointer,
+    /// Whether the checkpoint was due. If not, it only saves the last writes.
+    pub is_due: bool,
 }
 
 impl Running {
@@ -36,16 +48,35 @@ impl Running {
         self.consensus.clone()
     }
 
+    /// Waits until StorageMonitor decides that the member must end.
+    pub async fn storage_exit(&mut self) -> StorageExit {
+        match (&mut self.storage_exit).await {
+            Ok(exit) => exit,
+            Err(_) => std::future::pending().await,
+        }
+    }
+
     /// Stops the actors after writing everything in the WAL's mailbox to disk.
     ///
     /// The returned checkpointer may still be writing a checkpoint. The process may end without
     /// waiting for it, but must call [`Checkpointer::stop`] before opening the same data directory
     /// again.
     pub fn stop(self) -> Checkpointer {
+        self.stop_with(MvccMessage::Stop)
+    }
+
+    /// As [`Self::stop`], and has the checkpointer save the last writes.
+    pub fn stop_cleanly(self) -> LastCheckpoint {
+        let (is_due, mut answer) = QueryReply::new(None);
+        let checkpointer = self.stop_with(MvccMessage::StopCleanly { is_due });
+        LastCheckpoint { checkpointer, is_due: answer.try_recv() == Ok(true) }
+    }
+
+    fn stop_with(self, stop: MvccMessage) -> Checkpointer {
         // Stop the arbiters first, because their actors send messages to the threads of Mvcc and
         // WalWriter.
         drop(ManuallyDrop::into_inner(self.arbiters));
-        self.mvcc.stop();
+        self.mvcc.stop(stop);
         self.wal.send_blocking(WalMessage::Stop);
         let _ = self.wal_thread.join();
         let _ = self.mvcc_thread.join();
@@ -76,6 +107,8 @@ pub fn start(
         lease_manager,
         compactor,
         cluster_monitor,
+        storage_monitor,
+        storage_exit,
         mvcc,
         wal,
         checkpoint_writer,
@@ -125,6 +158,8 @@ pub fn start(
     runtime.spawn_on_arbiter(&consensus, move || cluster_monitor);
     runtime.spawn_on_arbiter(&consensus, move || apply_loop);
     runtime.spawn_on_arbiter(&consensus, move || raft_node);
+    // The caller's thread outlives the arbiters, so failures during the stop have an owner too.
+    runtime.spawn_on_arbiter(actix::System::current().arbiter(), move || storage_monitor);
 
     let mvcc = actors.shared.mvcc.clone();
     let running = Running {
@@ -135,6 +170,7 @@ pub fn start(
         mvcc,
         mvcc_thread,
         checkpointer,
+        storage_exit,
     };
     Ok((actors, running))
 }

@@ -9,10 +9,16 @@ use super::{CheckpointEvents, CheckpointJob, CheckpointMessage, CheckpointStore}
 use crate::framework::{
     Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
+use crate::pinned::DirFault;
 
 /// How often an idle checkpointer closes the deleted files that have no readers left. The disk
 /// space of a deleted file is freed only when the file is closed.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// `rm -r` can make a checkpoint fail before the directory counts as lost. So the checkpoint is
+/// repeated this often, before its error ends the member.
+const RETRIES_MAX: u32 = 8;
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The checkpointer's running thread. The process may end without waiting for the thread, because
 /// an unfinished checkpoint only leaves files behind, which a restart removes.
@@ -82,7 +88,7 @@ pub fn checkpoint_writer(
     mailboxes: &MailboxRegistry,
 ) -> (CheckpointerHandle, CheckpointWriter) {
     let (messages, inbox) = mailboxes.thread_mailbox("checkpointer", 1);
-    let checkpoint_writer = CheckpointWriter { store, events, metrics, inbox };
+    let checkpoint_writer = CheckpointWriter { store, events, metrics, inbox, waiting: None };
     (CheckpointerHandle { messages }, checkpoint_writer)
 }
 
@@ -93,6 +99,67 @@ pub struct CheckpointWriter {
     events: Box<dyn CheckpointEvents>,
     metrics: CheckpointMetrics,
     inbox: ThreadInbox<CheckpointMessage>,
+    /// The job that is tried again shortly. A newer job replaces it, and a stop drops it.
+    waiting: Option<Attempt>,
+}
+
+struct Attempt {
+    job: CheckpointJob,
+    /// Number of earlier attempts that have ended in an error.
+    failures: u32,
+}
+
+impl CheckpointWriter {
+    fn write(&mut self, attempt: Attempt, context: &mut Context<Self>) {
+        let Attempt { job, failures } = attempt;
+        let started = Instant::now();
+        let result = self.store.write(&job);
+        self.inbox.stats().record_busy_time(started);
+        let applied_index = job.applied_index.get();
+        match result {
+            Ok(checkpoint) if !checkpoint.is_abandoned => {
+                self.metrics.observe(&checkpoint);
+                self.events.written(checkpoint);
+            }
+            Ok(_) if self.must_wait_for_directory(&job) => {
+                self.repeat(Attempt { job, failures }, context);
+            }
+            Ok(previous) => {
+                self.metrics.add_failure();
+                tracing::warn!(applied_index, "abandoned a checkpoint; its writes stay in the log");
+                self.events.written(previous);
+            }
+            Err(error) if error.may_be_loss() && failures < RETRIES_MAX => {
+                tracing::warn!(%error, applied_index, "failed to write checkpoint; trying again");
+                self.repeat(Attempt { job, failures: failures + 1 }, context);
+            }
+            Err(error) => {
+                self.metrics.add_failure();
+                tracing::error!(%error, applied_index, "failed to write checkpoint");
+                // Stop instead of retrying. After a failed fsync the kernel may have dropped the
+                // data, and a second fsync could still report success.
+                context.stop();
+                self.events.failed(error);
+            }
+        }
+    }
+
+    /// A waiting job limits the memory of unsaved values, because Mvcc then waits too. But a member
+    /// whose directory is missing must still serve a backup. It waits only for the checkpoint of an
+    /// installed snapshot, without which its log cannot go on.
+    fn must_wait_for_directory(&self, job: &CheckpointJob) -> bool {
+        let is_missing = || matches!(self.store.dir_fault(), Some(DirFault::Missing(_)));
+        !job.is_optional && (job.is_urgent || !is_missing())
+    }
+
+    fn repeat(&mut self, attempt: Attempt, context: &mut Context<Self>) {
+        self.waiting = Some(attempt);
+        context.run_after(RETRY_INTERVAL, |writer, context| {
+            if let Some(attempt) = writer.waiting.take() {
+                writer.write(attempt, context);
+            }
+        });
+    }
 }
 
 impl Actor for CheckpointWriter {
@@ -104,35 +171,10 @@ impl Actor for CheckpointWriter {
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(message) = context.take_one(&self.inbox) else { return };
-        let job = match message {
-            CheckpointMessage::Write(job) => job,
-            CheckpointMessage::Stop => {
-                context.stop();
-                return;
-            }
-        };
-        let started = Instant::now();
-        let result = self.store.write(&job);
-        self.inbox.stats().record_busy_time(started);
-        match result {
-            Ok(checkpoint) => {
-                // A checkpoint is abandoned if the disk has no room for it, or its directory is lost.
-                if checkpoint.is_abandoned {
-                    self.metrics.add_failure();
-                } else {
-                    self.metrics.observe(&checkpoint);
-                }
-                self.events.written(checkpoint);
-            }
-            Err(error) => {
-                self.metrics.add_failure();
-                let applied_index = job.applied_index.get();
-                tracing::error!(%error, applied_index, "failed to write checkpoint");
-                // Stop instead of retrying. After a failed fsync the kernel may have dropped the
-                // data, and a second fsync could still report success.
-                context.stop();
-                self.events.failed(error);
-            }
+        self.waiting = None;
+        match message {
+            CheckpointMessage::Write(job) => self.write(Attempt { job, failures: 0 }, context),
+            CheckpointMessage::Stop => context.stop(),
         }
     }
 }

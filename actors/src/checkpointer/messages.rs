@@ -14,8 +14,7 @@ pub enum CheckpointMessage {
 /// Receives the checkpointer's reports. The methods run on the checkpointer's thread, and must not
 /// block.
 pub trait CheckpointEvents: Send {
-    /// Called when a checkpoint is durable. Also called when a checkpoint was abandoned because the
-    /// disk had no room.
+    /// Called when a checkpoint is durable. Also called when a checkpoint was abandoned.
     fn written(&mut self, checkpoint: CheckpointWritten);
     /// Called when a checkpoint has failed. The checkpointer writes no further checkpoints.
     fn failed(&mut self, error: StoreError);

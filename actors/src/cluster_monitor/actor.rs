@@ -18,6 +18,7 @@ use super::{
     StoreHashes, Version,
 };
 use crate::MemberId;
+use crate::disk::RealDisk;
 use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus};
@@ -86,7 +87,7 @@ pub struct ClusterMonitor {
     compared_among: Participants,
     /// The last value that was sent to RaftNode in a `SetQuarantined` message.
     sent_quarantined: bool,
-    quarantine_dir: Option<PathBuf>,
+    quarantine_dir: Option<(RealDisk, PathBuf)>,
     edges: MonitorEdges,
     checks: Checks,
     /// The time of the last tick. Running checks measure their timeouts with it.
@@ -428,9 +429,9 @@ impl ClusterMonitor {
         let quarantine = self.divergence.quarantine();
         let dir = self.quarantine_dir.clone();
         let store_quarantine = async move |_| {
-            let Some(dir) = dir else { return };
+            let Some((disk, dir)) = dir else { return };
             // Fails only when the member stops.
-            let _ = run_blocking(move |_| quarantine.store(&dir)).await;
+            let _ = run_blocking(move |_| quarantine.store(&disk, &dir)).await;
         };
         let compared_peer_count = digests.len().saturating_sub(1) as u64;
         self.spawn(context, store_quarantine, move |monitor, context, ()| {

@@ -1,7 +1,8 @@
 //! The hashes of this member's store.
 
 use crate::framework::{Error, Published, run_blocking};
-use crate::mvcc::{HashKv, View};
+use crate::mvcc::{HashKv, ReadError, View};
+use crate::storage_monitor::FailureReporter;
 
 /// In a request for a hash, this revision stands for the newest revision of the store.
 pub(super) const NEWEST_REVISION: i64 = 0;
@@ -26,6 +27,8 @@ pub struct StoreHashes {
     pub view: Published<View>,
     /// The hashes of the last compactions, oldest first.
     pub compactions: Published<Vec<HashKv>>,
+    /// Receives the damage that a hash has found.
+    pub failures: FailureReporter,
 }
 
 impl StoreHashes {
@@ -46,7 +49,8 @@ impl StoreHashes {
     /// The hash of the history up to `revision`; 0 stands for the newest revision.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Stopped`].
+    /// [`Error::Compacted`], [`Error::FutureRevision`]. [`Error::Stopped`] if the member stops, or
+    /// a value is damaged.
     pub async fn up_to(&self, revision: i64) -> Result<HashKv, Error> {
         // Reuse the stored hash of a compaction, if it can be compared with the peers' hashes.
         if let Some(hash) = self.of_compaction(revision)
@@ -55,6 +59,13 @@ impl StoreHashes {
             return Ok(hash);
         }
         let view = self.view.get();
-        run_blocking(move |wait| view.hash_kv(revision, wait)).await?
+        match run_blocking(move |wait| view.hash_kv(revision, wait)).await? {
+            Ok(hash) => Ok(hash),
+            Err(ReadError::Refused(error)) => Err(error),
+            Err(ReadError::Value(damage)) => {
+                self.failures.report_damage(damage);
+                Err(Error::Stopped)
+            }
+        }
     }
 }

@@ -51,6 +51,7 @@ pub use quarantine::Quarantine;
 pub use versions::{Version, storage_version};
 
 use crate::cluster::ClusterState;
+use crate::disk::RealDisk;
 use crate::{EtcdVersion, MemberId};
 
 /// Messages to ClusterMonitor.
@@ -81,8 +82,9 @@ pub struct MonitorSettings {
     /// Whether the initial corruption check is on. If the check is off, a stored
     /// [`Quarantine::Undecided`] is discarded, and the member serves keys again.
     pub has_initial_check: bool,
-    /// The directory in which the [`Quarantine`] state is stored, so that it survives restarts.
-    pub quarantine_dir: Option<PathBuf>,
+    /// The disk and the directory in which the [`Quarantine`] state is stored, so that it survives
+    /// restarts.
+    pub quarantine_dir: Option<(RealDisk, PathBuf)>,
     /// The quarantine state that was read from `quarantine_dir` at startup.
     pub quarantine: Quarantine,
 }

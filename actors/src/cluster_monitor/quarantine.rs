@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use crate::MemberId;
-use crate::disk::private_file;
+use crate::disk::{Disk, RealDisk, private_file};
 use crate::framework::Error;
 
 /// Whether a member is quarantined. To survive restarts, the state is stored as an empty file in
@@ -72,9 +72,9 @@ impl Quarantine {
     ///
     /// # Errors
     /// When a file cannot be created or removed.
-    pub fn write(self, snap_dir: &Path) -> io::Result<()> {
+    pub fn write(self, disk: &RealDisk, snap_dir: &Path) -> io::Result<()> {
         // Fail if the directory was removed or replaced while the member was running.
-        crate::pinned::check(snap_dir)?;
+        disk.check(snap_dir)?;
         // Create the new file before removing the old file, so that a crash leaves at least one.
         for (state, name) in Self::FILES {
             if state == self {
@@ -113,12 +113,12 @@ impl Quarantine {
 
     /// Writes the state to `snap_dir`, unless that state is already stored there. A failure is only
     /// logged, because the next check tries again.
-    pub(super) fn store(self, snap_dir: &Path) {
+    pub(super) fn store(self, disk: &RealDisk, snap_dir: &Path) {
         let is_already_stored = Self::read(snap_dir).ok() == Some(self);
         if is_already_stored {
             return;
         }
-        if let Err(error) = self.write(snap_dir) {
+        if let Err(error) = self.write(disk, snap_dir) {
             tracing::error!(%error, dir = %snap_dir.display(), "failed to store the quarantine");
         }
     }

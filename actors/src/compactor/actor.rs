@@ -16,6 +16,7 @@ use crate::mvcc::{HashKv, MayWait, MvccMessage, QueryReply, View};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::RaftStatus;
+use crate::storage_monitor::FailureReporter;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
@@ -76,6 +77,8 @@ pub struct CompactorEdges {
     pub raft: Published<RaftStatus>,
     /// The hashes of the last compactions, oldest first.
     pub hashes: Publisher<Vec<HashKv>>,
+    /// Receives the damage that a hash has found.
+    pub failures: FailureReporter,
 }
 
 /// The actor that compacts automatically, and frees and hashes compacted history.
@@ -172,10 +175,11 @@ impl Compactor {
         context.run_when_ready(hash_receiver, move |compactor, context, received| {
             compactor.is_hashing = false;
             compactor.hash_next(context);
-            let Ok(hash) = received else {
+            let hash = match received {
+                Ok(Ok(hash)) => hash,
+                Ok(Err(damage)) => return compactor.edges.failures.report_damage(damage),
                 // The thread has panicked.
-                dropped_hashes.inc();
-                return;
+                Err(_) => return dropped_hashes.inc(),
             };
             tracing::info!(
                 { hash = hash.hash, revision = hash.hash_revision,
@@ -439,6 +443,7 @@ mod tests {
                 view: view.clone(),
                 raft: Published::new(RaftStatus::default()),
                 hashes: Publisher::new(Vec::new()),
+                failures: FailureReporter::unconnected(),
             };
             let pace = ScrubPace { records: 1, pause: Duration::ZERO };
             let settings = CompactorSettings { pace, quota, member_id, serves_as_learner: false };

@@ -11,6 +11,7 @@ use super::directories::{DataDir, Log, OpenError, RealDataDir};
 use crate::checkpointer::{
     CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
 };
+use crate::disk::RealDisk;
 use crate::etcd::ImportedMember;
 use crate::mvcc::{Store, StoreMeta};
 use crate::wal_writer::{Append, Identity, SnapshotMarker, Wal, WalOptions};
@@ -24,14 +25,24 @@ const GROUP_BYTES: usize = 16 << 20;
 ///
 /// # Errors
 /// When a file cannot be written.
-pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Result<(), OpenError> {
+pub fn create(
+    disk: &RealDisk,
+    wal: WalOptions,
+    snap_dir: &Path,
+    member: ImportedMember,
+) -> Result<(), OpenError> {
     // A value cache of size 0, which caches nothing.
     let values = Arc::new(ValueCache::without_metrics(0));
-    let dir = RealDataDir { wal, snap: snap_dir.to_path_buf(), values: Arc::clone(&values) };
+    let dir = RealDataDir {
+        disk: disk.clone(),
+        wal,
+        snap: snap_dir.to_path_buf(),
+        values: Arc::clone(&values),
+    };
     let ImportedMember { mut store, meta, applied, hard_state, entries } = member;
     // The member serves no clients yet, so the checkpoint may use the whole bandwidth of the disk.
     let options = SledStoreOptions { is_paced: false, ..Default::default() };
-    let mut checkpoints = SledStore::open(snap_dir, options, values)?;
+    let mut checkpoints = SledStore::open(disk, snap_dir, options, values)?;
     write_checkpoint(&mut checkpoints, &mut store, &meta, applied, Reclaim::Paced)?;
     let EntryId { index, term } = applied;
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };

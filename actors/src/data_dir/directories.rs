@@ -8,7 +8,8 @@ use raft::eraftpb::{Entry, HardState};
 
 use crate::LogIndex;
 use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions, StoreError};
-use crate::damage::WAYS_OUT;
+use crate::damage::{Damage, WAYS_OUT};
+use crate::disk::{Disk, RealDisk};
 use crate::wal_writer::{self, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
 /// Why a member's data cannot be opened.
@@ -33,16 +34,31 @@ pub enum OpenError {
     Mismatch(String),
 }
 
-/// Raft's hard state, and the log entries that follow the checkpoint.
+/// A block file could not be read. Block files are the files of a checkpoint that hold the values.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct BlockFileFailure(pub String);
+
+impl From<Damage> for BlockFileFailure {
+    fn from(damage: Damage) -> Self {
+        Self(damage.to_string())
+    }
+}
+
+/// Raft's hard state, and the log entries around the checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     pub(super) hard_state: HardState,
+    /// The last entries that the checkpoint covers; see [`Recovered::covered`].
+    pub(super) covered: Vec<Entry>,
     /// The consecutive log entries that follow the checkpoint.
     pub(super) entries: Vec<Entry>,
 }
 
 /// Opens or creates a member's data, on a real or a simulated disk.
 pub(crate) trait DataDir {
+    /// The disk that has the directories.
+    fn disk(&self) -> Arc<dyn Disk>;
     /// The log's directory, for error messages.
     fn wal_dir(&self) -> &Path;
     /// The checkpoints' directory, for error messages.
@@ -61,13 +77,23 @@ pub(crate) trait DataDir {
 }
 
 /// A member's WAL directory and checkpoint directory on a real (not simulated) disk.
-pub(super) struct RealDataDir {
-    pub(super) wal: WalOptions,
-    pub(super) snap: PathBuf,
-    pub(super) values: Arc<ValueCache>,
+#[derive(Debug)]
+pub struct RealDataDir {
+    /// The member's disk.
+    pub disk: RealDisk,
+    /// The options of the log, with its directory.
+    pub wal: WalOptions,
+    /// The directory of the checkpoints.
+    pub snap: PathBuf,
+    /// The value cache.
+    pub values: Arc<ValueCache>,
 }
 
 impl DataDir for RealDataDir {
+    fn disk(&self) -> Arc<dyn Disk> {
+        Arc::new(self.disk.clone())
+    }
+
     fn wal_dir(&self) -> &Path {
         &self.wal.dir
     }
@@ -81,19 +107,19 @@ impl DataDir for RealDataDir {
     }
 
     fn create_wal(&self, identity: Identity) -> Result<Wal, WalError> {
-        wal_writer::create(self.wal.clone(), identity)
+        wal_writer::create(&self.disk, self.wal.clone(), identity)
     }
 
     fn open_wal(&self, after_index: LogIndex) -> Result<(Wal, Recovered), WalError> {
-        wal_writer::open(self.wal.clone(), after_index)
+        wal_writer::open(&self.disk, self.wal.clone(), after_index)
     }
 
     fn open_wal_at_snapshot(&self, marker: &SnapshotMarker) -> Result<(Wal, Recovered), WalError> {
-        wal_writer::open_at_snapshot(self.wal.clone(), marker)
+        wal_writer::open_at_snapshot(&self.disk, self.wal.clone(), marker)
     }
 
     fn open_checkpoints(&self) -> Result<Box<dyn CheckpointStore>, StoreError> {
         let values = Arc::clone(&self.values);
-        Ok(Box::new(SledStore::open(&self.snap, SledStoreOptions::default(), values)?))
+        Ok(Box::new(SledStore::open(&self.disk, &self.snap, SledStoreOptions::default(), values)?))
     }
 }

@@ -18,8 +18,8 @@ pub mod sim;
 pub use create::create;
 #[cfg(any(test, feature = "sim"))]
 use directories::DataDir;
-pub use directories::OpenError;
-pub use offline::{BlockFileFailure, catch_block_file_failure, open_stopped};
+pub use directories::{BlockFileFailure, OpenError, RealDataDir};
+pub use offline::{ReplayError, open_stopped};
 #[cfg(any(test, feature = "sim"))]
 use open::open_in;
 pub use open::{InitialState, Opened, has_checkpoint, open};

@@ -1,20 +1,19 @@
 //! Defragments and exports the data of a stopped member.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::failure::Failure;
-use castd_storage::block_file::{CacheMetrics, ValueCache};
+use castd_storage::block_file::{BlockError, ValueCache};
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
 use super::create::write_checkpoint;
-use super::directories::OpenError;
+use super::directories::{OpenError, RealDataDir};
 use super::open::{InitialState, Opened, open};
 use crate::apply_loop::{ApplyCore, Committed, CommittedEntry};
 use crate::checkpointer::{Reclaim, StoreError};
 use crate::cluster::ClusterState;
+use crate::disk::RealDisk;
 use crate::mvcc::{Origin, Store, StoreMeta};
 use crate::snapshot::Export;
 use crate::wal_writer::{Identity, WalOptions};
@@ -31,54 +30,40 @@ const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 /// compacted revisions.
 const RECORDS_PER_SCRUB_STEP: usize = 100_000;
 
-/// A block file could not be read or written. Block files are the files of a checkpoint that hold
-/// the values.
+/// Why log entries cannot be applied.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct BlockFileFailure(pub String);
-
-/// Runs `work`, which uses data from [`open_stopped`]. If a block file cannot be read or written
-/// meanwhile, returns that failure as an error.
-///
-/// The store's methods do not return such failures. They call a failure handler, which ends the
-/// process of a running member. The handler that [`open_stopped`] installs unwinds the stack
-/// instead, and this function catches the unwinding.
-///
-/// # Errors
-/// When a block file cannot be read or written, or when `work` returns an error.
-pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
-    work: impl FnOnce() -> Result<T, E>,
-) -> Result<T, E> {
-    let payload = match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(result) => return result,
-        Err(payload) => payload,
-    };
-    match payload.downcast::<BlockFileFailure>() {
-        Ok(failure) => Err(E::from(*failure)),
-        Err(other_panic) => resume_unwind(other_panic),
-    }
+pub enum ReplayError {
+    /// An entry cannot be read or decoded.
+    #[error("{0}")]
+    Invalid(String),
+    /// An entry needs a damaged value, or its records cannot be written.
+    #[error(transparent)]
+    Block(#[from] BlockError),
 }
 
 /// Opens the data of a stopped member. `wal_dir` must have a log.
 ///
 /// # Errors
 /// As [`open`].
-pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError> {
+pub fn open_stopped(disk: &RealDisk, snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError> {
     // The identity and the initial state are placeholders. `open` uses them only to create new
     // data.
     let identity = Identity { cluster_id: ClusterId::default(), member_id: MemberId::NONE };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
     let force_new = false;
-    open(WalOptions::new(wal_dir), snap_dir, tool_cache(), identity, &initial_state, force_new)
+    let dir = RealDataDir {
+        disk: disk.clone(),
+        wal: WalOptions::new(wal_dir),
+        snap: snap_dir.to_owned(),
+        values: tool_cache(),
+    };
+    open(&dir, identity, &initial_state, force_new)
 }
 
 /// The value cache of a tool.
 pub(super) fn tool_cache() -> Arc<ValueCache> {
-    // If a block file cannot be read or written, unwind the stack. `catch_block_file_failure`
-    // catches the unwinding and returns an error.
-    let fail = |failure: Failure| resume_unwind(Box::new(BlockFileFailure(failure.reason)));
     // The cache has size 0, because a tool reads each stored value only once.
-    Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)))
+    Arc::new(ValueCache::without_metrics(0))
 }
 
 /// Applies `entries` to the cluster's state and the store, as ApplyLoop and Mvcc do in a running
@@ -87,16 +72,19 @@ pub(super) fn apply_entries(
     core: &mut ApplyCore,
     store: &mut Store,
     entries: &[Entry],
-) -> Result<(), String> {
+) -> Result<(), ReplayError> {
     for chunk in entries.chunks(BATCH_ENTRIES) {
         let entries =
             chunk.iter().cloned().map(|entry| CommittedEntry { entry, reply: None }).collect();
         // `plan` applies the changes to the cluster's state, and returns the operations for the
         // store.
-        let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
+        let Some(plan) = core.plan(vec![Committed { entries }]).map_err(ReplayError::Invalid)?
+        else {
+            continue;
+        };
         for operation in plan.batch.operations {
             // Ignore the result: no client waits for it, and a refused operation has no effect.
-            let _ = store.apply(operation.kind, &operation.access, None, &mut Vec::new());
+            let _ = store.apply(operation.kind, &operation.access, None, &mut Vec::new())?;
         }
         store.finish_batch();
     }
@@ -108,9 +96,12 @@ impl Opened {
     /// checkpoint.
     ///
     /// # Errors
-    /// When the checkpoint cannot be written.
+    /// When a value is damaged, or the checkpoint cannot be written.
     pub fn defragment(&mut self) -> Result<(), StoreError> {
-        self.apply_committed().map_err(StoreError::Caller)?;
+        self.apply_committed().map_err(|error| match error {
+            ReplayError::Invalid(reason) => StoreError::Caller(reason),
+            ReplayError::Block(error) => error.into(),
+        })?;
         // Turn off the store's check for free disk space, which needs the block files. That check
         // stops the rewriting before the disk is full. Here the member is stopped, so a full disk
         // only makes this command fail.
@@ -118,7 +109,7 @@ impl Opened {
         // The last compaction may not have marked all its obsolete records as dead yet. Finish that
         // first.
         while self.store.is_marking() {
-            self.store.scrub(RECORDS_PER_SCRUB_STEP);
+            self.store.scrub(RECORDS_PER_SCRUB_STEP).map_err(BlockError::from)?;
         }
         let meta = self.meta();
         let applied = EntryId { index: self.applied, term: self.applied_term };
@@ -126,7 +117,7 @@ impl Opened {
         // Rewrite the store in steps. Write a checkpoint whenever too many rewritten values are in
         // memory, and once more at the end.
         loop {
-            let is_done = self.store.scrub(RECORDS_PER_SCRUB_STEP).done;
+            let is_done = self.store.scrub(RECORDS_PER_SCRUB_STEP).map_err(BlockError::from)?.done;
             // The last checkpoint has no limit on the bytes that it copies to free disk space.
             let reclaim = if is_done { Reclaim::All } else { Reclaim::Paced };
             if is_done || self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
@@ -148,8 +139,8 @@ impl Opened {
     /// remaining entries, which are not known to be committed.
     ///
     /// # Errors
-    /// When the log cannot be read.
-    pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), String> {
+    /// When the log or a value that it needs cannot be read.
+    pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), ReplayError> {
         let (mut hard_state, mut pending) = self.apply_committed()?;
         let is_only_voter = self.cluster.conf_state().voters == [self.identity.member_id.get()];
         let is_membership_change = |entry: &Entry| entry.entry_type() != EntryType::EntryNormal;
@@ -168,8 +159,9 @@ impl Opened {
 
     /// Applies the committed entries. Returns raft's hard state, and the remaining entries, which
     /// are not known to be committed.
-    fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
-        let state = self.log.initial_state().map_err(|error| error.to_string())?;
+    fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), ReplayError> {
+        let state =
+            self.log.initial_state().map_err(|error| ReplayError::Invalid(error.to_string()))?;
         let first = self.applied + 1;
         let last = self.log.last();
         let mut entries = if first > last {
@@ -179,7 +171,7 @@ impl Opened {
             let can_async = false;
             let context = GetEntriesContext::empty(can_async);
             let read = self.log.entries(first.get(), last.get() + 1, size_limit, context);
-            read.map_err(|error| error.to_string())?
+            read.map_err(|error| ReplayError::Invalid(error.to_string()))?
         };
         let commit = state.hard_state.commit;
         let committed_count = entries.partition_point(|entry| entry.index <= commit);
@@ -189,7 +181,7 @@ impl Opened {
         Ok((state.hard_state, pending))
     }
 
-    fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
+    fn apply(&mut self, entries: &[Entry]) -> Result<(), ReplayError> {
         self.store.set_block_files(self.checkpoints.block_files());
         let mut core = ApplyCore::new(std::mem::take(&mut self.cluster));
         apply_entries(&mut core, &mut self.store, entries)?;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_storage::block_file::ValueCache;
 use castd_storage::is_format1_meta;
 use crossbeam_channel::Receiver;
 use raft::eraftpb::{ConfState, Entry, EntryType};
@@ -14,15 +13,14 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 use super::create::{create_log, write_checkpoint};
 use super::directories::{DataDir, Log, OpenError, RealDataDir};
 use super::force_new::force_new_cluster;
-use crate::checkpointer::{
-    CheckpointInfo, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
-};
+use crate::checkpointer::{CheckpointInfo, CheckpointStore, Reclaim, StoreError};
 use crate::cluster::ClusterState;
 use crate::damage::WAYS_OUT;
+use crate::disk::Disk;
 use crate::log_entry::decode_request;
 use crate::mvcc::{LeaseMeta, LogBlock, Origin, Store, StoreMeta};
 use crate::raft_node::LogStore;
-use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalOptions};
+use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal};
 use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// Maximum number of checkpoint blocks that are read from disk but not yet loaded into the store.
@@ -71,12 +69,14 @@ pub struct Opened {
     pub applied: LogIndex,
     /// The term of the entry at index `applied`.
     pub applied_term: Term,
-    /// Raft's in-memory log, with the entries that follow the checkpoint.
+    /// Raft's in-memory log, with the entries that follow the checkpoint, and some before it.
     pub log: LogStore,
     /// The log on disk, ready for appends.
     pub wal: Wal,
     /// The checkpoint store, ready for the next checkpoint.
     pub checkpoints: Box<dyn CheckpointStore>,
+    /// The disk that has the member's directories.
+    pub disk: Arc<dyn Disk>,
     /// The leases at the checkpoint.
     pub leases: Vec<LeaseMeta>,
     /// The client URLs that members have published in the log, by member id. These log entries are
@@ -84,23 +84,20 @@ pub struct Opened {
     pub wal_client_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
-/// Opens a member's data, with `values` as the value cache. If no data exists yet, creates it from
-/// `identity` and `initial_state`. Existing data takes precedence over these two arguments. With
+/// Opens a member's data. If no data exists yet, creates it from `identity` and `initial_state`.
+/// Existing data takes precedence over these two arguments. With
 /// `force_new`, the member becomes the only member of its cluster.
 ///
 /// # Errors
 /// When the data is damaged or partly missing, was written by a newer version, or mixes the files
 /// of different members. Also when `force_new` is set for a member that is not in a cluster.
 pub fn open(
-    wal_options: WalOptions,
-    snap_dir: &Path,
-    values: Arc<ValueCache>,
+    dir: &RealDataDir,
     identity: Identity,
     initial_state: &InitialState,
     force_new: bool,
 ) -> Result<Opened, OpenError> {
-    let dir = RealDataDir { wal: wal_options, snap: snap_dir.to_path_buf(), values };
-    open_in(&dir, identity, initial_state, force_new)
+    open_in(dir, identity, initial_state, force_new)
 }
 
 /// Whether [`open`] would find a checkpoint. The directory can have files but no checkpoint, if a
@@ -108,8 +105,8 @@ pub fn open(
 ///
 /// # Errors
 /// When the files are damaged.
-pub fn has_checkpoint(snap_dir: &Path, values: Arc<ValueCache>) -> Result<bool, OpenError> {
-    Ok(SledStore::open(snap_dir, SledStoreOptions::default(), values)?.current().is_some())
+pub fn has_checkpoint(dir: &RealDataDir) -> Result<bool, OpenError> {
+    Ok(dir.open_checkpoints()?.current().is_some())
 }
 
 /// Opens or creates a member's data in `dir`, which is on a real or a simulated disk. See [`open`]
@@ -126,7 +123,7 @@ pub(crate) fn open_in(
     if checkpoints.current().is_none() {
         if dir.has_wal()? {
             return Err(OpenError::Mismatch(format!(
-                "{} has a log, but there is no checkpoint in {}; {WAYS_OUT}",
+                "{} has a log, but there is no checkpoint in {}: check --data-dir and --wal-dir; {WAYS_OUT}",
                 dir.wal_dir().display(),
                 snap_dir.display()
             )));
@@ -167,6 +164,7 @@ pub(crate) fn open_in(
         cluster: meta.cluster,
         wal,
         checkpoints,
+        disk: dir.disk(),
         leases: meta.leases,
         wal_client_urls,
     })
@@ -313,7 +311,8 @@ fn open_wal(
             "truncated a torn write at the end of the log; unless the file is damaged, it was never acknowledged"
         );
     }
-    Ok((wal, Log { hard_state: recovered.hard_state, entries: recovered.entries }))
+    let Recovered { hard_state, covered, entries, .. } = recovered;
+    Ok((wal, Log { hard_state, covered, entries }))
 }
 
 /// Checks that the log and the checkpoint belong together: they must have the same member, the same
@@ -349,11 +348,22 @@ pub(super) fn check_log(
     Ok(())
 }
 
-/// Builds raft's in-memory log, which begins after the checkpoint.
+/// Builds raft's in-memory log. It begins with the last entries that the checkpoint covers.
+/// Otherwise a restarted leader would send its whole store to a follower that lacks one entry.
 fn log_store(checkpoint: &CheckpointInfo, cluster: &ClusterState, log: Log) -> LogStore {
-    let base = last_entry(checkpoint);
     // A joining member belongs to no raft configuration until it receives its first snapshot.
-    let has_joined = base.index > LogIndex::ZERO;
+    let has_joined = checkpoint.applied_index > LogIndex::ZERO;
     let conf_state = if has_joined { cluster.conf_state() } else { ConfState::default() };
-    LogStore::new(base, log.hard_state, conf_state, log.entries)
+    // etcd begins its log with one entry for each founder, and castd does not. A founder that runs
+    // etcd would take castd's entries at these indexes for its own.
+    let founders_max = (cluster.members.len() + cluster.removed.len()) as u64;
+    let mut covered = log.covered.into_iter().skip_while(|entry| entry.index <= founders_max);
+    let base = match covered.next() {
+        Some(first) => EntryId { index: LogIndex::new(first.index), term: Term::new(first.term) },
+        None => last_entry(checkpoint),
+    };
+    let mut store = LogStore::new(base, log.hard_state, conf_state, covered.collect());
+    store.append(log.entries);
+    store.set_applied(checkpoint.applied_index, None);
+    store
 }

@@ -10,11 +10,12 @@ use prost::Message;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
-use super::directories::OpenError;
+use super::directories::{OpenError, RealDataDir};
 use super::open::{InitialState, Opened, open};
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions};
 use crate::cluster::{ClusterState, MemberChange, MemberInfo};
+use crate::disk::RealDisk;
 use crate::log_entry::{conf_change, decode_member_change};
 use crate::mvcc::{LeaseMeta, Origin, Store, StoreMeta};
 use crate::wal_writer::{self, Append, Identity, SnapshotMarker, Wal, WalError, WalOptions};
@@ -69,11 +70,24 @@ impl Dir {
     }
 
     fn wal(&self) -> WalOptions {
-        WalOptions { segment_bytes: 1 << 16, ..WalOptions::new(self.0.path().join("wal")) }
+        WalOptions {
+            segment_bytes: 1 << 16,
+            covered_entries_max: 10,
+            ..WalOptions::new(self.0.path().join("wal"))
+        }
+    }
+
+    fn real(&self) -> RealDataDir {
+        RealDataDir {
+            disk: RealDisk::default(),
+            wal: self.wal(),
+            snap: self.snap(),
+            values: values(),
+        }
     }
 
     fn open_as(&self, initial_state: &InitialState, force_new: bool) -> Result<Opened, OpenError> {
-        open(self.wal(), &self.snap(), values(), IDENTITY, initial_state, force_new)
+        open(&self.real(), IDENTITY, initial_state, force_new)
     }
 
     fn open(&self) -> Result<Opened, OpenError> {
@@ -123,7 +137,8 @@ impl Dir {
     }
 
     fn checkpoints(&self) -> SledStore {
-        SledStore::open(&self.snap(), SledStoreOptions::default(), values()).unwrap()
+        SledStore::open(&RealDisk::default(), &self.snap(), SledStoreOptions::default(), values())
+            .unwrap()
     }
 
     /// The directory of a member that has just saved a snapshot at index 50 as its checkpoint. The
@@ -255,12 +270,12 @@ fn interrupted_first_start_is_completed() {
     // The first checkpoint and the log were created, but the log has no snapshot marker yet.
     let dir = Dir::new();
     dir.write_first_checkpoint();
-    drop(wal_writer::create(dir.wal(), IDENTITY).unwrap());
+    drop(wal_writer::create(&RealDisk::default(), dir.wal(), IDENTITY).unwrap());
     assert_eq!(log_state(&dir.open().unwrap()), expected);
     // The log is completely created, but the checkpoint does not yet record that a log exists.
     let dir = Dir::new();
     dir.write_first_checkpoint();
-    let mut wal = wal_writer::create(dir.wal(), IDENTITY).unwrap();
+    let mut wal = wal_writer::create(&RealDisk::default(), dir.wal(), IDENTITY).unwrap();
     wal.restart_at_snapshot(&marker(1, 1)).unwrap();
     drop(wal);
     assert_eq!(log_state(&dir.open().unwrap()), expected);
@@ -311,7 +326,8 @@ fn installed_snapshot_restarts_log_after_it() {
 fn snapshot_marker_restarts_log_with_and_without_later_entries() {
     // The snapshot marker reached the disk, but the hard state that follows it did not.
     let dir = Dir::installed(Origin::Installed);
-    let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(20)).unwrap();
+    let (mut wal, _) =
+        wal_writer::open(&RealDisk::default(), dir.wal(), LogIndex::new(20)).unwrap();
     wal.append_snapshot_marker(&marker(50, 5)).unwrap();
     wal.write().unwrap();
     wal.sync().unwrap();
@@ -328,12 +344,13 @@ fn snapshot_marker_restarts_log_with_and_without_later_entries() {
     let opened = dir.open().unwrap();
     assert_eq!(
         log_state(&opened),
-        LogState::new(56, 60, hard_state(5, 3, 58), vec![1, 2, 3], vec![])
+        LogState::new(52, 60, hard_state(5, 3, 58), vec![1, 2, 3], vec![])
     );
     drop(opened);
     // The log records a snapshot that is newer than the newest checkpoint. So the checkpoint with
     // that snapshot's state is lost.
-    let (mut wal, _) = wal_writer::open(dir.wal(), LogIndex::new(55)).unwrap();
+    let (mut wal, _) =
+        wal_writer::open(&RealDisk::default(), dir.wal(), LogIndex::new(55)).unwrap();
     wal.append_snapshot_marker(&marker(90, 5)).unwrap();
     wal.write().unwrap();
     drop(wal);
@@ -435,14 +452,27 @@ fn force_new_cluster_fails_for_removed_or_unjoined_member() {
 }
 
 #[test]
+fn raft_log_keeps_the_last_entries_that_the_checkpoint_covers() {
+    // The first kept entry only gives its term. No entry is kept at the index of a founder.
+    for (checkpoint, first) in [(25, 17), (30, 22), (8, 6), (4, 5)] {
+        let dir = Dir::bootstrapped();
+        dir.log(puts(2..=30, 5), hard_state(5, 3, 2));
+        let mut cluster = cluster(&[id(3)]);
+        cluster.removed.extend((10..).map(id).take(4 - cluster.members.len()));
+        dir.write_checkpoint(checkpoint, 1, Origin::Log, &cluster);
+        let log = dir.open().unwrap().log;
+        assert_eq!((log.first().get(), log.last().get()), (first, 30), "at {checkpoint}");
+        assert_eq!(log.snapshot(0, 0).unwrap().get_metadata().index, checkpoint);
+    }
+}
+
+#[test]
 fn log_of_another_member_is_an_error() {
     let one = Dir::bootstrapped();
     let other = Dir::new();
     let other_identity = Identity { member_id: id(3), ..IDENTITY };
     let initial_state = InitialState::Bootstrap(cluster(&[]));
-    drop(
-        open(other.wal(), &other.snap(), values(), other_identity, &initial_state, false).unwrap(),
-    );
+    drop(open(&other.real(), other_identity, &initial_state, false).unwrap());
     swap(&one.wal().dir, &other.wal().dir);
     let error = error_text(one.open());
     assert!(error.contains("belongs to member 3"), "{error}");

@@ -13,7 +13,7 @@ use raft::eraftpb::Entry;
 use tracing::subscriber::NoSubscriber;
 
 use super::directories::OpenError;
-use super::offline::{apply_entries, tool_cache};
+use super::offline::{ReplayError, apply_entries, tool_cache};
 use super::open::{check_log, last_entry, load_checkpoint};
 use crate::apply_loop::ApplyCore;
 use crate::checkpointer::{CheckpointStore, SledStore};
@@ -25,8 +25,6 @@ use crate::wal_writer::{Identity, Recovered, SnapshotMarker};
 use crate::{EntryId, LogIndex, Term};
 
 const ATTEMPTS_MAX: u32 = 20;
-
-pub(super) const DISK: RealDisk = RealDisk { unsafe_no_fsync: false };
 
 /// Repeats `attempt` until it succeeds, or fails twice with the same text. A running member causes
 /// another error each time, and damage does not.
@@ -46,7 +44,7 @@ pub fn repeat_while_changing<T, E: ToString>(
     attempt()
 }
 
-/// The files of a member. Use them within [`catch_block_file_failure`](super::catch_block_file_failure).
+/// The files of a member.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberFiles<'a> {
     /// The directory of the checkpoint.
@@ -63,6 +61,7 @@ pub(super) struct Checkpoint {
     pub(super) identity: Identity,
     pub(super) last: EntryId,
     origin: Origin,
+    revision: i64,
 }
 
 /// A loaded checkpoint, to which entries are applied in memory.
@@ -88,8 +87,10 @@ impl MemberFiles<'_> {
             tracing::warn!(%path, offset = tail.offset, "ignored a torn write at the end of the log");
         }
         let mut state = self.load(checkpoint)?;
-        let applied = state.apply(&log.entries);
-        applied.map_err(|reason| OpenError::Mismatch(format!("{reason}; {WAYS_OUT}")))?;
+        state.apply(&log.entries).map_err(|error| match error {
+            ReplayError::Invalid(reason) => OpenError::Mismatch(format!("{reason}; {WAYS_OUT}")),
+            ReplayError::Block(error) => OpenError::Checkpoint(error.into()),
+        })?;
         let view = state.view();
         Ok(state.into_export(view))
     }
@@ -103,13 +104,22 @@ impl MemberFiles<'_> {
         self.open(is_salvage).map(drop)
     }
 
+    /// The revision of the checkpoint, without the writes that are only in the log.
+    ///
+    /// # Errors
+    /// When the checkpoint cannot be opened.
+    pub fn checkpoint_revision(&self) -> Result<i64, OpenError> {
+        let is_salvage = true;
+        Ok(self.open_checkpoint(is_salvage)?.revision)
+    }
+
     /// Opens the checkpoint, and reads the log that continues it.
     pub(super) fn open(&self, is_salvage: bool) -> Result<(Checkpoint, Recovered), OpenError> {
         repeat_while_changing(|| {
             let checkpoint = self.open_checkpoint(is_salvage)?;
             let EntryId { index, term } = checkpoint.last;
             let snapshot_term = (checkpoint.origin != Origin::Log).then_some(term);
-            let log = read_on(&DISK, self.wal_dir, index, snapshot_term)?;
+            let log = read_on(&RealDisk::default(), self.wal_dir, index, snapshot_term)?;
             let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
             check_log(self.wal_dir, &log, &marker, checkpoint.identity)?;
             Ok((checkpoint, log))
@@ -128,7 +138,13 @@ impl MemberFiles<'_> {
         let info = files.current().ok_or_else(missing)?;
         let meta = StoreMeta::from_bytes(&info.meta).map_err(|e| unreadable(e.to_string()))?;
         let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
-        Ok(Checkpoint { files, identity, last: last_entry(&info), origin: meta.origin })
+        Ok(Checkpoint {
+            files,
+            identity,
+            last: last_entry(&info),
+            origin: meta.origin,
+            revision: meta.revision,
+        })
     }
 
     pub(super) fn load(&self, mut checkpoint: Checkpoint) -> Result<State, OpenError> {
@@ -143,7 +159,7 @@ impl MemberFiles<'_> {
 }
 
 impl State {
-    pub(super) fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
+    pub(super) fn apply(&mut self, entries: &[Entry]) -> Result<(), ReplayError> {
         // Messages such as "added a user" would read as if the tool changed the member.
         let _silence = tracing::subscriber::set_default(NoSubscriber::new());
         apply_entries(&mut self.core, &mut self.store, entries)?;

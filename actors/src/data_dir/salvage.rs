@@ -6,9 +6,10 @@ use bytes::Bytes;
 use castd_storage::wal::{LogLoss, SalvagedLog, salvage_on};
 
 use super::directories::OpenError;
-use super::offline::{BlockFileFailure, catch_block_file_failure};
-use super::read_only::{Checkpoint, DISK, MemberFiles, State};
+use super::offline::ReplayError;
+use super::read_only::{Checkpoint, MemberFiles, State};
 use crate::LogIndex;
+use crate::disk::RealDisk;
 use crate::mvcc::{DamagedValues, StoreMeta, View};
 use crate::snapshot::Export;
 use crate::wal_writer::WalError;
@@ -97,7 +98,8 @@ impl MemberFiles<'_> {
             }
             Err(error) => return Err(error),
         };
-        let log = salvage_on(&DISK, self.wal_dir, checkpoint.identity, checkpoint.last)?;
+        let log =
+            salvage_on(&RealDisk::default(), self.wal_dir, checkpoint.identity, checkpoint.last)?;
         Ok((checkpoint, log))
     }
 }
@@ -114,10 +116,13 @@ fn replay(state: &mut State, log: SalvagedLog) -> (View, Option<LostWrites>) {
         if log.doubtful_from.is_some_and(|from| from <= index) && !state.is_only_voter() {
             return (before, Some(LostWrites::Replaced(index)));
         }
-        match catch_block_file_failure(|| Ok(state.apply(&[entry]))) {
-            Ok(Ok(())) => {}
-            Ok(Err(reason)) => return (before, Some(LostWrites::Invalid(reason))),
-            Err(BlockFileFailure { .. }) => return (before, Some(LostWrites::NeedsValue(index))),
+        match state.apply(&[entry]) {
+            Ok(()) => {}
+            Err(ReplayError::Invalid(reason)) => {
+                return (before, Some(LostWrites::Invalid(reason)));
+            }
+            // This store has no directory to write to, so only a read can fail.
+            Err(ReplayError::Block(_)) => return (before, Some(LostWrites::NeedsValue(index))),
         }
     }
     (state.view(), log.loss.map(LostWrites::Log))

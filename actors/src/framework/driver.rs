@@ -61,6 +61,10 @@ impl<A: Actor> Driver<A> {
             for _ in 0..STEPS_MAX {
                 actor.step(context);
                 is_drained = context.end_step();
+                // An actor that has failed may be in no state to run its timers.
+                if context.is_stopped() {
+                    return;
+                }
                 if is_drained {
                     break;
                 }

@@ -8,7 +8,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use crate::data_dir::BlockFileFailure;
 use crate::failure::Failure;
 
 /// A handler for the failure of an actor. Its arguments are the actor's name and the reason. It
@@ -33,9 +32,6 @@ pub fn fail_stop<R>(actor: &'static str, fatal: &FatalReport, step: impl FnOnce(
 pub fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     if let Some(text) = panic.downcast_ref::<&str>() {
         return (*text).to_owned();
-    }
-    if let Some(failure) = panic.downcast_ref::<BlockFileFailure>() {
-        return failure.to_string();
     }
     match panic.downcast_ref::<String>() {
         Some(text) => text.clone(),

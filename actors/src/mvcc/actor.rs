@@ -9,18 +9,19 @@ use tokio::sync::oneshot;
 
 use super::backpressure::{Backpressure, Hold};
 use super::checkpoint_schedule::CheckpointSchedule;
-use super::frozen::Frozen;
+use super::defragmentation::Defragmentation;
 use super::reply::ReplyBatch;
 use super::{
     Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, DeferredRanges, EventBatch,
-    LeaseChange, LeaseMeta, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName,
-    Origin, Outcome, QueryReply, Reply, ScrubProgress, Store, View,
+    LeaseChange, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin,
+    Outcome, QueryReply, Reply, ScrubProgress, Store, View,
 };
 use crate::apply_loop::Install;
 use crate::auth::Access;
+use crate::block_file::BlockError;
 use crate::checkpointer::{CheckpointWritten, CheckpointerHandle};
 use crate::compactor::{CompactorMessage, HashRequest};
-use crate::data_dir::{BlockFileFailure, catch_block_file_failure};
+use crate::damage::Damage;
 use crate::framework::{
     Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
 };
@@ -28,6 +29,7 @@ use crate::lease_manager::LeaseMessage;
 use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
 use crate::snapshot::Export;
+use crate::storage_monitor::FailureReporter;
 use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
@@ -40,6 +42,10 @@ const REPLY_BYTES_MAX: usize = 16 << 10;
 const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
 /// A larger batch wakes the watch hub even if it dozes, so that the hub frees the batch.
 const QUIET_BATCH_BYTES_MAX: u64 = 32 << 10;
+
+/// The first checkpoint of new writes comes after [`CheckpointPolicy::save_interval`] divided by this
+/// number. A start may have replayed writes that are almost that old.
+const FIRST_SAVE_DIVISOR: u32 = 9;
 
 /// The mailboxes that Mvcc sends to.
 #[derive(Debug)]
@@ -55,6 +61,8 @@ pub struct MvccEdges {
     pub compactor: Mailbox<CompactorMessage>,
     /// Receives the views to be saved as checkpoints.
     pub checkpointer: CheckpointerHandle,
+    /// Receives the failures of block files.
+    pub failures: FailureReporter,
 }
 
 /// Settings of Mvcc.
@@ -111,8 +119,7 @@ pub struct Mvcc {
     settings: MvccSettings,
     metrics: MvccMetrics,
     checkpoints: CheckpointSchedule,
-    /// Start time of the current defragmentation.
-    defrag_start_time: Option<Instant>,
+    defragmentation: Defragmentation,
     /// Compactions with the `physical` flag, whose replies wait until the compacted records are
     /// freed.
     physical_compactions: Vec<PhysicalCompaction>,
@@ -130,9 +137,6 @@ pub struct Mvcc {
     /// Messages that have arrived during a pause (see `hold`). The queue stays bounded, because
     /// each sender limits its number of unanswered messages.
     held: VecDeque<MvccMessage>,
-    /// The leases that were revoked since the last view was published, which still has their keys.
-    revoked_leases: Vec<LeaseMeta>,
-    frozen: Option<Frozen>,
     inbox: ThreadInbox<MvccMessage>,
 }
 
@@ -162,9 +166,9 @@ impl Mvcc {
             view,
             edges,
             settings,
+            defragmentation: Defragmentation::new(metrics.defrag.clone()),
             metrics,
             checkpoints,
-            defrag_start_time: None,
             physical_compactions: Vec::new(),
             compaction_start_times: Vec::new(),
             stalled_time: Duration::ZERO,
@@ -172,8 +176,6 @@ impl Mvcc {
             backpressure: Backpressure::new(settings.unsaved_bytes_max),
             hold: Hold::None,
             held: VecDeque::new(),
-            revoked_leases: Vec::new(),
-            frozen: None,
             inbox,
         }
     }
@@ -189,7 +191,12 @@ impl Mvcc {
         {
             // These messages overtake the held messages. `CheckpointWritten` ends the pause. `Stop`
             // may skip the held batches, because a restart replays them from the raft log.
-            if matches!(message, MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) {
+            if matches!(
+                message,
+                MvccMessage::CheckpointWritten(_)
+                    | MvccMessage::Stop
+                    | MvccMessage::StopCleanly { .. }
+            ) {
                 context.wake();
                 return Some(message);
             }
@@ -260,38 +267,15 @@ impl Mvcc {
         );
     }
 
-    /// Handles a message. An only voter survives a damaged value, unless the value cache ends the
-    /// process.
-    fn handle_or_freeze(&mut self, message: MvccMessage, context: &mut Context<Self>) {
-        let empty_batch = match &message {
-            MvccMessage::Apply(batch) => Some(batch.without_operations()),
-            _ => None,
-        };
-        let handled = catch_block_file_failure(|| {
-            self.handle(message, context);
-            Ok(())
-        });
-        let Err(BlockFileFailure(reason)) = handled else { return };
-        let view = self.view.get();
-        // Other voters would acknowledge the writes that a frozen member skips.
-        let voters = view.cluster().conf_state().voters;
-        assert!(voters == [self.identity.member_id.get()], "{reason}");
-
-        let mut meta = self.checkpoints.meta(&self.store, &view, Origin::Log);
-        meta.leases.append(&mut self.revoked_leases);
-        meta.leases.sort_by_key(|lease| lease.id);
-        meta.leases.dedup_by_key(|lease| lease.id);
-        let frozen = self.frozen.insert(Frozen { meta, raft: self.edges.raft.clone() });
-        if let Some(batch) = empty_batch.filter(|batch| batch.index > view.applied_index()) {
-            frozen.skip(batch, &self.view);
-        }
-    }
-
     fn handle(&mut self, message: MvccMessage, context: &mut Context<Self>) {
         match message {
             MvccMessage::Apply(batch) => {
                 let started = context.now();
-                self.apply(batch);
+                if let Err(error) = self.apply(batch) {
+                    context.stop();
+                    self.edges.failures.report_stop(Self::NAME, error.into());
+                    return;
+                }
                 self.checkpoints.add_apply_time(context.now() - started);
                 // The added time may have made a checkpoint due.
                 self.checkpoints.request_if_due(&mut self.store, &self.view.get());
@@ -303,13 +287,16 @@ impl Mvcc {
                 reply.send(leased_keys.check_read_access(&access));
             }
             MvccMessage::Defragment { begun } => {
-                self.defrag_start_time.get_or_insert_with(Instant::now);
-                self.metrics.defrag.inflight.set(1);
+                self.defragmentation.begin();
                 self.store.defragment();
                 // Wake Compactor, so that it finishes the defragmentation even if the client
-                // disconnects. A failed send is harmless: a full mailbox wakes Compactor anyway.
-                let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
+                // disconnects.
+                self.wake_compactor();
                 begun.send(());
+            }
+            MvccMessage::Settle { settled } => {
+                self.defragmentation.add_waiting(settled);
+                self.settle_defragmentation();
             }
             MvccMessage::Install(install) => self.install(install),
             MvccMessage::Export { reply } => {
@@ -322,15 +309,37 @@ impl Mvcc {
                 self.checkpoint_written(&checkpoint);
             }
             MvccMessage::Stop => {
-                self.checkpoints.stop(&mut self.store, &self.view.get());
+                let is_clean = false;
+                self.checkpoints.stop(&mut self.store, &self.view.get(), is_clean);
+                context.stop();
+            }
+            MvccMessage::StopCleanly { is_due } => {
+                let is_clean = true;
+                is_due.send(self.checkpoints.stop(&mut self.store, &self.view.get(), is_clean));
                 context.stop();
             }
         }
     }
 
+    /// Makes Compactor ask for scrub steps.
+    fn wake_compactor(&self) {
+        // A failed send is harmless: a full mailbox wakes Compactor anyway.
+        let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
+    }
+
+    fn save_new_writes(&mut self, _: &mut Context<Self>) {
+        self.checkpoints.save_new_writes(&mut self.store, &self.view.get());
+    }
+
+    fn settle_defragmentation(&mut self) {
+        if !self.checkpoints.is_freeing_disk_space() {
+            self.defragmentation.settle(self.checkpoints.released_index());
+        }
+    }
+
     /// Applies a batch, publishes the new view, and then sends the replies and notifies the other
-    /// actors.
-    fn apply(&mut self, batch: ApplyBatch) {
+    /// actors. After an error, nothing of the batch is published or answered.
+    fn apply(&mut self, batch: ApplyBatch) -> Result<(), BlockError> {
         let ApplyBatch { index, term, log_bytes, cluster, operations } = batch;
         let applied_before = self.view.get().applied_index();
         let begins_term = term != self.view.get().applied_term();
@@ -341,15 +350,17 @@ impl Mvcc {
         // freed since they were first applied, so they must not raise the NOSPACE alarm again.
         let checks_quota = applied_before >= self.settings.replay_end;
         let BatchEffects { mut replies, deferred_replies, lease_changes, over_quota_bytes, ended } =
-            self.apply_operations(operations, term, checks_quota);
+            self.apply_operations(operations, term, checks_quota)?;
 
         self.metrics.applies.flush();
         let writes = self.store.take_writes();
         self.metrics.add_writes(writes);
         let records = self.store.finish_batch();
         let view = Arc::new(self.store.view(index, term, cluster));
+        if !lease_changes.is_empty() || changes_data(&self.view.get(), &view) {
+            self.checkpoints.add_write();
+        }
         self.view.set(Arc::clone(&view));
-        self.revoked_leases.clear();
         // The commit time also includes the time that the batch was held back for a checkpoint.
         let commit_time = ended.elapsed() + self.stalled_time;
         self.stalled_time = Duration::ZERO;
@@ -393,6 +404,7 @@ impl Mvcc {
         // be too low: a put with `ignore_value` is a small entry, but writes a whole value.
         let replay_bytes = log_bytes.max(writes.bytes);
         self.checkpoints.applied(replay_bytes, &mut self.store, &view);
+        Ok(())
     }
 
     /// Applies the operations of a batch to the store. Sends and publishes nothing yet.
@@ -401,7 +413,7 @@ impl Mvcc {
         operations: Vec<Operation>,
         term: Term,
         checks_quota: bool,
-    ) -> BatchEffects {
+    ) -> Result<BatchEffects, BlockError> {
         let mut replies = ReplyBatch::default();
         let mut deferred_replies = Vec::new();
         let mut lease_changes = Vec::new();
@@ -419,7 +431,7 @@ impl Mvcc {
             let reply = reply.filter(Reply::is_awaited);
             let reply_allowance = if reply.is_some() { Some(&mut allowance) } else { None };
             let mut outcome =
-                self.apply_operation(kind, &access, reply_allowance, &mut lease_changes);
+                self.apply_operation(kind, &access, reply_allowance, &mut lease_changes)?;
             let copied_bytes = allowed_bytes - allowance.left_bytes();
             reply_bytes_left -= copied_bytes;
             let deferred_ranges = allowance.into_deferred();
@@ -460,7 +472,13 @@ impl Mvcc {
                 result => replies.add(reply, result),
             }
         }
-        BatchEffects { replies, deferred_replies, lease_changes, over_quota_bytes, ended: started }
+        Ok(BatchEffects {
+            replies,
+            deferred_replies,
+            lease_changes,
+            over_quota_bytes,
+            ended: started,
+        })
     }
 
     /// Applies one operation to the store. For a compaction, also records the start time for the
@@ -471,19 +489,12 @@ impl Mvcc {
         access: &Access,
         allowance: Option<&mut Allowance>,
         lease_changes: &mut Vec<LeaseChange>,
-    ) -> Result<Outcome, Error> {
-        if let OperationKind::LeaseRevoke(request) = &kind
-            && let Some(lease) = self.store.leases().get(request.id)
-        {
-            let meta =
-                LeaseMeta { id: request.id, ttl_s: lease.ttl_s, remaining_s: lease.remaining_s };
-            self.revoked_leases.push(meta);
-        }
-        let outcome = self.store.apply(kind, access, allowance, lease_changes);
+    ) -> Result<Result<Outcome, Error>, BlockError> {
+        let outcome = self.store.apply(kind, access, allowance, lease_changes)?;
         if matches!(outcome, Ok(Outcome::Compaction(_))) {
             self.compaction_start_times.push(Instant::now());
         }
-        outcome
+        Ok(outcome)
     }
 
     /// Asks Compactor to raise the NOSPACE alarm, without waiting for the alarm.
@@ -551,10 +562,14 @@ impl Mvcc {
         );
         self.store.blocks_saved(&checkpoint.saved);
         self.publish_same_state();
+        if !self.checkpoints.was_due() && self.store.merge_tiny_blocks() {
+            self.wake_compactor();
+        }
         self.checkpoints.written(checkpoint);
         // The next checkpoint may be due already. Check now, because an idle member has no further
         // batch that would trigger the check.
         self.checkpoints.request_if_due(&mut self.store, &self.view.get());
+        self.settle_defragmentation();
     }
 
     /// Gives readers and the watch hub a new view with unchanged contents, so that they drop the
@@ -577,13 +592,18 @@ impl Mvcc {
     /// Runs one scrub step, which frees about `records` compacted records. Then answers each
     /// compaction request with the `physical` flag whose records are now all freed.
     fn scrub(&mut self, records: usize, reply: QueryReply<ScrubProgress>) {
-        let progress = self.timed_scrub(records);
+        let progress = match self.timed_scrub(records) {
+            Ok(progress) => progress,
+            // Without a reply, Compactor asks for the next step after its pause.
+            Err(damage) => return self.edges.failures.report_damage(damage),
+        };
         if progress.done {
             self.publish_same_state();
         } else {
             self.refresh_view();
         }
         self.checkpoints.request_if_due(&mut self.store, &self.view.get());
+        self.settle_defragmentation();
         for compaction in std::mem::take(&mut self.physical_compactions) {
             // `marked` is the highest compact revision whose obsolete records are all marked dead.
             let is_freed = progress.done && compaction.compact_revision <= progress.marked;
@@ -597,34 +617,38 @@ impl Mvcc {
     }
 
     /// Frees about `records` compacted records, and updates the metrics. If no work is left, also
-    /// finishes the running defragmentation.
-    fn timed_scrub(&mut self, records: usize) -> ScrubProgress {
+    /// begins the last stage of a running defragmentation.
+    fn timed_scrub(&mut self, records: usize) -> Result<ScrubProgress, Damage> {
         let started = Instant::now();
         // Only steps that mark records as dead change the key index.
         let changes_index = self.store.is_marking();
         let dead_before = self.store.dead_records_total();
-        let progress = self.store.scrub(records);
+        let progress = self.store.scrub(records)?;
         let metrics = &self.metrics.compaction;
         metrics.add_dead_records(self.store.dead_records_total() - dead_before);
         if !self.compaction_start_times.is_empty() {
             metrics.observe_pause(changes_index, started.elapsed());
         }
         if progress.done {
-            if let Some(defrag_started) = self.defrag_start_time.take() {
-                // Only a checkpoint frees disk space, so request one now. Skip that if the disk has
-                // no room for the unsaved values, which the checkpoint must also write.
-                if self.store.has_room_for_checkpoint() {
-                    self.checkpoints.free_disk_space();
-                }
-                self.metrics.defrag.inflight.set(0);
-                self.metrics.defrag.seconds.observe(defrag_started.elapsed().as_secs_f64());
+            // Only a checkpoint frees disk space, so request one now. Skip that if the disk has no
+            // room for the unsaved values, which the checkpoint must also write.
+            if self.defragmentation.end_scrubbing() && self.store.has_room_for_checkpoint() {
+                self.checkpoints.free_disk_space();
             }
             for compaction_started in self.compaction_start_times.drain(..) {
                 metrics.observe_total(compaction_started.elapsed());
             }
         }
-        progress
+        Ok(progress)
     }
+}
+
+/// Whether the keys, their history, or the cluster's data differ between two successive views.
+fn changes_data(before: &View, after: &View) -> bool {
+    let is_same_cluster = std::ptr::eq(before.cluster(), after.cluster());
+    before.revision() != after.revision()
+        || before.compact_revision() != after.compact_revision()
+        || !(is_same_cluster || before.cluster().has_same_data(after.cluster()))
 }
 
 /// Returns the bytes that an operation counts against the space quota, and its summary for the log
@@ -650,19 +674,22 @@ fn cost_and_summary(kind: &OperationKind) -> (u64, Summary) {
 impl Actor for Mvcc {
     const NAME: &'static str = "mvcc";
 
+    fn start(&mut self, context: &mut Context<Self>) {
+        let Some(interval) = self.settings.checkpoint_policy.save_interval else { return };
+        if self.store.merge_tiny_blocks() {
+            self.wake_compactor();
+        }
+        context.run_after(interval / FIRST_SAVE_DIVISOR, move |mvcc, context| {
+            mvcc.save_new_writes(context);
+            context.run_interval(interval, Self::save_new_writes);
+        });
+    }
+
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(message) = self.next_message(context) else { return };
         let started = Instant::now();
-        match (&self.frozen, message) {
-            (None, message) => self.handle_or_freeze(message, context),
-            (Some(_), MvccMessage::Stop) => context.stop(),
-            (Some(frozen), message) => frozen.handle(message, &self.view),
-        }
+        self.handle(message, context);
         self.inbox.stats().record_busy_time(started);
-        if self.frozen.is_some() {
-            self.hold = Hold::None;
-            return;
-        }
         let is_writing = self.checkpoints.is_writing();
         self.hold = self.backpressure.hold(self.store.unsaved_bytes(), is_writing, context.now());
     }

@@ -14,6 +14,7 @@ use super::*;
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions};
 use crate::cluster::ClusterState;
+use crate::disk::RealDisk;
 use crate::raft_node::RaftCompletion;
 use crate::{EntryId, LogIndex};
 
@@ -83,7 +84,8 @@ fn apply(store: &mut Store, kinds: Vec<OperationKind>) {
 
 fn checkpoints(dir: &Path) -> SledStore {
     let options = SledStoreOptions { file_bytes: 3000, ..SledStoreOptions::default() };
-    SledStore::open(dir, options, Arc::new(ValueCache::without_metrics(1000))).unwrap()
+    SledStore::open(&RealDisk::default(), dir, options, Arc::new(ValueCache::without_metrics(1000)))
+        .unwrap()
 }
 
 /// Loads the checkpoint. Returns its store, and the index of the last entry applied to that store.

@@ -22,9 +22,11 @@ use crate::cluster::ClusterState;
 use crate::compactor::CompactorMessage;
 use crate::framework::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
 use crate::lease_manager::LeaseMessage;
+use crate::mvcc::QueryReply;
 use crate::quota::Quota;
 use crate::raft_node::RaftCompletion;
 use crate::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
+use crate::storage_monitor::FailureReporter;
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
@@ -89,7 +91,11 @@ impl CheckpointEvents for Events {
 fn settings() -> MvccSettings {
     MvccSettings {
         unsaved_bytes_max: u64::MAX,
-        checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: 3 },
+        checkpoint_policy: CheckpointPolicy {
+            log_bytes: u64::MAX,
+            entries: 3,
+            save_interval: None,
+        },
         slow_apply: Duration::MAX,
         quota: Quota::default(),
         hash_compactions: false,
@@ -145,6 +151,7 @@ impl TestActor {
             hub: vec![hub_mailbox],
             compactor: compactor_mailbox,
             checkpointer: link,
+            failures: FailureReporter::unconnected(),
         };
         let metrics = MvccMetrics::new(&registry).unwrap();
         let actor = Mvcc::new(IDENTITY, store, publisher, edges, settings, inbox, metrics);
@@ -283,7 +290,7 @@ pub(super) fn snapshot_of(
         Export::new(meta, Arc::new(store.view(last.index, last.term, Arc::new(cluster.clone()))));
     let mut receiver = SnapshotReceiver::default();
     for piece in export.into_pieces(1000) {
-        receiver.take(&piece).unwrap();
+        receiver.take(&piece.unwrap()).unwrap();
     }
     receiver.finish().unwrap()
 }
@@ -421,7 +428,8 @@ fn stop_orders_due_checkpoint_while_another_is_written() {
 
 #[test]
 fn hash_is_counted_as_dropped_when_compactor_mailbox_is_full() {
-    let checkpoint_policy = CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX };
+    let checkpoint_policy =
+        CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX, save_interval: None };
     let mut world =
         World::with(MvccSettings { hash_compactions: true, checkpoint_policy, ..settings() });
     for index in 2..=5 {
@@ -441,4 +449,52 @@ fn hash_is_counted_as_dropped_when_compactor_mailbox_is_full() {
     assert_eq!((request.previous, request.view.compact_revision()), (7, 8));
     assert_eq!(world.dropped_hashes(), 2);
     world.mvcc.stop();
+}
+
+fn saving_world(save_interval: Option<Duration>) -> World {
+    let checkpoint_policy = CheckpointPolicy { log_bytes: u64::MAX, entries: 100, save_interval };
+    World::with(MvccSettings { checkpoint_policy, ..settings() })
+}
+
+/// Stops the actors cleanly. Returns the last checkpoint, and whether it was due.
+fn stop_cleanly(world: World) -> (Option<CheckpointJob>, bool) {
+    let World { mvcc, started, finish } = world;
+    let (is_due, mut answer) = QueryReply::new(None);
+    mvcc.mvcc.send_blocking(MvccMessage::StopCleanly { is_due });
+    mvcc.thread.join().unwrap();
+    finish.send(()).unwrap();
+    mvcc.checkpointer.stop().unwrap();
+    (started.try_recv().ok(), answer.try_recv().unwrap())
+}
+
+#[test]
+fn clean_stop_saves_new_writes_in_an_optional_checkpoint() {
+    let world = saving_world(Some(Duration::from_secs(3600)));
+    world.put(2);
+    let (job, is_due) = stop_cleanly(world);
+    let job = job.expect("a checkpoint was ordered");
+    assert_eq!((job.applied_index.get(), job.is_optional, is_due), (2, true, false));
+}
+
+#[test]
+fn clean_stop_of_an_idle_or_temporary_member_saves_nothing() {
+    let idle = saving_world(Some(Duration::from_secs(3600)));
+    idle.mvcc.apply(2, Vec::new());
+    assert!(stop_cleanly(idle).0.is_none());
+
+    let temporary = saving_world(None);
+    temporary.put(2);
+    assert!(stop_cleanly(temporary).0.is_none());
+}
+
+#[test]
+fn interval_saves_each_write_once() {
+    let world = saving_world(Some(Duration::from_millis(9)));
+    for index in [2, 4] {
+        world.put(index);
+        assert_eq!(world.next_checkpoint().applied_index.get(), index);
+        world.mvcc.apply(index + 1, Vec::new());
+        world.finish_checkpoint();
+    }
+    assert!(stop_cleanly(world).0.is_none());
 }

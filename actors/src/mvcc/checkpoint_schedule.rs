@@ -21,7 +21,7 @@ use crate::wal_writer::Identity;
 /// because replaying them after a restart would take as long.
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// A checkpoint is due when the entries applied since the last checkpoint reach one of these
+/// A checkpoint is due when the entries applied since the last checkpoint reach one of the first two
 /// limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointPolicy {
@@ -29,6 +29,9 @@ pub struct CheckpointPolicy {
     pub log_bytes: u64,
     /// Maximum number of entries.
     pub entries: u64,
+    /// At this interval and at a clean stop, a checkpoint saves any new writes, although it is not
+    /// due. Otherwise a small store would exist only in its log. `None` turns both off.
+    pub save_interval: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -68,9 +71,18 @@ pub(super) struct CheckpointSchedule {
     reclaim: Reclaim,
     /// The value of `reclaim` in the last checkpoint that was requested.
     last_reclaim: Reclaim,
-    /// Whether the last checkpoint was abandoned because the disk was full. While this is set, a
-    /// large amount of unsaved values does not trigger another checkpoint.
-    is_disk_full: bool,
+    /// Whether the last checkpoint was abandoned. While this is set, a large amount of unsaved values
+    /// does not trigger another checkpoint.
+    is_abandoned: bool,
+    /// Whether keys, leases or the cluster's data have changed since the last checkpoint was
+    /// requested, or that checkpoint was abandoned.
+    has_new_writes: bool,
+    /// Whether the interval has passed, and the new writes wait only for the running checkpoint.
+    must_save: bool,
+    /// Whether the last requested checkpoint was due.
+    was_due: bool,
+    /// Raft index of the last checkpoint that RaftNode was told to release its log for.
+    released_index: LogIndex,
 }
 
 impl CheckpointSchedule {
@@ -96,7 +108,11 @@ impl CheckpointSchedule {
             installed_index: None,
             reclaim: Reclaim::Paced,
             last_reclaim: Reclaim::Paced,
-            is_disk_full: false,
+            is_abandoned: false,
+            has_new_writes: false,
+            must_save: false,
+            was_due: false,
+            released_index: last_index,
         }
     }
 
@@ -104,6 +120,18 @@ impl CheckpointSchedule {
     /// due. `view` is the state after the batch.
     pub(super) fn applied(&mut self, log_bytes: u64, store: &mut Store, view: &View) {
         self.log_bytes += log_bytes;
+        self.request_if_due(store, view);
+    }
+
+    /// Notes that a batch has changed data. Entries that change nothing are not worth a checkpoint,
+    /// such as those of elections, logins and health checks.
+    pub(super) fn add_write(&mut self) {
+        self.has_new_writes = true;
+    }
+
+    /// Requests a checkpoint of the new writes, if there are any.
+    pub(super) fn save_new_writes(&mut self, store: &mut Store, view: &View) {
+        self.must_save = self.has_new_writes;
         self.request_if_due(store, view);
     }
 
@@ -117,10 +145,12 @@ impl CheckpointSchedule {
         // A checkpoint is also needed when unsaved data takes too much memory. That can happen
         // without new log entries, because blocks that are rewritten after a compaction also stay
         // in memory until they are saved.
-        let must_free_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_disk_full;
+        let must_free_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_abandoned;
         let is_due = self.is_due(view) || must_free_memory;
-        if is_due && matches!(self.state, State::Idle) {
-            self.request(store, view);
+        if (is_due || self.must_save) && matches!(self.state, State::Idle) {
+            self.was_due = is_due;
+            let job = self.prepare_job(store, view, self.origin(view));
+            self.request(job);
         }
     }
 
@@ -135,12 +165,33 @@ impl CheckpointSchedule {
         self.reclaim = Reclaim::Stepwise;
     }
 
-    /// Requests a final checkpoint at shutdown if one is due, even while an ordinary checkpoint is
-    /// being written. The next start then has less log to replay.
-    pub(super) fn stop(&mut self, store: &mut Store, view: &View) {
-        if self.is_due(view) && matches!(self.state, State::Idle | State::Writing) {
-            self.request(store, view);
+    /// Whether a checkpoint that frees disk space is pending or being written.
+    pub(super) fn is_freeing_disk_space(&self) -> bool {
+        self.reclaim == Reclaim::Stepwise
+            || (self.is_writing() && self.last_reclaim == Reclaim::Stepwise)
+    }
+
+    /// Whether the last requested checkpoint was due, and not only meant to save a few writes.
+    pub(super) fn was_due(&self) -> bool {
+        self.was_due
+    }
+
+    pub(super) fn released_index(&self) -> LogIndex {
+        self.released_index
+    }
+
+    /// Requests a last checkpoint if one is due, or if the stop is clean and there are new writes.
+    /// It follows an ordinary checkpoint that is being written. Returns whether a checkpoint that
+    /// was due is unfinished.
+    pub(super) fn stop(&mut self, store: &mut Store, view: &View, is_clean: bool) -> bool {
+        let is_due = self.is_due(view);
+        let is_unfinished = is_due || (self.is_writing() && self.was_due);
+        let saves_writes = is_clean && self.has_new_writes && self.policy.save_interval.is_some();
+        if (is_due || saves_writes) && matches!(self.state, State::Idle | State::Writing) {
+            let job = self.prepare_job(store, view, self.origin(view));
+            self.request(CheckpointJob { reclaim: Reclaim::Brief, is_urgent: true, ..job });
         }
+        is_unfinished
     }
 
     /// Whether a checkpoint is needed, to shorten the replay after a restart or to free disk space.
@@ -156,18 +207,20 @@ impl CheckpointSchedule {
         self.log_bytes >= self.policy.log_bytes || entries >= self.policy.entries
     }
 
-    /// Asks Checkpointer to write a checkpoint of `view`. If Checkpointer's mailbox is full, the
-    /// checkpoint remains due, and is requested again later.
-    fn request(&mut self, store: &mut Store, view: &View) {
-        // If nothing was applied since a snapshot was installed, the WAL on disk may still end
-        // before the snapshot's index. Recovery accepts such a short WAL only if the checkpoint is
-        // marked `Origin::Installed`.
+    /// If nothing was applied since a snapshot was installed, the WAL on disk may still end before
+    /// the snapshot's index. Recovery accepts such a short WAL only after `Origin::Installed`.
+    fn origin(&self, view: &View) -> Origin {
         let is_snapshot = self.installed_index == Some(view.applied_index());
-        let origin = if is_snapshot { Origin::Installed } else { Origin::Log };
-        let job = self.prepare_job(store, view, origin);
+        if is_snapshot { Origin::Installed } else { Origin::Log }
+    }
+
+    /// Sends `job` to Checkpointer. If Checkpointer's mailbox is full, the checkpoint remains due,
+    /// and is requested again later.
+    fn request(&mut self, job: CheckpointJob) {
+        let index = job.view.applied_index();
         if self.checkpointer.try_write(job).is_ok() {
             self.state = State::Writing;
-            self.reset_counters(view.applied_index());
+            self.reset_counters(index);
         }
     }
 
@@ -176,6 +229,8 @@ impl CheckpointSchedule {
     fn reset_counters(&mut self, index: LogIndex) {
         self.log_bytes = 0;
         self.apply_time = Duration::ZERO;
+        self.has_new_writes = false;
+        self.must_save = false;
         self.last_index = index;
         self.last_reclaim = self.reclaim;
         self.reclaim = Reclaim::Paced;
@@ -213,18 +268,19 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Handles Checkpointer's report that a checkpoint is durable, or was abandoned because the
-    /// disk is full.
+    /// Handles Checkpointer's report that a checkpoint is durable, or was abandoned.
     pub(super) fn written(&mut self, checkpoint: &CheckpointWritten) {
         // If this checkpoint has rewritten old files to free disk space, more such files may be
         // left. So continue with another checkpoint.
         if self.last_reclaim == Reclaim::Stepwise && checkpoint.saved.has_moved_blocks() {
             self.free_disk_space();
         }
-        self.is_disk_full = checkpoint.is_abandoned;
+        self.is_abandoned = checkpoint.is_abandoned;
+        self.has_new_writes |= checkpoint.is_abandoned;
         let index = checkpoint.applied_index;
         match std::mem::take(&mut self.state) {
             State::Idle | State::Writing => {
+                self.released_index = index;
                 self.raft.send_blocking(RaftCompletion::CheckpointWritten { index });
             }
             State::WritingBeforeSnapshot(job) => {
@@ -243,6 +299,7 @@ impl CheckpointSchedule {
     pub(super) fn installed(&mut self, index: LogIndex, store: &mut Store, view: &View) {
         self.reset_counters(index);
         self.installed_index = Some(index);
+        self.was_due = true;
         let job = self.prepare_job(store, view, Origin::Installed);
         match self.state {
             State::Idle => self.request_for_snapshot(job),

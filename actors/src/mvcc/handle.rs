@@ -49,7 +49,13 @@ impl MvccHandle {
         answer.await.map_err(|_| Error::Stopped)
     }
 
-    pub(crate) fn stop(&self) {
-        self.mailbox.send_blocking(MvccMessage::Stop);
+    /// Sends a message that does not count as a query.
+    pub(crate) fn try_send(&self, message: MvccMessage) -> Result<(), Error> {
+        Ok(self.mailbox.try_send(message)?)
+    }
+
+    /// Sends a message that stops Mvcc.
+    pub(crate) fn stop(&self, message: MvccMessage) {
+        self.mailbox.send_blocking(message);
     }
 }

@@ -46,6 +46,11 @@ pub enum MvccMessage {
         /// Receives a reply as soon as the defragmentation has begun.
         begun: QueryReply<()>,
     },
+    /// Asks to be told when the running defragmentation has made its last change to the block files.
+    Settle {
+        /// Receives the index up to which the raft log may be released.
+        settled: QueryReply<LogIndex>,
+    },
     /// Replace the whole state with the state from a snapshot.
     Install(Install),
     /// Asks for the current state, to be sent to another member.
@@ -58,6 +63,11 @@ pub enum MvccMessage {
     /// Stop Mvcc's thread. Earlier messages are handled first, except for messages that Mvcc holds
     /// back while it waits for a checkpoint.
     Stop,
+    /// As [`Self::Stop`], and saves the last writes in a checkpoint even if none is due.
+    StopCleanly {
+        /// Receives whether Checkpointer still has to finish a checkpoint that was due.
+        is_due: QueryReply<bool>,
+    },
 }
 
 /// The reply channel of a query, together with the permit that counts the query as pending. The
@@ -94,12 +104,6 @@ pub struct ApplyBatch {
     pub cluster: Arc<ClusterState>,
     /// The operations.
     pub operations: Vec<Operation>,
-}
-
-impl ApplyBatch {
-    pub(super) fn without_operations(&self) -> Self {
-        Self { cluster: Arc::clone(&self.cluster), operations: Vec::new(), ..*self }
-    }
 }
 
 /// One committed operation. It has a reply channel if it was proposed on this member.

@@ -225,7 +225,7 @@ impl CompactionMetrics {
 }
 
 /// Metrics of defragmentation.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct DefragMetrics {
     pub(super) inflight: IntGauge,
     pub(super) seconds: Histogram,

@@ -9,14 +9,15 @@
 //!
 //! **Sends** events to WatchHub, lease changes to LeaseManager, and replies to the callers that
 //! proposed the operations. It tells Compactor when a write exceeds the quota, and when a
-//! compaction needs to be hashed.
+//! compaction needs to be hashed. It reports failures of its block files to StorageMonitor.
 //!
-//! **Never** lets the clock change the effect of an operation.
+//! **Never** lets the clock change the effect of an operation, and never makes a failure of the disk
+//! an operation's result: members would then differ, so Mvcc stops instead.
 
 mod actor;
 mod backpressure;
 mod checkpoint_schedule;
-mod frozen;
+mod defragmentation;
 mod handle;
 mod messages;
 mod metrics;
@@ -32,11 +33,11 @@ mod actor_tests;
 
 pub use castd_storage::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
 pub use castd_storage::mvcc::{
-    Allowance, Applied, BLOCK_BYTES, DamagedValues, DbSizes, DeferredPairs, DeferredRanges,
-    EventFilter, HashKv, KeyBudget, KeyMemory, LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LeaseMeta,
-    LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome, PIECE_BYTES, Piece,
-    PieceLimits, Position, RangeSummary, ReadError, Record, RecordSize, ScrubProgress, Store,
-    StoreMeta, View, Writes,
+    Allowance, Applied, ApplyError, BLOCK_BYTES, DamagedValues, DbSizes, DeferredPairs,
+    DeferredRanges, EventFilter, HashKv, KeyBudget, KeyMemory, LEASE_TTL_MAX_S, LeaseChange,
+    LeaseKeys, LeaseMeta, LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome,
+    PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record, RecordSize,
+    ScrubProgress, Store, StoreMeta, View, Writes,
 };
 pub use castd_storage::{KeyRange, Revision};
 

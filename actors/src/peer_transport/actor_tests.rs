@@ -7,6 +7,7 @@ use prometheus::Registry;
 use super::*;
 use crate::LogIndex;
 use crate::cluster::MemberInfo;
+use crate::damage::Damage;
 use crate::framework::{Error, MailboxRegistry};
 use crate::mvcc::Store;
 use crate::snapshot::Export;
@@ -17,6 +18,10 @@ struct NoSnapshots;
 impl SnapshotSource for NoSnapshots {
     fn export(&self) -> BoxFuture<'_, Result<Export, Error>> {
         std::future::ready(Err(Error::Stopped)).boxed()
+    }
+
+    fn report_damage(&self, damage: Damage) {
+        panic!("{damage}");
     }
 }
 

@@ -64,4 +64,5 @@ pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
 pub use serve::service::{PeerService, QuestionHandler, ServiceEdges};
 pub use settings::{BackoffLimits, EtcdLimits, PeerSettings, SILENCE_TIMEOUT};
 pub use snapshot::lane::SnapshotSource;
+pub(crate) use snapshot::lane::StoreSnapshots;
 pub use wire::{ASK_PATH, Refusal};

@@ -219,11 +219,9 @@ impl RaftNode {
     /// Sends a message to WalWriter without waiting. The mailbox cannot be full, because the core
     /// limits the number of unfinished appends.
     fn send_to_wal(&self, message: WalMessage) {
-        match self.edges.wal.try_send(message) {
-            Ok(()) => {}
-            Err(SendError::Full(_)) => panic!("the WAL's mailbox holds the whole window"),
-            Err(SendError::Closed(_)) => panic!("the WAL writer has ended"),
-        }
+        // The mailbox is closed if WalWriter has failed. StorageMonitor then ends the process.
+        let is_full = matches!(self.edges.wal.try_send(message), Err(SendError::Full(_)));
+        assert!(!is_full, "the WAL's mailbox holds the whole window");
     }
 }
 

@@ -8,6 +8,7 @@ use crate::LogIndex;
 use crate::framework::{
     Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
 };
+use crate::mvcc::QueryReply;
 
 /// Once this many bytes are buffered, they are written even if more messages are waiting. On a fast
 /// disk, that write ends the group.
@@ -41,6 +42,7 @@ struct Group {
     ready_number: Option<u64>,
     /// The entries up to this index are no longer needed, and are released after the write.
     release: Option<LogIndex>,
+    settled: Vec<QueryReply<()>>,
     stop: bool,
 }
 
@@ -81,6 +83,9 @@ impl<E: WalEvents> WalWriter<E> {
         }
         if let Some(index) = group.release {
             self.wal.release(index)?;
+        }
+        for settled in group.settled {
+            self.wal.notify_when_released(|| settled.send(()))?;
         }
         if group.stop {
             context.stop();
@@ -140,6 +145,10 @@ impl<E: WalEvents> WalWriter<E> {
                 group.must_sync = true;
             }
             WalMessage::Release { index } => group.release = group.release.max(Some(index)),
+            WalMessage::Settle { index, settled } => {
+                group.release = group.release.max(Some(index));
+                group.settled.push(settled);
+            }
             WalMessage::Stop => group.stop = true,
         }
         Ok(())
@@ -183,8 +192,11 @@ impl<E: WalEvents> WalWriter<E> {
 impl<E: WalEvents> Actor for WalWriter<E> {
     const NAME: &'static str = "wal_writer";
 
-    fn start(&mut self, _: &mut Context<Self>) {
-        self.wal.remove_left_overs();
+    fn start(&mut self, context: &mut Context<Self>) {
+        if let Err(error) = self.wal.remove_unneeded_segments() {
+            context.stop();
+            self.events.failed(error);
+        }
     }
 
     fn step(&mut self, context: &mut Context<Self>) {

@@ -12,6 +12,7 @@ use prometheus::Registry;
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
+use crate::disk::RealDisk;
 use crate::framework::{Driver, MailboxRegistry, Runtime, SendError};
 use crate::sim::SimDisk;
 use crate::{ClusterId, LogIndex, MemberId};
@@ -91,7 +92,7 @@ fn indexes(recovered: &Recovered) -> Vec<u64> {
 #[test]
 fn thread_reports_requests_in_order_and_log_survives() {
     let temp = tempfile::tempdir().unwrap();
-    let wal = create(options_in(temp.path()), IDENTITY).unwrap();
+    let wal = create(&RealDisk::default(), options_in(temp.path()), IDENTITY).unwrap();
     assert!(exists(&options_in(temp.path()).dir).unwrap());
     let running = start(wal);
     for index in 1..=300 {
@@ -112,7 +113,8 @@ fn thread_reports_requests_in_order_and_log_survives() {
     let count = fsyncs.unwrap().get_metric()[0].get_histogram().get_sample_count();
     assert_eq!(count, persisted.len() as u64, "one fsync for each group");
 
-    let (wal, recovered) = open(options_in(temp.path()), LogIndex::new(250)).unwrap();
+    let (wal, recovered) =
+        open(&RealDisk::default(), options_in(temp.path()), LogIndex::new(250)).unwrap();
     assert_eq!(indexes(&recovered), (251..=300).collect::<Vec<_>>());
     assert_eq!(recovered.segments, wal.segments());
     assert!(wal.segments() <= 3, "{} segments", wal.segments());
@@ -194,6 +196,6 @@ fn error_contains_path_of_unwritable_directory() {
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("file");
     std::fs::write(&file, b"x").unwrap();
-    let error = create(options_in(&file), IDENTITY).err().unwrap();
+    let error = create(&RealDisk::default(), options_in(&file), IDENTITY).err().unwrap();
     assert!(error.to_string().contains("file/wal"), "{error}");
 }

@@ -17,16 +17,20 @@ use crate::LogIndex;
 ///
 /// # Errors
 /// The same as for [`create_on`].
-pub fn create(options: WalOptions, identity: Identity) -> Result<Wal, WalError> {
-    create_on(disk(&options), options, identity, BackgroundPool::start)
+pub fn create(disk: &RealDisk, options: WalOptions, identity: Identity) -> Result<Wal, WalError> {
+    create_on(for_log(disk, &options), options, identity, BackgroundPool::start)
 }
 
 /// Opens a WAL on the real file system; see [`open_on`].
 ///
 /// # Errors
 /// The same as for [`open_on`].
-pub fn open(options: WalOptions, after_index: LogIndex) -> Result<(Wal, Recovered), WalError> {
-    open_on(disk(&options), options, after_index, BackgroundPool::start)
+pub fn open(
+    disk: &RealDisk,
+    options: WalOptions,
+    after_index: LogIndex,
+) -> Result<(Wal, Recovered), WalError> {
+    open_on(for_log(disk, &options), options, after_index, BackgroundPool::start)
 }
 
 /// Opens a WAL on the real file system, so that it continues after a snapshot; see
@@ -35,14 +39,15 @@ pub fn open(options: WalOptions, after_index: LogIndex) -> Result<(Wal, Recovere
 /// # Errors
 /// The same as for [`open_at_snapshot_on`].
 pub fn open_at_snapshot(
+    disk: &RealDisk,
     options: WalOptions,
     marker: &SnapshotMarker,
 ) -> Result<(Wal, Recovered), WalError> {
-    open_at_snapshot_on(disk(&options), options, marker, BackgroundPool::start)
+    open_at_snapshot_on(for_log(disk, &options), options, marker, BackgroundPool::start)
 }
 
-fn disk(options: &WalOptions) -> Arc<RealDisk> {
-    Arc::new(RealDisk { unsafe_no_fsync: options.unsafe_no_fsync })
+fn for_log(disk: &RealDisk, options: &WalOptions) -> Arc<RealDisk> {
+    Arc::new(disk.clone().with_unsafe_no_fsync(options.unsafe_no_fsync))
 }
 
 /// A request to the background thread.
@@ -50,6 +55,7 @@ enum Request {
     Prepare,
     Allocate { bytes: u64, reply: Sender<Result<SpareSegment, WalError>> },
     Recycle(PathBuf),
+    Notify(Box<dyn FnOnce() + Send>),
 }
 
 /// Capacity of the background thread's request channel. While the channel is full, the WAL's thread
@@ -110,6 +116,7 @@ fn serve(pool: &mut SegmentPool, request: Request, failure_sender: &Sender<WalEr
             // The receiver is gone only when the log is being dropped; ignore the error.
             let _ = reply.send(pool.allocate(bytes));
         }
+        Request::Notify(notify) => notify(),
         Request::Recycle(path) => {
             if let Err(error) = pool.recycle(path) {
                 // The channel is full when an earlier error was not read yet. Keep the earlier
@@ -133,6 +140,10 @@ impl SegmentAllocator for BackgroundPool {
 
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
         self.send(Request::Recycle(path))
+    }
+
+    fn notify_when_idle(&mut self, notify: Box<dyn FnOnce() + Send>) -> Result<(), WalError> {
+        self.send(Request::Notify(notify))
     }
 }
 

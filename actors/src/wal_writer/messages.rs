@@ -2,9 +2,10 @@
 
 use super::{Append, SnapshotMarker, WalError};
 use crate::LogIndex;
+use crate::mvcc::QueryReply;
 
 /// A message to WalWriter.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub enum WalMessage {
     /// Write entries and a hard state.
     Append(Append),
@@ -16,6 +17,13 @@ pub enum WalMessage {
     Release {
         /// The index of the last entry that the WAL may discard.
         index: LogIndex,
+    },
+    /// As [`Self::Release`], with an answer once the released files are renamed or removed.
+    Settle {
+        /// The index of the last entry that the WAL may discard.
+        index: LogIndex,
+        /// Receives the answer.
+        settled: QueryReply<()>,
     },
     /// Sync all written records, and end the thread.
     Stop,

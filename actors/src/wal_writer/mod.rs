@@ -15,7 +15,7 @@ mod metrics;
 mod actor_tests;
 
 pub use castd_storage::wal::{
-    Append, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions, exists,
+    Append, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions, exists, is_segment,
 };
 
 pub use actor::{WalHandle, WalWriter, writer};
@@ -26,7 +26,7 @@ pub use metrics::WalMetrics;
 use crate::raft_node::APPEND_WINDOW;
 
 /// Capacity of WalWriter's mailbox. It fits all appends that RaftNode may have outstanding, with
-/// room to spare for releases, a snapshot marker and [`WalMessage::Stop`].
-pub(crate) const MAILBOX_CAPACITY: usize = 2 * APPEND_WINDOW + 2;
+/// room to spare for releases, a snapshot marker, [`WalMessage::Settle`] and [`WalMessage::Stop`].
+pub(crate) const MAILBOX_CAPACITY: usize = 2 * APPEND_WINDOW + 3;
 
 const _: () = assert!(MAILBOX_CAPACITY > APPEND_WINDOW, "RaftNode cannot wait for room");

@@ -22,8 +22,10 @@ use super::pace::Pace;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId};
+use crate::damage::Damage;
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::mvcc::View;
+use crate::storage_monitor::FailureReporter;
 
 /// Limits how many chunks of responses a shard sends before it yields; see [`Pace`]. Serving one
 /// stream once is called a *turn*. A turn costs 1, or more if it reads the store. The shard yields
@@ -37,11 +39,13 @@ const LAG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct HubEdges {
     /// The latest view of the store. May be ahead of the events that the hub has received.
     pub view: Published<View>,
+    /// Receives the damage that a read of past events has found.
+    pub failures: FailureReporter,
 }
 
 /// A stream that is no longer blocked. If it was waiting for a disk read, the second field holds
-/// the events that were read.
-type Unblocked = (StreamId, Option<Box<StoreEvents>>);
+/// the result of that read.
+type Unblocked = (StreamId, Option<Result<Box<StoreEvents>, Damage>>);
 
 /// Maximum number of concurrent disk reads of a shard.
 const DISK_READS_MAX: usize = 4;
@@ -82,11 +86,11 @@ impl BlockedStreams {
         self.add(async move {
             let permit = disk_reads.acquire_owned().await;
             let events = run_blocking(move |wait| {
-                let Ok(events) = read.run(wait);
+                let events = read.run(wait);
                 drop(permit);
-                Box::new(events)
+                events.map(Box::new)
             });
-            // If the read fails, it is repeated when the stream is served again.
+            // If the read did not run, it is repeated when the stream is served again.
             (stream, events.await.ok())
         });
     }
@@ -256,8 +260,15 @@ impl WatchHub {
                 hub.serve_when_unblocked(context);
                 hub.update(context, |hub| {
                     hub.refresh_from_view();
-                    for (stream, events) in streams {
-                        hub.core.unblock(stream, events);
+                    for (stream, read) in streams {
+                        match read.transpose() {
+                            Ok(events) => hub.core.unblock(stream, events),
+                            // The client resumes its watches, perhaps at another member.
+                            Err(damage) => {
+                                hub.edges.failures.report_damage(damage);
+                                hub.close(stream);
+                            }
+                        }
                     }
                 });
             },
@@ -363,11 +374,13 @@ impl WatchHub {
             HubMessage::Count(reply) => {
                 let _ = reply.send(self.count_watchers());
             }
-            HubMessage::Close { stream } => {
-                self.streams.channels.remove(&stream);
-                self.core.close(stream);
-            }
+            HubMessage::Close { stream } => self.close(stream),
         }
+    }
+
+    fn close(&mut self, stream: StreamId) {
+        self.streams.channels.remove(&stream);
+        self.core.close(stream);
     }
 
     /// The watchers that are furthest behind.

@@ -100,7 +100,7 @@ pub(super) fn encode_event_with_prev_kv<W: WaitPolicy>(
     record: &Record,
     view: &View,
     wait: W,
-) -> Result<Bytes, W::Miss> {
+) -> Result<Bytes, W::Error> {
     let previous = match record.previous {
         Revision::ZERO => None,
         revision => view.record(revision, wait)?,

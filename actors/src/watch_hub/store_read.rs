@@ -59,7 +59,7 @@ impl StoreRead {
     /// Returns a placeholder for the events of `revision`, which are too large to encode at once.
     /// The task that sends the stream's responses to the client later reads these events from the
     /// store.
-    fn defer<W: WaitPolicy>(&self, revision: i64, wait: W) -> Result<StoreEvents, W::Miss> {
+    fn defer<W: WaitPolicy>(&self, revision: i64, wait: W) -> Result<StoreEvents, W::Error> {
         // Counting the events takes too long for the hub's thread. With `NoWait` this call fails,
         // and the read is repeated on another thread.
         wait.permission()?;
@@ -72,7 +72,7 @@ impl StoreRead {
 
     /// Reads and encodes the events. With `NoWait`, fails if the read needs the disk, or would take
     /// too long for the hub's thread.
-    pub(super) fn run<W: WaitPolicy>(&self, wait: W) -> Result<StoreEvents, W::Miss> {
+    pub(super) fn run<W: WaitPolicy>(&self, wait: W) -> Result<StoreEvents, W::Error> {
         let Self { view, range, next_revision, options, limits, response_bytes_max } = self;
         let limits = PieceLimits { revision_bytes: *response_bytes_max, ..*limits };
         let changes = view.changes(range, *next_revision, limits, wait)?;

@@ -114,15 +114,14 @@ fn send_and_receive(store: &Store) -> Store {
     let mut receiver = SnapshotReceiver::default();
     let pieces = Export::new(meta, view(store)).into_pieces(700);
     for piece in pieces {
-        receiver.take(&piece).unwrap();
+        receiver.take(&piece.unwrap()).unwrap();
     }
     receiver.finish().unwrap().into_state().0
 }
 
 #[expect(clippy::disallowed_methods, reason = "tests run no async tasks")]
 fn read_from_disk(read: &StoreRead) -> StoreEvents {
-    let Ok(events) = read.run(MayWait::on_this_thread());
-    events
+    read.run(MayWait::on_this_thread()).unwrap()
 }
 
 impl World {

@@ -157,6 +157,21 @@ impl<'de, C, T: Default> bincode::BorrowDecode<'de, C> for SeparatelyEncoded<T> 
 }
 
 impl ClusterState {
+    /// Whether both states have the same members, alarms, users and v2 keys. What members announce
+    /// by themselves at each start does not count: names, client URLs and versions.
+    pub fn has_same_data(&self, other: &Self) -> bool {
+        let is_same_member = |(own, other): (&MemberInfo, &MemberInfo)| {
+            own.id == other.id
+                && own.peer_urls == other.peer_urls
+                && own.is_learner == other.is_learner
+        };
+        self.members.len() == other.members.len()
+            && self.members.values().zip(other.members.values()).all(is_same_member)
+            && self.alarms == other.alarms
+            && self.auth == other.auth
+            && self.v2 == other.v2
+    }
+
     /// The members as a raft configuration.
     pub fn conf_state(&self) -> ConfState {
         let mut conf_state = ConfState::default();

@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn file_has_the_last_bytes_written_at_any_alignment() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = RealDisk { unsafe_no_fsync: false };
+        let disk = RealDisk::default();
         let mut file = disk.create(&dir.path().join("file")).unwrap();
         let mut expected = Vec::new();
         let lengths = [1, ALIGN_BYTES - 1, ALIGN_BYTES, WRITE_BYTES_MAX + ALIGN_BYTES, ALIGN_BYTES];

@@ -10,10 +10,13 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crossbeam_utils::sync::WaitGroup;
+
 use crate::direct_io::DirectWriter;
-use crate::pinned::{self, NeededFile};
+use crate::pinned::{DirFault, NeededFile, PinnedDirs, is_path_error};
 use crate::space::Space;
 
 /// A file system: the operations that take a path.
@@ -39,6 +42,24 @@ pub trait Disk: Send + Sync {
     /// Declares the files in `dir` that the next start needs, so that their loss is noticed. A file
     /// must leave this list before it is removed.
     fn set_needed(&self, _dir: &Path, _files: Vec<NeededFile>) {}
+    /// Fails if `path` is in a directory of the member that was removed or replaced. The other
+    /// methods check this themselves.
+    fn check(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+    /// Makes the disk notice from now on when `dir` is lost; see [`crate::pinned`].
+    fn watch(&self, dir: &Path) -> io::Result<()>;
+    /// Whether [`Self::watch`] was called for `dir`.
+    fn is_watched(&self, dir: &Path) -> bool;
+    /// Whether `dir` is watched, and missing or forbidden.
+    fn is_lost(&self, dir: &Path) -> bool;
+    /// Finds the worst fault among all directories of the member.
+    fn inspect(&self) -> Option<DirFault>;
+    /// Whether a running member's operation in `dir` has failed because its files were taken away.
+    /// `dir` need not count as lost, because `rm -r` and `chown -R` reach the files one by one.
+    fn is_caused_by_loss(&self, dir: &Path, error: &io::Error) -> bool {
+        self.is_watched(dir) && is_path_error(error)
+    }
     /// Free disk space for `dir` in bytes; `None` if it is not known.
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
@@ -99,10 +120,14 @@ fn pause_after(write_time: Duration) -> Duration {
     write_time.min(PAUSE_MAX)
 }
 
-/// The [`Disk`] that uses the real file system.
+/// The [`Disk`] that uses the real file system. It owns the [pinned](crate::pinned) directories of
+/// one member, and its clones share them.
+#[derive(Clone, Debug, Default)]
 pub struct RealDisk {
-    /// Skips all syncs. Use this only if losing the data is acceptable.
-    pub unsafe_no_fsync: bool,
+    unsafe_no_fsync: bool,
+    dirs: Arc<PinnedDirs>,
+    /// Counts the clones, for [`Self::wait_until_unused`].
+    users: WaitGroup,
 }
 
 struct RealFile {
@@ -112,6 +137,26 @@ struct RealFile {
 }
 
 impl RealDisk {
+    /// Sets whether all syncs are skipped. Skip them only if losing the data is acceptable.
+    #[must_use]
+    pub fn with_unsafe_no_fsync(self, unsafe_no_fsync: bool) -> Self {
+        Self { unsafe_no_fsync, ..self }
+    }
+
+    /// Keeps `dir` open and locked, and refuses operations in it once it is replaced.
+    ///
+    /// # Errors
+    /// When the directory cannot be opened.
+    pub fn pin(&self, dir: &Path) -> io::Result<()> {
+        let is_watched = false;
+        self.dirs.pin(dir, is_watched)
+    }
+
+    /// Blocks until all other clones are dropped. Then no thread can create or remove a file.
+    pub fn wait_until_unused(self) {
+        self.users.wait();
+    }
+
     fn wrap(&self, file: File) -> Box<dyn DiskFile> {
         Box::new(RealFile {
             file,
@@ -137,32 +182,32 @@ pub fn private_dir() -> fs::DirBuilder {
 
 impl Disk for RealDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        pinned::check(dir)?;
+        self.check(dir)?;
         private_dir().recursive(true).create(dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        pinned::check(path)?;
+        self.check(path)?;
         private_file().create_new(true).open(path).map(|file| self.wrap(file))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        pinned::check(path)?;
+        self.check(path)?;
         OpenOptions::new().read(true).write(true).open(path).map(|file| self.wrap(file))
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        pinned::check(path)?;
+        self.check(path)?;
         File::open(path).map(|file| self.wrap(file))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        pinned::check(to)?;
+        self.check(to)?;
         fs::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        pinned::check(path)?;
+        self.check(path)?;
         fs::remove_file(path)
     }
 
@@ -179,15 +224,36 @@ impl Disk for RealDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let sync = |dir: &File| if self.unsafe_no_fsync { Ok(()) } else { dir.sync_all() };
         // A rename that has succeeded must become durable, even if the directory has moved since.
-        if let Some(synced) = pinned::with_watched(dir, sync) {
-            return synced;
+        if let Some(watched) = self.dirs.watched(dir) {
+            return sync(&watched.file);
         }
-        pinned::check(dir)?;
+        self.check(dir)?;
         sync(&File::open(dir)?)
     }
 
     fn set_needed(&self, dir: &Path, files: Vec<NeededFile>) {
-        pinned::set_needed(dir, files);
+        self.dirs.set_needed(dir, files);
+    }
+
+    fn check(&self, path: &Path) -> io::Result<()> {
+        self.dirs.check(path)
+    }
+
+    fn watch(&self, dir: &Path) -> io::Result<()> {
+        let is_watched = true;
+        self.dirs.pin(dir, is_watched)
+    }
+
+    fn is_watched(&self, dir: &Path) -> bool {
+        self.dirs.watched(dir).is_some()
+    }
+
+    fn is_lost(&self, dir: &Path) -> bool {
+        self.dirs.is_lost(dir)
+    }
+
+    fn inspect(&self) -> Option<DirFault> {
+        self.dirs.inspect()
     }
 
     fn free_bytes(&self, dir: &Path) -> Option<u64> {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use crate::block_file::BlockError;
 use crate::checkpoint::StoreError;
 use crate::wal::WalError;
 
@@ -30,6 +31,14 @@ impl From<WalError> for Failure {
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
         Self { reason: error.to_string(), is_disk_full: error.is_disk_full() }
+    }
+}
+
+impl From<BlockError> for Failure {
+    fn from(error: BlockError) -> Self {
+        let is_disk_full =
+            matches!(&error, BlockError::Write { source, .. } if is_disk_full(source));
+        Self { reason: error.to_string(), is_disk_full }
     }
 }
 

@@ -15,8 +15,8 @@
 //! | [`etcd`] | etcd's file formats, for backups and for migrating a member from or to etcd |
 //! | `format1` | the conversion of data in castd's first format |
 //! | [`disk`] | the file operations of the WAL and the checkpoints |
-//! | [`pinned`] | refuses file operations in a directory that was replaced, and finds one that is lost |
-//! | [`damage`] | the advice in errors about damaged data |
+//! | [`pinned`] | the directories that a member keeps open, to notice when they are replaced or lost |
+//! | [`damage`] | the error of a damaged value, and the advice in errors about damaged data |
 //! | `sim` | an in-memory disk that simulates power loss (feature `sim`) |
 //!
 //! Everything runs on the caller's thread: this crate has no mailboxes, channels or async

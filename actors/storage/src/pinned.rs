@@ -1,31 +1,29 @@
-//! Refuses file operations in a directory that was replaced after the process opened it.
+//! The directories that a member's [`RealDisk`](crate::disk::RealDisk) keeps open.
 //!
 //! A mount or a rename can make the path of the data directory lead to the files of another member.
-//! To detect that, the process *pins* the directory: it keeps the directory open, and compares it
-//! with the directory that the path leads to now. Each operation that takes a path calls [`check`]
-//! first. Operations on open files need no check, because a mount or a rename does not redirect
-//! them.
+//! To detect that, the disk *pins* the directory: it keeps the directory open, and compares it with
+//! the directory that the path leads to now. Each operation that takes a path checks this first.
+//! Operations on open files need no check, because a mount or a rename does not redirect them.
 //!
-//! A pinned directory can also be *lost*: deleted, emptied, moved away or forbidden. The open files
-//! may then be the last copy of the data, so the log and the checkpoints do not end the process
-//! over it. They go on without new files, and the caller of [`find_lost`] decides what follows.
+//! A *watched* directory can also be *lost*: deleted, emptied, moved away or forbidden. The open
+//! files may then be the last copy of the data, so the log and the checkpoints do not fail over it.
+//! They go on without new files, and StorageMonitor decides what follows.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fmt;
+use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, openat, statat};
+use rustix::fs::{
+    Access, AtFlags, CWD, FlockOperation, Mode, OFlags, accessat, flock, openat, statat,
+};
 use rustix::io::Errno;
-
-/// The pinned directories. The list is global, because a mount affects the whole process.
-static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
-
-/// The files without which a start would fail or lose writes, by their directory.
-static NEEDED: Mutex<BTreeMap<PathBuf, Arc<[NeededFile]>>> = Mutex::new(BTreeMap::new());
 
 /// A file that the next start needs.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,17 +59,84 @@ pub enum DirLost {
     Forbidden(PathBuf),
 }
 
+/// What is wrong with a member's directories.
 #[derive(Debug)]
-struct OpenDir {
+pub enum DirFault {
+    /// The next start would not find this directory or file.
+    Missing(PathBuf),
+    /// The member's files still exist, but their path leads to another directory.
+    Replaced(DirReplaced),
+    /// The member cannot create files, and its open files still work.
+    Forbidden(Box<ForbiddenDir>),
+}
+
+/// A directory that denies the member access.
+#[derive(Debug)]
+pub struct ForbiddenDir {
+    /// The directory. It may be a parent of the member's directories.
+    pub path: PathBuf,
+    /// `None` if not even the owner and the mode can be read.
+    pub(crate) metadata: Option<fs::Metadata>,
+}
+
+impl ForbiddenDir {
+    /// Describes the deepest directory on the way to `path` that the member can still see.
+    fn above(path: &Path) -> Self {
+        for dir in path.ancestors() {
+            if let Ok(found) = dir.metadata() {
+                return Self { path: dir.to_owned(), metadata: Some(found) };
+            }
+        }
+        Self { path: path.to_owned(), metadata: None }
+    }
+}
+
+impl fmt::Display for ForbiddenDir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "permission denied for {}", self.path.display())?;
+        let Some(found) = &self.metadata else { return Ok(()) };
+        let mode = found.mode() & 0o7777;
+        write!(f, ", which has owner {}:{} and mode {mode:04o}", found.uid(), found.gid())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct OpenDir {
     path: PathBuf,
-    file: File,
-    /// Identifies the member. A process may run several members.
-    member_dir: PathBuf,
-    /// Whether [`find_lost`] checks the directory.
+    pub(crate) file: File,
+    /// The result of [`Self::location`] when the directory was opened.
+    first_location: Option<PathBuf>,
+    /// Whether the loss of the directory is noticed.
     is_watched: bool,
+    /// Whether another process's lock has kept [`Self::lock`] from succeeding.
+    is_lock_pending: AtomicBool,
 }
 
 impl OpenDir {
+    fn open(path: &Path, is_watched: bool) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let first_location = Self::location(&file);
+        let is_lock_pending = AtomicBool::new(true);
+        let dir = Self { path: path.to_owned(), file, first_location, is_watched, is_lock_pending };
+        dir.lock();
+        Ok(dir)
+    }
+
+    /// Takes a shared lock, because `systemd-tmpfiles` removes nothing from a locked directory. That
+    /// program holds an exclusive lock while it cleans. A file system without locks is no error.
+    fn lock(&self) {
+        if self.is_lock_pending.load(Ordering::Relaxed) {
+            let locked = flock(&self.file, FlockOperation::NonBlockingLockShared);
+            self.is_lock_pending.store(locked == Err(Errno::WOULDBLOCK), Ordering::Relaxed);
+        }
+    }
+
+    /// The kernel's path of an open directory. It changes when the directory is moved or deleted,
+    /// and needs no permissions.
+    fn location(dir: &File) -> Option<PathBuf> {
+        fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).ok()
+    }
+
     /// Whether the path now leads to a directory other than the one that was opened.
     ///
     /// # Errors
@@ -82,30 +147,19 @@ impl OpenDir {
         Ok(found.dev() != opened.dev() || found.ino() != opened.ino())
     }
 
-    /// Returns why the directory is lost. Unrelated errors, such as `EMFILE`, do not count.
-    fn loss(&self) -> Option<DirLost> {
+    /// Whether the directory has left its path. Unrelated errors, such as `EMFILE`, do not count.
+    fn is_gone(&self) -> bool {
         use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
-        let path = self.path.clone();
         match self.path.metadata().map_err(|error| error.kind()) {
-            Ok(_) if self.is_forbidden() => Some(DirLost::Forbidden(path)),
-            Ok(_) => self.find_missing_file().map(DirLost::Missing),
-            Err(NotFound | NotADirectory) => Some(DirLost::Missing(path)),
-            Err(PermissionDenied) => Some(DirLost::Forbidden(path)),
-            Err(_) => None,
+            Err(NotFound | NotADirectory) => true,
+            Err(PermissionDenied) => Self::location(&self.file) != self.first_location,
+            _ => false,
         }
     }
 
     fn is_forbidden(&self) -> bool {
         let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
         accessat(CWD, &self.path, rights, AtFlags::EACCESS) == Err(Errno::ACCESS)
-    }
-
-    fn find_missing_file(&self) -> Option<PathBuf> {
-        let needed = || NEEDED.lock().get(&self.path).cloned().unwrap_or_default();
-        let files = needed();
-        // The member itself may have removed a file since the first list was made.
-        let missing = files.iter().find(|file| self.lacks(file) && needed().contains(file))?;
-        Some(missing.path.clone())
     }
 
     fn has_other_content(&self, file: &NeededFile, name: &Path) -> bool {
@@ -129,100 +183,79 @@ impl OpenDir {
     }
 }
 
-/// A directory that stays pinned until this value is dropped.
-#[derive(Debug)]
-pub struct PinnedDir {
-    dir: Arc<OpenDir>,
+/// The pinned directories of one member. No lock is held during a system call, which may hang on a
+/// stalled disk.
+#[derive(Debug, Default)]
+pub(crate) struct PinnedDirs {
+    dirs: Mutex<Vec<Arc<OpenDir>>>,
+    /// The files without which a start would fail or lose writes, by their directory.
+    needed: Mutex<BTreeMap<PathBuf, Arc<[NeededFile]>>>,
 }
 
-impl PinnedDir {
-    /// Opens a member's directory and pins it, so that [`check`] can detect when it is replaced.
-    ///
-    /// # Errors
-    /// When the directory cannot be opened.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self::pin(OpenDir {
-            path: path.to_owned(),
-            file: File::open(path)?,
-            member_dir: path.to_owned(),
-            is_watched: false,
-        }))
+impl PinnedDirs {
+    pub(crate) fn pin(&self, path: &Path, is_watched: bool) -> io::Result<()> {
+        let dir = Arc::new(OpenDir::open(path, is_watched)?);
+        self.dirs.lock().push(dir);
+        Ok(())
     }
 
-    /// Pins a further directory of the same member, and lets [`find_lost`] watch it.
-    ///
-    /// # Errors
-    /// When the directory cannot be opened.
-    pub fn watch(&self, path: &Path) -> io::Result<Self> {
-        Ok(Self::pin(OpenDir {
-            path: path.to_owned(),
-            file: File::open(path)?,
-            member_dir: self.dir.member_dir.clone(),
-            is_watched: true,
-        }))
-    }
-
-    fn pin(dir: OpenDir) -> Self {
-        let dir = Arc::new(dir);
-        PINNED.lock().push(Arc::clone(&dir));
-        Self { dir }
-    }
-}
-
-impl Drop for PinnedDir {
-    fn drop(&mut self) {
-        PINNED.lock().retain(|dir| !Arc::ptr_eq(dir, &self.dir));
-        if self.dir.is_watched {
-            NEEDED.lock().remove(&self.dir.path);
+    /// Fails if a pinned directory that contains `path` no longer exists, or was replaced.
+    pub(crate) fn check(&self, path: &Path) -> io::Result<()> {
+        for dir in self.dirs() {
+            if path.starts_with(&dir.path) && dir.is_replaced()? {
+                return Err(io::Error::other(DirReplaced(dir.path.clone())));
+            }
         }
+        Ok(())
     }
-}
 
-/// Checks each pinned directory that contains `path`: the directory's path must still lead to the
-/// directory that was opened.
-///
-/// # Errors
-/// When one of these directories no longer exists, or was replaced.
-pub fn check(path: &Path) -> io::Result<()> {
-    for dir in pinned_dirs() {
-        if path.starts_with(&dir.path) && dir.is_replaced()? {
-            return Err(io::Error::other(DirReplaced(dir.path.clone())));
+    pub(crate) fn set_needed(&self, dir: &Path, files: Vec<NeededFile>) {
+        self.needed.lock().insert(dir.to_owned(), files.into());
+    }
+
+    pub(crate) fn watched(&self, path: &Path) -> Option<Arc<OpenDir>> {
+        self.dirs().into_iter().find(|dir| dir.path == path && dir.is_watched)
+    }
+
+    pub(crate) fn is_lost(&self, path: &Path) -> bool {
+        self.watched(path)
+            .is_some_and(|dir| self.find_missing(&dir).is_some() || dir.is_forbidden())
+    }
+
+    /// Returns the worst fault of the directories. Also takes the locks that are still pending.
+    pub(crate) fn inspect(&self) -> Option<DirFault> {
+        let dirs = self.dirs();
+        for dir in &dirs {
+            dir.lock();
         }
+        // In this order, a directory that is deleted and created again never looks merely replaced.
+        let replaced = dirs.iter().find(|dir| dir.is_replaced().unwrap_or(false));
+        let watched = || dirs.iter().filter(|dir| dir.is_watched);
+        if let Some(path) = watched().find_map(|dir| self.find_missing(dir)) {
+            return Some(DirFault::Missing(path));
+        }
+        if let Some(dir) = replaced {
+            return Some(DirFault::Replaced(DirReplaced(dir.path.clone())));
+        }
+        let forbidden = watched().find(|dir| dir.is_forbidden())?;
+        Some(DirFault::Forbidden(Box::new(ForbiddenDir::above(&forbidden.path))))
     }
-    Ok(())
-}
 
-/// Finds a replaced directory of the member that has pinned `path`.
-pub fn find_replaced(path: &Path) -> Option<DirReplaced> {
-    let dir = dirs_of_member(path).into_iter().find(|dir| dir.is_replaced().unwrap_or(false))?;
-    Some(DirReplaced(dir.path.clone()))
-}
+    /// Returns the path of `dir` if it is gone, or else the path of a needed file that it lacks.
+    fn find_missing(&self, dir: &OpenDir) -> Option<PathBuf> {
+        if dir.is_gone() {
+            return Some(dir.path.clone());
+        }
+        let needed = || self.needed.lock().get(&dir.path).cloned().unwrap_or_default();
+        let files = needed();
+        // The member itself may have removed a file since the first list was made.
+        let missing = files.iter().find(|file| dir.lacks(file) && needed().contains(file))?;
+        Some(missing.path.clone())
+    }
 
-/// Makes `dir` count as lost unless it has all these files.
-pub(crate) fn set_needed(dir: &Path, files: Vec<NeededFile>) {
-    NEEDED.lock().insert(dir.to_owned(), files.into());
-}
-
-/// Runs `work` on a watched directory, wherever it is now. Returns `None` for other directories.
-pub(crate) fn with_watched<T>(path: &Path, work: impl FnOnce(&File) -> T) -> Option<T> {
-    watched(path).map(|dir| work(&dir.file))
-}
-
-/// Finds a lost directory of the member that has pinned `path`.
-pub fn find_lost(path: &Path) -> Option<DirLost> {
-    dirs_of_member(path).iter().filter(|dir| dir.is_watched).find_map(|dir| dir.loss())
-}
-
-/// Whether `dir` is watched and lost.
-pub(crate) fn is_lost(dir: &Path) -> bool {
-    watched(dir).is_some_and(|dir| dir.loss().is_some())
-}
-
-/// Whether a running member's operation in `dir` has failed because its files were taken away.
-pub(crate) fn is_caused_by_loss(dir: &Path, error: &io::Error) -> bool {
-    // `rm -r` may not have reached a needed file yet.
-    let is_removed = error.kind() == io::ErrorKind::NotFound;
-    is_watched(dir) && is_path_error(error) && (is_removed || find_lost(dir).is_some())
+    fn dirs(&self) -> Vec<Arc<OpenDir>> {
+        self.dirs.lock().clone()
+    }
 }
 
 /// Whether the path has caused the error, and not the disk. Only such an operation may be repeated.
@@ -232,57 +265,45 @@ pub(crate) fn is_path_error(error: &io::Error) -> bool {
         || error.get_ref().is_some_and(|cause| cause.is::<DirReplaced>())
 }
 
-pub(crate) fn is_watched(path: &Path) -> bool {
-    watched(path).is_some()
-}
-
-fn watched(path: &Path) -> Option<Arc<OpenDir>> {
-    pinned_dirs().into_iter().find(|dir| dir.path == path && dir.is_watched)
-}
-
-/// All directories of the member that has pinned `path`.
-fn dirs_of_member(path: &Path) -> Vec<Arc<OpenDir>> {
-    let mut dirs = pinned_dirs();
-    let Some(known) = dirs.iter().find(|dir| dir.path == path).cloned() else { return Vec::new() };
-    dirs.retain(|dir| dir.member_dir == known.member_dir);
-    dirs
-}
-
-/// Returns a copy of the list of pinned directories. With a copy, callers do not hold the lock
-/// during system calls, which may hang on a stalled disk.
-fn pinned_dirs() -> Vec<Arc<OpenDir>> {
-    PINNED.lock().clone()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::disk::{Disk, RealDisk};
 
     #[test]
-    fn lost_directory_excuses_no_error_of_the_disk() {
-        let dir = tempfile::tempdir().unwrap().keep();
-        let is_excused = |errno: Errno| is_caused_by_loss(&dir, &errno.into());
+    fn watched_directory_excuses_no_error_of_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::default();
+        let is_excused = |errno: Errno| disk.is_caused_by_loss(dir.path(), &errno.into());
         assert!(!is_excused(Errno::NOENT));
-        let _pinned = PinnedDir::open(&dir).unwrap().watch(&dir).unwrap();
+        disk.watch(dir.path()).unwrap();
         assert!(is_excused(Errno::NOENT));
-        assert!(!is_excused(Errno::ACCESS));
-        fs::remove_dir(&dir).unwrap();
         assert!(is_excused(Errno::ACCESS));
         assert!(!is_excused(Errno::IO));
         assert!(!is_excused(Errno::NOSPC));
     }
 
     #[test]
-    fn replaced_directory_refuses_each_operation_while_pinned() {
+    fn lock_is_taken_once_the_cleaner_has_released_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let cleaner = File::open(dir.path()).unwrap();
+        let lock = || flock(&cleaner, FlockOperation::NonBlockingLockExclusive);
+        lock().unwrap();
+        let disk = RealDisk::default();
+        disk.pin(dir.path()).unwrap();
+        flock(&cleaner, FlockOperation::Unlock).unwrap();
+        assert!(disk.inspect().is_none());
+        assert_eq!(lock(), Err(Errno::WOULDBLOCK));
+    }
+
+    #[test]
+    fn replaced_directory_refuses_each_operation_of_its_disk_only() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("member");
         let file = dir.join("manifest");
-        let disk = RealDisk { unsafe_no_fsync: true };
+        let disk = RealDisk::default().with_unsafe_no_fsync(true);
         disk.create_dir(&dir).unwrap();
-        let pinned = PinnedDir::open(&dir).unwrap();
+        disk.pin(&dir).unwrap();
         disk.create(&file).unwrap();
 
         fs::rename(&dir, root.path().join("hidden")).unwrap();
@@ -304,7 +325,6 @@ mod tests {
         assert_eq!(disk.list(&dir).unwrap(), ["manifest"]);
         disk.create(&root.path().join("outside")).unwrap();
 
-        drop(pinned);
-        disk.remove(&file).unwrap();
+        RealDisk::default().remove(&file).unwrap();
     }
 }

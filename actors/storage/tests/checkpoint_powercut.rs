@@ -80,7 +80,8 @@ fn hash(store: &Store) -> HashKv {
 fn open(dir: &Path) -> SledStore {
     let options = SledStoreOptions { file_bytes: 1 << 20, rewrite_bytes: 2 << 20, is_paced: false };
     let values = Arc::new(ValueCache::without_metrics(100_000));
-    SledStore::open(dir, options, values).expect("the store opens after every power failure")
+    SledStore::open(&castd_storage::disk::RealDisk::default(), dir, options, values)
+        .expect("the store opens after every power failure")
 }
 
 /// Loads the current checkpoint. Returns the store, and the index of its last applied entry.
@@ -144,7 +145,7 @@ fn write_checkpoints_until_power_fails() {
             index += 1;
             apply(&mut store, index);
         }
-        while !store.scrub(1000).done {}
+        while !store.scrub(1000).unwrap().done {}
         let reclaim = if index.is_multiple_of(16) { Reclaim::All } else { Reclaim::Paced };
         match write(&mut checkpoints, &mut store, index, reclaim) {
             Ok(()) => println!("\nwritten {index}"),

@@ -165,8 +165,6 @@ pub(crate) struct Snapshot<'a> {
     revision: i64,
     /// False while the pages are laid out, which needs only the sizes of the values.
     reads_values: Cell<bool>,
-    /// [`Buckets::visit`] can only return the errors of its caller.
-    read_error: Cell<Option<Error>>,
 }
 
 impl<'a> Snapshot<'a> {
@@ -182,14 +180,7 @@ impl<'a> Snapshot<'a> {
         metadata
             .bucket(META)
             .extend(COMPACTIONS.map(|name| (name.into(), RecordKey::first_of(revision).encode())));
-        Self {
-            state,
-            slots,
-            metadata,
-            revision,
-            reads_values: Cell::new(false),
-            read_error: Cell::new(None),
-        }
+        Self { state, slots, metadata, revision, reads_values: Cell::new(false) }
     }
 
     pub(crate) fn key_count(&self) -> usize {
@@ -203,9 +194,10 @@ impl<'a> Snapshot<'a> {
         path: &Path,
         observer: &dyn Observer,
     ) -> Result<(), Error> {
-        let writer = Writer::new(self);
+        let writer = Writer::new(self)?;
         self.reads_values.set(true);
-        let written = std::thread::scope(|scope| {
+        let failed = |error| Error::io(path)(error);
+        std::thread::scope(|scope| {
             let (pieces, received) = sync_channel::<Bytes>(4);
             let hashing = scope.spawn(move || {
                 let mut digest = Context::new(&SHA256);
@@ -226,23 +218,25 @@ impl<'a> Snapshot<'a> {
                     return Ok(());
                 }
                 observer.progress("writing", done_bytes, writer.bytes());
-                file.write_all(&buffer)?;
+                file.write_all(&buffer).map_err(failed)?;
                 // Fails while a sync is running.
                 let _ = syncs.try_send(());
                 let piece = std::mem::replace(&mut buffer, Vec::with_capacity(2 * WRITE_BYTES));
-                pieces.send(piece.into()).map_err(std::io::Error::other)
+                pieces.send(piece.into()).map_err(std::io::Error::other).map_err(failed)
             })?;
             drop((pieces, syncs));
-            syncing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            file.write_all(
-                hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).as_ref(),
-            )?;
-            file.sync_all()
-        });
-        self.read_error.take().map_or(written.map_err(Error::io(path)), Err)
+            let synced = syncing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let digest = hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            synced.map_err(failed)?;
+            file.write_all(digest.as_ref()).map_err(failed)?;
+            file.sync_all().map_err(failed)
+        })
     }
 
-    fn visit_keys<E>(&self, mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
+    fn visit_keys<E: From<Error>>(
+        &self,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut last = (0, 0);
         let mut next_key = |revision: i64, is_tombstone: bool| -> Vec<u8> {
             last = (revision, if revision == last.0 { last.1 + 1 } else { 0 });
@@ -253,14 +247,11 @@ impl<'a> Snapshot<'a> {
         for slot in &self.slots {
             zeros.resize(zeros.len().max(slot.size_bytes), 0);
             let value = if self.reads_values.get() {
-                reader.read(*slot)
+                reader.read(*slot)?
             } else {
-                Ok(&zeros[..slot.size_bytes])
+                &zeros[..slot.size_bytes]
             };
-            match value {
-                Ok(value) => visit(&next_key(slot.revision, false), value)?,
-                Err(error) => self.read_error.set(Some(error)),
-            }
+            visit(&next_key(slot.revision, false), value)?;
         }
         // A watch may start at the compacted revision, and must get its deletions.
         if self.revision == self.state.revision {
@@ -278,11 +269,13 @@ impl<'a> Snapshot<'a> {
 }
 
 impl Buckets for &Snapshot<'_> {
+    type Error = Error;
+
     fn names(&self) -> impl Iterator<Item = &str> {
         self.metadata.buckets.keys().map(String::as_str)
     }
 
-    fn visit<E>(
+    fn visit<E: From<Error>>(
         &self,
         bucket: &str,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,

@@ -3,8 +3,6 @@
 //! The first pages contain the number of pages and the root of the directory. So the keys are
 //! visited twice: once to lay out the pages, and once to write them.
 
-use std::convert::Infallible;
-
 use super::page::{
     BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, FREE_LIST, HEADER_BYTES, Header, LEAF, META, Meta,
 };
@@ -25,14 +23,17 @@ const UNUSED_DIVISOR: usize = 16;
 
 /// The content of a file.
 pub trait Buckets {
+    /// Why the content cannot be read.
+    type Error;
+
     /// The names of the buckets, in order.
     fn names(&self) -> impl Iterator<Item = &str>;
 
     /// Calls `visit` with each key and value of a bucket, in order: the same ones at each call.
     ///
     /// # Errors
-    /// The first error of `visit`.
-    fn visit<E>(
+    /// When the content cannot be read, or `visit` fails.
+    fn visit<E: From<Self::Error>>(
         &self,
         bucket: &str,
         visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
@@ -48,9 +49,12 @@ pub struct Writer<B> {
 
 impl<B: Buckets> Writer<B> {
     /// Lays out the pages.
-    pub fn new(buckets: B) -> Self {
+    ///
+    /// # Errors
+    /// When the content cannot be read.
+    pub fn new(buckets: B) -> Result<Self, B::Error> {
         let mut pages = Pages { next: FIRST_PAGE, buffer: Vec::new(), write: |_: &[u8]| Ok(()) };
-        let Ok::<_, Infallible>(root) = write_buckets(&buckets, &mut pages);
+        let root = write_buckets::<B, B::Error>(&buckets, &mut pages)?;
         let meta = Meta {
             page_bytes: PAGE_BYTES as u32,
             root,
@@ -58,7 +62,7 @@ impl<B: Buckets> Writer<B> {
             pages: pages.next,
             transaction: 0,
         };
-        Self { buckets, meta }
+        Ok(Self { buckets, meta })
     }
 
     /// The size of the file in bytes.
@@ -69,8 +73,11 @@ impl<B: Buckets> Writer<B> {
     /// Passes the whole file to `write`, in order.
     ///
     /// # Errors
-    /// The first error of `write`.
-    pub fn write<E>(&self, write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+    /// When the content cannot be read, or `write` fails.
+    pub fn write<E: From<B::Error>>(
+        &self,
+        write: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut pages = Pages { next: 0, buffer: Vec::new(), write };
         for transaction in 0..2 {
             pages.write(META, 0, &[&Meta { transaction, ..self.meta }.encode()])?;
@@ -81,7 +88,7 @@ impl<B: Buckets> Writer<B> {
 }
 
 /// Writes all buckets and then the directory, whose root it returns.
-fn write_buckets<B: Buckets, E>(
+fn write_buckets<B: Buckets, E: From<B::Error>>(
     buckets: &B,
     pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
 ) -> Result<u64, E> {

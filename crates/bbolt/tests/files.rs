@@ -15,11 +15,13 @@ struct Content([Pairs; 2]);
 const NAMES: [&str; 2] = ["empty or not", "key"];
 
 impl Buckets for Content {
+    type Error = std::convert::Infallible;
+
     fn names(&self) -> impl Iterator<Item = &str> {
         NAMES.into_iter()
     }
 
-    fn visit<E>(
+    fn visit<E: From<Self::Error>>(
         &self,
         bucket: &str,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
@@ -30,7 +32,7 @@ impl Buckets for Content {
 }
 
 fn write(content: Content) -> Vec<u8> {
-    let writer = Writer::new(content);
+    let Ok(writer) = Writer::new(content);
     let mut file = Vec::new();
     let Ok::<_, std::convert::Infallible>(()) = writer.write(|bytes| {
         file.extend_from_slice(bytes);

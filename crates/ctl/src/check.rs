@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 use castd_client::prefix_end;
 use castd_common::cli::Failure;
 use castd_common::signals::signal;
-use castd_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
-};
+use castd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use indicatif::ProgressBar;
 use tokio::signal::unix::SignalKind;
 use tokio::task::JoinSet;
@@ -209,7 +207,7 @@ async fn clean_up(context: &Context, prefix: &str, options: &CheckOptions) -> Re
             println!("Defragmenting {endpoint:?}");
             let mut member = context.servers.connect_to(endpoint)?;
             member.timeout = CLEANUP_TIMEOUT;
-            member.call(DefragmentRequest {}).await?;
+            member.defragment().await?;
             println!("Defragmented {endpoint:?}");
         }
     }

@@ -10,6 +10,8 @@ use castd_client::{
 use castd_common::cli::{Failure, Security};
 use castd_common::diagnose::NO_TLS_HINT;
 use castd_common::go::with_go_text;
+use castd_proto::etcdserverpb::DefragmentRequest;
+use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use castd_tls::HandshakeFailure;
 use tonic::{Code, Status, Streaming};
 
@@ -175,6 +177,20 @@ impl Connection {
     /// again, because a server may be restarting. A read may also have failed in a proxy.
     pub(super) async fn request<R: Rpc>(&self, request: R) -> Result<R::Response, Status> {
         self.retry(R::IS_READ, || self.client.call(request.clone())).await
+    }
+
+    /// Defragments the member, and tells it the timeout: it then answers in time, even if its files
+    /// have not settled yet.
+    pub(super) async fn defragment(&self) -> Result<(), Failure> {
+        // Later than the command's own timeout, which has the better error.
+        let deadline = Instant::now() + self.timeout + RETRY_PAUSE;
+        let attempt = || async {
+            let mut request = self.client.authenticated(DefragmentRequest {}).await?;
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+            MaintenanceClient::new(self.client.member_channel().await?).defragment(request).await
+        };
+        let answer = self.retry(false, attempt).await;
+        answer.map(drop).map_err(|status| Failure::new(1, describe(&status)))
     }
 
     /// Opens a stream. The timeout limits only the wait for a server that cannot be reached.

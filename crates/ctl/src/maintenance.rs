@@ -7,8 +7,8 @@ use castd_common::go::GoDuration;
 use castd_proto::UPGRADE_ACTION;
 use castd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use castd_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DowngradeRequest, MoveLeaderRequest,
-    StatusRequest, alarm_request::AlarmAction,
+    AlarmRequest, AlarmResponse, AlarmType, DowngradeRequest, MoveLeaderRequest, StatusRequest,
+    alarm_request::AlarmAction,
 };
 
 use super::Context;
@@ -61,11 +61,11 @@ pub(super) async fn defragment(global: &Global, of_cluster: bool) -> Result<(), 
         let connection = context.servers.connect_to(&endpoint)?;
         let progress = Progress::spinner("defragmenting");
         let began = Instant::now();
-        let result = connection.call(DefragmentRequest {}).await;
+        let result = connection.defragment().await;
         let took = GoDuration::from(began.elapsed());
         drop(progress);
         match result {
-            Ok(_) => println!("Finished defragmenting etcd member[{endpoint}]. took {took}"),
+            Ok(()) => println!("Finished defragmenting etcd member[{endpoint}]. took {took}"),
             Err(error) => {
                 has_failed = true;
                 let text = in_parentheses(&error);

@@ -6,11 +6,13 @@ use crate::member::ActorKind;
 use crate::run::Outcome;
 
 /// Names of faults, as they are counted when they occur.
-const FAULTS: [&str; 20] = [
+const FAULTS: [&str; 22] = [
     "actor slow",
     "bit flipped",
     "clients isolated",
     "clock jumped",
+    "directory forbidden",
+    "directory moved",
     "disk failed",
     "disk full",
     "disk lost",

@@ -1,5 +1,6 @@
 //! Faults: those of every message and clock, and those that begin and end.
 
+use castd_actors::sim::DirLoss;
 use rand::Rng;
 
 use crate::member::ActorKind;
@@ -76,6 +77,8 @@ pub(crate) enum Fault {
     FreeDisk(u64),
     /// A disk operation fails, after some that succeed.
     FailDisk { member: u64, after_operations: u64 },
+    /// The member's directories are moved or forbidden; `None` ends the fault.
+    LoseDirectory { member: u64, loss: Option<DirLoss> },
     /// The process is killed, and a bit on its disk flips before it restarts.
     CorruptDisk { member: u64, downtime: Nanos },
     /// The turns of an actor take longer by a factor; 1 ends the fault.

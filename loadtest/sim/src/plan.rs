@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use castd_actors::sim::DirLoss;
 use rand::Rng;
 use rand::rngs::StdRng;
 
@@ -21,7 +22,7 @@ pub enum Profile {
     /// All: of network, processes, machines, clocks and disks.
     #[default]
     Wild,
-    /// Slow, stalled, failing, full and corrupted disks; power cuts.
+    /// Slow, stalled, failing, full and corrupted disks; lost directories; power cuts.
     Disk,
     /// Membership changes, with some faults of network and processes.
     Membership,
@@ -139,6 +140,7 @@ enum FaultKind {
     JumpClock,
     FailDisk,
     CorruptDisk,
+    LoseDirectory,
     SlowActor,
     SlowApply,
     CrashVoter,
@@ -163,6 +165,7 @@ fn rates_max(profile: Profile) -> &'static [(FaultKind, u32)] {
             (FaultKind::JumpClock, 50),
             (FaultKind::FailDisk, 30),
             (FaultKind::CorruptDisk, 20),
+            (FaultKind::LoseDirectory, 50),
             (FaultKind::SlowActor, 50),
             (FaultKind::SlowApply, 100),
             (FaultKind::CrashVoter, 100),
@@ -178,6 +181,7 @@ fn rates_max(profile: Profile) -> &'static [(FaultKind, u32)] {
             (FaultKind::FillDisk, 200),
             (FaultKind::FailDisk, 100),
             (FaultKind::CorruptDisk, 100),
+            (FaultKind::LoseDirectory, 200),
         ],
         Profile::Membership => &[
             (FaultKind::Cut, 100),
@@ -243,6 +247,11 @@ fn draw_fault(
             (Fault::FailDisk { member, after_operations: rng.random_range(0..20) }, None)
         }
         FaultKind::CorruptDisk => (Fault::CorruptDisk { member, downtime: duration }, None),
+        FaultKind::LoseDirectory => {
+            let loss = if rng.random_bool(0.5) { DirLoss::Moved } else { DirLoss::Forbidden };
+            let end = Fault::LoseDirectory { member, loss: None };
+            (Fault::LoseDirectory { member, loss: Some(loss) }, until(end))
+        }
         FaultKind::SlowActor | FaultKind::SlowApply => {
             let (actors, factors) = match kind {
                 FaultKind::SlowApply => (&[ActorKind::Mvcc][..], 5_000..30_000),

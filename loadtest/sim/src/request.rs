@@ -4,6 +4,7 @@ use castd_actors::actor_system::ActorSystem;
 use castd_actors::auth::{Access, Caller};
 use castd_actors::cluster::MemberChange;
 use castd_actors::cluster_monitor::InitialCheckError;
+use castd_actors::mvcc::ReadError;
 use castd_actors::snapshot::Export;
 use castd_actors::watch_hub::StreamRequest;
 use castd_actors::{Applied, Chunk, Error, MemberId, WatchStreamHandle};
@@ -154,6 +155,9 @@ async fn read(actors: &ActorSystem, username: &str, range: &RangeRequest) -> Res
     }
     let view = actors.view();
     let access = view.cluster().auth.access(&Caller::current(username.into()));
-    let found = view.range(range, &access, WAIT)?;
+    let found = view.range(range, &access, WAIT).map_err(|error| match error {
+        ReadError::Refused(error) => error,
+        ReadError::Value(damage) => panic!("no running member has damage: {damage}"),
+    })?;
     Ok(Reply::Range(view.revision(), found))
 }

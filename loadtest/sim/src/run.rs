@@ -2,6 +2,7 @@
 //! faults, ends all faults, and checks the recorded history.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use castd_actors::actor_system::Budgets;
 use castd_actors::compactor::AutoCompaction;
@@ -292,6 +293,7 @@ fn draw_config(rng: &mut StdRng) -> MemberConfig {
         checkpoint_policy: CheckpointPolicy {
             log_bytes: rng.random_range(8..64) << 10,
             entries: rng.random_range(20..300),
+            save_interval: Some(Duration::from_secs(rng.random_range(1..30))),
         },
         segment_bytes: rng.random_range(4..16) * 4096,
         scrub_records: rng.random_range(10..200),

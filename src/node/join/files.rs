@@ -3,12 +3,11 @@
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use castd_actors::block_file::ValueCache;
-use castd_actors::data_dir::has_checkpoint;
-use castd_actors::disk::private_file;
-use castd_actors::{MemberId, pinned};
+use castd_actors::MemberId;
+use castd_actors::data_dir::{RealDataDir, has_checkpoint};
+use castd_actors::disk::{Disk, RealDisk, private_file};
+use castd_actors::pinned::DirFault;
 use castd_common::os::sync_parent;
 
 use super::{Failure, JoinError};
@@ -63,12 +62,12 @@ impl Intent {
 
     /// Writes the intent to its file. The write need not be atomic: the member has no checkpoint
     /// yet, so after an interruption it registers again and rewrites the file.
-    pub(super) fn write(self, config: &Config) -> Result<(), FileError> {
+    pub(super) fn write(self, config: &Config, disk: &RealDisk) -> Result<(), FileError> {
         let _owner = AsOwner::of(&config.snap_dir())?;
         let path = Self::path(config);
         let write = || -> io::Result<()> {
             // This fails if the data directory was replaced, for example by a mount.
-            pinned::check(&path)?;
+            disk.check(&path)?;
             let mut file = private_file().create(true).truncate(true).open(&path)?;
             file.write_all(self.text().as_bytes())?;
             file.sync_all()?;
@@ -78,10 +77,10 @@ impl Intent {
     }
 
     /// Removes the intent file, which marks the join as complete.
-    pub(super) fn remove(config: &Config) -> Result<(), FileError> {
+    pub(super) fn remove(config: &Config, disk: &RealDisk) -> Result<(), FileError> {
         let path = Self::path(config);
-        // `pinned::check` fails if the data directory was replaced, for example by a mount.
-        let removed = pinned::check(&path).and_then(|()| fs::remove_file(&path));
+        // The check fails if the data directory was replaced, for example by a mount.
+        let removed = disk.check(&path).and_then(|()| fs::remove_file(&path));
         removed.map_err(failed("remove", &path))
     }
 }
@@ -93,10 +92,7 @@ impl Intent {
 /// # Errors
 /// When there is no such checkpoint, but other files in or near the data directory may be a
 /// member's data. Joining would ignore that data.
-pub(in crate::node) fn has_data(
-    config: &Config,
-    values: Arc<ValueCache>,
-) -> Result<bool, RunError> {
+pub(in crate::node) fn has_data(config: &Config, dir: &RealDataDir) -> Result<bool, RunError> {
     let mut must_be_empty = Vec::from(wal_dirs(config));
     let snap_dir = config.snap_dir();
     let has_unfinished_join = exists(&Intent::path(config))?;
@@ -104,7 +100,7 @@ pub(in crate::node) fn has_data(
         must_be_empty.push(snap_dir);
     } else if has_files(&snap_dir)? {
         let _owner = AsOwner::of(&snap_dir)?;
-        if has_checkpoint(&snap_dir, values)? {
+        if has_checkpoint(dir)? {
             return Ok(true);
         }
     }
@@ -118,15 +114,15 @@ pub(in crate::node) fn has_data(
 
 /// Repeats the check that this member has no data. Fails if WAL files have appeared since
 /// [`has_data`] ran, or if the data directory was replaced, for example by a mount.
-pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
+pub(super) fn check_still_empty(config: &Config, disk: &RealDisk) -> Result<(), Failure> {
     for dir in wal_dirs(config) {
         if has_files(&dir).map_err(Failure::step("look for data"))? {
             return Err(JoinError::DataAppeared(dir).into());
         }
     }
-    match pinned::find_replaced(&config.member_dir()) {
-        Some(replaced) => Err(JoinError::DirReplaced(replaced).into()),
-        None => Ok(()),
+    match disk.inspect() {
+        Some(DirFault::Replaced(replaced)) => Err(JoinError::DirReplaced(replaced).into()),
+        _ => Ok(()),
     }
 }
 

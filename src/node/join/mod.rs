@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_actors::disk::RealDisk;
 use castd_actors::pinned::DirReplaced;
 use castd_actors::{ActorSystem, ClusterId, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::MemberPromoteRequest;
@@ -138,9 +139,9 @@ fn peer_urls(member: &MemberInfo) -> BTreeSet<Url> {
 
 /// Asks the cluster to promote this learner, if it joined to become a voter. Retries after each
 /// failure.
-pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
+pub(super) async fn finish(config: &Config, disk: &RealDisk, actors: &ActorSystem) {
     while config.join.is_some()
-        && let Err(reason) = try_finish(config, actors).await
+        && let Err(reason) = try_finish(config, disk, actors).await
     {
         tracing::warn!(%reason, "waiting to become a voter");
         sleep(RETRY_PAUSE).await;
@@ -149,7 +150,7 @@ pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
 
 /// Makes one attempt to complete the join. Requests the promotion of this member if it is to become
 /// a voter. Then removes the file that marks the join as unfinished (see `Intent`).
-async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure> {
+async fn try_finish(config: &Config, disk: &RealDisk, actors: &ActorSystem) -> Result<(), Failure> {
     let id = actors.identity().member_id;
     let Some(intent) = Intent::read(config, id).map_err(Failure::step("continue the join"))? else {
         return Ok(());
@@ -172,7 +173,7 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
         }
         tracing::info!({ "local-member-id" = %id }, "joined the cluster as a voter");
     }
-    Intent::remove(config).map_err(Failure::step("finish the join"))
+    Intent::remove(config, disk).map_err(Failure::step("finish the join"))
 }
 
 /// Asks the cluster to promote the learner `id`. The request goes to the member `asked_id`, or to

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castd_actors::actor_system::InitialState;
+use castd_actors::disk::RealDisk;
 use castd_actors::peer_transport::Dialer;
 use castd_actors::{ClusterId, ClusterState, Identity, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
@@ -29,18 +30,19 @@ const STEADY_DURATION: Duration = Duration::from_secs(6);
 /// the previous attempt is unknown.
 pub(in crate::node) async fn register(
     config: &Config,
+    disk: &RealDisk,
     dialer: &Dialer,
 ) -> Result<(Identity, InitialState), RunError> {
     check_own_urls(config).await?;
     loop {
-        match attempt(config, PeerChecks::new(config, dialer)).await {
+        match attempt(config, disk, PeerChecks::new(config, dialer)).await {
             Ok((identity, cluster)) => {
                 let intent = if config.serve_as_learner {
                     Intent::Replica
                 } else {
                     Intent::Voter(identity.member_id)
                 };
-                intent.write(config)?;
+                intent.write(config, disk)?;
                 return Ok((identity, InitialState::Join(cluster)));
             }
             Err(Failure::Final(error)) => return Err(error.into()),
@@ -123,6 +125,7 @@ impl Listing {
 /// adds this member as a learner.
 async fn attempt(
     config: &Config,
+    disk: &RealDisk,
     checks: PeerChecks<'_>,
 ) -> Result<(Identity, ClusterState), Failure> {
     let mut listing = Listing::read(config, checks).await?;
@@ -135,7 +138,7 @@ async fn attempt(
         listing.check_voters(checks, Duration::ZERO).await?;
     }
     checks.check_own_urls_are_free().await?;
-    check_still_empty(config)?;
+    check_still_empty(config, disk)?;
 
     let Listing { endpoint, cluster_id, old_entry, free_learner_slots, .. } = listing;
     if let Some(MemberInfo { id, .. }) = old_entry {

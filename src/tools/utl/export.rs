@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{Opened, Quarantine};
-use castd_actors::data_dir::catch_block_file_failure;
 use castd_actors::etcd::{read_cluster, write_member};
 use castd_actors::log_entry::decode_request;
 use castd_common::cli::{Failure, Progress, human_bytes};
@@ -123,7 +122,7 @@ fn export_in_place(
     }
     // New files get the same owner as the member's existing files.
     let _owner = AsOwner::of(&member.snap_dir)?;
-    in_place.run(|dirs| catch_block_file_failure(|| write(opened, dirs, version)))
+    in_place.run(|dirs| write(opened, dirs, version))
 }
 
 /// Fails if the member's files were already exported for an etcd that is newer than `version`.
@@ -146,8 +145,7 @@ fn check_version(member: &StoppedMember, version: EtcdVersion) -> Result<(), Fai
 /// are for etcd `version`, or for the cluster version if that is lower.
 fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(), Failure> {
     let identity = opened.identity;
-    let (export, hard_state, entries) =
-        opened.into_export().map_err(|reason| Failure::new(1, reason))?;
+    let (export, hard_state, entries) = opened.into_export()?;
     let mut cluster_version = export.meta().cluster.minor_version().unwrap_or(version);
     let mut has_v2_entry = false;
     // `entries` are the log entries after the commit index that is stored on disk. That index can

@@ -15,7 +15,6 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use args::{Command, SnapshotCommand};
-use castd_actors::data_dir::catch_block_file_failure;
 use clap::CommandFactory;
 
 pub(super) use backup::backup;
@@ -42,7 +41,7 @@ pub(super) fn with_log(command: impl FnOnce() -> Result<(), Failure>) -> Result<
     };
     // The command also works if the logger cannot start.
     let _logger = logging::init(&log);
-    catch_block_file_failure(command)
+    command()
 }
 
 fn execute(cli: args::Cli) -> Result<(), Failure> {

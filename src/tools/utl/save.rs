@@ -100,29 +100,39 @@ fn describe(salvaged: &Salvaged) -> Vec<String> {
 /// The file gets its final name only when it is complete.
 fn write_atomically(path: &Path, export: Export, damaged: DamagedValues) -> Result<(), Failure> {
     let part = path.with_added_extension("part");
-    if let Err(error) = write(&part, export, damaged).and_then(|()| fs::rename(&part, path)) {
+    let failed_file = |error: io::Error| Failure::new(1, format!("{}: {error}", path.display()));
+    let written = write(&part, export, damaged, failed_file);
+    if let Err(failure) = written.and_then(|()| fs::rename(&part, path).map_err(failed_file)) {
         // An error is ignored, because the file may not have been created.
         let _ = fs::remove_file(&part);
-        return Err(Failure::new(1, format!("{}: {error}", path.display())));
+        return Err(failure);
     }
     sync_parent(path).map_err(failed("sync the directory of", path))?;
     Ok(writeln!(io::stdout(), "Snapshot saved at {}", path.display())?)
 }
 
-/// Writes a snapshot, with its SHA-256 at the end, and syncs it.
-fn write(path: &Path, export: Export, damaged: DamagedValues) -> io::Result<()> {
+/// Writes a snapshot, with its SHA-256 at the end, and syncs it. `failed_file` describes an error
+/// of the new file.
+fn write(
+    path: &Path,
+    export: Export,
+    damaged: DamagedValues,
+    failed_file: impl Fn(io::Error) -> Failure,
+) -> Result<(), Failure> {
     let version = export.meta().cluster.version.clone().unwrap_or_default();
     // Use the format of etcd 3.7, or of the cluster version if that is lower.
-    let database = EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged);
+    let database =
+        EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged)?;
     let progress = Progress::new("saving", database.bytes());
-    let file = private_file().create(true).truncate(true).open(path)?;
+    let file = private_file().create(true).truncate(true).open(path).map_err(&failed_file)?;
     let mut file = BufWriter::with_capacity(1 << 20, file);
     let mut digest = Context::new(&SHA256);
     database.write(|bytes| {
         digest.update(bytes);
         progress.add(bytes.len() as u64);
-        file.write_all(bytes)
+        file.write_all(bytes).map_err(&failed_file)
     })?;
-    file.write_all(digest.finish().as_ref())?;
-    file.into_inner()?.sync_all()
+    file.write_all(digest.finish().as_ref()).map_err(&failed_file)?;
+    file.flush().map_err(&failed_file)?;
+    file.get_ref().sync_all().map_err(failed_file)
 }

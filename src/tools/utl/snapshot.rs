@@ -9,6 +9,7 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use castd_actors::actor_system::create;
 use castd_actors::block_file::{BlockFiles, MayWait};
+use castd_actors::disk::RealDisk;
 use castd_actors::disk::private_dir;
 use castd_actors::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
 use castd_actors::mvcc::Record;
@@ -192,7 +193,7 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     let to = data_dir.display();
     tracing::info!({ path = %from, "data-dir" = %to }, "restoring snapshot");
     let is_dir_new = !exists(&data_dir)?;
-    let files = BlockFiles::for_import(&target.restoring.join("snap"))?;
+    let files = BlockFiles::for_import(&RealDisk::default(), &target.restoring.join("snap"))?;
     // A second thread checks the hash while this thread reads the snapshot.
     let imported = std::thread::scope(|scope| {
         let checking = scope.spawn(|| check_hash(path, options.skip_hash_check));
@@ -381,7 +382,12 @@ impl Target {
             sync_parent(&self.wal)?;
         }
         let _progress = Progress::spinner("writing");
-        create(WalOptions::new(&self.wal), &self.restoring.join("snap"), member)?;
+        create(
+            &RealDisk::default(),
+            WalOptions::new(&self.wal),
+            &self.restoring.join("snap"),
+            member,
+        )?;
         fs::rename(&self.restoring, &self.member)?;
         // Make the rename durable, and only then remove the marker.
         let mut finished = sync_parent(&self.member);

@@ -88,10 +88,10 @@ impl StoppedMember {
             let text = format!("{} has no quarantined member", self.data_dir.display());
             return Err(Failure::new(1, text));
         }
-        let _lock = self.lock(timeout)?;
+        let data_dir = self.lock(timeout)?;
         // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
-        Quarantine::Lifted.write(&self.snap_dir)?;
+        Quarantine::Lifted.write(data_dir.disk(), &self.snap_dir)?;
         println!("The member will serve its data, also if that differs from a majority");
         Ok(())
     }
@@ -141,7 +141,8 @@ impl StoppedMember {
         self.warn_of_quarantine()?;
         // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
-        Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
+        let opened = open_stopped(lock.disk(), &self.snap_dir, &self.wal_dir)?;
+        Ok((lock, opened))
     }
 
     /// Locks the data directory. If another process holds the lock, retries until `timeout` has

@@ -2,6 +2,7 @@ package files
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -62,4 +63,45 @@ func TestCheckOfAStoppedOnlyMemberPassesUnlessFilesAreMissing(t *testing.T) {
 	s.Stop(t)
 	harness.Matches(t, shell.Run(t, "castd check "+strings.Join(s.Flags(), " ")).Stdout, "castd can start here")
 	harness.Matches(t, shell.Try(t, "rm -r $DATA/member/snap/vol-*; castd check "+strings.Join(s.Flags(), " ")).Stdout, waysOut)
+}
+
+func TestAdviceForTheDataOfBothProgramsKeepsEach(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ files, want string }{
+		"etcd":  {`another place: (.*?) ;`, "etcd"},
+		"castd": {`these instead: ([^;"]*)`, "castd"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cluster := harness.StartEtcds(t, "3.7", 1)
+			s := cluster.Members[0]
+			shell := cluster.Shell(t, "DATA="+s.DataDir())
+			shell.Run(t, "castctl put k old")
+			s.Stop(t)
+			shell.Run(t, "cp -a $DATA copy")
+			s.UseBinary(harness.ToolPath("castd"))
+			s.Restart(t)
+			shell.Run(t, "castctl put k castd")
+			s.Stop(t)
+			shell.Run(t, "cp -a copy/. $DATA")
+			s.UseBinary(harness.Etcd(t, "3.7"))
+			s.Restart(t)
+			shell.Run(t, "castctl put k 1; castctl put k etcd")
+			s.Stop(t)
+
+			s.UseBinary(harness.ToolPath("castd"))
+			s.Launch(t)
+			harness.Equal(t, "exit code", s.WaitForExit(t).ExitCode(), 1)
+			const revisions = "castd's data, at revision 3.*etcd's data, at revision 4"
+			harness.Matches(t, s.Log(t), `"fatal".*`+revisions)
+			harness.Matches(t, shell.Try(t, "castd check "+strings.Join(s.Flags(), " ")).Stdout, revisions)
+			shell.Run(t, "mkdir away; mv "+regexp.MustCompile(c.files).FindStringSubmatch(s.Log(t))[1]+" away")
+			if name == "castd" {
+				setAside := regexp.MustCompile(`from the name of ([^"]*)\.broken`).FindStringSubmatch(s.Log(t))[1]
+				shell.Run(t, "mv "+setAside+".broken "+setAside)
+			}
+			s.Restart(t)
+			harness.Equal(t, "value", shell.Run(t, "castctl get k").Stdout, "k\n"+c.want+"\n")
+		})
+	}
 }

@@ -1,9 +1,9 @@
 package files
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"strings"
 	"testing"
 
@@ -12,6 +12,16 @@ import (
 )
 
 const gone = "data directory is gone"
+
+func waitForCount(t *testing.T, s *harness.Server, text string, want int) {
+	t.Helper()
+	harness.Eventually(t, limit, "the log repeats "+text, func() error {
+		if count := strings.Count(s.Log(t), text); count < want {
+			return fmt.Errorf("%d times", count)
+		}
+		return nil
+	})
+}
 
 // writeUntilRefused runs the script during large writes, and returns the last acknowledged revision.
 // The first write after the script needs a new segment of the log, and is due for a checkpoint.
@@ -56,12 +66,7 @@ func TestOnlyVoterWithoutItsFilesRefusesWritesAndSavesThem(t *testing.T) {
 			s.WaitForPage(t, "/health?serializable=true", http.StatusOK, "")
 			save := "castctl --endpoints=" + s.URL() + " snapshot save backup.db"
 			// The second advice comes after the time at which other members exit.
-			harness.Eventually(t, limit, "the advice is repeated", func() error {
-				if count := strings.Count(s.Log(t), save); count < 2 {
-					return fmt.Errorf("%d times", count)
-				}
-				return nil
-			})
+			waitForCount(t, s, save, 2)
 			status := shell.Run(t, "unset ETCDCTL_ENDPOINTS; "+save+" --user root:x; castutl snapshot status backup.db")
 			harness.Matches(t, status.Stdout, fmt.Sprintf(", %d, 2, ", revision))
 			s.Stop(t)
@@ -79,8 +84,8 @@ func TestOnlyVoterWhoseDirectoryReturnsKeepsAllWrites(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s, shell := start(t)
-			// Without the capabilities of root.
-			s.RestartThrough(t, `exec unshare --map-user=1 --map-group=1 "$@"`)
+			// A forbidden directory refuses writes only when their values fill the memory.
+			s.RestartThrough(t, withoutRoot)
 			revision := writeUntilRefused(t, s.Client(t), shell, scripts[0])
 			shell.Run(t, scripts[1])
 			s.WaitForPage(t, "/readyz", http.StatusOK, "")
@@ -117,38 +122,87 @@ func TestLastCopyIsSavedWithoutItsDamagedValue(t *testing.T) {
 	s.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "")
 	shell.Run(t, "! castctl get a --command-timeout 5s && ! castctl get a --rev 2 --command-timeout 5s")
 	s.WaitForLog(t, "needs a damaged value")
+	harness.Matches(t, shell.Try(t, "castctl endpoint hashkv").Stderr, "needs a value that is damaged")
 	harness.Matches(t, shell.Run(t, "castctl snapshot save s.db; castutl snapshot status s.db").Stdout, ", 3, 1, ")
 	s.WaitForLog(t, "the snapshot lacks this key")
 }
 
-func TestLastCopySurvivesAWriteThatNeedsADamagedValue(t *testing.T) {
+func TestDamageEndsTheLastCopyOnceItsDirectoryIsBack(t *testing.T) {
+	t.Parallel()
+	s, shell := startWithDamagedValue(t)
+	shell.Run(t, "mv $DATA $DATA.away")
+	s.WaitForLog(t, "refusing writes")
+	shell.Run(t, "! castctl get a --command-timeout 5s")
+	s.WaitForLog(t, "needs a damaged value")
+	harness.Equal(t, "another key", shell.Run(t, "castctl get b; mv $DATA.away $DATA").Stdout, "b\n1\n")
+	harness.Equal(t, "exit code", s.WaitForExit(t).ExitCode(), 1)
+	harness.Matches(t, s.Log(t), waysOut)
+}
+
+func TestForbiddenDirectoriesEndNoMember(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	shell := c.Shell(t, "ETCDCTL_COMMAND_TIMEOUT=1m")
+	for _, s := range c.Members {
+		s.RestartThrough(t, withoutRoot)
+		shell.Run(t, "chmod 0 "+s.DataDir())
+	}
+	for _, s := range c.Members {
+		// The second warning comes after the time at which a member without its directory exits.
+		waitForCount(t, s, "permission denied for "+s.DataDir()+", which has owner 1:1 and mode 0000", 2)
+		s.WaitForPage(t, "/readyz", http.StatusOK, "")
+	}
+	// The first checkpoint waits for the directory, and so keeps the unsaved values within their limit.
+	for range 3 {
+		fillSegment(t, c.Leader(t))
+	}
+	shell.Run(t, "castctl put k v")
+	for _, s := range c.Members {
+		shell.Run(t, "chmod 700 "+s.DataDir())
+		s.WaitForLog(t, "the data directory is back")
+		harness.Eventually(t, limit, "the checkpoint is written", func() error {
+			if s.Metric(t, "castd_checkpoints_written_total") == 0 {
+				return errors.New("none yet")
+			}
+			return nil
+		})
+	}
+	c.KillAll(t)
+	c.StartAll(t)
+	harness.Equal(t, "value", shell.Run(t, "castctl get k").Stdout, "k\nv\n")
+}
+
+func TestDirectoryThatIsMovedBehindAForbiddenPathIsGone(t *testing.T) {
 	t.Parallel()
 	s, shell := start(t)
-	shell.Run(t, "castctl put a VALUE; castctl put b 1")
-	checkpoint(t, s)
-	s.EnableAuth(t)
-	s.Stop(t)
-	shell.Run(t, damageValue("VALUE", "$DATA/member/snap/blocks-*"))
-	s.Restart(t)
-	client := s.ClientAs(t, "root")
-	away := s.DataDir() + ".away"
-	harness.Eventually(t, limit, "the write arrives before the member notices the loss", func() error {
-		harness.Fatal(t, os.Rename(s.DataDir(), away))
-		half := clientv3.OpPut("half", "of a write")
-		_, err := client.Txn(harness.Context(t, limit)).Then(half, clientv3.OpPut("a", "", clientv3.WithIgnoreValue())).Commit()
-		harness.Equal(t, "the write succeeds", err == nil, false)
-		if !strings.Contains(err.Error(), gone) {
-			return nil
-		}
-		harness.Fatal(t, os.Rename(away, s.DataDir()))
-		s.WaitForPage(t, "/readyz", http.StatusOK, "")
-		return err
-	})
-	s.WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "")
-	harness.Equal(t, "the first half", shell.Run(t, "castctl --user root:x get half").Stdout, "")
-	harness.Matches(t, shell.Run(t, "castctl --user root:x snapshot save s.db; castutl snapshot status s.db").Stdout, ", 3, 1, ")
+	s.RestartThrough(t, withoutRoot)
+	shell.Run(t, "mkdir -m 0 $DATA.new; mv $DATA $DATA.old; mv $DATA.new $DATA")
+	waitForCount(t, s, "refusing writes", 2)
+	harness.Matches(t, shell.Try(t, "castctl put k v").Stderr, gone)
+	shell.Run(t, "chmod 700 $DATA")
+}
 
-	harness.Fatal(t, os.Rename(away, s.DataDir()))
-	harness.Equal(t, "exit code", s.WaitForExit(t).ExitCode(), 1)
-	s.WaitForLog(t, "--salvage")
+func TestCleanerOfOldFilesFindsTheDirectoriesLocked(t *testing.T) {
+	t.Parallel()
+	wal := t.TempDir() + "/wal"
+	s := harness.StartAlone(t, "--wal-dir="+wal)
+	// systemd-tmpfiles leaves out a directory for which it gets no exclusive lock.
+	shell := harness.NewShell(t)
+	for _, dir := range []string{s.DataDir() + "/member", wal} {
+		shell.Run(t, fmt.Sprintf("flock -sn %s true && ! flock -xn %[1]s true", dir))
+	}
+}
+
+func TestOnlyADirectoryForTemporaryFilesGetsAWarning(t *testing.T) {
+	t.Parallel()
+	const warning = "the system may delete old files"
+	s := harness.StartAlone(t)
+	for _, c := range []struct {
+		parent   string
+		isWarned bool
+	}{{"/var/tmp", true}, {"/mnt", false}} {
+		s.ClearLog(t)
+		s.RestartThrough(t, fmt.Sprintf(`exec unshare -rm sh -ec 'mount -t tmpfs none %s; exec "$@" --data-dir=%[1]s/data' sh "$@"`, c.parent))
+		harness.Equal(t, "a warning for "+c.parent, strings.Contains(s.Log(t), warning), c.isWarned)
+	}
 }

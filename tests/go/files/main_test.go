@@ -2,7 +2,6 @@
 package files
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -28,23 +27,13 @@ func start(t *testing.T) (*harness.Server, *harness.Shell) {
 	return s, c.Shell(t, "DATA="+s.DataDir(), "ETCDCTL_COMMAND_TIMEOUT=1m")
 }
 
+// withoutRoot is a script for RestartThrough. The member then obeys the modes of its files.
+const withoutRoot = `exec unshare --map-user=1 --map-group=1 "$@"`
+
 func checkpoint(t *testing.T, s *harness.Server) {
 	t.Helper()
-	status, err := s.Status()
+	_, err := s.Client(t).Defragment(harness.Context(t, limit), s.Addr)
 	harness.Fatal(t, err)
-	_, err = s.Client(t).Defragment(harness.Context(t, limit), s.Addr)
-	harness.Fatal(t, err)
-	harness.Eventually(t, limit, "a checkpoint", func() error {
-		for line := range strings.Lines(s.Log(t)) {
-			var index uint64
-			_, field, _ := strings.Cut(line, `"applied_index":`)
-			_, _ = fmt.Sscanf(field, "%d", &index)
-			if strings.Contains(line, "wrote a checkpoint") && index >= status.RaftAppliedIndex {
-				return nil
-			}
-		}
-		return errors.New("none is logged")
-	})
 }
 
 // fillSegment makes the log begin a new segment, and changes no key.

@@ -12,10 +12,13 @@ use super::SimDisk;
 use crate::LogIndex;
 use crate::checkpointer::{CheckpointStore, StoreError};
 use crate::data_dir::{DataDir, InitialState, OpenError, Opened, open_in};
+use crate::disk::Disk;
 use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
 const WAL_DIR: &str = "/member/wal";
 const SNAP_DIR: &str = "/member/snap";
+/// Few, so that both followers within and followers beyond these entries occur.
+const COVERED_ENTRIES_MAX: u64 = 16;
 
 /// Opens or creates a member's data on a simulated disk, as
 /// [`data_dir::open`](crate::data_dir::open) does in real directories. `segment_bytes` is the size
@@ -31,7 +34,11 @@ pub fn open(
     initial_state: &InitialState,
     force_new: bool,
 ) -> Result<Opened, OpenError> {
-    let wal = WalOptions { segment_bytes, ..WalOptions::new(WAL_DIR) };
+    let wal = WalOptions {
+        segment_bytes,
+        covered_entries_max: COVERED_ENTRIES_MAX,
+        ..WalOptions::new(WAL_DIR)
+    };
     let dir = SimDir { disk: disk.clone(), wal, snap: PathBuf::from(SNAP_DIR) };
     open_in(&dir, identity, initial_state, force_new)
 }
@@ -42,13 +49,20 @@ struct SimDir {
     snap: PathBuf,
 }
 
-impl SimDir {
-    fn disk(&self) -> Arc<SimDisk> {
-        Arc::new(self.disk.clone())
-    }
+/// Makes the disk notice the loss of the member's directories.
+///
+/// # Errors
+/// As for [`Disk::watch`].
+pub fn watch(disk: &SimDisk) -> std::io::Result<()> {
+    disk.watch(Path::new(SNAP_DIR))?;
+    disk.watch(Path::new(WAL_DIR))
 }
 
 impl DataDir for SimDir {
+    fn disk(&self) -> Arc<dyn Disk> {
+        Arc::new(self.disk.clone())
+    }
+
     fn wal_dir(&self) -> &Path {
         &self.wal.dir
     }

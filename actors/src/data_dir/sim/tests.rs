@@ -2,7 +2,6 @@
 //! after each restart that the log has all acknowledged entries, and that the store has the
 //! expected content for its applied index.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::{CompactionRequest, PutRequest};
@@ -42,7 +41,7 @@ fn apply(store: &mut Store, entry: &Entry) {
     if entry.index.is_multiple_of(16) {
         let revision = store.revision() - 5;
         store.compact(&CompactionRequest { revision, physical: false }).unwrap();
-        while !store.scrub(100).done {}
+        while !store.scrub(100).unwrap().done {}
     } else {
         let key = format!("key/{}", entry.index % 23).into();
         let value = bytes::Bytes::copy_from_slice(&entry.data);
@@ -163,8 +162,8 @@ impl World {
         let last = member.log.last_index().unwrap();
         assert!(last >= self.durable, "{} was durable, not {last}", self.durable);
         assert!(last <= self.last.max(member.applied.get()));
-        let first = member.log.first_index().unwrap();
-        assert_eq!(first, member.applied.get() + 1);
+        let first = member.applied.get() + 1;
+        assert!(member.log.first_index().unwrap() <= first);
         let context = GetEntriesContext::empty(false);
         let entries = if first > last {
             Vec::new()
@@ -423,11 +422,12 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
             open(&disk, SEGMENT_BYTES, IDENTITY, &InitialState::Bootstrap(cluster()), false);
         if position.starts_with("/member/snap/") {
             in_snap += 1;
-            // Opening the store does not read the values. Hashing it reads them, and so verifies
-            // their checksums.
-            let read = || opened.map(|opened| hashes(&opened.store));
-            let found = catch_unwind(AssertUnwindSafe(read));
-            assert!(!matches!(found, Ok(Ok(_))), "{position}");
+            // Opening the store does not read the values. So read them here.
+            let is_intact = |opened: Opened| {
+                let view = opened.store.view(opened.applied, opened.applied_term, Arc::default());
+                view.find_damaged_values().files.is_empty()
+            };
+            assert!(!opened.is_ok_and(is_intact), "{position}");
             continue;
         }
         in_wal += 1;

@@ -18,6 +18,7 @@ use tonic::Code;
 
 use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::PaceRequest;
+use crate::damage::Damage;
 use crate::etcd::{StreamKind, write_snapshot};
 use crate::framework::{Error, Mailbox, SendError, timer_now};
 use crate::mixed::{Program, check_snapshot};
@@ -29,6 +30,7 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::raft_node::RaftInbound;
 use crate::snapshot::Export;
+use crate::storage_monitor::FailureReporter;
 use crate::{EtcdVersion, LogIndex, MemberId};
 
 /// A snapshot is sent in pieces of this size. The pieces are small, so that the rate limit delays
@@ -50,11 +52,23 @@ pub trait SnapshotSource: Send + Sync + 'static {
     /// # Errors
     /// When the state is not available.
     fn export(&self) -> BoxFuture<'_, Result<Export, Error>>;
+    /// Reports that an export has a damaged value.
+    fn report_damage(&self, damage: Damage);
 }
 
-impl SnapshotSource for MvccHandle {
+/// The [`SnapshotSource`] of a running member.
+pub(crate) struct StoreSnapshots {
+    pub(crate) mvcc: MvccHandle,
+    pub(crate) failures: FailureReporter,
+}
+
+impl SnapshotSource for StoreSnapshots {
     fn export(&self) -> BoxFuture<'_, Result<Export, Error>> {
-        Box::pin(Self::export(self))
+        Box::pin(self.mvcc.export())
+    }
+
+    fn report_damage(&self, damage: Damage) {
+        self.failures.report_damage(damage);
     }
 }
 
@@ -193,9 +207,9 @@ impl SnapshotLane {
         progress: &Arc<Progress>,
     ) -> Result<(), SendFailure> {
         let connection = connect(&mut self.to_castd, &self.context).await?;
-        let encoded = encode_on_thread(|sender| {
+        let encoded = encode_on_thread(&self.source, |sender| {
             for piece in export.into_pieces(PIECE_BYTES) {
-                sender.blocking_send(piece)?;
+                sender.blocking_send(piece?)?;
             }
             Ok(())
         })?;
@@ -252,7 +266,7 @@ impl SnapshotLane {
         version: EtcdVersion,
         progress: &Arc<Progress>,
     ) -> Result<(), SendFailure> {
-        let encoded = encode_on_thread(move |sender| {
+        let encoded = encode_on_thread(&self.source, move |sender| {
             // Collect the encoded bytes in `buffer`, and send them whenever they fill a piece.
             let mut buffer = BytesMut::new();
             write_snapshot(message, export, version, |bytes| {
@@ -261,9 +275,9 @@ impl SnapshotLane {
                     return Ok(());
                 }
                 let piece = buffer.split().freeze();
-                sender.blocking_send(piece)
+                sender.blocking_send(piece).map_err(EncodeError::from)
             })?;
-            sender.blocking_send(buffer.freeze())
+            Ok(sender.blocking_send(buffer.freeze())?)
         })?;
         let pace = self.context.snapshot_pace.clone();
         let pieces = rate_limited(encoded, pace, Arc::clone(progress));
@@ -370,18 +384,31 @@ struct SentSnapshot {
     took: Duration,
 }
 
+/// Why a snapshot was not encoded to its end.
+#[derive(Debug, thiserror::Error)]
+enum EncodeError {
+    #[error("the transfer has ended")]
+    Ended(#[from] mpsc::error::SendError<Bytes>),
+    #[error(transparent)]
+    Damaged(#[from] Damage),
+}
+
 /// Runs `encode` on a new thread, and returns the channel on which the encoded pieces of the
 /// snapshot arrive. The thread waits while that channel is full.
 fn encode_on_thread(
-    encode: impl FnOnce(mpsc::Sender<Bytes>) -> Result<(), mpsc::error::SendError<Bytes>>
-    + Send
-    + 'static,
+    source: &Arc<dyn SnapshotSource>,
+    encode: impl FnOnce(&mpsc::Sender<Bytes>) -> Result<(), EncodeError> + Send + 'static,
 ) -> Result<mpsc::Receiver<Bytes>, LinkError> {
+    let source = Arc::clone(source);
     let (pieces, encoded) = mpsc::channel(PIECES_AHEAD);
     let thread = std::thread::Builder::new().name("snapshot_export".to_owned());
     let spawned = thread.spawn(move || {
-        // `encode` fails only if the transfer has ended and dropped the receiver.
-        let _ = encode(pieces);
+        if let Err(EncodeError::Damaged(damage)) = encode(&pieces) {
+            source.report_damage(damage);
+            // Closing the channel would end the body, and etcd would take it for a whole snapshot.
+            // So let the transfer stall, until it times out or the member ends.
+            futures::executor::block_on(pieces.closed());
+        }
     });
     spawned.map_err(|error| LinkError::Disconnected(format!("cannot start a thread: {error}")))?;
     Ok(encoded)

@@ -38,6 +38,7 @@ use self::relay::{Mode, Relay};
 use super::http2::{STREAM_WINDOW_BYTES, SilenceLimits, SilenceTimeout, called_timeouts};
 use super::*;
 use crate::cluster::{ClusterState, MemberInfo};
+use crate::damage::Damage;
 use crate::framework::{
     Driver, Error, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
 };
@@ -78,6 +79,10 @@ impl SnapshotSource for Source {
                 ExportAction::Panic => panic!("injected by the test"),
             }
         })
+    }
+
+    fn report_damage(&self, damage: Damage) {
+        panic!("{damage}");
     }
 }
 

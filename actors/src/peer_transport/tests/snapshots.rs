@@ -216,7 +216,7 @@ async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
 
     let with_state = |first| -> Vec<_> {
         let pieces = state(4).into_pieces(1000);
-        let pieces = pieces.map(|bytes| piece(snapshot_piece::Piece::State(bytes)));
+        let pieces = pieces.map(|bytes| piece(snapshot_piece::Piece::State(bytes.unwrap())));
         [first].into_iter().chain(pieces).collect()
     };
     // The snapshot is refused because the raft message has index 40, but the state has index 50.

@@ -2,14 +2,11 @@
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buckets};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
-
-use crate::failure::Failure;
 
 /// Memory that a cache entry uses in addition to its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
@@ -26,10 +23,6 @@ const TYPICAL_ENTRY_BYTES: u64 = 4096;
 /// The default limit for the total size of values that no checkpoint has saved yet. Offline tools
 /// use this default.
 const UNSAVED_BYTES_MAX: u64 = 128 << 20;
-
-/// A callback for a fatal error of a block file. It receives the failure just before the
-/// thread panics.
-pub type FailureReport = Arc<dyn Fn(Failure) + Send + Sync>;
 
 /// A cache key: a position in a block file. The cached entry is either the single value at that
 /// position, or all values of the block that starts there.
@@ -57,7 +50,6 @@ pub struct ValueCache {
     pub(super) unsaved_bytes_max: u64,
     pub(crate) files_max: usize,
     pub(super) metrics: CacheMetrics,
-    on_failure: FailureReport,
 }
 
 impl fmt::Debug for ValueCache {
@@ -67,11 +59,11 @@ impl fmt::Debug for ValueCache {
 }
 
 impl ValueCache {
-    /// A cache of at most `budget_bytes`. `on_failure` is called when a value cannot be read.
+    /// A cache of at most `budget_bytes`.
     ///
     /// # Panics
     /// Never: the options are always valid.
-    pub fn new(budget_bytes: u64, metrics: CacheMetrics, on_failure: FailureReport) -> Self {
+    pub fn new(budget_bytes: u64, metrics: CacheMetrics) -> Self {
         let shards = (budget_bytes / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX);
         let entry_count = usize::try_from(budget_bytes / TYPICAL_ENTRY_BYTES).unwrap_or(usize::MAX);
         let options = OptionsBuilder::new()
@@ -84,13 +76,7 @@ impl ValueCache {
         let hasher = BuildHasherDefault::default();
         let parts =
             Cache::with_options(options, EntryWeighter, hasher, DefaultLifecycle::default());
-        Self {
-            parts,
-            unsaved_bytes_max: UNSAVED_BYTES_MAX,
-            files_max: usize::MAX,
-            metrics,
-            on_failure,
-        }
+        Self { parts, unsaved_bytes_max: UNSAVED_BYTES_MAX, files_max: usize::MAX, metrics }
     }
 
     /// Sets the limit for the total size of values that must stay in memory because no checkpoint
@@ -106,10 +92,9 @@ impl ValueCache {
         Self { files_max, ..self }
     }
 
-    /// Creates a cache for tests and tools, which exports no metrics. Reading a damaged file
-    /// panics.
+    /// Creates a cache for tests and tools, which exports no metrics.
     pub fn without_metrics(budget_bytes: u64) -> Self {
-        Self::new(budget_bytes, CacheMetrics::default(), Arc::new(|_| {}))
+        Self::new(budget_bytes, CacheMetrics::default())
     }
 
     /// The memory that the cache uses now.
@@ -123,13 +108,6 @@ impl ValueCache {
 
     pub(super) fn insert(&self, id: PartId, part: Bytes) {
         self.parts.insert(id, part);
-    }
-
-    /// Reports why the process must end, and panics.
-    pub(super) fn fail(&self, failure: Failure) -> ! {
-        let reason = failure.reason.clone();
-        (self.on_failure)(failure);
-        panic!("{reason}");
     }
 }
 

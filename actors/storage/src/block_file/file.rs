@@ -13,9 +13,8 @@ use parking_lot::Mutex;
 
 use super::WaitPolicy;
 use super::cache::{PartId, ValueCache};
-use crate::damage::WAYS_OUT;
+use crate::damage::{Damage, DamagedRange};
 use crate::disk::{Disk, DiskFile, RealDisk};
-use crate::failure::{Failure, is_disk_full};
 
 const PREFIX: &str = "blocks-";
 
@@ -70,13 +69,12 @@ impl BlockFiles {
     ///
     /// # Errors
     /// When the directory cannot be used.
-    pub fn for_import(dir: &Path) -> io::Result<Arc<Self>> {
-        let disk = RealDisk { unsafe_no_fsync: false };
+    pub fn for_import(disk: &RealDisk, dir: &Path) -> io::Result<Arc<Self>> {
         disk.create_dir(dir)?;
         let options = BlockFilesOptions { file_bytes: IMPORT_FILE_BYTES, is_paced: false };
         let cache_budget_bytes = 0;
         let cache = Arc::new(ValueCache::without_metrics(cache_budget_bytes));
-        Self::new(Arc::new(disk), dir, cache, options).map(Arc::new)
+        Self::new(Arc::new(disk.clone()), dir, cache, options).map(Arc::new)
     }
 
     /// Creates a handle for the block files in `dir`. The directory must exist.
@@ -100,6 +98,10 @@ impl BlockFiles {
         let next = files.numbers()?.last().map_or(1, |last| last + 1);
         files.next_number.store(next, Ordering::Relaxed);
         Ok(files)
+    }
+
+    pub(crate) fn disk(&self) -> &dyn Disk {
+        self.disk.as_ref()
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -141,12 +143,6 @@ impl BlockFiles {
     /// saved them yet.
     pub(crate) fn unsaved_bytes_max(&self) -> u64 {
         self.cache.unsaved_bytes_max
-    }
-
-    /// Ends the process because a file cannot be written.
-    pub(crate) fn fail_write(&self, error: &io::Error) -> ! {
-        let reason = format!("cannot write blocks in {}: {error}", self.dir.display());
-        self.cache.fail(Failure { reason, is_disk_full: is_disk_full(error) })
     }
 
     /// The disk space that is available for rewriting block files: the free space, minus the
@@ -271,7 +267,7 @@ impl Place {
         range: Range<usize>,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
-    ) -> Result<Bytes, W::Miss> {
+    ) -> Result<Bytes, W::Error> {
         let BlockFile { cache, .. } = &*self.file;
         let value_id = self.value_id(range.start);
         // The value may be cached as part of its whole block, or by itself.
@@ -293,7 +289,7 @@ impl Place {
         bytes: usize,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
-    ) -> Result<Bytes, W::Miss> {
+    ) -> Result<Bytes, W::Error> {
         if let Some(found) = self.file.cache.get(self.all_values_id()) {
             self.file.cache.metrics.hits.inc();
             return Ok(found);
@@ -301,8 +297,7 @@ impl Place {
         self.read(0..bytes, wait, is_valid)
     }
 
-    /// Reads a byte range of the block's values. Unlike the other reads, it verifies nothing, and
-    /// returns its error.
+    /// Reads a byte range of the block's values. Unlike the other reads, it verifies nothing.
     pub(crate) fn read_unchecked(&self, range: Range<usize>) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; range.len()];
         self.file.file.read_at(&mut bytes, self.at.values_offset + range.start as u64)?;
@@ -350,13 +345,13 @@ impl Place {
     }
 
     /// Reads a byte range of the block's values from the page cache, or from the disk if `wait`
-    /// permits that. Ends the process if the read fails, or if `is_valid` rejects the bytes.
+    /// permits that. The range is damaged if the read fails, or if `is_valid` rejects the bytes.
     fn read<W: WaitPolicy>(
         &self,
         range: Range<usize>,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
-    ) -> Result<Bytes, W::Miss> {
+    ) -> Result<Bytes, W::Error> {
         let BlockFile { file, cache, path, .. } = &*self.file;
         let offset = self.at.values_offset + range.start as u64;
         let timer = cache.metrics.read_seconds.start_timer();
@@ -373,7 +368,7 @@ impl Place {
             }
             Err(error) => Err(error),
         };
-        let reason = match read {
+        let cause = match read {
             Ok(bytes) if is_valid(&bytes) => {
                 cache.metrics.misses.inc();
                 return Ok(bytes.into());
@@ -381,10 +376,7 @@ impl Place {
             Ok(_) => "CRC mismatch".to_owned(),
             Err(error) => error.to_string(),
         };
-        cache.fail(Failure::from(format!(
-            "cannot read {} bytes at byte {offset} of {}: {reason}; {WAYS_OUT}",
-            range.len(),
-            path.display()
-        )))
+        let damaged = DamagedRange { path: path.clone(), offset, bytes: range.len(), cause };
+        Err(Damage::from(damaged).into())
     }
 }

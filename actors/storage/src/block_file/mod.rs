@@ -9,9 +9,8 @@
 //! them. The *value part* is read on demand, from the [`ValueCache`], the page cache or the disk.
 //! Each value is followed by its checksum, so that a single value can be read and verified.
 //!
-//! A file is written once, synced, and read back for verification. It never changes afterwards. If
-//! a file is unreadable or damaged, the process ends, because the member has lost part of the
-//! replicated state.
+//! A file is written once, synced, and read back for verification. It never changes afterwards. A
+//! read of an unreadable or damaged value returns a [`Damage`].
 
 mod cache;
 mod file;
@@ -21,27 +20,44 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
+use std::io;
+use std::path::PathBuf;
 
-pub use cache::{CacheMetrics, FailureReport, ValueCache};
+pub use cache::{CacheMetrics, ValueCache};
 pub(crate) use file::{BlockFile, Place, PlaceInFile};
 pub use file::{BlockFiles, BlockFilesOptions};
 pub(crate) use received::ReceivedFiles;
 pub(crate) use writer::BlockFileWriter;
 
+use crate::damage::Damage;
+
+/// Why the store cannot read or write its blocks. The cause lies in this member's disk, so other
+/// members do not get the same error.
+#[derive(Debug, thiserror::Error)]
+pub enum BlockError {
+    /// A needed value is damaged.
+    #[error(transparent)]
+    Damaged(#[from] Damage),
+    /// A new block file cannot be written.
+    #[error("cannot write blocks in {}: {source}", dir.display())]
+    Write {
+        /// The directory of the block files.
+        dir: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+}
+
 /// Whether a read may wait for the disk: [`MayWait`] or [`NoWait`].
-///
-/// With [`MayWait`], the error type is `Infallible`, so callers can write `let Ok(value) =
-/// read(wait);` without an `else`.
 pub trait WaitPolicy: Copy {
-    /// The error that a read returns if it needs the disk but must not wait.
-    type Miss;
+    /// The error of a read that gets no value.
+    type Error: From<Damage>;
 
     /// Asks for permission to wait for the disk.
     ///
     /// # Errors
     /// When the read must not wait.
-    fn permission(self) -> Result<MayWait, Self::Miss>;
+    fn permission(self) -> Result<MayWait, Self::Error>;
 
     /// Whether the read may wait for the disk.
     fn may_wait(self) -> bool {
@@ -68,9 +84,9 @@ impl MayWait {
 }
 
 impl WaitPolicy for MayWait {
-    type Miss = Infallible;
+    type Error = Damage;
 
-    fn permission(self) -> Result<MayWait, Infallible> {
+    fn permission(self) -> Result<MayWait, Damage> {
         Ok(self)
     }
 }
@@ -81,7 +97,7 @@ impl WaitPolicy for MayWait {
 pub struct NoWait;
 
 impl WaitPolicy for NoWait {
-    type Miss = NotInMemory;
+    type Error = NotInMemory;
 
     fn permission(self) -> Result<MayWait, NotInMemory> {
         Err(NotInMemory)
@@ -92,3 +108,10 @@ impl WaitPolicy for NoWait {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a value must be read from the disk")]
 pub struct NotInMemory;
+
+/// The caller repeats the read with [`MayWait`], and then gets the damage.
+impl From<Damage> for NotInMemory {
+    fn from(_: Damage) -> Self {
+        Self
+    }
+}

@@ -1,12 +1,10 @@
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
 use super::*;
 use crate::disk::Disk;
-use crate::failure::Failure;
 use crate::sim::SimDisk;
 
 const DIR: &str = "/snap";
@@ -72,22 +70,12 @@ fn removed_file_can_be_read_while_it_is_in_use() {
 }
 
 #[test]
-fn damage_is_reported_with_file_and_offset() {
-    let disk = SimDisk::new();
-    let files = files(&disk, 0);
+fn damage_is_returned_with_file_and_offset() {
+    let files = files(&SimDisk::new(), 0);
     let place = write(&files, &[("keys 1", "values 1"), ("keys 2", "values 2")]).remove(1);
-    let was_reported = Arc::new(AtomicBool::new(false));
-    let reported = Arc::clone(&was_reported);
-    let on_failure = move |Failure { reason, .. }| {
-        assert!(reason.contains("at byte 8 of /snap/blocks-0000000000000001"), "{reason}");
-        reported.store(true, Ordering::Relaxed);
-    };
-    let cache = ValueCache::new(0, CacheMetrics::default(), Arc::new(on_failure));
-    let options = BlockFilesOptions { file_bytes: 1000, is_paced: false };
-    let dir = Path::new(DIR);
-    let reopened = BlockFiles::new(Arc::new(disk), dir, Arc::new(cache), options).unwrap();
-    let place = Place { file: reopened.open(place.file.number).unwrap(), ..place };
-    let read = std::panic::AssertUnwindSafe(|| place.read_values(8, WAIT, |_| false));
-    assert!(std::panic::catch_unwind(read).is_err());
-    assert!(was_reported.load(Ordering::Relaxed));
+    let damage = place.read_values(8, WAIT, |_| false).unwrap_err();
+    assert_eq!(
+        damage.range().to_string(),
+        "cannot read 8 bytes at byte 8 of /snap/blocks-0000000000000001: CRC mismatch"
+    );
 }

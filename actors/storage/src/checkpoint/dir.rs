@@ -32,6 +32,10 @@ impl CheckpointDir {
         &self.dir
     }
 
+    pub(crate) fn disk(&self) -> &dyn Disk {
+        self.disk.as_ref()
+    }
+
     /// The path of a file.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::block_file::BlockError;
 use crate::damage::{WAYS_OUT, with_advice};
 use crate::failure::is_disk_full;
 use crate::pinned;
@@ -82,6 +83,17 @@ pub enum StoreError {
     Crash,
 }
 
+impl From<BlockError> for StoreError {
+    fn from(error: BlockError) -> Self {
+        match error {
+            BlockError::Damaged(damage) => {
+                Self::damaged(&damage.range().path, None, damage.range().problem())
+            }
+            BlockError::Write { dir, source } => Self::io("write blocks in", &dir)(source),
+        }
+    }
+}
+
 impl StoreError {
     /// For `map_err`: adds the action and the path to an I/O error.
     pub(crate) fn io<'a>(
@@ -96,12 +108,23 @@ impl StoreError {
         matches!(self, Self::Io { source, .. } if is_disk_full(source))
     }
 
+    /// Whether the system has refused to change a file, although the disk itself works.
+    pub(crate) fn is_refusal(&self) -> bool {
+        let Self::Io { source, .. } = self else { return false };
+        let lacks_descriptors = matches!(source.raw_os_error(), Some(libc::EMFILE | libc::ENFILE));
+        let is_unwritable = matches!(
+            source.kind(),
+            io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem
+        );
+        is_disk_full(source) || is_unwritable || lacks_descriptors
+    }
+
     pub(crate) fn missing(path: &Path) -> Self {
         Self::damaged(path, None, "it is missing")
     }
 
     /// Whether a write can fail with this error when its files are taken away.
-    pub(crate) fn may_be_loss(&self) -> bool {
+    pub fn may_be_loss(&self) -> bool {
         match self {
             Self::Io { source, .. } => pinned::is_path_error(source),
             _ => matches!(self, Self::VolumeDamaged { .. } | Self::Engine { .. }),

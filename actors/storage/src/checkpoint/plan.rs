@@ -96,11 +96,11 @@ fn least_used_files(files: &[FileUse], limits: Limits) -> Vec<u64> {
 fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTreeSet<u64> {
     // A file is a candidate if gaps make up more than this many tenths of its size.
     let gap_tenths_max = match reclaim {
-        Reclaim::Paced => 5,
+        Reclaim::Paced | Reclaim::Brief => 5,
         Reclaim::Stepwise | Reclaim::All => 1,
     };
     let mut budget = match reclaim {
-        Reclaim::Paced | Reclaim::Stepwise => limits.rewrite_bytes,
+        Reclaim::Paced | Reclaim::Brief | Reclaim::Stepwise => limits.rewrite_bytes,
         Reclaim::All => u64::MAX,
     };
     let has_large_gaps = |file: &&FileUse| {

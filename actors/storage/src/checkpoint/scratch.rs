@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::StoreError;
 use super::volume::Checksum;
-use crate::disk::private_dir;
+use crate::disk::{Disk, RealDisk, private_dir};
 
 const NAME: &str = "stage";
 pub(super) const DB: &str = "db";
@@ -38,6 +38,7 @@ pub(super) struct ScratchDir {
     parent: PathBuf,
     /// Keeps the path `dir` valid.
     _open_parent: File,
+    disk: RealDisk,
     dir: PathBuf,
     db: File,
 }
@@ -45,26 +46,26 @@ pub(super) struct ScratchDir {
 impl ScratchDir {
     /// Creates an empty scratch directory in `dir`. Any previous scratch directory in `dir` is
     /// removed, so only one may be in use at a time.
-    pub(super) fn create(dir: &Path) -> Result<Self, StoreError> {
-        remove(dir)?;
+    pub(super) fn create(disk: &RealDisk, dir: &Path) -> Result<Self, StoreError> {
+        remove(disk, dir)?;
         let parent = dir.join(NAME);
         private_dir().create(&parent).map_err(StoreError::io("create", &parent))?;
-        Self::create_in(parent)
+        Self::create_in(disk, parent)
     }
 
     /// Creates a scratch directory in `dir`, with a random name and with access only for its owner.
     /// This is safe even if `dir` is shared with other users and members, as `/tmp` is.
-    pub(super) fn create_private(dir: &Path) -> Result<Self, StoreError> {
+    pub(super) fn create_private(disk: &RealDisk, dir: &Path) -> Result<Self, StoreError> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("castd-").permissions(Permissions::from_mode(0o700));
         let parent = builder.tempdir_in(dir).map_err(StoreError::io("create", dir))?;
         // `keep` stops `tempfile` from removing the directory. `ScratchDir` removes it on drop.
-        Self::create_in(parent.keep())
+        Self::create_in(disk, parent.keep())
     }
 
     /// Creates a numbered directory in `parent`, and an empty database file in that directory. If
     /// possible, the file is kept in memory instead of on disk.
-    fn create_in(parent: PathBuf) -> Result<Self, StoreError> {
+    fn create_in(disk: &RealDisk, parent: PathBuf) -> Result<Self, StoreError> {
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("sled-{number}");
         let dir = parent.join(&name);
@@ -79,7 +80,7 @@ impl ScratchDir {
         let by_descriptor =
             PathBuf::from(format!("/proc/self/fd/{}/{name}", open_parent.as_raw_fd()));
         let dir = if by_descriptor.metadata().is_ok() { by_descriptor } else { dir };
-        Ok(Self { parent, _open_parent: open_parent, dir, db })
+        Ok(Self { parent, _open_parent: open_parent, disk: disk.clone(), dir, db })
     }
 
     /// The directory for sled.
@@ -128,7 +129,7 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        if let Err(error) = remove_dir(&self.parent) {
+        if let Err(error) = remove_dir(&self.disk, &self.parent) {
             // Harmless: creating the next scratch directory removes this directory first.
             tracing::debug!(%error, "failed to remove scratch directory of checkpoint");
         }
@@ -146,16 +147,16 @@ fn retry_interrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<
 }
 
 /// Removes a directory with its content.
-pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
+pub(super) fn remove_dir(disk: &RealDisk, dir: &Path) -> io::Result<()> {
     // Fail if the data directory was replaced, because `dir` could then belong to another member.
-    crate::pinned::check(dir)?;
+    disk.check(dir)?;
     std::fs::remove_dir_all(dir)
 }
 
 /// Removes the scratch directory that a crash may have left in `dir`.
-pub(super) fn remove(dir: &Path) -> Result<(), StoreError> {
+pub(super) fn remove(disk: &RealDisk, dir: &Path) -> Result<(), StoreError> {
     let dir = dir.join(NAME);
-    match remove_dir(&dir) {
+    match remove_dir(disk, &dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", &dir)(e)),
         _ => Ok(()),
     }
@@ -187,7 +188,7 @@ fn sled_does_not_create_a_moved_directory_anew() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("snap");
     std::fs::create_dir(&dir).unwrap();
-    let scratch = ScratchDir::create(&dir).unwrap();
+    let scratch = ScratchDir::create(&RealDisk::default(), &dir).unwrap();
     std::fs::rename(&dir, root.path().join("moved")).unwrap();
     sled::Config::new().path(scratch.dir()).temporary(true).open().unwrap();
     assert!(!dir.try_exists().unwrap());

@@ -13,6 +13,7 @@ use super::store::{
 use super::volume_store::VolumeStore;
 use crate::block_file::{BlockFiles, BlockFilesOptions, ValueCache};
 use crate::disk::{Disk, RealDisk};
+use crate::pinned::DirFault;
 
 /// Options of a [`SledStore`].
 #[derive(Clone, Copy, Debug)]
@@ -56,11 +57,12 @@ impl SledStore {
     /// # Errors
     /// When the directory cannot be used, or the checkpoint is damaged or of a newer format.
     pub fn open(
+        disk: &RealDisk,
         dir: &Path,
         options: SledStoreOptions,
         cache: Arc<ValueCache>,
     ) -> Result<Self, StoreError> {
-        Self::open_with(dir, options, cache, None)
+        Self::open_with(disk.clone(), dir, options, cache, None)
     }
 
     /// Opens the checkpoint in `dir` only to load it. Changes nothing there, and needs no lock.
@@ -72,19 +74,28 @@ impl SledStore {
         read_only: ReadOnly,
         cache: Arc<ValueCache>,
     ) -> Result<Self, StoreError> {
-        Self::open_with(dir, SledStoreOptions::default(), cache, Some(read_only))
+        Self::open_with(
+            RealDisk::default(),
+            dir,
+            SledStoreOptions::default(),
+            cache,
+            Some(read_only),
+        )
     }
 
     fn open_with(
+        disk: RealDisk,
         dir: &Path,
         options: SledStoreOptions,
         cache: Arc<ValueCache>,
         read_only: Option<ReadOnly>,
     ) -> Result<Self, StoreError> {
         let SledStoreOptions { file_bytes, rewrite_bytes, is_paced } = options;
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk { unsafe_no_fsync: false });
+        let is_read_only = read_only.is_some();
+        let volumes = Box::new(SledVolumes { disk: disk.clone(), root: dir.to_owned(), read_only });
+        let disk: Arc<dyn Disk> = Arc::new(disk);
         let checkpoints = CheckpointDir::new(Arc::clone(&disk), dir);
-        let open = if read_only.is_some() {
+        let open = if is_read_only {
             VolumeStore::open_to_read
         } else {
             checkpoints.create()?;
@@ -94,7 +105,6 @@ impl SledStore {
         let file_options = BlockFilesOptions { file_bytes, is_paced };
         let files =
             BlockFiles::new(disk, dir, cache, file_options).map_err(StoreError::io("list", dir))?;
-        let volumes = Box::new(SledVolumes { root: dir.to_owned(), read_only });
         open(checkpoints, volumes, Arc::new(files), limits).map(Self)
     }
 }
@@ -110,6 +120,10 @@ impl CheckpointStore for SledStore {
 
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
         self.0.write(job)
+    }
+
+    fn dir_fault(&self) -> Option<DirFault> {
+        self.0.dir_fault()
     }
 
     fn close_removed_files(&mut self) {

@@ -21,7 +21,7 @@ use super::volume::{
     CONF_BYTES_MAX, Checksum, NewVolume, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, VolumeEntry,
     VolumeFiles, VolumeLayout, VolumeVisitor, Volumes, check_file, name_of, read_pieces,
 };
-use crate::disk::{private_dir, private_file};
+use crate::disk::{Disk, RealDisk, private_dir, private_file};
 
 /// An in-memory file system (tmpfs) that is also available in containers. It holds the scratch
 /// directory when the disk is full.
@@ -30,6 +30,7 @@ const MEMORY_DIR: &str = "/dev/shm";
 /// Stores each volume of a checkpoint as a directory with the files of one sled database.
 #[derive(Debug)]
 pub(super) struct SledVolumes {
+    pub(super) disk: RealDisk,
     pub(super) root: PathBuf,
     pub(super) read_only: Option<ReadOnly>,
 }
@@ -44,10 +45,10 @@ impl Volumes for SledVolumes {
     fn create(&self, number: u64, layout: &VolumeLayout) -> Result<Box<dyn NewVolume>, StoreError> {
         let dir = self.dir_of(number);
         let segment_bytes = segment_bytes_for(layout);
-        let scratch = ScratchDir::create(&self.root)?;
+        let scratch = ScratchDir::create(&self.disk, &self.root)?;
         let engine = Engine::open(&scratch, segment_bytes, &dir)?;
         insert_keys(&engine, layout.pieces)?;
-        Ok(Box::new(NewDatabase { dir, segment_bytes, engine, scratch }))
+        Ok(Box::new(NewDatabase { disk: self.disk.clone(), dir, segment_bytes, engine, scratch }))
     }
 
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError> {
@@ -62,12 +63,12 @@ impl Volumes for SledVolumes {
             let engine = Engine::open(&scratch, entry.segment_bytes, &dir)?;
             Ok::<_, StoreError>((engine, scratch))
         };
-        let open_in = |dir: &Path| open_copy(ScratchDir::create_private(dir));
+        let open_in = |dir: &Path| open_copy(ScratchDir::create_private(&self.disk, dir));
         let open_elsewhere =
             || open_in(Path::new(MEMORY_DIR)).or_else(|_| open_in(&std::env::temp_dir()));
         let (engine, _scratch) = match &self.read_only {
             Some(read_only) => open_elsewhere().or_else(|_| open_in(&read_only.scratch_dir))?,
-            None => match open_copy(ScratchDir::create(&self.root)) {
+            None => match open_copy(ScratchDir::create(&self.disk, &self.root)) {
                 // A member must be able to start on a full disk, so try other file systems.
                 Err(error) if error.is_disk_full() => open_elsewhere().or(Err(error))?,
                 opened => opened?,
@@ -85,11 +86,11 @@ impl Volumes for SledVolumes {
 
     fn remove(&self, number: u64) -> Result<(), StoreError> {
         let dir = self.dir_of(number);
-        scratch::remove_dir(&dir).map_err(StoreError::io("remove", &dir))
+        scratch::remove_dir(&self.disk, &dir).map_err(StoreError::io("remove", &dir))
     }
 
     fn remove_temporary(&self) -> Result<(), StoreError> {
-        scratch::remove(&self.root)
+        scratch::remove(&self.disk, &self.root)
     }
 }
 
@@ -197,6 +198,7 @@ fn insert_keys(engine: &Engine, pieces: u32) -> Result<(), StoreError> {
 
 /// A database that is being written, in the scratch directory.
 struct NewDatabase {
+    disk: RealDisk,
     dir: PathBuf,
     segment_bytes: u32,
     engine: Engine,
@@ -211,17 +213,16 @@ impl NewVolume for NewDatabase {
 
     /// Copies the finished database to the volume's directory.
     fn finish(self: Box<Self>) -> Result<VolumeFiles, StoreError> {
-        let Self { dir, segment_bytes, mut engine, scratch } = *self;
+        let Self { disk, dir, segment_bytes, mut engine, scratch } = *self;
         engine.run(|db| db.flush())?;
         check_no_blobs(&scratch, &dir)?;
         let conf_path = scratch.dir().join(CONF);
         let conf_bytes = std::fs::read(&conf_path).map_err(StoreError::io("read", &conf_path))?;
         engine.close()?;
-        // Fail if the data directory was replaced since the process opened it.
-        crate::pinned::check(&dir).map_err(StoreError::io("create", &dir))?;
+        disk.check(&dir).map_err(StoreError::io("create", &dir))?;
         private_dir().create(&dir).map_err(StoreError::io("create", &dir))?;
-        let db = write_file(&dir.join(DB), |write| scratch.read_db(write))?;
-        let conf = write_file(&dir.join(CONF), |write| write(&conf_bytes))?;
+        let db = write_file(&disk, &dir.join(DB), |write| scratch.read_db(write))?;
+        let conf = write_file(&disk, &dir.join(CONF), |write| write(&conf_bytes))?;
         let synced = File::open(&dir).and_then(|dir| dir.sync_all());
         synced.map_err(StoreError::io("fsync", &dir))?;
         Ok(VolumeFiles { segment_bytes, db, conf })
@@ -251,11 +252,11 @@ type Write<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), StoreError>;
 /// The file is then dropped from the page cache, so that reading it back verifies the bytes on the
 /// disk.
 fn write_file(
+    disk: &RealDisk,
     path: &Path,
     content: impl FnOnce(Write<'_>) -> Result<(), StoreError>,
 ) -> Result<Checksum, StoreError> {
-    // Fail if the data directory was replaced since the process opened it.
-    crate::pinned::check(path).map_err(StoreError::io("create", path))?;
+    disk.check(path).map_err(StoreError::io("create", path))?;
     let mut file =
         private_file().create_new(true).open(path).map_err(StoreError::io("create", path))?;
     let mut length = 0;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::StoreError;
 use crate::block_file::BlockFiles;
 use crate::mvcc::{LogBlock, SavedBlocks, View};
+use crate::pinned::DirFault;
 use crate::{LogIndex, Term};
 
 /// How aggressively a checkpoint rewrites block files to free disk space. Blocks that are no longer
@@ -19,6 +20,8 @@ pub enum Reclaim {
     /// number of bytes.
     #[default]
     Paced,
+    /// As [`Self::Paced`], but with a much lower limit, because a stopping member has little time.
+    Brief,
     /// Rewrite a file if more than a tenth of it is unused. Each checkpoint copies only a limited
     /// number of bytes. So this mode needs little free disk space, and does not delay the next
     /// checkpoint.
@@ -40,10 +43,10 @@ pub struct CheckpointJob {
     /// How aggressively to rewrite old block files to free disk space.
     pub reclaim: Reclaim,
     /// Whether to write at full speed, instead of pausing to leave disk time to the WAL. Set for a
-    /// snapshot from the leader, because the snapshot is not acknowledged until its checkpoint is
-    /// durable.
+    /// snapshot from the leader, which is not acknowledged until its checkpoint is durable. Also set
+    /// when the member stops.
     pub is_urgent: bool,
-    /// Whether the checkpoint is only meant to free memory or disk space. If the disk is full, an
+    /// Whether the member can go on without the checkpoint. If the disk is full or unwritable, an
     /// optional checkpoint is abandoned instead of failing.
     pub is_optional: bool,
     /// A read-only snapshot of the key-value store, with the records to save. Call
@@ -78,8 +81,8 @@ pub struct CheckpointWritten {
     pub files: usize,
     /// Number of block files written for this checkpoint.
     pub files_written: usize,
-    /// True if an optional checkpoint was abandoned because the disk was full. The other fields
-    /// then describe the previous checkpoint.
+    /// True if the checkpoint was abandoned, because it is optional and the disk has refused it, or
+    /// because a directory is lost. The other fields then describe the previous checkpoint.
     pub is_abandoned: bool,
     /// Size of the checkpoint on disk, not counting obsolete files.
     pub disk_bytes: u64,
@@ -119,9 +122,14 @@ pub trait CheckpointStore: Send {
     /// Writes a checkpoint and returns when it is durable.
     ///
     /// # Errors
-    /// When the checkpoint could not be made durable. The previous checkpoint is intact, but do not
-    /// retry after a failed fsync: stop the member.
+    /// When the checkpoint could not be made durable. The previous checkpoint is intact, but try
+    /// again only if the error [may be a loss](StoreError::may_be_loss), never after a failed fsync.
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError>;
+
+    /// Why checkpoints are abandoned, if a directory of the member is lost.
+    fn dir_fault(&self) -> Option<DirFault> {
+        None
+    }
 
     /// Closes the files that were removed and that no reader uses any more. The file system frees
     /// their space only when they are closed.

@@ -20,7 +20,7 @@ use crate::mvcc::{HashKv, Store, StoreMeta};
 use crate::{LogIndex, Term};
 
 pub(super) fn real_dir(dir: &Path) -> CheckpointDir {
-    CheckpointDir::new(Arc::new(RealDisk { unsafe_no_fsync: false }), dir)
+    CheckpointDir::new(Arc::new(RealDisk::default()), dir)
 }
 
 /// Pseudorandom bytes that differ between seeds.
@@ -54,7 +54,7 @@ fn filled(keys: u64, length: usize) -> Store {
 fn compact(store: &mut Store) {
     let revision = store.revision();
     store.compact(&CompactionRequest { revision, physical: true }).unwrap();
-    while !store.scrub(100).done {}
+    while !store.scrub(100).unwrap().done {}
 }
 
 fn meta(store: &Store) -> StoreMeta {
@@ -83,7 +83,12 @@ fn small_options() -> SledStoreOptions {
 }
 
 fn try_open(dir: &Path) -> Result<SledStore, StoreError> {
-    SledStore::open(dir, small_options(), Arc::new(ValueCache::without_metrics(2000)))
+    SledStore::open(
+        &RealDisk::default(),
+        dir,
+        small_options(),
+        Arc::new(ValueCache::without_metrics(2000)),
+    )
 }
 
 fn open(dir: &Path) -> SledStore {
@@ -113,6 +118,26 @@ fn load(checkpoints: &mut dyn CheckpointStore) -> Result<Option<(u64, Store)>, S
 fn hash(store: &Store) -> HashKv {
     let view = store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default()));
     view.hash_kv(0, MayWait::writer()).unwrap()
+}
+
+#[test]
+fn many_small_checkpoints_leave_few_files_and_blocks() {
+    let disk = crate::sim::SimDisk::new();
+    let mut checkpoints = crate::sim::open_checkpoints(&disk, Path::new("/snap")).unwrap();
+    let mut store = Store::default();
+    for index in 1..=1000 {
+        put(&mut store, index..index + 1, 1);
+        store.merge_tiny_blocks();
+        while !store.scrub(100).unwrap().done {}
+        let written = checkpoints.write(&job(index, &mut store)).unwrap();
+        store.blocks_saved(&written.saved);
+        assert!(written.files < 32, "{} files at {index}", written.files);
+    }
+    let blocks = job(1000, &mut store).view.blocks().count();
+    assert!(blocks < 64, "{blocks} blocks");
+    let mut reopened = crate::sim::open_checkpoints(&disk, Path::new("/snap")).unwrap();
+    let (_, loaded) = load(reopened.as_mut()).unwrap().unwrap();
+    assert_eq!(hash(&loaded), hash(&store));
 }
 
 #[test]
@@ -303,8 +328,8 @@ fn check_damaged(dir: &Path, expected: HashKv) -> Result<(), String> {
         Ok(None) => panic!("the checkpoint was not found"),
         Err(error) => Err(error.to_string()),
         Ok(Some((_, loaded))) => {
-            let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| hash(&loaded)));
-            read.map_err(|panic| panic.downcast_ref::<String>().unwrap().clone())
+            let view = loaded.view(LogIndex::new(1), Term::new(1), Arc::default());
+            view.hash_kv(0, MayWait::writer()).map_err(|error| error.to_string())
         }
     };
     match checked {
@@ -517,7 +542,7 @@ fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
         }
         store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
         while store.is_marking() {
-            store.scrub(1000);
+            store.scrub(1000).unwrap();
         }
         let second = checkpoints.write(&job(2, &mut store)).unwrap();
         store.blocks_saved(&second.saved);

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -24,7 +24,7 @@ use super::volume::{self, VolumeEntry, Volumes};
 use crate::block_file::{BlockFile, BlockFiles, Place};
 use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
-use crate::pinned::{self, NeededFile};
+use crate::pinned::{DirFault, NeededFile};
 use crate::{LogIndex, Revision, Term};
 
 /// If the values that are not on disk yet exceed this size, a checkpoint is written at full speed
@@ -32,10 +32,8 @@ use crate::{LogIndex, Revision, Term};
 /// checkpoint is done.
 const UNSAVED_BYTES_MAX: u64 = 40 << 20;
 
-/// `rm -r` can make a checkpoint fail before the directory counts as lost. So the checkpoint is
-/// repeated this often, before its error ends the member.
-const LOST_RETRIES_MAX: u32 = 8;
-const LOST_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A checkpoint with [`Reclaim::Brief`] copies at most the usual limit divided by this number.
+const BRIEF_REWRITE_DIVISOR: u64 = 8;
 
 /// The implementation of [`CheckpointStore`]. It works with any [`Volumes`] backend: sled, or plain
 /// files on a simulated disk. Only one process at a time may open the store's directory.
@@ -239,11 +237,13 @@ impl VolumeStore {
     /// The number of bytes that a job may write when it rewrites block files to reclaim their
     /// unused space.
     fn room_bytes(&self, job: &CheckpointJob) -> u64 {
+        let room_bytes = || self.files.room_to_rewrite(job.view.unsaved_bytes());
         match job.reclaim {
             // `Reclaim::All` is used by an offline command on a stopped member. No limit is needed:
             // a full disk only makes that command fail.
             Reclaim::All => u64::MAX,
-            _ => self.files.room_to_rewrite(job.view.unsaved_bytes()),
+            Reclaim::Brief => room_bytes().min(self.limits.rewrite_bytes / BRIEF_REWRITE_DIVISOR),
+            Reclaim::Paced | Reclaim::Stepwise => room_bytes(),
         }
     }
 
@@ -283,8 +283,7 @@ impl VolumeStore {
             // A block without a place is not on disk yet.
             place.is_none_or(|place| rewrite.contains(&place.file.number))
         });
-        let saved = SavedBlocks::write(&self.files, to_write, is_urgent);
-        let saved = saved.map_err(self.io("write blocks in"))?;
+        let saved = SavedBlocks::write(&self.files, to_write, is_urgent)?;
         self.crash_point()?;
         Ok(saved)
     }
@@ -321,7 +320,7 @@ impl VolumeStore {
     ) -> Result<CheckpointWritten, StoreError> {
         let Some(NewFiles { saved, files, manifest, manifest_file }) = self.write_what_fits(job)?
         else {
-            return Ok(CheckpointWritten { is_abandoned: true, ..self.report_current(started) });
+            return Ok(self.report_abandoned(started));
         };
         let is_new = |file: &&Arc<BlockFile>| !self.listed.contains_key(&file.number);
         let new_files: Vec<&Arc<BlockFile>> = files.values().filter(is_new).collect();
@@ -336,7 +335,13 @@ impl VolumeStore {
         self.meta = job.meta.clone();
         let took = started.elapsed();
         self.declare_needed_files(Some(manifest_file));
-        self.remove_unlisted(&previous_files)?;
+        match self.remove_unlisted(&previous_files) {
+            // The next checkpoint removes these files.
+            Err(error) if error.is_refusal() || error.may_be_loss() => {
+                tracing::warn!(%error, "cannot remove the files of the previous checkpoint");
+            }
+            removed => removed?,
+        }
         // Keep the removed files open until their last reader is done.
         for file in previous_files.into_values() {
             if !self.listed.contains_key(&file.number) {
@@ -354,32 +359,39 @@ impl VolumeStore {
         })
     }
 
-    /// Writes the files of a checkpoint. If the disk is full, an optional job is abandoned and the
-    /// result is `None`. Any other job is tried again without rewriting old block files.
+    /// Writes the files of a checkpoint. If the disk refuses them, an optional job is abandoned and
+    /// the result is `None`. On a full disk, any other job is tried again without rewriting old
+    /// block files.
     fn write_what_fits(&mut self, job: &CheckpointJob) -> Result<Option<NewFiles>, StoreError> {
         let error = match self.write_files(job, self.room_bytes(job)) {
-            Err(error) if error.is_disk_full() && job.reclaim != Reclaim::All => error,
+            // Without a manifest, the files of the failed attempt cannot be removed: the manifest
+            // may have been lost, and other files are then still needed.
+            Err(error) if error.is_refusal() && self.manifest.is_some() => error,
             written => return written.map(Some),
         };
-        let plan_with_room = self.plan(job, u64::MAX)?;
-        let plan_without_room = self.plan(job, 0)?;
-        let can_skip_rewrites = plan_with_room != plan_without_room;
-        let can_write_less = job.is_optional || can_skip_rewrites;
-        // The files of the failed attempt are removed below. Without a manifest, no file may be
-        // removed, because the manifest may have been lost.
-        if self.manifest.is_none() || !can_write_less {
+        if job.is_optional {
+            tracing::warn!(%error, "the disk has refused a checkpoint");
+            return match self.remove_failed_attempt() {
+                Err(error) if !error.is_refusal() => Err(error),
+                _ => Ok(None),
+            };
+        }
+        let can_skip_rewrites = error.is_disk_full()
+            && job.reclaim != Reclaim::All
+            && self.plan(job, u64::MAX)? != self.plan(job, 0)?;
+        if !can_skip_rewrites {
             return Err(error);
         }
         tracing::warn!(%error, "the disk has no room to rewrite block files");
+        self.remove_failed_attempt()?;
+        self.write_files(job, 0).map(Some)
+    }
+
+    fn remove_failed_attempt(&self) -> Result<(), StoreError> {
         manifest::remove_temporary(&self.dir)?;
         self.remove_unlisted(&BTreeMap::new())?;
         // Some file systems free the space of removed files only after a sync.
-        self.dir.sync()?;
-        if job.is_optional {
-            return Ok(None);
-        }
-        // Try again, with no room for rewrites.
-        self.write_files(job, 0).map(Some)
+        self.dir.sync()
     }
 
     /// Writes all files of a checkpoint. The manifest gets a temporary name, so the checkpoint has
@@ -434,6 +446,10 @@ impl VolumeStore {
             disk_bytes: self.disk_bytes(),
             saved: SavedBlocks::default(),
         }
+    }
+
+    fn report_abandoned(&self, started: Instant) -> CheckpointWritten {
+        CheckpointWritten { is_abandoned: true, ..self.report_current(started) }
     }
 
     /// Renames the temporary manifest into place, which makes `next` the current checkpoint.
@@ -513,25 +529,15 @@ impl CheckpointStore for VolumeStore {
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
         let started = Instant::now();
         self.check_job(job)?;
-        if !pinned::is_watched(self.dir.root()) {
-            return self.write_and_commit(job, started);
+        if self.dir_fault().is_some() {
+            return Ok(self.report_abandoned(started));
         }
-        let mut retries = 0;
-        loop {
-            if pinned::find_lost(self.dir.root()).is_none() {
-                match self.write_and_commit(job, started) {
-                    Err(error) if error.may_be_loss() && retries < LOST_RETRIES_MAX => retries += 1,
-                    written => return written,
-                }
-            } else if !job.is_urgent {
-                // An urgent job waits, because the log cannot go on without an installed snapshot.
-                return Ok(CheckpointWritten {
-                    is_abandoned: true,
-                    ..self.report_current(started)
-                });
-            }
-            std::thread::sleep(LOST_RETRY_INTERVAL);
-        }
+        self.write_and_commit(job, started)
+    }
+
+    fn dir_fault(&self) -> Option<DirFault> {
+        let disk = self.dir.disk();
+        if disk.is_watched(self.dir.root()) { disk.inspect() } else { None }
     }
 
     fn close_removed_files(&mut self) {

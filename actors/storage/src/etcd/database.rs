@@ -14,6 +14,7 @@ use serde_json::json;
 use super::v2_bucket;
 use crate::block_file::MayWait;
 use crate::cluster::{Alarm, SeparatelyEncoded};
+use crate::damage::Damage;
 use crate::log_entry::MemberJson;
 use crate::mvcc::{DamagedValues, LeaseMeta, StoreMeta, View};
 use crate::snapshot::Export;
@@ -47,23 +48,32 @@ type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 impl EtcdDatabase {
     /// Returns a writer for a backup of the state, in the database format of etcd `version`.
-    pub fn writer(export: Export, version: EtcdVersion) -> Writer<Self> {
+    ///
+    /// # Errors
+    /// When a value is damaged.
+    pub fn writer(export: Export, version: EtcdVersion) -> Result<Writer<Self>, Damage> {
         Self::writer_without(export, version, DamagedValues::default())
     }
 
     /// Like [`Self::writer`], but leaves out the records whose values are lost.
+    ///
+    /// # Errors
+    /// When a further value is damaged.
     pub fn writer_without(
         export: Export,
         version: EtcdVersion,
         damaged: DamagedValues,
-    ) -> Writer<Self> {
+    ) -> Result<Writer<Self>, Damage> {
         let (meta, view) = export.into_parts();
         Writer::new(Self { meta, view, version, damaged })
     }
 
     /// Returns a writer for the database of a member that will run etcd `version`. Unlike a backup,
     /// this database omits castd's bucket with the v2 keys, because etcd would never update it.
-    pub(super) fn member_writer(export: Export, version: EtcdVersion) -> Writer<Self> {
+    pub(super) fn member_writer(
+        export: Export,
+        version: EtcdVersion,
+    ) -> Result<Writer<Self>, Damage> {
         let (mut meta, view) = export.into_parts();
         meta.cluster.v2 = SeparatelyEncoded::default();
         Self::writer(Export::new(meta, view), version)
@@ -173,6 +183,8 @@ impl EtcdDatabase {
 }
 
 impl Buckets for EtcdDatabase {
+    type Error = Damage;
+
     fn names(&self) -> impl Iterator<Item = &str> {
         let names = [
             ALARMS,
@@ -191,7 +203,7 @@ impl Buckets for EtcdDatabase {
         names.into_iter().chain(v2_name)
     }
 
-    fn visit<E>(
+    fn visit<E: From<Damage>>(
         &self,
         bucket: &str,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
@@ -199,8 +211,11 @@ impl Buckets for EtcdDatabase {
         match bucket {
             KEYS => {
                 let mut value = Vec::new();
-                let records = self.view.readable_records(&self.damaged, MayWait::writer());
-                for record in records.filter(|record| self.view.survives_compaction(record)) {
+                for record in self.view.readable_records(&self.damaged, MayWait::writer()) {
+                    let record = record?;
+                    if !self.view.survives_compaction(&record) {
+                        continue;
+                    }
                     value.clear();
                     record.database_value().encode_raw(&mut value);
                     visit(&record.database_key(), &value)?;

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::damage::{Damage, WAYS_OUT};
+
 /// An error while reading or writing one of etcd's files.
 #[derive(Debug, thiserror::Error)]
 pub enum EtcdError {
@@ -27,6 +29,14 @@ pub enum EtcdError {
         /// The error of the operating system.
         source: io::Error,
     },
+}
+
+/// A value that is to be written into one of etcd's files is damaged in castd's files.
+impl From<Damage> for EtcdError {
+    fn from(damage: Damage) -> Self {
+        let range = damage.range();
+        Self::invalid(&range.path, format!("{}; {WAYS_OUT}", range.problem()))
+    }
 }
 
 impl EtcdError {

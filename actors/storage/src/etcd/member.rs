@@ -1,7 +1,7 @@
 //! Reads and writes the whole data directory of an etcd member: database, `.snap` files and WAL.
 
 use std::fs::File;
-use std::io::{BufWriter, Read, Write};
+use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,9 +15,10 @@ use crate::block_file::BlockFiles;
 use crate::cluster::ClusterState;
 use crate::disk::{private_dir, private_file};
 use crate::log_entry::{EntryError, decode_member_change, decode_request};
+use crate::mvcc::Record;
 use crate::snapshot::Export;
 use crate::wal::Identity;
-use crate::{EntryId, EtcdVersion, LogIndex, MemberId, Term};
+use crate::{EntryId, EtcdVersion, LogIndex, Term};
 
 /// Whether etcd has never applied an entry to the database in this directory.
 ///
@@ -27,6 +28,22 @@ pub fn has_unused_database(snap_dir: &Path) -> Result<bool, EtcdError> {
     let path = snap_dir.join("db");
     let is_empty = path.metadata().map_err(EtcdError::io("read", &path))?.len() == 0;
     Ok(is_empty || DatabaseFile::open(&path)?.is_unused()?)
+}
+
+/// The newest revision in the database. The log may have later writes.
+///
+/// # Errors
+/// When the database cannot be read.
+pub fn read_revision(snap_dir: &Path) -> Result<i64, EtcdError> {
+    let database = DatabaseFile::open(&snap_dir.join("db"))?;
+    let mut newest = database.compact_revision()?.max(1);
+    database.visit_records(|key, _| {
+        if let Some((revision, _)) = Record::parse_database_key(key) {
+            newest = newest.max(revision.main);
+        }
+        Ok(())
+    })?;
+    Ok(newest)
 }
 
 /// Whether etcd created the database, but failed during its first start, before it wrote a log.
@@ -53,22 +70,16 @@ pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdEr
 /// # Errors
 /// When the log is missing or damaged.
 pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
-    let Some(wal::LogFile { path, .. }) = wal::files(wal_dir)?.pop() else {
-        return Err(EtcdError::invalid(wal_dir, "it has no log of etcd"));
-    };
-    let mut head = Vec::new();
-    let mut log = wal::EtcdLog::default();
-    File::open(&path)
-        .and_then(|file| file.take(4096).read_to_end(&mut head))
-        .map_err(EtcdError::io("read", &path))?;
-    // Every WAL file begins with the ids. `head` may end in the middle of a later record, which
-    // causes an error that does not matter here.
-    let is_last_file = false;
-    let _ = wal::read_file(&path, &head.into(), is_last_file, &mut None, &mut log);
-    match log.member_id {
-        MemberId::NONE => Err(EtcdError::invalid(&path, "it is empty or cut short")),
-        member_id => Ok(Identity { cluster_id: log.cluster_id, member_id }),
+    let files = wal::files(wal_dir)?;
+    for file in files.iter().rev() {
+        if let Some(identity) = file.identity()? {
+            return Ok(identity);
+        }
     }
+    Err(match files.last() {
+        Some(file) => EtcdError::invalid(&file.path, "it is empty or cut short"),
+        None => EtcdError::invalid(wal_dir, "it has no log of etcd"),
+    })
 }
 
 /// Reads a stopped member's cluster id and member id from its log, and the members and alarms from
@@ -256,8 +267,8 @@ fn write_database(path: &Path, export: Export, version: EtcdVersion) -> Result<(
     let file = private_file().create_new(true).open(path).map_err(EtcdError::io("create", path))?;
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
     let write_error = EtcdError::io("write", path);
-    let database = EtcdDatabase::member_writer(export, version);
-    database.write(|bytes| file.write_all(bytes)).map_err(&write_error)?;
+    let database = EtcdDatabase::member_writer(export, version)?;
+    database.write(|bytes| file.write_all(bytes).map_err(&write_error))?;
     file.flush().map_err(&write_error)?;
     file.get_ref().sync_all().map_err(write_error)
 }

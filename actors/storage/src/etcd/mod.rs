@@ -37,7 +37,7 @@ pub use fuzz::{fuzz_log, fuzz_snapshot};
 pub use hash::StoredHistory;
 pub use import::{ImportedMember, ImportedStore, estimate_key_memory, read_store};
 pub use member::{
-    has_never_started, has_unused_database, read_cluster, read_identity, read_member, read_term,
-    write_member,
+    has_never_started, has_unused_database, read_cluster, read_identity, read_member,
+    read_revision, read_term, write_member,
 };
 pub use transfer::{DatabaseReceiver, write_snapshot};

@@ -21,6 +21,7 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 use super::*;
 use crate::block_file::{BlockFiles, MayWait};
 use crate::cluster::{Alarm, ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
+use crate::disk::RealDisk;
 use crate::log_entry::{conf_change, decode_member_change, decode_request, encode_request};
 use crate::mvcc::{LeaseMeta, Origin, Store, StoreMeta};
 use crate::rules::Rules;
@@ -123,7 +124,8 @@ fn write_with_log(dir: &Path, store: &Store, entries: Vec<Entry>, version: EtcdV
 fn back_up(store: &Store, path: &Path) {
     let mut file = fs::File::create(path).unwrap();
     EtcdDatabase::writer(export(store), EtcdVersion::V3_7)
-        .write(|bytes| file.write_all(bytes))
+        .unwrap()
+        .write(|bytes| file.write_all(bytes).map_err(Box::<dyn std::error::Error>::from))
         .unwrap();
 }
 
@@ -133,7 +135,7 @@ fn read(dir: &Path) -> Result<ImportedMember, EtcdError> {
 
 fn read_up_to(newest: EtcdVersion, dir: &Path) -> Result<ImportedMember, EtcdError> {
     let member_dir = dir.join("member");
-    let files = BlockFiles::for_import(&dir.join("import")).unwrap();
+    let files = BlockFiles::for_import(&RealDisk::default(), &dir.join("import")).unwrap();
     read_member(&member_dir.join("snap"), &member_dir.join("wal"), newest, files)
 }
 

@@ -9,6 +9,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::damage::Damage;
 use crate::disk::private_file;
 use bytes::BytesMut;
 use castd_bbolt::Database;
@@ -27,8 +28,8 @@ use crate::{ClusterId, EntryId, EtcdVersion, LogIndex, Term};
 /// of `write` comes only after the whole store has been read once.
 ///
 /// # Errors
-/// When `write` fails. Its error is returned unchanged.
-pub fn write_snapshot<E>(
+/// When a value is damaged, or `write` fails.
+pub fn write_snapshot<E: From<Damage>>(
     mut message: Message,
     export: Export,
     version: EtcdVersion,
@@ -36,7 +37,7 @@ pub fn write_snapshot<E>(
 ) -> Result<(), E> {
     let v2_store_json = v2_store(&export.meta().cluster, version).to_string();
     message.mut_snapshot().data = v2_store_json.into();
-    let database = EtcdDatabase::member_writer(export, version);
+    let database = EtcdDatabase::member_writer(export, version)?;
     let mut frame = BytesMut::new();
     StreamKind::Message.encode(&message, &mut frame);
     write(&frame)?;
@@ -60,7 +61,7 @@ impl DatabaseReceiver {
     /// When the file cannot be created.
     pub fn new(block_files: Arc<BlockFiles>) -> Result<Self, EtcdError> {
         let path = block_files.dir().join("received-database");
-        crate::pinned::check(&path).map_err(EtcdError::io("create", &path))?;
+        block_files.disk().check(&path).map_err(EtcdError::io("create", &path))?;
         let file = private_file().create(true).truncate(true).open(&path);
         let file = file.map_err(EtcdError::io("create", &path))?;
         fs::remove_file(&path).map_err(EtcdError::io("remove", &path))?;

@@ -8,7 +8,7 @@
 //! entry replaces all earlier entries with the same or a higher index.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -174,6 +174,24 @@ pub(super) struct LogFile {
     pub(super) path: PathBuf,
 }
 
+impl LogFile {
+    /// The ids at the head of the file. A file that etcd has repaired from its first byte has no
+    /// head, and only continues the file before it.
+    pub(super) fn identity(&self) -> Result<Option<Identity>, EtcdError> {
+        let mut head = Vec::new();
+        File::open(&self.path)
+            .and_then(|file| file.take(4096).read_to_end(&mut head))
+            .map_err(EtcdError::io("read", &self.path))?;
+        let mut log = EtcdLog::default();
+        // `head` may end in the middle of a later record, which causes an error that does not
+        // matter here.
+        let is_last = false;
+        let _ = read_file(&self.path, &head.into(), is_last, &mut None, &mut log);
+        let EtcdLog { cluster_id, member_id, .. } = log;
+        Ok((member_id != MemberId::NONE).then_some(Identity { cluster_id, member_id }))
+    }
+}
+
 /// Lists the WAL files in `dir`, the oldest first. Their names are `<sequence>-<index>.wal`, with
 /// both numbers in hexadecimal.
 pub(super) fn files(dir: &Path) -> Result<Vec<LogFile>, EtcdError> {
@@ -200,9 +218,12 @@ pub(super) fn files(dir: &Path) -> Result<Vec<LogFile>, EtcdError> {
 /// was never acknowledged.
 pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError> {
     let files = files(dir)?;
-    let Some(first) = files.iter().rposition(|file| file.first_index <= from) else {
+    let Some(mut first) = files.iter().rposition(|file| file.first_index <= from) else {
         return Err(EtcdError::invalid(dir, format!("the log with entry {from} is missing")));
     };
+    while first > 0 && files[first].identity()?.is_none() {
+        first -= 1;
+    }
     for adjacent in files[first..].windows(2) {
         let previous = &adjacent[0];
         let file = &adjacent[1];
@@ -215,11 +236,10 @@ pub(super) fn read_log(dir: &Path, from: LogIndex) -> Result<EtcdLog, EtcdError>
     for (number, LogFile { path, .. }) in files.iter().enumerate().skip(first) {
         let is_last = number + 1 == files.len();
         let file = map_file(path).map_err(EtcdError::io("read", path))?;
-        // etcd renames a file to `*.wal` only after it has written the member id into it. Reset the
-        // id to check that this file has one.
-        log.member_id = MemberId::NONE;
+        let crc_before = crc;
         read_file(path, &file, is_last, &mut crc, &mut log)?;
-        if log.member_id == MemberId::NONE {
+        // etcd renames a file to `*.wal` only after it has written records into it.
+        if log.member_id == MemberId::NONE || crc == crc_before {
             return Err(EtcdError::invalid(path, "it is empty or cut short"));
         }
     }

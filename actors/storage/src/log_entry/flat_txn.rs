@@ -14,6 +14,8 @@
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
+use crate::damage::Damage;
+
 /// Maximum nesting depth of decoded transactions. A deeper transaction is *flattened*: its
 /// operations are inlined into the branch that contains it.
 pub(super) const NESTING_MAX: usize = 256;
@@ -26,42 +28,44 @@ pub(super) const ELSE_OR_END: RequestOp = RequestOp { request: None };
 /// `comparisons_hold` returns whether all given comparisons are true.
 pub(crate) fn choose_flat_branches(
     txn: &mut TxnRequest,
-    comparisons_hold: &impl Fn(&[Compare]) -> bool,
-) {
+    comparisons_hold: &impl Fn(&[Compare]) -> Result<bool, Damage>,
+) -> Result<(), Damage> {
     for ops in [&mut txn.success, &mut txn.failure] {
         if ops.contains(&ELSE_OR_END) {
-            retain_taken_branches(ops, comparisons_hold);
+            retain_taken_branches(ops, comparisons_hold)?;
         }
         for op in ops {
             if let Some(Request::RequestTxn(nested)) = &mut op.request {
-                choose_flat_branches(nested, comparisons_hold);
+                choose_flat_branches(nested, comparisons_hold)?;
             }
         }
     }
+    Ok(())
 }
 
 /// Keeps only the operations in branches that are taken. Also removes the comparisons and the end
 /// markers of the flattened transactions.
-fn retain_taken_branches(ops: &mut Vec<RequestOp>, comparisons_hold: &impl Fn(&[Compare]) -> bool) {
+fn retain_taken_branches(
+    ops: &mut Vec<RequestOp>,
+    comparisons_hold: &impl Fn(&[Compare]) -> Result<bool, Damage>,
+) -> Result<(), Damage> {
     // A stack with one element for each branch whose end marker is still to come. The element says
     // whether that branch is taken. The top of the stack is the current branch.
     let mut branches = Vec::new();
-    ops.retain(|op| {
+    for op in std::mem::take(ops) {
         let is_taken = branches.last().copied().unwrap_or(true);
         match &op.request {
             Some(Request::RequestTxn(txn)) => {
-                let succeeds = is_taken && comparisons_hold(&txn.compare);
+                let succeeds = is_taken && comparisons_hold(&txn.compare)?;
                 let fails = is_taken && !succeeds;
                 // The success branch comes first in `ops`, so it goes on top.
                 branches.extend([fails, succeeds]);
-                false
             }
             // `ELSE_OR_END` ends the current branch.
-            None => {
-                branches.pop();
-                false
-            }
-            Some(_) => is_taken,
+            None => _ = branches.pop(),
+            Some(_) if is_taken => ops.push(op),
+            Some(_) => {}
         }
-    });
+    }
+    Ok(())
 }

@@ -281,6 +281,7 @@ mod tests {
             let mut store = Store::default();
             store
                 .apply(OperationKind::of_txn(txn), &Access::unrestricted(), None, &mut Vec::new())
+                .unwrap()
                 .unwrap();
             store.finish_batch();
             assert_eq!(

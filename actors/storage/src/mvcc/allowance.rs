@@ -62,7 +62,7 @@ impl Allowance {
         reader: &Reader<'_>,
         request: &RangeRequest,
         wait: W,
-    ) -> Result<RangeResponse, ReadError<W::Miss>> {
+    ) -> Result<RangeResponse, ReadError<W::Error>> {
         let response = reader.range_within(request, &mut self.left_bytes, wait)?;
         if response.is_none() {
             let selection =

@@ -13,8 +13,7 @@ use super::block::BlockBuilder;
 use super::checkpoint::SavedBlocks;
 use super::record::Record;
 use super::store::Store;
-use crate::block_file::BlockFiles;
-use crate::pinned;
+use crate::block_file::{BlockError, BlockFiles};
 
 /// A batch is written to a block file once its records hold more than this many *derived* bytes:
 /// bytes that were copied from the store, and not from a raft entry.
@@ -49,7 +48,11 @@ impl Store {
 
     /// Adds a record to the current batch. `derived_bytes` is the number of the record's bytes that
     /// were copied from the store, and not from the raft entry.
-    pub(super) fn push_record(&mut self, derived_bytes: usize, mut record: Record) {
+    pub(super) fn push_record(
+        &mut self,
+        derived_bytes: usize,
+        mut record: Record,
+    ) -> Result<(), BlockError> {
         debug_assert_eq!(record.revision.main, self.revision + 1, "revisions have no gaps");
         debug_assert!(record.previous < record.revision, "the history of a key is in order");
         debug_assert!(
@@ -65,24 +68,27 @@ impl Store {
         self.batch.derived_bytes += derived_bytes;
         let limit_bytes = DERIVED_BYTES_MAX.min(self.unsaved_bytes_max());
         if self.batch.derived_bytes as u64 > limit_bytes {
-            self.spill();
+            self.spill()?;
         }
+        Ok(())
     }
 
     /// Frees memory in the middle of a large batch. Moves the pending records into the revision
     /// log. If the store has block files, also writes these records to disk.
-    fn spill(&mut self) {
+    fn spill(&mut self) -> Result<(), BlockError> {
         self.batch.has_spilled = true;
         let first_revision = self.move_pending_to_log()[0].revision;
-        let Some(files) = &self.batch.files else { return };
+        let Some(files) = &self.batch.files else { return Ok(()) };
         self.log.seal_tail();
         let is_urgent = true;
         match SavedBlocks::write(files, self.log.blocks_from(first_revision), is_urgent) {
             Ok(saved) => self.blocks_saved(&saved),
             // The records stay in memory.
-            Err(error) if pinned::is_caused_by_loss(files.dir(), &error) => {}
-            Err(error) => files.fail_write(&error),
+            Err(BlockError::Write { dir, source })
+                if files.disk().is_caused_by_loss(&dir, &source) => {}
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
     /// Appends the batch's pending records to the revision log as blocks, and returns the records.

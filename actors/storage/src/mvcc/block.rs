@@ -9,6 +9,7 @@ use super::record::{self, CHECKSUM_LEN, Fields, Record};
 use super::shared_key::SharedKey;
 use crate::block_file::{MayWait, NoWait, Place, WaitPolicy};
 use crate::codec::CodecError;
+use crate::damage::Damage;
 use crate::{KeyRange, Revision};
 
 /// An immutable sequence of records. The newest records are in small blocks, older records in
@@ -109,16 +110,16 @@ impl Block {
     /// The record at index `slot` of this block, including its value.
     ///
     /// # Errors
-    /// When the value must be read from the disk and `wait` does not permit that.
-    pub fn record<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Record, W::Miss> {
+    /// When the value is damaged, or on the disk and `wait` does not permit a read.
+    pub fn record<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Record, W::Error> {
         Ok(Record { value: self.value(slot, wait)?, ..self.record_keys(slot) })
     }
 
     /// The value of the record at `slot`.
     ///
     /// # Errors
-    /// When the value must be read from the disk and `wait` does not permit that.
-    pub(super) fn value<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Bytes, W::Miss> {
+    /// When the value is damaged, or on the disk and `wait` does not permit a read.
+    pub(super) fn value<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Bytes, W::Error> {
         let range = self.value_range(slot);
         let is_empty_value = range.len() == CHECKSUM_LEN;
         if is_empty_value {
@@ -140,12 +141,12 @@ impl Block {
     /// its values are fetched with one read.
     ///
     /// # Errors
-    /// When a value must be read from the disk and `wait` does not permit that.
+    /// When a value is damaged, or on the disk and `wait` does not permit a read.
     pub fn values_at<W: WaitPolicy>(
         &self,
         slots: &[usize],
         wait: W,
-    ) -> Result<Vec<Bytes>, W::Miss> {
+    ) -> Result<Vec<Bytes>, W::Error> {
         let wanted_bytes: usize = slots.iter().map(|slot| self.value_range(*slot).len()).sum();
         let reads_separately =
             slots.len() < 2 || wanted_bytes * WHOLE_READ_DIVISOR < self.values_bytes();
@@ -168,8 +169,8 @@ impl Block {
     /// [`Self::record_in`] to take single values from the buffer.
     ///
     /// # Errors
-    /// When the values must be read from the disk and `wait` does not permit that.
-    pub fn values<W: WaitPolicy>(&self, wait: W) -> Result<Bytes, W::Miss> {
+    /// When the values are damaged, or on the disk and `wait` does not permit a read.
+    pub fn values<W: WaitPolicy>(&self, wait: W) -> Result<Bytes, W::Error> {
         match &self.values {
             Values::Unsaved(all) => Ok(all.clone()),
             Values::Loading => unreachable!("a store is read only after it is loaded"),
@@ -308,8 +309,11 @@ impl Block {
     /// Encodes the records at `slots` for a snapshot. The encoding is a version byte, the number of
     /// records, a table with the end offset of each record, and then the records. The number and
     /// the offsets are little-endian `u32`s.
-    pub fn to_bytes(&self, slots: &[usize], wait: MayWait) -> Vec<u8> {
-        let Ok(values) = self.values(wait);
+    ///
+    /// # Errors
+    /// When a value of the block is damaged.
+    pub fn to_bytes(&self, slots: &[usize], wait: MayWait) -> Result<Vec<u8>, Damage> {
+        let values = self.values(wait)?;
         // The table follows the version byte and the number of records.
         let table_start = 1 + 4;
         let records_start = table_start + slots.len() * 4;
@@ -325,7 +329,7 @@ impl Block {
             let entry_start = table_start + position * 4;
             out[entry_start..entry_start + 4].copy_from_slice(&end.to_le_bytes());
         }
-        out
+        Ok(out)
     }
 
     /// Decodes a block from a snapshot, and checks every record. The encoding is a version byte,
@@ -541,7 +545,7 @@ mod tests {
             let records: Vec<Record> =
                 values.iter().zip(2..).map(|(value, main)| put(main, 0, "k", value)).collect();
             let all: Vec<usize> = (0..records.len()).collect();
-            let mut bytes = block(&records).to_bytes(&all, WAIT);
+            let mut bytes = block(&records).to_bytes(&all, WAIT).unwrap();
             let read = Block::from_bytes(&bytes).unwrap();
             for (slot, record) in records.iter().enumerate() {
                 prop_assert_eq!(&read.record(slot, NoWait).unwrap(), record);

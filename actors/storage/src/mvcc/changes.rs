@@ -65,14 +65,14 @@ impl View {
     /// `limits`. `from` must not be below the compact revision.
     ///
     /// # Errors
-    /// When a value must be read from the disk and `wait` does not permit that.
+    /// When a value is damaged, or on the disk and `wait` does not permit a read.
     pub fn changes<W: WaitPolicy>(
         &self,
         range: &KeyRange,
         from: i64,
         limits: PieceLimits,
         wait: W,
-    ) -> Result<Changes, W::Miss> {
+    ) -> Result<Changes, W::Error> {
         if from > self.revision {
             return Ok(Changes { records: Vec::new(), next: from });
         }
@@ -225,7 +225,7 @@ impl View {
         records: Vec<Record>,
         limits: PieceLimits,
         wait: W,
-    ) -> Result<Changes, W::Miss> {
+    ) -> Result<Changes, W::Error> {
         let mut piece = PieceBuilder::new(limits);
         for record in records {
             let main = record.revision.main;
@@ -249,7 +249,7 @@ impl View {
         from: i64,
         limits: PieceLimits,
         wait: W,
-    ) -> Result<Changes, W::Miss> {
+    ) -> Result<Changes, W::Error> {
         let from = Revision::start_of(from);
         let mut piece = PieceBuilder::new(limits);
         // A second iterator, which stays `BLOCKS_AHEAD` blocks ahead of the scan. It yields the

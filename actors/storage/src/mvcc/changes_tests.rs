@@ -142,7 +142,7 @@ fn limits() -> impl Strategy<Value = PieceLimits> {
 
 fn scan(view: &View, range: &KeyRange, from: i64) -> Vec<Record> {
     let records = view.records_from(Revision::start_of(from), WAIT);
-    records.filter(|record| range.contains(&record.key)).collect()
+    records.map(Result::unwrap).filter(|record| range.contains(&record.key)).collect()
 }
 
 /// Calls `read` repeatedly to get all changes from revision `from` on, and checks each result.

@@ -13,7 +13,7 @@ use super::log::LogBlock;
 use super::record::Record;
 use super::store::Store;
 use super::view::View;
-use crate::block_file::{BlockFileWriter, BlockFiles, MayWait, Place};
+use crate::block_file::{BlockError, BlockFileWriter, BlockFiles, MayWait, Place};
 use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::codec::{self, CodecError};
 use crate::format1;
@@ -218,6 +218,13 @@ impl Store {
         self.log.seal_tail();
     }
 
+    /// Lets [`Store::scrub`] merge tiny blocks, and returns whether scrubbing has work. Each
+    /// checkpoint of a few writes leaves such a block, and a start reads all blocks one by one.
+    pub fn merge_tiny_blocks(&mut self) -> bool {
+        self.compaction.merge_tiny_blocks(&self.log);
+        self.compaction.has_work(self.compact_revision)
+    }
+
     /// Notes that the `saved` blocks are now on disk, so that the store no longer holds their
     /// values in memory. The values of a block move to the cache if they are still current.
     /// Overwritten values are not cached, because old revisions are rarely read.
@@ -251,26 +258,27 @@ impl SavedBlocks {
         files: &Arc<BlockFiles>,
         blocks: impl Iterator<Item = &'a LogBlock>,
         is_urgent: bool,
-    ) -> io::Result<Self> {
+    ) -> Result<Self, BlockError> {
+        let failed = |source| BlockError::Write { dir: files.dir().to_owned(), source };
         let mut saved = Vec::new();
         // The file that is not full yet, and the blocks written to it so far.
         let mut open: Option<(BlockFileWriter, Vec<Arc<Block>>)> = None;
         for LogBlock { block, .. } in blocks {
             let (mut writer, mut written) = match open.take() {
                 Some(open) => open,
-                None => (BlockFileWriter::create(files, is_urgent)?, Vec::new()),
+                None => (BlockFileWriter::create(files, is_urgent).map_err(failed)?, Vec::new()),
             };
-            let Ok(values) = block.values(MayWait::writer());
+            let values = block.values(MayWait::writer())?;
             written.push(Arc::clone(block));
-            let is_file_full = writer.add(block.keys().file_bytes(), &values)?;
+            let is_file_full = writer.add(block.keys().file_bytes(), &values).map_err(failed)?;
             if is_file_full {
-                saved.extend(finish_file(writer, written)?);
+                saved.extend(finish_file(writer, written).map_err(failed)?);
             } else {
                 open = Some((writer, written));
             }
         }
         if let Some((writer, written)) = open {
-            saved.extend(finish_file(writer, written)?);
+            saved.extend(finish_file(writer, written).map_err(failed)?);
         }
         Ok(Self(saved))
     }

@@ -20,11 +20,15 @@ use super::log::{LogBlock, RevisionLog};
 use super::record::Record;
 use super::shortcuts::Shortcuts;
 use crate::block_file::MayWait;
+use crate::damage::Damage;
 use crate::{InjectedFault, Revision, is_injected};
 
 /// Maximum number of blocks that one step of background compaction reads from disk. It is small,
 /// because client writes wait until the step ends.
 const READS_PER_STEP: usize = 16;
+
+/// A block is *tiny* if this many such blocks fit into one full block.
+const TINY_BLOCKS_MERGED: usize = 32;
 
 /// The disk space and the memory that one step of background compaction may use for rewritten
 /// blocks.
@@ -111,6 +115,21 @@ impl Compaction {
         }
     }
 
+    /// Schedules a rewrite for each series of [`TINY_BLOCKS_MERGED`] tiny blocks, which merges them.
+    pub(super) fn merge_tiny_blocks(&mut self, log: &RevisionLog) {
+        let mut series = Vec::new();
+        for entry in log.sealed_blocks() {
+            if entry.block.bytes() < BLOCK_BYTES / TINY_BLOCKS_MERGED {
+                series.push(entry.block.first());
+            } else {
+                series.clear();
+            }
+            if series.len() == TINY_BLOCKS_MERGED {
+                self.rewrites.extend(series.drain(..));
+            }
+        }
+    }
+
     /// Notes that all dead records up to `compact_revision` are marked. The next search for dead
     /// records starts after that revision.
     pub(super) fn start_after(&mut self, compact_revision: i64) {
@@ -129,14 +148,14 @@ impl Compaction {
         compact_revision: i64,
         records_max: usize,
         room: Room,
-    ) -> ScrubProgress {
+    ) -> Result<ScrubProgress, Damage> {
         if self.must_mark(compact_revision) {
             self.mark(log, index, shortcuts, compact_revision, records_max);
         } else {
-            self.rewrite(log, records_max, room);
+            self.rewrite(log, records_max, room)?;
         }
         let done = !self.has_work(compact_revision);
-        ScrubProgress { marked: self.marked, done, has_lacked_room: self.has_lacked_room }
+        Ok(ScrubProgress { marked: self.marked, done, has_lacked_room: self.has_lacked_room })
     }
 
     /// Visits the next `records_max` records at or before the compact revision. For each of them,
@@ -235,7 +254,12 @@ impl Compaction {
     /// Rewrites the scheduled blocks without their dead records, until about `records_max` records
     /// are processed. Stops early if too many bytes wait for a checkpoint. Skips blocks for which
     /// the disk has no room.
-    fn rewrite(&mut self, log: &mut RevisionLog, records_max: usize, room: Room) {
+    fn rewrite(
+        &mut self,
+        log: &mut RevisionLog,
+        records_max: usize,
+        room: Room,
+    ) -> Result<(), Damage> {
         let Room { disk_bytes: mut room_bytes, unsaved_bytes_max } = room;
         let mut processed = 0;
         while processed < records_max {
@@ -260,7 +284,7 @@ impl Compaction {
             room_bytes -= live_size(run);
             // With this cost, `READS_PER_STEP` disk reads use up the whole step.
             let read_cost = records_max.div_ceil(READS_PER_STEP);
-            let cost = self.rewrite_run(log, first, run, read_cost);
+            let cost = self.rewrite_run(log, first, run, read_cost)?;
             processed += cost.max(1);
         }
         // Prefetch the blocks that the next step rewrites.
@@ -271,6 +295,7 @@ impl Compaction {
                 entry.block.read_ahead();
             }
         }
+        Ok(())
     }
 
     /// Replaces the consecutive blocks in `run` by one block with their live records. `first` is
@@ -282,7 +307,7 @@ impl Compaction {
         first: Revision,
         run: &[LogBlock],
         read_cost: usize,
-    ) -> usize {
+    ) -> Result<usize, Damage> {
         let mut builder = BlockBuilder::default();
         let mut cost = 0;
         for entry in run {
@@ -291,7 +316,7 @@ impl Compaction {
             cost += entry.block.len().max(cost_min);
             self.rewrites.remove(&entry.block.first());
             if entry.live_bytes() > 0 {
-                let Ok(values) = entry.block.values(MayWait::writer());
+                let values = entry.block.values(MayWait::writer())?;
                 for slot in entry.live_slots() {
                     builder.copy(&entry.block, &values, slot..slot + 1);
                 }
@@ -299,7 +324,7 @@ impl Compaction {
         }
         let replaced = log.replace(first, run.len(), builder.finish());
         assert!(replaced || run.is_empty(), "blocks with dead records are sealed and do not move");
-        cost
+        Ok(cost)
     }
 
     /// Returns the block that begins at `first`, followed by the next blocks that are worth merging

@@ -39,7 +39,8 @@ fn view(store: &Store) -> View {
 fn reloaded(store: &Store) -> Store {
     let mut loaded = Store::default();
     for entry in view(store).blocks() {
-        let bytes = entry.block.to_bytes(&Vec::from_iter(entry.live_slots()), MayWait::writer());
+        let bytes =
+            entry.block.to_bytes(&Vec::from_iter(entry.live_slots()), MayWait::writer()).unwrap();
         loaded.load(&LogBlock::new(Block::from_bytes(&bytes).unwrap()), store.compact_revision());
     }
     let compact_revision = store.compact_revision();
@@ -130,7 +131,7 @@ fn compaction_frees_the_memory_of_deleted_keys() {
     delete(&mut store, "k", "l");
     put(&mut store, "last");
     store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
-    while !store.scrub(1000).done {}
+    while !store.scrub(1000).unwrap().done {}
     assert!(view(&store).key_memory().used_bytes < 600, "{:?}", view(&store).key_memory());
 }
 

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use super::log::LogBlock;
 use super::record::Record;
 use super::view::View;
+use crate::Revision;
 use crate::block_file::MayWait;
-use crate::cluster::ClusterState;
-use crate::{LogIndex, Revision, Term};
+use crate::damage::Damage;
 
 /// The damage in the values of a store.
 #[derive(Clone, Debug, Default)]
@@ -51,25 +50,21 @@ impl View {
         Self { compact_revision: self.revision, is_scrubbed: false, ..self }
     }
 
-    /// This view at a later log entry, without the writes in between.
-    #[must_use]
-    pub fn with_same_keys(&self, index: LogIndex, term: Term, cluster: Arc<ClusterState>) -> Self {
-        Self { applied_index: index, applied_term: term, cluster, ..self.clone() }
-    }
-
-    /// All records whose values are not lost, in revision order.
+    /// All records whose values are not lost, in revision order. Damage that is not in `damaged`
+    /// gives an error.
     pub(crate) fn readable_records(
         &self,
         damaged: &DamagedValues,
         wait: MayWait,
-    ) -> impl Iterator<Item = Record> {
+    ) -> impl Iterator<Item = Result<Record, Damage>> {
         self.log.scan_from(Revision::ZERO).flat_map(move |LogBlock { block, .. }| {
             let is_intact = !damaged.blocks.contains(&block.first());
             let values = is_intact.then(|| block.values(wait));
             (0..block.len()).filter_map(move |slot| match &values {
-                Some(Ok(values)) => Some(block.record_in(slot, values)),
-                _ if damaged.lost.contains(&block.revision(slot)) => None,
-                _ => block.record(slot, wait).ok(),
+                Some(Ok(values)) => Some(Ok(block.record_in(slot, values))),
+                Some(Err(damage)) => Some(Err(damage.clone())),
+                None if damaged.lost.contains(&block.revision(slot)) => None,
+                None => Some(block.record(slot, wait)),
             })
         })
     }

@@ -6,10 +6,12 @@
 use bytes::Bytes;
 use prost::Message;
 
+use super::reader::ReadError;
 use super::record::Record;
 use super::view::View;
 use crate::block_file::MayWait;
-use crate::{Error, KeyRange, Revision};
+use crate::damage::Damage;
+use crate::{KeyRange, Revision};
 
 /// Name of the bucket in which etcd keeps its records.
 const BUCKET: &[u8] = b"key";
@@ -51,12 +53,12 @@ impl View {
     /// return it. So the hash does not depend on how many dead records this member has freed.
     ///
     /// # Errors
-    /// [`Error::Compacted`] or [`Error::FutureRevision`].
-    pub fn hash_kv(&self, revision: i64, wait: MayWait) -> Result<HashKv, Error> {
+    /// When the revision is compacted or in the future, or a value is damaged.
+    pub fn hash_kv(&self, revision: i64, wait: MayWait) -> Result<HashKv, ReadError> {
         self.reader().check_revision(revision)?;
         let upto = if revision == 0 { self.revision } else { revision };
         let keeps_deletion = false;
-        Ok(self.hash_history(self.compact_revision, upto, keeps_deletion, wait))
+        Ok(self.hash_history(self.compact_revision, upto, keeps_deletion, wait)?)
     }
 
     /// Computes the hash that etcd records for the latest compaction. The hash covers the records
@@ -64,7 +66,10 @@ impl View {
     /// `previous` is the compact revision before this compaction.
     ///
     /// Call this on a view in which the latest compaction has not freed any records yet.
-    pub fn hash_compaction(&self, previous: i64, wait: MayWait) -> HashKv {
+    ///
+    /// # Errors
+    /// When a value is damaged.
+    pub fn hash_compaction(&self, previous: i64, wait: MayWait) -> Result<HashKv, Damage> {
         let upto = self.compact_revision;
         let records = self.log.keys_from(Revision::start_of(upto));
         let mut at_revision = records.take_while(|record| record.revision.main == upto);
@@ -81,7 +86,7 @@ impl View {
         upto: i64,
         keeps_deletion: bool,
         wait: MayWait,
-    ) -> HashKv {
+    ) -> Result<HashKv, Damage> {
         let all_keys = KeyRange::From(Bytes::new());
         let has_keys = self.reader().count(&all_keys, upto) > 0;
         // A record at or below `compact_revision` is hashed only if it is visible at revision
@@ -91,6 +96,7 @@ impl View {
         let visible_at = if has_keys || keeps_deletion { upto } else { compact_revision };
         let mut hash = crc32c::crc32c(BUCKET);
         for record in self.records_from(Revision::ZERO, wait) {
+            let record = record?;
             if record.revision.main > upto {
                 break;
             }
@@ -99,20 +105,26 @@ impl View {
             }
         }
         let is_comparable = has_keys || !keeps_deletion;
-        HashKv {
+        Ok(HashKv {
             hash,
             compact_revision,
             hash_revision: upto,
             revision: self.revision,
             is_comparable,
             has_keys,
-        }
+        })
     }
 
     /// Hashes all records, including dead records that are not freed yet.
-    pub fn hash(&self, wait: MayWait) -> u32 {
-        let records = self.records_from(Revision::ZERO, wait);
-        records.fold(crc32c::crc32c(BUCKET), |hash, record| append(hash, &record))
+    ///
+    /// # Errors
+    /// When a value is damaged.
+    pub fn hash(&self, wait: MayWait) -> Result<u32, Damage> {
+        let mut hash = crc32c::crc32c(BUCKET);
+        for record in self.records_from(Revision::ZERO, wait) {
+            hash = append(hash, &record?);
+        }
+        Ok(hash)
     }
 
     /// Whether a read of the record's key at `revision` finds this record.

@@ -18,6 +18,7 @@ use super::block::{BLOCK_BYTES, Block, BlockBuilder};
 use super::record::Record;
 use crate::Revision;
 use crate::block_file::{MayWait, NoWait, Place, WaitPolicy};
+use crate::damage::Damage;
 
 /// Maximum number of blocks in a *chunk*, the group of blocks that is copied on write. Changing a
 /// block copies its chunk if a reader shares that chunk, so this limits the cost of a change.
@@ -177,12 +178,12 @@ impl RevisionLog {
     /// The record at `revision`.
     ///
     /// # Errors
-    /// When the record's value must be read from the disk and `wait` does not permit that.
+    /// When the record's value is damaged, or on the disk and `wait` does not permit a read.
     pub fn get<W: WaitPolicy>(
         &self,
         revision: Revision,
         wait: W,
-    ) -> Result<Option<Record>, W::Miss> {
+    ) -> Result<Option<Record>, W::Error> {
         let Some((found, slot)) = self.find(revision) else { return Ok(None) };
         found.block.record(slot, wait).map(Some)
     }
@@ -234,6 +235,11 @@ impl RevisionLog {
         sealed.chain(&self.tail[older_in_tail..])
     }
 
+    /// The sealed blocks, in order.
+    pub(super) fn sealed_blocks(&self) -> impl Iterator<Item = &LogBlock> {
+        self.sealed.iter().flat_map(|chunk| chunk.iter())
+    }
+
     /// Iterates over the blocks that may contain revisions from `from` on. Prefetches the values of
     /// the next [`BLOCKS_AHEAD`] blocks as it advances.
     pub(super) fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
@@ -260,11 +266,19 @@ impl RevisionLog {
         })
     }
 
-    /// The records from revision `from` on, in order.
-    pub fn records_from(&self, from: Revision, wait: MayWait) -> impl Iterator<Item = Record> {
+    /// The records from revision `from` on, in order. A damaged block gives an error for each of its
+    /// records.
+    pub fn records_from(
+        &self,
+        from: Revision,
+        wait: MayWait,
+    ) -> impl Iterator<Item = Result<Record, Damage>> {
         self.scan_from(from).flat_map(move |LogBlock { block, .. }| {
-            let Ok(values) = block.values(wait);
-            (block.lower_bound(from)..block.len()).map(move |slot| block.record_in(slot, &values))
+            let values = block.values(wait);
+            (block.lower_bound(from)..block.len()).map(move |slot| match &values {
+                Ok(values) => Ok(block.record_in(slot, values)),
+                Err(damage) => Err(damage.clone()),
+            })
         })
     }
 

@@ -54,7 +54,9 @@ pub use leases::{LEASE_TTL_MAX_S, LeaseKeys};
 pub(crate) use loader::Loader;
 pub(crate) use log::DeadRecords;
 pub use log::{DbSizes, LogBlock};
-pub use operation::{Applied, DeferredPairs, LeaseChange, OperationKind, OperationName, Outcome};
+pub use operation::{
+    Applied, ApplyError, DeferredPairs, LeaseChange, OperationKind, OperationName, Outcome,
+};
 pub use pieces::{EventFilter, MessagePlan, PIECE_BYTES, Piece, Position, RangeSummary};
 pub use reader::ReadError;
 pub use record::Record;

@@ -9,9 +9,12 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::allowance::{Allowance, DeferredRanges};
+use super::reader::ReadError;
 use super::store::Store;
 use super::view::View;
 use crate::auth::{Access, Secret};
+use crate::block_file::BlockError;
+use crate::damage::Damage;
 use crate::log_entry::PackedTxn;
 use crate::v2::{Event, V2Error};
 use crate::{Error, Term};
@@ -176,6 +179,32 @@ pub enum LeaseChange {
     },
 }
 
+/// Why an operation was not applied.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// Every member refuses the operation, and nothing has changed.
+    #[error(transparent)]
+    Refused(#[from] Error),
+    /// This member's disk has failed. The store may hold a part of the operation.
+    #[error(transparent)]
+    Failed(#[from] BlockError),
+}
+
+impl From<Damage> for ApplyError {
+    fn from(damage: Damage) -> Self {
+        Self::Failed(damage.into())
+    }
+}
+
+impl From<ReadError> for ApplyError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Refused(error) => error.into(),
+            ReadError::Value(damage) => damage.into(),
+        }
+    }
+}
+
 impl Store {
     /// Applies an operation, and appends the resulting lease changes to `lease_changes`.
     ///
@@ -183,15 +212,33 @@ impl Store {
     /// has no pairs. Pass `None` if no client of this member waits for the response, as for
     /// proposals of other members and for entries replayed after a restart.
     ///
+    /// The inner result is the operation's result, which is the same on all members. A refused
+    /// operation has changed nothing.
+    ///
     /// # Errors
-    /// The errors of the [`Store`] method for that operation. After an error, nothing has changed.
+    /// When this member's disk fails. The operation then has no result, and the store must be
+    /// dropped, because it may hold a part of the operation. Earlier views stay valid.
     pub fn apply(
         &mut self,
         operation: OperationKind,
         access: &Access,
         allowance: Option<&mut Allowance>,
         lease_changes: &mut Vec<LeaseChange>,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<Result<Outcome, Error>, BlockError> {
+        match self.dispatch(operation, access, allowance, lease_changes) {
+            Ok(outcome) => Ok(Ok(outcome)),
+            Err(ApplyError::Refused(error)) => Ok(Err(error)),
+            Err(ApplyError::Failed(error)) => Err(error),
+        }
+    }
+
+    fn dispatch(
+        &mut self,
+        operation: OperationKind,
+        access: &Access,
+        allowance: Option<&mut Allowance>,
+        lease_changes: &mut Vec<LeaseChange>,
+    ) -> Result<Outcome, ApplyError> {
         match operation {
             OperationKind::Put(request) => {
                 self.apply_put(request, access, allowance).map(Outcome::Put)
@@ -205,7 +252,7 @@ impl Store {
             OperationKind::PackedTxn(packed) => {
                 self.apply_packed_txn(&packed, access, allowance).map(Outcome::Txn)
             }
-            OperationKind::Compaction(request) => self.compact(&request).map(Outcome::Compaction),
+            OperationKind::Compaction(request) => Ok(Outcome::Compaction(self.compact(&request)?)),
             OperationKind::LeaseGrant(request) => {
                 let response = self.lease_grant(&request)?;
                 lease_changes.push(LeaseChange::Granted { id: response.id, ttl_s: response.ttl });
@@ -226,7 +273,7 @@ impl Store {
                 }
                 Ok(Outcome::Done)
             }
-            OperationKind::Decided(outcome) => outcome,
+            OperationKind::Decided(outcome) => Ok(outcome?),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Range reads at the newest or an older revision.
 
 use std::borrow::Borrow;
-use std::convert::Infallible;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -13,31 +12,24 @@ use super::log::{BLOCKS_AHEAD, RevisionLog};
 use super::record::Record;
 use super::shortcuts::Shortcuts;
 use crate::block_file::WaitPolicy;
+use crate::damage::Damage;
 use crate::{Error, KeyRange, Revision};
 
-/// The error of a read. `M` is the error type for a read that needs the disk but must not wait; see
-/// [`WaitPolicy::Miss`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadError<M> {
+/// The error of a read. `E` is a [`WaitPolicy::Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError<E = Damage> {
     /// The request is refused, and the client gets this error.
-    Refused(Error),
-    /// The read would block its thread, because a value must be read from the disk, or because many
-    /// values must be copied from the page cache. Repeat the read on a thread that may block.
-    NotInMemory(M),
+    #[error(transparent)]
+    Refused(#[from] Error),
+    /// A value was not read. If the read may wait, the value is damaged. Otherwise the read needs the
+    /// disk, or must copy many values from the page cache: repeat it on a thread that may wait.
+    #[error(transparent)]
+    Value(E),
 }
 
-impl<M> From<Error> for ReadError<M> {
-    fn from(error: Error) -> Self {
-        Self::Refused(error)
-    }
-}
-
-/// A read that may wait for the disk never fails with `NotInMemory`, so its error is always
-/// `Refused`.
-impl From<ReadError<Infallible>> for Error {
-    fn from(error: ReadError<Infallible>) -> Self {
-        let ReadError::Refused(error) = error;
-        error
+impl From<Damage> for ReadError {
+    fn from(damage: Damage) -> Self {
+        Self::Value(damage)
     }
 }
 
@@ -109,7 +101,7 @@ impl<'a> Reader<'a> {
         &self,
         revision: Revision,
         wait: W,
-    ) -> Result<Option<Record>, W::Miss> {
+    ) -> Result<Option<Record>, W::Error> {
         let Some(found) = self.find(revision) else { return Ok(None) };
         match found.at {
             Some((block, slot)) => block.record(slot, wait).map(Some),
@@ -222,7 +214,7 @@ impl<'a> Reader<'a> {
         request: &RangeRequest,
         left_bytes: &mut usize,
         wait: W,
-    ) -> Result<Option<RangeResponse>, ReadError<W::Miss>> {
+    ) -> Result<Option<RangeResponse>, ReadError<W::Error>> {
         let Some(mut response) = self.page(request, left_bytes, wait)? else { return Ok(None) };
         let has_whole_range = request.limit <= 0 && !request.count_only && !has_filters(request);
         response.count = if has_whole_range {
@@ -240,7 +232,7 @@ impl<'a> Reader<'a> {
         request: &RangeRequest,
         left_bytes: &mut usize,
         wait: W,
-    ) -> Result<Option<RangeResponse>, ReadError<W::Miss>> {
+    ) -> Result<Option<RangeResponse>, ReadError<W::Error>> {
         self.check_revision(request.revision)?;
         if request.count_only {
             return Ok(Some(RangeResponse::default()));
@@ -264,7 +256,7 @@ impl<'a> Reader<'a> {
             if size_bytes(&found, true) > *left_bytes {
                 return Ok(None);
             }
-            read_values(&mut found, wait).map_err(ReadError::NotInMemory)?;
+            read_values(&mut found, wait).map_err(ReadError::Value)?;
         }
         sort(&mut found, request);
         let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -284,7 +276,7 @@ impl<'a> Reader<'a> {
                 found.record.value = Bytes::new();
             }
         } else if !sorts_by_value {
-            read_values(&mut found, wait).map_err(ReadError::NotInMemory)?;
+            read_values(&mut found, wait).map_err(ReadError::Value)?;
         }
         let kvs = found.into_iter().map(|found| found.record.into_key_value()).collect();
         Ok(Some(RangeResponse { header: None, kvs, more, count: 0 }))
@@ -375,7 +367,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads the values of the found records, block by block.
-pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Result<(), W::Miss> {
+pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Result<(), W::Error> {
     // A read that must not block refuses to copy many bytes from block files.
     if let Err(miss) = wait.permission()
         && saved_bytes(found) > COPIED_BYTES_MAX

@@ -10,6 +10,7 @@ use super::reader::{candidates_max, passes_filters};
 use super::value_order::sort_by_value;
 use super::view::View;
 use crate::block_file::MayWait;
+use crate::damage::Damage;
 use crate::{KeyRange, Revision};
 
 impl Selection {
@@ -71,7 +72,7 @@ impl Selection {
         view: &'a View,
         range: &'a KeyRange,
         wait: MayWait,
-    ) -> Vec<Slot<'a>> {
+    ) -> Result<Vec<Slot<'a>>, Damage> {
         let mut slots: Vec<Slot<'a>> = self.candidates(view, range).collect();
         let descends = self.request.sort_order() == SortOrder::Descend;
         let target = self.request.sort_target();
@@ -89,15 +90,12 @@ impl Selection {
                 slots.sort_by_cached_key(|(block, at)| block.record_keys(*at).create_revision)
             }
             SortTarget::Mod => slots.sort_by_cached_key(|(block, at)| block.revision(*at).main),
-            SortTarget::Value => sort_by_value(&mut slots, |(block, at)| {
-                let Ok(value) = block.value(at, wait);
-                value
-            }),
+            SortTarget::Value => sort_by_value(&mut slots, |(block, at)| block.value(at, wait))?,
         }
         if descends {
             slots.reverse();
         }
-        slots
+        Ok(slots)
     }
 }
 

@@ -19,13 +19,16 @@ use super::compaction::{Compaction, Room, ScrubProgress};
 use super::index::{Entry, Index};
 use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
 use super::log::{DbSizes, RevisionLog};
-use super::reader::Reader;
+use super::operation::ApplyError;
+use super::reader::{ReadError, Reader};
+use crate::damage::Damage;
+
 use super::record::Record;
 use super::shared_key::SharedKey;
 use super::shortcuts::Shortcuts;
 use super::view::View;
 use crate::auth::Access;
-use crate::block_file::{BlockFiles, MayWait};
+use crate::block_file::{BlockError, BlockFiles, MayWait};
 use crate::cluster::ClusterState;
 use crate::{Error, KeyRange, LogIndex, Revision, Term};
 
@@ -208,9 +211,9 @@ impl Store {
     /// Applies a put that is not part of a transaction.
     ///
     /// # Errors
-    /// The errors of `access`, [`Error::KeyNotFound`] or [`Error::LeaseNotFound`]; nothing has
-    /// changed then.
-    pub fn put(&mut self, request: PutRequest, access: &Access) -> Result<PutResponse, Error> {
+    /// The errors of `access`, [`Error::KeyNotFound`], [`Error::LeaseNotFound`], or a
+    /// [`BlockError`].
+    pub fn put(&mut self, request: PutRequest, access: &Access) -> Result<PutResponse, ApplyError> {
         self.apply_put(request, access, Some(&mut Allowance::new(usize::MAX)))
     }
 
@@ -220,11 +223,11 @@ impl Store {
         request: PutRequest,
         access: &Access,
         allowance: Option<&mut Allowance>,
-    ) -> Result<PutResponse, Error> {
+    ) -> Result<PutResponse, ApplyError> {
         self.check_put_access(&request, access)?;
         self.check_put(&request)?;
         let mut transaction = self.begin(allowance);
-        let response = self.put_in(&mut transaction, request);
+        let response = self.put_in(&mut transaction, request)?;
         self.commit(&transaction);
         Ok(response)
     }
@@ -232,12 +235,12 @@ impl Store {
     /// Applies a deletion that is not part of a transaction.
     ///
     /// # Errors
-    /// The errors of `access`.
+    /// The errors of `access`, or a [`BlockError`].
     pub fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
         access: &Access,
-    ) -> Result<DeleteRangeResponse, Error> {
+    ) -> Result<DeleteRangeResponse, ApplyError> {
         self.apply_delete(request, access, Some(&mut Allowance::new(usize::MAX)))
     }
 
@@ -247,10 +250,10 @@ impl Store {
         request: &DeleteRangeRequest,
         access: &Access,
         allowance: Option<&mut Allowance>,
-    ) -> Result<DeleteRangeResponse, Error> {
+    ) -> Result<DeleteRangeResponse, ApplyError> {
         check_delete_access(request, access)?;
         let mut transaction = self.begin(allowance);
-        let response = self.delete_range_in(&mut transaction, request);
+        let response = self.delete_range_in(&mut transaction, request)?;
         self.commit(&transaction);
         Ok(response)
     }
@@ -288,12 +291,12 @@ impl Store {
         &mut self,
         transaction: &mut Transaction,
         request: PutRequest,
-    ) -> PutResponse {
+    ) -> Result<PutResponse, BlockError> {
         self.writes.puts += 1;
         let reads_previous = request.prev_kv || request.ignore_value || request.ignore_lease;
         self.writes.ranges += u64::from(reads_previous);
         let prev_kv =
-            self.previous_pairs(transaction, request.prev_kv, &request.key, &Bytes::new()).pop();
+            self.previous_pairs(transaction, request.prev_kv, &request.key, &Bytes::new())?.pop();
         let revision = transaction.next();
         let ignore_lease = request.ignore_lease;
         let (previous, entry) = self.index.update(&request.key, |previous| {
@@ -310,7 +313,7 @@ impl Store {
         self.leases.attach(&request.key, old_lease, entry.lease);
         let value = match live {
             Some(old) if request.ignore_value => {
-                let Ok(old_record) = self.reader(None).record(old.revision, MayWait::writer());
+                let old_record = self.reader(None).record(old.revision, MayWait::writer())?;
                 old_record.map(|record| record.value).unwrap_or_default()
             }
             _ => request.value,
@@ -332,8 +335,8 @@ impl Store {
                 key: request.key,
                 value,
             },
-        );
-        PutResponse { header: None, prev_kv }
+        )?;
+        Ok(PutResponse { header: None, prev_kv })
     }
 
     /// Applies a range deletion as part of `transaction`.
@@ -341,12 +344,12 @@ impl Store {
         &mut self,
         transaction: &mut Transaction,
         request: &DeleteRangeRequest,
-    ) -> DeleteRangeResponse {
+    ) -> Result<DeleteRangeResponse, BlockError> {
         self.writes.deletes += 1;
         self.writes.ranges += u64::from(request.prev_kv);
         let mut range = KeyRange::new(&request.key, &request.range_end);
         let prev_kvs =
-            self.previous_pairs(transaction, request.prev_kv, &request.key, &request.range_end);
+            self.previous_pairs(transaction, request.prev_kv, &request.key, &request.range_end)?;
         let mut response = DeleteRangeResponse { prev_kvs, ..Default::default() };
         loop {
             let live = self.index.iter_live(&range).take(DELETED_KEYS_PER_STEP);
@@ -356,15 +359,15 @@ impl Store {
             let resume_key = keys.get(DELETED_KEYS_PER_STEP - 1).cloned();
             response.deleted += keys.len() as i64;
             for key in keys {
-                self.delete_key(transaction, key);
+                self.delete_key(transaction, key)?;
             }
-            let Some(resume_key) = resume_key else { return response };
+            let Some(resume_key) = resume_key else { return Ok(response) };
             range = KeyRange::new(&resume_key, &request.range_end);
         }
     }
 
     /// Deletes a live key by writing a tombstone.
-    fn delete_key(&mut self, transaction: &mut Transaction, key: Bytes) {
+    fn delete_key(&mut self, transaction: &mut Transaction, key: Bytes) -> Result<(), BlockError> {
         let revision = transaction.next();
         let tombstone = Entry { revision, create_revision: 0, version: 0, lease: 0 };
         let previous = self.index.set(&key, tombstone);
@@ -385,7 +388,7 @@ impl Store {
                 key,
                 value: Bytes::new(),
             },
-        );
+        )
     }
 
     /// Grants a lease.
@@ -409,12 +412,12 @@ impl Store {
     /// Revokes a lease and deletes its keys in one transaction.
     ///
     /// # Errors
-    /// The errors of `access`, [`Error::LeaseNotFound`].
+    /// The errors of `access`, [`Error::LeaseNotFound`], or a [`BlockError`].
     pub fn lease_revoke(
         &mut self,
         request: &LeaseRevokeRequest,
         access: &Access,
-    ) -> Result<LeaseRevokeResponse, Error> {
+    ) -> Result<LeaseRevokeResponse, ApplyError> {
         self.leases.keys().check_write_access(request.id, access)?;
         // Keep a cheap clone of the leased keys, because `revoke` detaches them.
         let keys = self.leases.keys().clone();
@@ -422,7 +425,7 @@ impl Store {
         let mut transaction = self.begin(None);
         for key in keys.of(request.id) {
             self.writes.deletes += 1;
-            self.delete_key(&mut transaction, Bytes::copy_from_slice(key));
+            self.delete_key(&mut transaction, Bytes::copy_from_slice(key))?;
         }
         self.commit(&transaction);
         Ok(LeaseRevokeResponse::default())
@@ -452,7 +455,11 @@ impl Store {
 
     /// Runs one step of *scrubbing*, the background work that frees compacted records. The step
     /// processes about `records_max` records.
-    pub fn scrub(&mut self, records_max: usize) -> ScrubProgress {
+    ///
+    /// # Errors
+    /// When a block that the step rewrites is damaged. That block stays as it is, and the next step
+    /// goes on with other blocks.
+    pub fn scrub(&mut self, records_max: usize) -> Result<ScrubProgress, Damage> {
         // A step that only marks records as dead writes nothing, so it need not query the free disk
         // space.
         let disk_bytes = if self.is_marking() { 0 } else { self.room_to_rewrite() };
@@ -536,21 +543,22 @@ impl Store {
         is_wanted: bool,
         key: &Bytes,
         range_end: &Bytes,
-    ) -> Vec<KeyValue> {
+    ) -> Result<Vec<KeyValue>, Damage> {
         let reader = self.reader(Some(transaction));
-        let Some(allowance) = &mut transaction.allowance else { return Vec::new() };
+        let Some(allowance) = &mut transaction.allowance else { return Ok(Vec::new()) };
         if !is_wanted {
             // `allowance` identifies results by their position in the response, so it must count
             // this result too.
             allowance.skip();
-            return Vec::new();
+            return Ok(Vec::new());
         }
         let request =
             RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
-        allowance
-            .read(&reader, &request, MayWait::writer())
-            .expect("the writer can always read the newest revision")
-            .kvs
+        match allowance.read(&reader, &request, MayWait::writer()) {
+            Ok(response) => Ok(response.kvs),
+            Err(ReadError::Value(damage)) => Err(damage),
+            Err(ReadError::Refused(_)) => unreachable!("the newest revision can always be read"),
+        }
     }
 }
 

@@ -140,7 +140,7 @@ fn apply(store: &mut Store, model: &mut Model, disk: &SimDisk, step: Step) {
         }
         Step::Scrub => {
             store.finish_batch();
-            store.scrub(3);
+            store.scrub(3).unwrap();
         }
         Step::Save => {
             store.finish_batch();
@@ -163,7 +163,8 @@ fn put(store: &mut Store, model: &mut Model, key: &Bytes, value: u16, lease: u8)
     let request =
         PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
     if lease != 0 && !model.leases.contains_key(&lease) {
-        assert_eq!(store.put(request, &Access::unrestricted()), Err(Error::LeaseNotFound));
+        let result = store.put(request, &Access::unrestricted());
+        assert!(matches!(result, Err(super::ApplyError::Refused(Error::LeaseNotFound))));
         return;
     }
     store.put(request, &Access::unrestricted()).unwrap();
@@ -181,7 +182,7 @@ fn put(store: &mut Store, model: &mut Model, key: &Bytes, value: u16, lease: u8)
 /// Runs a complete defragmentation.
 pub(super) fn defragment(store: &mut Store) {
     store.defragment();
-    while !store.scrub(50).done {}
+    while !store.scrub(50).unwrap().done {}
 }
 
 pub(super) fn view(store: &Store) -> View {
@@ -238,7 +239,7 @@ fn copy(store: &Store) -> Store {
     for entry in view(store).blocks() {
         let live: Vec<usize> = entry.live_slots().collect();
         if !live.is_empty() {
-            let block = Block::from_bytes(&entry.block.to_bytes(&live, WAIT)).unwrap();
+            let block = Block::from_bytes(&entry.block.to_bytes(&live, WAIT).unwrap()).unwrap();
             copy.load(&LogBlock::new(block), meta.compact_revision);
         }
     }
@@ -293,7 +294,7 @@ proptest! {
         check(&store, &model);
         // The hash must stay the same after freeing compacted records, and after a restart.
         let hash = view(&store).hash_kv(0, WAIT).unwrap();
-        while !store.scrub(100).done {}
+        while !store.scrub(100).unwrap().done {}
         defragment(&mut store);
         check(&store, &model);
         prop_assert_eq!(view(&store).hash_kv(0, WAIT).unwrap(), hash);
@@ -324,7 +325,7 @@ fn compaction_frees_superseded_records() {
     let before = view(&store).db_size();
     let revision = store.revision();
     store.compact(&CompactionRequest { revision, physical: true }).unwrap();
-    while !store.scrub(1000).done {}
+    while !store.scrub(1000).unwrap().done {}
     let after = view(&store);
     assert!(after.db_size() * 10 < before, "{} of {before} bytes remain", after.db_size());
     assert!(after.db_size_in_use() * 15 < before);
@@ -345,7 +346,7 @@ fn deletion_at_the_compact_revision_stays_until_the_next_compaction() {
     };
     let compact = |store: &mut Store, revision| {
         store.compact(&CompactionRequest { revision, physical: true }).unwrap();
-        while !store.scrub(10).done {}
+        while !store.scrub(10).unwrap().done {}
         defragment(store);
     };
     put(&mut store, 1);
@@ -362,7 +363,7 @@ fn deletion_at_the_compact_revision_stays_until_the_next_compaction() {
     put(&mut store, 2);
     compact(&mut store, 4);
     let left: Vec<Bytes> =
-        view(&store).records_from(Revision::ZERO, WAIT).map(|record| record.key).collect();
+        view(&store).records_from(Revision::ZERO, WAIT).map(|record| record.unwrap().key).collect();
     assert_eq!(left, [key(2)]);
 }
 
@@ -371,7 +372,7 @@ fn read_value<W: WaitPolicy>(
     store: &Store,
     request: &RangeRequest,
     wait: W,
-) -> Result<Bytes, ReadError<W::Miss>> {
+) -> Result<Bytes, ReadError<W::Error>> {
     let found = view(store).range(request, &Access::unrestricted(), wait)?;
     Ok(found.kvs[0].value.clone())
 }
@@ -387,7 +388,7 @@ fn value_on_disk_is_read_only_with_permission_to_wait() {
     let request = RangeRequest { key: key(1), ..RangeRequest::default() };
     assert_eq!(read_value(&store, &request, NoWait), Ok(value.clone()));
     save(&mut store, &disk);
-    assert_eq!(read_value(&store, &request, NoWait), Err(ReadError::NotInMemory(NotInMemory)));
+    assert_eq!(read_value(&store, &request, NoWait), Err(ReadError::Value(NotInMemory)));
     assert_eq!(read_value(&store, &request, WAIT), Ok(value));
     let keys_only = RangeRequest { keys_only: true, ..request };
     assert!(view(&store).range(&keys_only, &Access::unrestricted(), NoWait).is_ok());

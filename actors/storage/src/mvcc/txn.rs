@@ -11,11 +11,13 @@ use std::cmp::Ordering;
 
 use super::allowance::Allowance;
 use super::index::Entry;
+use super::operation::ApplyError;
 use super::reader::{ReadError, Reader};
 use super::store::{Store, Transaction, check_delete_access};
 use super::view::View;
 use crate::auth::Access;
 use crate::block_file::{MayWait, WaitPolicy};
+use crate::damage::Damage;
 use crate::log_entry::{PackedTxn, choose_flat_branches};
 use crate::{Error, KeyRange};
 
@@ -41,32 +43,32 @@ struct Evaluation {
 }
 
 impl Store {
-    /// Applies a transaction completely, or returns an error and changes nothing. If
+    /// Applies a transaction completely, or refuses it and changes nothing. If
     /// `needs_response` is false, the response's list of results stays empty.
     ///
     /// # Errors
     /// A permission error from `access`, or the error of the first operation that fails:
     /// [`Error::KeyNotFound`], [`Error::LeaseNotFound`], [`Error::Compacted`] or
-    /// [`Error::FutureRevision`].
+    /// [`Error::FutureRevision`]. Also [`ApplyError::Failed`].
     pub fn txn(
         &mut self,
         request: TxnRequest,
         access: &Access,
         needs_response: bool,
-    ) -> Result<TxnResponse, Error> {
+    ) -> Result<TxnResponse, ApplyError> {
         self.apply_txn(request, access, needs_response.then_some(&mut Allowance::new(usize::MAX)))
     }
 
-    /// Applies a transaction completely, or returns an error and changes nothing. `allowance` is
+    /// Applies a transaction completely, or refuses it and changes nothing. `allowance` is
     /// the memory budget of the response, or `None` if no client needs the response.
     pub(super) fn apply_txn(
         &mut self,
         request: TxnRequest,
         access: &Access,
         allowance: Option<&mut Allowance>,
-    ) -> Result<TxnResponse, Error> {
+    ) -> Result<TxnResponse, ApplyError> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
-        let branch = self.choose(&request);
+        let branch = self.choose(&request)?;
         // Update the metrics as etcd does: each evaluated comparison counts as a range request. If
         // more than one comparison was evaluated, the transaction counter also grows by one.
         self.writes.ranges += branch.compared;
@@ -87,34 +89,34 @@ impl Store {
         packed: &PackedTxn,
         access: &Access,
         allowance: Option<&mut Allowance>,
-    ) -> Result<TxnResponse, Error> {
+    ) -> Result<TxnResponse, ApplyError> {
         let mut request = packed.unpack();
         // Check access before `choose_flat_branches` removes the branches that are not taken,
         // because the caller needs permission for both branches.
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let comparisons_hold = |comparisons: &[Compare]| {
-            let Ok(evaluation) = self.reader(None).evaluate(comparisons, MayWait::writer());
-            evaluation.succeeded
+            let evaluation = self.reader(None).evaluate(comparisons, MayWait::writer())?;
+            Ok(evaluation.succeeded)
         };
-        choose_flat_branches(&mut request, &comparisons_hold);
+        choose_flat_branches(&mut request, &comparisons_hold)?;
         // The permissions were checked above.
         self.apply_txn(request, &Access::unrestricted(), allowance)
     }
 
     /// Evaluates the comparisons of the transaction and of its nested transactions, and returns the
     /// branches to take.
-    fn choose(&self, request: &TxnRequest) -> Branch {
-        let Ok(evaluation) = self.reader(None).evaluate(&request.compare, MayWait::writer());
+    fn choose(&self, request: &TxnRequest) -> Result<Branch, Damage> {
+        let evaluation = self.reader(None).evaluate(&request.compare, MayWait::writer())?;
         let Evaluation { succeeded, mut compared } = evaluation;
         let mut nested = Vec::new();
         for op in operations(request, succeeded) {
             if let Some(Request::RequestTxn(inner)) = &op.request {
-                let branch = self.choose(inner);
+                let branch = self.choose(inner)?;
                 compared += branch.compared;
                 nested.push(branch);
             }
         }
-        Branch { succeeded, compared, nested }
+        Ok(Branch { succeeded, compared, nested })
     }
 
     /// Returns the first error that the operations of `branch` would cause. Changes nothing.
@@ -142,7 +144,7 @@ impl Store {
         transaction: &mut Transaction,
         request: TxnRequest,
         branch: &Branch,
-    ) -> Result<TxnResponse, Error> {
+    ) -> Result<TxnResponse, ApplyError> {
         let ops = if branch.succeeded { request.success } else { request.failure };
         let mut nested = branch.nested.iter();
         // The allowance is the memory budget of the response. There is none if no client waits for
@@ -161,12 +163,12 @@ impl Store {
                     Some(Response::ResponseRange(response))
                 }
                 Some(Request::RequestPut(put)) => {
-                    let mut response = self.put_in(transaction, put);
+                    let mut response = self.put_in(transaction, put)?;
                     response.header = self.header(transaction);
                     Some(Response::ResponsePut(response))
                 }
                 Some(Request::RequestDeleteRange(delete)) => {
-                    let mut response = self.delete_range_in(transaction, &delete);
+                    let mut response = self.delete_range_in(transaction, &delete)?;
                     response.header = self.header(transaction);
                     Some(Response::ResponseDeleteRange(response))
                 }
@@ -201,19 +203,19 @@ impl View {
     /// - A permission error from `access`.
     /// - [`Error::Compacted`] or [`Error::FutureRevision`] if a range's revision is not available.
     /// - [`Error::KeyNotFound`] if an operation is not a range.
-    /// - [`ReadError::NotInMemory`] if `wait` does not permit a read from the disk.
+    /// - [`ReadError::Value`] if a value cannot be read.
     pub fn read_txn<W: WaitPolicy>(
         &self,
         request: &TxnRequest,
         access: &Access,
         wait: W,
         allowance: &mut Allowance,
-    ) -> Result<(TxnResponse, u64), ReadError<W::Miss>> {
+    ) -> Result<(TxnResponse, u64), ReadError<W::Error>> {
         let reject_put = |_: &PutRequest| Err(Error::KeyNotFound);
         check_access(request, access, &reject_put)?;
         let reader = self.reader();
         let Evaluation { succeeded, compared } =
-            reader.evaluate(&request.compare, wait).map_err(ReadError::NotInMemory)?;
+            reader.evaluate(&request.compare, wait).map_err(ReadError::Value)?;
         let mut responses = Vec::new();
         for op in operations(request, succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else {
@@ -235,7 +237,7 @@ impl Reader<'_> {
         &self,
         comparisons: &[Compare],
         wait: W,
-    ) -> Result<Evaluation, W::Miss> {
+    ) -> Result<Evaluation, W::Error> {
         for (position, compare) in comparisons.iter().enumerate() {
             if !self.holds(compare, wait)? {
                 return Ok(Evaluation { succeeded: false, compared: position as u64 + 1 });
@@ -246,7 +248,7 @@ impl Reader<'_> {
 
     /// Whether the comparison holds for every existing key in its range. A range without keys is
     /// treated like one key that does not exist.
-    fn holds<W: WaitPolicy>(&self, compare: &Compare, wait: W) -> Result<bool, W::Miss> {
+    fn holds<W: WaitPolicy>(&self, compare: &Compare, wait: W) -> Result<bool, W::Error> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         if let KeyRange::Single(key) = &range {
             let entry = self.index.get(key).filter(Entry::is_live);
@@ -272,7 +274,7 @@ impl Reader<'_> {
         compare: &Compare,
         entry: Option<Entry>,
         wait: W,
-    ) -> Result<bool, W::Miss> {
+    ) -> Result<bool, W::Error> {
         let field_or_zero = |field: fn(&Entry) -> i64| entry.as_ref().map_or(0, field);
         // As in etcd, if `compare.target` is an unknown enum value, both sides count as equal.
         let Ok(target) = CompareTarget::try_from(compare.target) else {

@@ -69,7 +69,10 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 }
 
 /// Sorts `items` by the values that `read` returns. The sort is stable.
-pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) -> Bytes) {
+pub(super) fn sort_by_value<T: Copy, E>(
+    items: &mut [T],
+    mut read: impl FnMut(T) -> Result<Bytes, E>,
+) -> Result<(), E> {
     // The ranges of `items` that still need sorting.
     let mut unsorted: Vec<Range<usize>> = Vec::new();
     if items.len() > 1 {
@@ -79,9 +82,11 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
         let mut start = range.start;
         let group = &mut items[range];
         // Sort the group by rank: a short sort key that places each value relative to the pivot.
-        let pivot = read(group[group.len() / 2]);
-        let mut ranked: Vec<(Rank, T)> =
-            group.iter().map(|item| (Rank::new(&read(*item), &pivot), *item)).collect();
+        let pivot = read(group[group.len() / 2])?;
+        let mut ranked: Vec<(Rank, T)> = Vec::with_capacity(group.len());
+        for item in group.iter() {
+            ranked.push((Rank::new(&read(*item)?, &pivot), *item));
+        }
         ranked.sort_by_key(|(rank, _)| *rank);
         for (place, (_, item)) in group.iter_mut().zip(&ranked) {
             *place = *item;
@@ -95,6 +100,7 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
             start += ties.len();
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -114,7 +120,7 @@ mod tests {
             let values: Vec<Bytes> = runs.iter().map(value).collect();
             let mut sorted: Vec<usize> = (0..values.len()).collect();
             let mut expected = sorted.clone();
-            sort_by_value(&mut sorted, |at| values[at].clone());
+            sort_by_value(&mut sorted, |at| Ok::<_, ()>(values[at].clone())).unwrap();
             expected.sort_by_key(|at| &values[*at]);
             prop_assert_eq!(sorted, expected);
         }
@@ -126,8 +132,9 @@ mod tests {
         let mut reads: usize = 0;
         sort_by_value(&mut items, |n| {
             reads += 1;
-            format!("{:01000}", n * 7919 % 5000).into()
-        });
+            Ok::<_, ()>(format!("{:01000}", n * 7919 % 5000).into())
+        })
+        .unwrap();
         assert_eq!(reads, 1 + items.len());
     }
 }

@@ -15,6 +15,7 @@ use super::shortcuts::Shortcuts;
 use crate::auth::Access;
 use crate::block_file::{MayWait, WaitPolicy};
 use crate::cluster::ClusterState;
+use crate::damage::Damage;
 use crate::{KeyRange, LogIndex, Revision, Term};
 
 /// An immutable snapshot of the store, taken after a batch of operations. Readers need no lock, and
@@ -81,13 +82,13 @@ impl View {
     ///
     /// # Errors
     /// A permission error from `access`. `FutureRevision` or `Compacted` if the requested revision
-    /// is not available. [`ReadError::NotInMemory`] if `wait` does not permit a read from the disk.
+    /// is not available. [`ReadError::Value`] if a value cannot be read.
     pub fn range<W: WaitPolicy>(
         &self,
         request: &RangeRequest,
         access: &Access,
         wait: W,
-    ) -> Result<RangeResponse, ReadError<W::Miss>> {
+    ) -> Result<RangeResponse, ReadError<W::Error>> {
         self.range_within(request, access, wait, &mut Allowance::new(usize::MAX))
     }
 
@@ -103,7 +104,7 @@ impl View {
         access: &Access,
         wait: W,
         allowance: &mut Allowance,
-    ) -> Result<RangeResponse, ReadError<W::Miss>> {
+    ) -> Result<RangeResponse, ReadError<W::Error>> {
         access.check_read(&request.key, &request.range_end)?;
         allowance.read(&self.reader(), request, wait)
     }
@@ -162,17 +163,21 @@ impl View {
     /// The record at `revision`, unless compaction has freed it.
     ///
     /// # Errors
-    /// When the value must be read from the disk and `wait` does not permit that.
+    /// When the value is damaged, or on the disk and `wait` does not permit a read.
     pub fn record<W: WaitPolicy>(
         &self,
         revision: Revision,
         wait: W,
-    ) -> Result<Option<Record>, W::Miss> {
+    ) -> Result<Option<Record>, W::Error> {
         self.log.get(revision, wait)
     }
 
     /// All records at or after revision `from`, in revision order.
-    pub fn records_from(&self, from: Revision, wait: MayWait) -> impl Iterator<Item = Record> {
+    pub fn records_from(
+        &self,
+        from: Revision,
+        wait: MayWait,
+    ) -> impl Iterator<Item = Result<Record, Damage>> {
         self.log.records_from(from, wait)
     }
 

@@ -12,6 +12,7 @@ use rand::{Rng, SeedableRng};
 
 use super::inode::{FlippedBit, Inode};
 use crate::disk::{Disk, DiskFile};
+use crate::pinned::{DirFault, ForbiddenDir};
 
 /// Names of the files in a directory, and their inode numbers.
 type Names = BTreeMap<String, u64>;
@@ -56,6 +57,15 @@ impl Directory {
     }
 }
 
+/// How the directories of a [`SimDisk`] are out of reach. Open files still work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DirLoss {
+    /// They were moved away.
+    Moved,
+    /// They belong to another user.
+    Forbidden,
+}
+
 #[derive(Default)]
 struct State {
     inodes: BTreeMap<u64, Inode>,
@@ -70,9 +80,21 @@ struct State {
     capacity: Option<u64>,
     syncs: u64,
     writes: u64,
+    loss: Option<DirLoss>,
+    /// The directories that the running process watches.
+    watched: BTreeSet<PathBuf>,
 }
 
 impl State {
+    /// As [`Self::begin_operation`], for an operation that looks up a path.
+    fn begin_lookup(&mut self) -> io::Result<()> {
+        match self.loss {
+            Some(DirLoss::Moved) => Err(ErrorKind::NotFound.into()),
+            Some(DirLoss::Forbidden) => Err(ErrorKind::PermissionDenied.into()),
+            None => self.begin_operation(),
+        }
+    }
+
     /// Decrements `operations_left`, or returns a simulated I/O error if it is already 0.
     fn begin_operation(&mut self) -> io::Result<()> {
         match &mut self.operations_left {
@@ -211,6 +233,22 @@ impl SimDisk {
         self.state.lock().operations_left.is_some()
     }
 
+    /// Takes the directories away, or with `None` gives them back.
+    pub fn set_loss(&self, loss: Option<DirLoss>) {
+        self.state.lock().loss = loss;
+    }
+
+    /// How the directories are out of reach, if they are.
+    #[must_use]
+    pub fn loss(&self) -> Option<DirLoss> {
+        self.state.lock().loss
+    }
+
+    /// Ends the watches of a process that has ended.
+    pub fn end_watches(&self) {
+        self.state.lock().watched.clear();
+    }
+
     /// Limits the free space to `bytes`. Removing a file frees its space only once its directory is
     /// synced.
     pub fn limit_bytes(&self, bytes: u64) {
@@ -309,7 +347,7 @@ impl SimDisk {
 impl Disk for SimDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin_operation()?;
+        state.begin_lookup()?;
         for dir in dir.ancestors() {
             state.directories.entry(dir.to_path_buf()).or_default();
         }
@@ -318,7 +356,7 @@ impl Disk for SimDisk {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state.lock();
-        state.begin_operation()?;
+        state.begin_lookup()?;
         let number = state.next_inode;
         let (directory, name) = state.directory(path)?;
         if directory.current.contains_key(&name) {
@@ -333,7 +371,7 @@ impl Disk for SimDisk {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state.lock();
-        state.begin_operation()?;
+        state.begin_lookup()?;
         let number = state.find(path)?;
         Ok(self.open_inode(&mut state, number))
     }
@@ -342,7 +380,7 @@ impl Disk for SimDisk {
     /// it would have to change two directories atomically.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin_operation()?;
+        state.begin_lookup()?;
         if from.parent() != to.parent() {
             return Err(ErrorKind::CrossesDevices.into());
         }
@@ -356,7 +394,7 @@ impl Disk for SimDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin_operation()?;
+        state.begin_lookup()?;
         let (directory, name) = state.directory(path)?;
         directory.current.remove(&name).ok_or(ErrorKind::NotFound)?;
         directory.record_change();
@@ -365,7 +403,7 @@ impl Disk for SimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut state = self.state.lock();
-        state.begin_operation()?;
+        state.begin_lookup()?;
         let directory = state.directories.get(dir).ok_or(ErrorKind::NotFound)?;
         Ok(directory.current.keys().cloned().collect())
     }
@@ -376,6 +414,30 @@ impl Disk for SimDisk {
         state.directories.get_mut(dir).ok_or(ErrorKind::NotFound)?.sync();
         state.free_unreachable();
         Ok(())
+    }
+
+    fn watch(&self, dir: &Path) -> io::Result<()> {
+        self.state.lock().watched.insert(dir.to_owned());
+        Ok(())
+    }
+
+    fn is_watched(&self, dir: &Path) -> bool {
+        self.state.lock().watched.contains(dir)
+    }
+
+    fn is_lost(&self, dir: &Path) -> bool {
+        self.is_watched(dir) && self.loss().is_some()
+    }
+
+    fn inspect(&self) -> Option<DirFault> {
+        let state = self.state.lock();
+        let dir = state.watched.first()?;
+        Some(match state.loss? {
+            DirLoss::Moved => DirFault::Missing(dir.clone()),
+            DirLoss::Forbidden => {
+                DirFault::Forbidden(Box::new(ForbiddenDir { path: dir.clone(), metadata: None }))
+            }
+        })
     }
 }
 

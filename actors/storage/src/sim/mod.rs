@@ -11,5 +11,5 @@ mod volumes;
 #[cfg(test)]
 mod tests;
 
-pub use disk::{IoCounts, SimDisk};
+pub use disk::{DirLoss, IoCounts, SimDisk};
 pub use volumes::open_checkpoints;

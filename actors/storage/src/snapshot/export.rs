@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{ConfState, Message};
 
 use super::stream::{Encoder, Header};
+use crate::damage::Damage;
 use crate::mvcc::{LogBlock, StoreMeta, View};
 use crate::{LogIndex, Term};
 
@@ -93,8 +94,12 @@ impl Export {
     }
 
     /// Encodes the snapshot as a byte stream, in pieces of `piece_bytes` bytes. The last piece may
-    /// be shorter. Encoding takes time, so iterate on a thread that may block.
-    pub fn into_pieces(self, piece_bytes: usize) -> impl Iterator<Item = Bytes> + Send {
+    /// be shorter. Encoding takes time, so iterate on a thread that may block. A damaged value
+    /// gives an error, and the stream then ends incomplete.
+    pub fn into_pieces(
+        self,
+        piece_bytes: usize,
+    ) -> impl Iterator<Item = Result<Bytes, Damage>> + Send {
         let Self { meta, view } = self;
         let header = Header { index: view.applied_index(), term: view.applied_term(), meta };
         let mut encoder = Encoder::default();
@@ -111,40 +116,45 @@ struct Pieces {
     encoder: Encoder,
     buffer: BytesMut,
     piece_bytes: usize,
-    /// Whether the last frame was encoded.
+    /// Whether no further frame is encoded.
     has_ended: bool,
 }
 
 impl Pieces {
     /// Appends the next block of records to `buffer`, or the end frame if no block is left.
-    fn encode_next_frame(&mut self) {
+    fn encode_next_frame(&mut self) -> Result<(), Damage> {
         match self.blocks.pop_front() {
             Some(block) => {
                 // Prefetch a later block into the page cache.
                 if let Some(later) = self.blocks.get(BLOCKS_AHEAD) {
                     later.block.read_ahead();
                 }
-                self.encoder.block(&block, &mut self.buffer);
+                self.encoder.block(&block, &mut self.buffer)?;
             }
             None => {
                 self.encoder.end(&mut self.buffer);
                 self.has_ended = true;
             }
         }
+        Ok(())
     }
 }
 
 impl Iterator for Pieces {
-    type Item = Bytes;
+    type Item = Result<Bytes, Damage>;
 
-    fn next(&mut self) -> Option<Bytes> {
+    fn next(&mut self) -> Option<Self::Item> {
         while self.buffer.len() < self.piece_bytes && !self.has_ended {
-            self.encode_next_frame();
+            if let Err(damage) = self.encode_next_frame() {
+                self.has_ended = true;
+                self.buffer.clear();
+                return Some(Err(damage));
+            }
         }
         let length = self.buffer.len().min(self.piece_bytes);
         if length == 0 {
             return None;
         }
-        Some(self.buffer.split_to(length).freeze())
+        Some(Ok(self.buffer.split_to(length).freeze()))
     }
 }

@@ -16,6 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::block_file::MayWait;
 use crate::codec::CodecError;
+use crate::damage::Damage;
 use crate::mvcc::{Block, LogBlock, StoreMeta};
 use crate::{LogIndex, Revision, Term};
 
@@ -136,14 +137,15 @@ impl Encoder {
 
     /// Encodes the block's live (not compacted) records as one frame. Writes nothing if there are
     /// none.
-    pub(super) fn block(&mut self, log_block: &LogBlock, out: &mut BytesMut) {
+    pub(super) fn block(&mut self, log_block: &LogBlock, out: &mut BytesMut) -> Result<(), Damage> {
         let live_slots: Vec<usize> = log_block.live_slots().collect();
         if !live_slots.is_empty() {
             self.blocks += 1;
             self.records += live_slots.len() as u64;
-            let payload = log_block.block.to_bytes(&live_slots, MayWait::writer());
+            let payload = log_block.block.to_bytes(&live_slots, MayWait::writer())?;
             self.frame(FRAME_BLOCK, &payload, out);
         }
+        Ok(())
     }
 
     /// Encodes the end of the stream.

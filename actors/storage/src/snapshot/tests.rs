@@ -72,7 +72,7 @@ pub(crate) fn filled(steps: &[Step]) -> Store {
             }
             Step::Scrub => {
                 store.finish_batch();
-                store.scrub(5);
+                store.scrub(5).unwrap();
             }
         }
     }
@@ -110,7 +110,7 @@ fn export(store: &Store) -> Export {
 }
 
 fn stream(store: &Store) -> Vec<u8> {
-    export(store).into_pieces(1 << 20).flatten().collect()
+    export(store).into_pieces(1 << 20).flat_map(Result::unwrap).collect()
 }
 
 fn receive(pieces: impl Iterator<Item = Bytes>) -> Result<ReceivedSnapshot, SnapshotError> {
@@ -137,7 +137,7 @@ proptest! {
         prop_assert_eq!((sent.index(), sent.term()), (INDEX, TERM));
         let conf_state = sent.conf_state();
         prop_assert_eq!((conf_state.voters, conf_state.learners), (vec![1, 2], vec![3]));
-        let pieces: Vec<Bytes> = sent.into_pieces(piece_bytes).collect();
+        let pieces: Vec<Bytes> = sent.into_pieces(piece_bytes).map(Result::unwrap).collect();
         let (last, others) = pieces.split_last().unwrap();
         prop_assert!(others.iter().all(|piece| piece.len() == piece_bytes));
         prop_assert!(!last.is_empty() && last.len() <= piece_bytes);
@@ -164,12 +164,13 @@ proptest! {
             // Free all dead records, so that the second pass of this loop checks the store without
             // them.
             loaded.defragment();
-            while !loaded.scrub(50).done {}
+            while !loaded.scrub(50).unwrap().done {}
         }
         // No tombstone below the compact revision may remain: the snapshot omits the older records
         // that such a tombstone would hide.
         let compacted = loaded.compact_revision();
         let deletions = view(&loaded).records_from(Revision::ZERO, WAIT)
+            .map(Result::unwrap)
             .filter(Record::is_tombstone)
             .filter(|record| record.revision.main < compacted).count();
         prop_assert_eq!(deletions, 0);

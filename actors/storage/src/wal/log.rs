@@ -15,8 +15,8 @@ use super::record::{
 use super::segment::{self, PAGE_BYTES};
 use super::segment_pool::SegmentAllocator;
 use super::segment_writer::{RecordStart, SegmentWriter};
+use crate::LogIndex;
 use crate::disk::Disk;
-use crate::{LogIndex, pinned};
 
 /// Consecutive entries share one record, called a batch. A batch takes no more entries once its
 /// payload has reached this size.
@@ -44,6 +44,8 @@ pub struct WalOptions {
     pub spare_segments: usize,
     /// Skips all syncs. A power failure may then lose or damage any data.
     pub unsafe_no_fsync: bool,
+    /// Maximum number of entries in [`Recovered::covered`](super::Recovered::covered).
+    pub covered_entries_max: u64,
 }
 
 impl WalOptions {
@@ -53,7 +55,13 @@ impl WalOptions {
     /// tell a torn tail from damage), and creating a log fills a segment with zeros. On the other
     /// hand, each switch to a new segment costs about one extra sync.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into(), segment_bytes: 16 << 20, spare_segments: 4, unsafe_no_fsync: false }
+        Self {
+            dir: dir.into(),
+            segment_bytes: 16 << 20,
+            spare_segments: 4,
+            unsafe_no_fsync: false,
+            covered_entries_max: 0,
+        }
     }
 }
 
@@ -86,6 +94,8 @@ pub(super) struct LogState {
     pub(super) closed: VecDeque<ClosedSegment>,
     /// Old segments that are no part of the log, such as those of an earlier copy of the directory.
     pub(super) left_overs: Vec<PathBuf>,
+    /// The last index of the checkpoint with which the log was opened.
+    pub(super) checkpoint_index: LogIndex,
     /// The last index in the log.
     pub(super) last_index: LogIndex,
     /// The highest index in the current segment.
@@ -123,6 +133,7 @@ impl Wal {
         let state = LogState {
             closed: VecDeque::new(),
             left_overs: Vec::new(),
+            checkpoint_index: LogIndex::ZERO,
             last_index: LogIndex::ZERO,
             max_index: LogIndex::ZERO,
             hard_state: HardState::default(),
@@ -188,8 +199,18 @@ impl Wal {
         self.state.last_index
     }
 
-    /// Removes the old segments that recovery has ignored. Call this only after a successful start.
-    pub fn remove_left_overs(&mut self) {
+    /// Removes the old segments that recovery has ignored, and releases the segments that the
+    /// checkpoint covers: a stopping member writes that checkpoint after it has closed its log. Call
+    /// this only after a successful start.
+    ///
+    /// # Errors
+    /// As for [`Self::release`].
+    pub fn remove_unneeded_segments(&mut self) -> Result<(), WalError> {
+        self.remove_left_overs();
+        self.release(self.state.checkpoint_index)
+    }
+
+    pub(super) fn remove_left_overs(&mut self) {
         for path in std::mem::take(&mut self.state.left_overs) {
             let removed = self.disk.remove(&path);
             let path = path.display();
@@ -345,6 +366,17 @@ impl Wal {
         Ok(())
     }
 
+    /// Calls `notify`, possibly on another thread, once the released segments are renamed or removed.
+    ///
+    /// # Errors
+    /// When that has failed for an earlier segment.
+    pub fn notify_when_released(
+        &mut self,
+        notify: impl FnOnce() + Send + 'static,
+    ) -> Result<(), WalError> {
+        self.allocator.notify_when_idle(Box::new(notify))
+    }
+
     /// Rejects a hard state whose commit index is beyond the log, or whose commit index or term
     /// goes backwards.
     fn check_hard_state(&self, new: &HardState, request: &Append) -> Result<(), WalError> {
@@ -435,10 +467,13 @@ impl Wal {
     /// cannot log in and save a snapshot without it.
     fn roll_or_grow(&mut self, bytes: u64) -> Result<(), WalError> {
         self.flush()?;
-        if !pinned::is_lost(&self.options.dir) {
+        if !self.disk.is_lost(&self.options.dir) {
             match self.roll(bytes) {
                 Err(WalError::Io { source, .. })
-                    if pinned::is_caused_by_loss(&self.options.dir, &source) => {}
+                    if self.disk.is_caused_by_loss(&self.options.dir, &source) =>
+                {
+                    tracing::warn!(error = %source, "cannot begin a WAL segment; the last one grows");
+                }
                 rolled => return rolled,
             }
         }

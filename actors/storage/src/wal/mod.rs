@@ -77,7 +77,8 @@ pub use log::{Append, Wal, WalOptions};
 pub use reader::fuzz_segment;
 pub use record::{Identity, SnapshotMarker};
 pub use recovery::{
-    Recovered, TornTail, create_on, exists, exists_on, open_at_snapshot_on, open_on, read_on,
+    Recovered, TornTail, create_on, exists, exists_on, is_segment, open_at_snapshot_on, open_on,
+    read_on,
 };
 pub use salvage::{LogLoss, SalvagedLog, salvage_on};
 pub use segment_pool::{SegmentAllocator, SegmentPool, SpareSegment};

@@ -28,15 +28,17 @@ pub(super) struct FoundLog {
 
 /// Reads the log after a checkpoint at `after_index`. `snapshot_term` is the checkpoint's term if
 /// the checkpoint is a snapshot, which replaces a log that is shorter or has another term.
+/// `covered_max` limits [`Recovered::covered`].
 pub(super) fn read_log(
     disk: &dyn Disk,
     dir: &Path,
     after_index: LogIndex,
     snapshot_term: Option<Term>,
+    covered_max: u64,
 ) -> Result<FoundLog, WalError> {
     let segments = segments_in(disk, dir)?;
     let NewestRun { mut reader, last_break, older_commit } =
-        read_newest_run(disk, &segments, after_index);
+        read_newest_run(disk, &segments, Replay::new(after_index, covered_max));
     let (older, run) = segments.split_at(segments.len() - reader.paths.len());
     if let Some(error) = last_break {
         // Of two segments with one sequence number, neither is known to be newer.
@@ -76,10 +78,13 @@ pub(super) fn read_log(
         .collect();
     // The last segment is not closed: the log continues to write to it.
     let max_index = closed.pop().map_or(LogIndex::ZERO, |current| current.max_index);
+    let covered_count = replay.entries.partition_point(|entry| entry.index <= after_index.get());
+    let covered = replay.entries.drain(..covered_count).collect();
     let recovered = Recovered {
         identity,
         hard_state,
         snapshot: replay.snapshot,
+        covered,
         entries: replay.entries,
         after_term: replay.after_term,
         cut: torn,
@@ -89,6 +94,7 @@ pub(super) fn read_log(
     let state = LogState {
         closed: closed.into(),
         left_overs,
+        checkpoint_index: after_index,
         last_index: replay.last_index,
         max_index,
         hard_state: replay.hard_state,
@@ -106,29 +112,26 @@ struct NewestRun {
 }
 
 impl NewestRun {
-    fn restart(&mut self, cause: WalError, after_index: LogIndex) {
-        let older = std::mem::replace(&mut self.reader, Reader::new(after_index));
+    fn restart(&mut self, cause: WalError) {
+        let reader = Reader::new(self.reader.replay.restarted());
+        let older = std::mem::replace(&mut self.reader, reader);
         self.older_commit = self.older_commit.max(LogIndex::new(older.replay.hard_state.commit));
         self.last_break = Some(cause);
     }
 }
 
-fn read_newest_run(
-    disk: &dyn Disk,
-    segments: &[(u64, PathBuf)],
-    after_index: LogIndex,
-) -> NewestRun {
-    let reader = Reader::new(after_index);
+fn read_newest_run(disk: &dyn Disk, segments: &[(u64, PathBuf)], replay: Replay) -> NewestRun {
+    let reader = Reader::new(replay);
     let mut run = NewestRun { reader, last_break: None, older_commit: LogIndex::ZERO };
     let mut bytes = Vec::new();
     for (sequence, path) in segments {
         if let Err(error) = read_file(disk, path, &mut bytes) {
-            run.restart(error, after_index);
+            run.restart(error);
         } else if let Err(error) = run.reader.read(path, *sequence, &bytes) {
-            run.restart(error, after_index);
+            run.restart(error);
             // The segment may be intact, and only not continue the previous segment.
             if let Err(error) = run.reader.read(path, *sequence, &bytes) {
-                run.restart(error, after_index);
+                run.restart(error);
             }
         }
     }
@@ -184,14 +187,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(after_index: LogIndex) -> Self {
-        Self {
-            replay: Replay::new(after_index),
-            identity: None,
-            tail: None,
-            paths: Vec::new(),
-            bytes: 0,
-        }
+    fn new(replay: Replay) -> Self {
+        Self { replay, identity: None, tail: None, paths: Vec::new(), bytes: 0 }
     }
 
     /// Reads the next segment. `bytes` is the content of the file.
@@ -416,7 +413,7 @@ fn find_torn_tail(
 /// make this function panic or hang.
 #[doc(hidden)]
 pub fn fuzz_segment(bytes: &[u8]) {
-    let mut reader = Reader::new(LogIndex::ZERO);
+    let mut reader = Reader::new(Replay::default());
     let sequence = 1;
     let _ = reader.read(Path::new("fuzz"), sequence, bytes);
     for kind in [Kind::Metadata, Kind::Entries, Kind::HardState, Kind::Snapshot] {
@@ -430,7 +427,7 @@ pub fn fuzz_segment(bytes: &[u8]) {
             next,
         };
         for version in 1..=FORMAT_VERSION {
-            let mut replay = Replay::new(LogIndex::new(2));
+            let mut replay = Replay::new(LogIndex::new(2), 1);
             let _ = replay.begin_segment(LogIndex::new(1), version);
             let _ = replay.apply(&record);
         }

@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::WalError;
 use super::log::{Wal, WalOptions};
 use super::reader::{FoundLog, read_log, segments_in};
-use super::record::{FORMAT_VERSION, Identity, SnapshotMarker};
+use super::record::{self, FORMAT_VERSION, Identity, SnapshotMarker};
 use super::segment::{self, PAGE_BYTES};
 use super::segment_pool::{SegmentAllocator, SegmentPool};
 use super::segment_writer::SegmentWriter;
@@ -40,6 +40,9 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The last snapshot marker in the remaining segments.
     pub snapshot: Option<SnapshotMarker>,
+    /// The last entries that the checkpoint covers, as far as the log still has them. `entries`
+    /// follows them without a gap. A leader sends them to followers that are slightly behind.
+    pub covered: Vec<Entry>,
     /// The entries that follow both the checkpoint's index and the snapshot's index, without a gap.
     pub entries: Vec<Entry>,
     /// Term of the entry at the checkpoint's index, if that entry is still in the log.
@@ -57,7 +60,7 @@ pub struct Recovered {
 /// # Errors
 /// When the directory cannot be read.
 pub fn exists(dir: &Path) -> Result<bool, WalError> {
-    exists_on(&RealDisk { unsafe_no_fsync: false }, dir)
+    exists_on(&RealDisk::default(), dir)
 }
 
 /// Whether there is a log in `dir` on `disk`, which may be a simulated disk.
@@ -72,6 +75,18 @@ pub fn exists_on(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
         // new log.
         Err(error) => Err(WalError::io("listing", dir, error)),
     }
+}
+
+/// Whether the file begins like a segment with this sequence number. etcd gives its own log files
+/// the same names.
+///
+/// # Errors
+/// When the file cannot be read.
+pub fn is_segment(disk: &dyn Disk, path: &Path, sequence: u64) -> std::io::Result<bool> {
+    let file = disk.open_to_read(path)?;
+    let mut head = vec![0; file.len()?.min(PAGE_BYTES) as usize];
+    file.read_at(&mut head, 0)?;
+    Ok(record::read_at(&head, sequence, 0, 0).is_ok())
 }
 
 /// Creates an empty log. A crash leaves either a complete log or no log, because the first segment
@@ -120,7 +135,8 @@ pub fn open_on(
     after_index: LogIndex,
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
-    let found = read_log(disk.as_ref(), &options.dir, after_index, None)?;
+    let found =
+        read_log(disk.as_ref(), &options.dir, after_index, None, options.covered_entries_max)?;
     resume(disk, options, found, allocator)
 }
 
@@ -140,7 +156,13 @@ pub fn open_at_snapshot_on(
     marker: &SnapshotMarker,
     allocator: impl FnOnce(SegmentPool) -> Result<Box<dyn SegmentAllocator>, WalError>,
 ) -> Result<(Wal, Recovered), WalError> {
-    let found = read_log(disk.as_ref(), &options.dir, marker.index, Some(marker.term))?;
+    let found = read_log(
+        disk.as_ref(),
+        &options.dir,
+        marker.index,
+        Some(marker.term),
+        options.covered_entries_max,
+    )?;
     let must_restart = found.is_replaced;
     let (mut wal, mut recovered) = resume(disk, options, found, allocator)?;
     if must_restart {
@@ -161,7 +183,8 @@ pub fn read_on(
     after_index: LogIndex,
     snapshot_term: Option<Term>,
 ) -> Result<Recovered, WalError> {
-    read_log(disk, dir, after_index, snapshot_term).map(|found| found.recovered)
+    let covered_max = 0;
+    read_log(disk, dir, after_index, snapshot_term, covered_max).map(|found| found.recovered)
 }
 
 /// Erases the torn tail of a log that [`read_log`] has read, and opens the log for writing.

@@ -8,8 +8,10 @@ use crate::{LogIndex, Term};
 /// The state after the records that were read so far.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    /// The last index in the checkpoint. Entries up to this index are not kept in `entries`.
+    /// The last index in the checkpoint.
     after_index: LogIndex,
+    /// Entries up to this index are not kept in `entries`. It is at most `after_index`.
+    skipped_index: LogIndex,
     /// The format version of the segment that is being read.
     pub(super) version: u32,
     /// The index from which the log is complete: no later entry is missing.
@@ -18,7 +20,7 @@ pub(super) struct Replay {
     pub(super) last_index: LogIndex,
     pub(super) hard_state: HardState,
     pub(super) snapshot: Option<SnapshotMarker>,
-    /// The entries after `after_index`, without a gap.
+    /// The entries after `skipped_index`, without a gap.
     pub(super) entries: Vec<Entry>,
     /// Term of the entry at `after_index`.
     pub(super) after_term: Option<Term>,
@@ -28,8 +30,15 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    pub(super) fn new(after_index: LogIndex) -> Self {
-        Self { after_index, ..Self::default() }
+    /// Also keeps the last `covered_max` entries up to `after_index`.
+    pub(super) fn new(after_index: LogIndex, covered_max: u64) -> Self {
+        let skipped_index = after_index.saturating_sub(covered_max);
+        Self { after_index, skipped_index, ..Self::default() }
+    }
+
+    /// An empty replay that keeps the same entries.
+    pub(super) fn restarted(&self) -> Self {
+        Self { after_index: self.after_index, skipped_index: self.skipped_index, ..Self::default() }
     }
 
     /// Begins to replay the next segment. `first_index` comes from the segment's metadata. It is
@@ -71,7 +80,7 @@ impl Replay {
     /// Replays an entries record. Its entries may replace uncommitted entries at the end of the
     /// log.
     fn apply_entries(&mut self, payload: &[u8]) -> Result<(), String> {
-        let batch = record::decode_entries(payload, self.version, self.after_index)?;
+        let batch = record::decode_entries(payload, self.version, self.skipped_index)?;
         let first = batch.first;
         let last = self.last_index;
         if first > last.saturating_add(1) {
@@ -84,10 +93,11 @@ impl Replay {
         if first <= last {
             self.truncate_after(first - 1);
         }
-        self.entries.extend(batch.entries);
-        if batch.after_term.is_some() {
-            self.after_term = batch.after_term;
+        if (first..=batch.last).contains(&self.after_index) {
+            let kept = batch.entries.iter().find(|entry| entry.index == self.after_index.get());
+            self.after_term = kept.map(|entry| Term::new(entry.term)).or(batch.after_term);
         }
+        self.entries.extend(batch.entries);
         self.set_last_index(batch.last);
         Ok(())
     }
@@ -152,7 +162,7 @@ mod tests {
     #[test]
     fn snapshot_at_the_highest_index_is_an_error() {
         let payload = b"\xfd\xff\xff\xff\xff\xff\xff\xff\xff\x14\x08\x00\xffxxxx\xf8\xff";
-        let error = super::Replay::new(crate::LogIndex::ZERO).apply_snapshot(payload).unwrap_err();
+        let error = super::Replay::default().apply_snapshot(payload).unwrap_err();
         assert_eq!(error, "no entry can follow the snapshot");
     }
 }

@@ -8,7 +8,6 @@ use std::time::Instant;
 use super::WalError;
 use super::segment::{SPARE_SUFFIX, TEMPORARY_SUFFIX};
 use crate::disk::{Disk, DiskFile, leave_disk_to_log};
-use crate::pinned;
 
 /// Size of each write that fills a new segment with zeros.
 const FILL_BYTES: usize = 1 << 20;
@@ -45,6 +44,14 @@ pub trait SegmentAllocator: Send {
     /// # Errors
     /// When the file or its directory cannot be changed.
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError>;
+    /// Calls `notify` once the earlier requests have changed their files. Does not wait for that.
+    ///
+    /// # Errors
+    /// When an earlier request has failed.
+    fn notify_when_idle(&mut self, notify: Box<dyn FnOnce() + Send>) -> Result<(), WalError> {
+        notify();
+        Ok(())
+    }
 }
 
 /// Manages the spare segments in the log's directory. The pool does its file I/O on the caller's
@@ -215,7 +222,7 @@ impl SegmentAllocator for SegmentPool {
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
         match self.keep_or_remove(&path) {
             // If the file comes back, it is removed after the next start.
-            Err(WalError::Io { source, .. }) if pinned::is_caused_by_loss(&self.dir, &source) => {
+            Err(WalError::Io { source, .. }) if self.disk.is_caused_by_loss(&self.dir, &source) => {
                 Ok(())
             }
             recycled => recycled,

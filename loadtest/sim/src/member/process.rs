@@ -17,9 +17,11 @@ use castd_actors::framework::{Clock, FatalReport, Runtime};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
 use castd_actors::raft_node::RaftNode;
+use castd_actors::storage_monitor::{StorageExit, StorageMonitor, StorageSettings};
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::Member;
 use super::turns::{AnyActor, SimActor, TaskSet};
@@ -38,6 +40,7 @@ pub(crate) enum ActorKind {
     LeaseManager,
     Compactor,
     ClusterMonitor,
+    StorageMonitor,
     WatchHub,
     PeerTransport,
     /// No actor, but the tasks of client requests and links.
@@ -45,7 +48,7 @@ pub(crate) enum ActorKind {
 }
 
 impl ActorKind {
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::RaftNode,
         Self::WalWriter,
         Self::ApplyLoop,
@@ -54,6 +57,7 @@ impl ActorKind {
         Self::LeaseManager,
         Self::Compactor,
         Self::ClusterMonitor,
+        Self::StorageMonitor,
         Self::WatchHub,
         Self::PeerTransport,
         Self::Tasks,
@@ -69,6 +73,7 @@ impl ActorKind {
             Self::LeaseManager => "LeaseManager",
             Self::Compactor => "Compactor",
             Self::ClusterMonitor => "ClusterMonitor",
+            Self::StorageMonitor => "StorageMonitor",
             Self::WatchHub => "WatchHub",
             Self::PeerTransport => "PeerTransport",
             Self::Tasks => "request tasks",
@@ -110,6 +115,8 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 pub(crate) const ELECTION: Duration = Duration::from_secs(1);
 /// Interval at which the leader compares the stores of all members.
 const HASH_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a member inspects its directories.
+const INSPECTION_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval of progress notifications to idle watchers.
 const WATCH_PROGRESS: Duration = Duration::from_secs(10);
 
@@ -127,6 +134,8 @@ pub(crate) struct Process {
     leases: SimActor<LeaseManager>,
     compactor: SimActor<Compactor>,
     pub(crate) monitor: SimActor<ClusterMonitor>,
+    storage_monitor: SimActor<StorageMonitor>,
+    storage_exit: oneshot::Receiver<StorageExit>,
     pub(crate) mvcc: SimActor<Mvcc>,
     wal: SimActor<WalWriter<WalToRaft>>,
     pub(crate) wal_queue: WalQueue,
@@ -157,9 +166,11 @@ impl Process {
         let Member { ref disk, identity, ref initial_state, incarnations: incarnation, .. } =
             *member;
         let exit_reason: Arc<Mutex<Option<ExitReason>>> = Arc::default();
+        disk.end_watches();
         let mut opened =
             castd_actors::sim::open(disk, config.segment_bytes, identity, initial_state, false)
                 .map_err(|error| error.to_string())?;
+        castd_actors::sim::watch(disk).map_err(|error| error.to_string())?;
         if let Some(request) = member.damage.clone() {
             opened
                 .store
@@ -185,6 +196,8 @@ impl Process {
             leases: SimActor::new(assembled.lease_manager, &runtime),
             compactor: SimActor::new(assembled.compactor, &runtime),
             monitor: SimActor::new(assembled.cluster_monitor, &runtime),
+            storage_monitor: SimActor::new(assembled.storage_monitor, &runtime),
+            storage_exit: assembled.storage_exit,
             mvcc: SimActor::new(assembled.mvcc, &runtime),
             wal_queue: WalQueue::in_front_of(&mut assembled.wal),
             wal: SimActor::new(assembled.wal, &runtime),
@@ -215,9 +228,13 @@ impl Process {
         self.clock_ms.store(now_ms, Relaxed);
     }
 
-    /// The first fatal error that an actor has reported.
-    pub(crate) fn take_exit_reason(&self) -> Option<ExitReason> {
-        self.exit_reason.lock().take()
+    /// The first fatal error that an actor has reported, or else StorageMonitor's decision to exit.
+    pub(crate) fn take_exit_reason(&mut self) -> Option<ExitReason> {
+        let fatal = self.exit_reason.lock().take();
+        fatal.or_else(|| {
+            let exit = self.storage_exit.try_recv().ok()?;
+            Some((ActorKind::StorageMonitor.name().to_owned(), exit.to_string()))
+        })
     }
 
     /// `None` for PeerTransport, which the simulated network replaces, and for the tasks.
@@ -231,6 +248,7 @@ impl Process {
             ActorKind::LeaseManager => &mut self.leases,
             ActorKind::Compactor => &mut self.compactor,
             ActorKind::ClusterMonitor => &mut self.monitor,
+            ActorKind::StorageMonitor => &mut self.storage_monitor,
             ActorKind::WatchHub => &mut self.hub,
             ActorKind::PeerTransport | ActorKind::Tasks => return None,
         })
@@ -314,6 +332,10 @@ fn actor_system_config(
         },
         watch_progress: WATCH_PROGRESS,
         watch_fragment_bytes: config.fragment_bytes,
+        storage: StorageSettings {
+            inspection_interval: Some(INSPECTION_INTERVAL),
+            ..StorageSettings::default()
+        },
         fatal,
         ..ActorSystemConfig::for_tests()
     }

@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use castd_actors::sim::DirLoss;
+
 use crate::member::HashChecks;
 use crate::time::{MS, Nanos, SECOND};
 
@@ -29,6 +31,8 @@ pub(super) enum Command {
     Pause(u64),
     Resume(u64),
     StallDisk(u64, Nanos),
+    /// Takes a member's directories away, or gives them back.
+    Directory(u64, Option<DirLoss>),
     /// Sends a proposal of joint consensus from one member to another.
     ProposeJoint(u64, u64),
     Call(Call),
@@ -117,6 +121,9 @@ fn parse_command(words: &[&str]) -> Result<Command, String> {
         ["pause", id] => Command::Pause(member(id)?),
         ["resume", id] => Command::Resume(member(id)?),
         ["stall-disk", id, time] => Command::StallDisk(member(id)?, duration(time)?),
+        ["move-directory", id] => Command::Directory(member(id)?, Some(DirLoss::Moved)),
+        ["forbid-directory", id] => Command::Directory(member(id)?, Some(DirLoss::Forbidden)),
+        ["return-directory", id] => Command::Directory(member(id)?, None),
         ["propose-joint", from, "to", to] => Command::ProposeJoint(member(from)?, member(to)?),
         ["show"] => Command::Show,
         ["show", "heartbeats"] => Command::ShowHeartbeats,

@@ -15,6 +15,7 @@
 //! | `kill m1`, `power-cut m1`, `power-cut m1 during a write`, `start m1` | ends and starts processes |
 //! | `damage m1` | gives the store of a stopped member a key that the log does not have |
 //! | `pause m1`, `resume m1`, `stall-disk m1 2s` | pauses a process or a disk |
+//! | `move-directory m1`, `forbid-directory m1`, `return-directory m1` | takes a member's directories away, or gives them back; open files still work |
 //! | `put k1 v1 at m1`, `put k1 v1 lease 7 at m1`, `put k1 2000 bytes at m1`, `delete k1 at m1` | writes through a member |
 //! | `get k1 at m2`, `get k1 at m2 serializable`, `get k1 at m2 revision 5` | reads, linearizably by default |
 //! | `txn if k1 = v1 put k1 v2 at m1` | a transaction, which gets the key if the comparison fails |

@@ -108,7 +108,11 @@ impl Runner {
             serves_as_learner: false,
             snapshot_count,
             budgets: Default::default(),
-            checkpoint_policy: CheckpointPolicy { log_bytes: 16 << 20, entries: snapshot_count },
+            checkpoint_policy: CheckpointPolicy {
+                log_bytes: 16 << 20,
+                entries: snapshot_count,
+                save_interval: None,
+            },
             segment_bytes: 64 << 10,
             scrub_records: 1000,
             fragment_bytes: 2 << 20,
@@ -267,6 +271,9 @@ impl Runner {
             Command::Resume(id) => world.apply_fault(Fault::Resume(*id)),
             Command::StallDisk(id, duration) => {
                 world.apply_fault(Fault::StallDisk { member: *id, duration: *duration });
+            }
+            Command::Directory(id, loss) => {
+                world.apply_fault(Fault::LoseDirectory { member: *id, loss: *loss });
             }
             Command::ProposeJoint(from, to) => return self.propose_joint(*from, *to),
             other => return Err(format!("not a fault: {other:?}")),

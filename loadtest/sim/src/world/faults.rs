@@ -1,7 +1,7 @@
 //! Applies faults to the world.
 
 use castd_actors::raft_node::LogStore;
-use castd_actors::sim::{self, SimDisk};
+use castd_actors::sim::{self, DirLoss, SimDisk};
 use raft::Storage;
 use rand::Rng;
 
@@ -68,6 +68,7 @@ impl World {
                 });
             }
             Fault::CorruptDisk { member, downtime } => self.corrupt_disk(member, downtime),
+            Fault::LoseDirectory { member, loss } => self.lose_directory(member, loss),
             Fault::SlowActor { member, actor, factor } => {
                 if matches!(actor, ActorKind::Tasks | ActorKind::LeaseManager) {
                     self.monitor.delays_keep_alives.insert(member);
@@ -120,6 +121,16 @@ impl World {
         }
     }
 
+    fn lose_directory(&mut self, id: u64, loss: Option<DirLoss>) {
+        let Some(member) = self.members.get(&id) else { return };
+        member.disk.set_loss(loss);
+        match loss {
+            Some(DirLoss::Moved) => self.monitor.count("directory moved"),
+            Some(DirLoss::Forbidden) => self.monitor.count("directory forbidden"),
+            None => {}
+        }
+    }
+
     /// Kills a process and flips a bit on its disk. In a checkpoint, the next start must detect
     /// it. In the log it can look like a torn write at the end, which is cut off: then the rest
     /// must be intact.
@@ -128,8 +139,10 @@ impl World {
         let segment_bytes = self.config.segment_bytes;
         self.terminate_for(id, Termination::Kill, "process killed", downtime);
         let Some(member) = self.members.get_mut(&id).filter(|member| {
-            // The member may have been down already. Copies of a full disk lose their limit.
-            member.process.is_none() && member.corrupted.is_none() && !member.full
+            // The member may have been down already. Copies of a full disk lose their limit, and
+            // copies of a lost directory are back.
+            let is_copyable = !member.full && member.disk.loss().is_none();
+            member.process.is_none() && member.corrupted.is_none() && is_copyable
         }) else {
             return;
         };

@@ -160,6 +160,7 @@ impl World {
         if view.revision() >= from {
             member.checked_revision = view.revision();
             let records = view.records_from(Revision { main: from, sub: 0 }, WAIT);
+            let records = records.map(|record| record.expect("no running member has damage"));
             self.monitor.check_records(self.now, id, records);
         }
         if view.revision() < from - 1 {

@@ -523,7 +523,10 @@ impl World {
         });
         match placed {
             Ok(export) if self.connected_incarnation(id, incarnation, to).is_some() => {
-                let chunks: Vec<Bytes> = export.into_pieces(SNAPSHOT_CHUNK_BYTES).collect();
+                let chunks: Vec<Bytes> = export
+                    .into_pieces(SNAPSHOT_CHUNK_BYTES)
+                    .collect::<Result<_, _>>()
+                    .expect("no running member has damage");
                 let message = message.encode_to_vec().into();
                 let payload = Payload::Snapshot(message, chunks.into());
                 self.send(id, incarnation, to, Lane::Snapshot, &payload);

@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use castd_actors::sim::DirLoss;
 use rand::Rng;
 
 use super::World;
@@ -47,16 +48,13 @@ impl World {
             let process = Process::start(member, &config, seed, clock_ms)?;
             if is_corrupted {
                 // Values are checked when they are read.
-                process.actors.view().hash(WAIT);
+                process.actors.view().hash(WAIT).map_err(|damage| damage.to_string())?;
             }
             Ok::<_, String>(process)
         });
         let process = match started {
             Ok(Ok(process)) => process,
             Ok(Err(reason)) => return self.start_failed(id, &reason),
-            Err(panic) if is_corrupted && panic.contains(castd_actors::damage::WAYS_OUT) => {
-                return self.start_failed(id, &panic);
-            }
             Err(panic) => {
                 let text = format!("m{id} panics at its start: {panic}");
                 return self.monitor.report("members restart", text);
@@ -85,7 +83,8 @@ impl World {
     fn start_failed(&mut self, id: u64, reason: &str) {
         let member = self.members.get_mut(&id).expect("only members are started");
         let restored = member.corrupted.take().map(|(_, before)| member.disk = before).is_some();
-        let is_expected = member.has_faulty_disk() && is_disk_error(reason);
+        let is_expected =
+            member.disk.loss().is_some() || (member.has_faulty_disk() && is_disk_error(reason));
         if restored {
             self.monitor.count("corruption detected");
         }
@@ -123,11 +122,12 @@ impl World {
         None
     }
 
-    /// Handles a process that ended by itself. Only a disk error is a valid reason, a panic
-    /// never.
+    /// Handles a process that ended by itself. Only a disk error or a moved directory is a valid
+    /// reason, a panic never. The disk may have recovered before StorageMonitor has its turn.
     fn process_exited(&mut self, id: u64, (actor, error): &ExitReason, panic: Option<String>) {
         let member = &self.members[&id];
-        let is_expected = member.has_faulty_disk() && is_disk_error(error) && panic.is_none();
+        let is_gone = member.disk.loss() == Some(DirLoss::Moved) && error.contains("is gone");
+        let is_expected = (is_disk_error(error) || is_gone) && panic.is_none();
         let error = &panic.unwrap_or_else(|| error.clone());
         self.trace.record(self.now, || format!("m{id} ends: {actor}: {error}"));
         self.monitor.count("process crashed");

@@ -32,6 +32,7 @@ impl World {
             member.slow_actor = (ActorKind::RaftNode, 1);
             member.full = false;
             member.disk.lift_limit();
+            member.disk.set_loss(None);
             // Ends injected disk failures; the process goes on.
             member.disk.kill();
             if let Some(process) = &mut member.process {

@@ -6,8 +6,10 @@ use prost::Message;
 
 use super::{MessagePlan, PIECE_BYTES, Part, Position, field_bytes, pair_bytes};
 use crate::block_file::MayWait;
+use crate::damage::Damage;
 use crate::mvcc::block::Slot;
 use crate::mvcc::log::LogBlock;
+use crate::mvcc::record::Record;
 use crate::mvcc::view::View;
 use crate::{KeyRange, Revision};
 
@@ -135,21 +137,19 @@ impl Events {
         at: &mut Position,
         piece: &mut Vec<u8>,
         wait: MayWait,
-    ) -> bool {
-        let read_pair = |(block, slot): Slot<'_>| {
-            let Ok(record) = block.record(slot, wait);
-            record.into_key_value()
-        };
+    ) -> Result<bool, Damage> {
+        let read_pair =
+            |(block, slot): Slot<'_>| block.record(slot, wait).map(Record::into_key_value);
         let mut events = self.filter.find(view, at.next_revision.unwrap_or(self.first));
         while piece.len() < PIECE_BYTES && at.done < self.count {
             let found = events.next().expect("the view has all events of the plan");
-            let kv = Some(read_pair(found.location));
-            let prev_kv = found.previous.map(read_pair);
+            let kv = Some(read_pair(found.location)?);
+            let prev_kv = found.previous.map(read_pair).transpose()?;
             let event = Event { r#type: found.kind.into(), kv, prev_kv };
             prost::encoding::message::encode(EVENTS, &event, piece);
             at.next_revision = Some(found.revision.successor());
             at.done += 1;
         }
-        at.done == self.count
+        Ok(at.done == self.count)
     }
 }

@@ -26,6 +26,7 @@ use super::block::Slot;
 use super::view::View;
 use crate::Revision;
 use crate::block_file::MayWait;
+use crate::damage::Damage;
 use events::Events;
 use pairs::Pairs;
 
@@ -134,7 +135,15 @@ impl MessagePlan {
 
     /// Encodes the piece that begins at `at`. `view` must be the view from which the plan was made,
     /// or a newer view in which the plan [is readable](Self::is_readable_in).
-    pub fn read_piece(&self, view: &View, mut at: Position, wait: MayWait) -> Piece {
+    ///
+    /// # Errors
+    /// When a value is damaged.
+    pub fn read_piece(
+        &self,
+        view: &View,
+        mut at: Position,
+        wait: MayWait,
+    ) -> Result<Piece, Damage> {
         let mut bytes = Vec::new();
         while bytes.len() < PIECE_BYTES
             && let Some(part) = self.parts.get(at.part)
@@ -144,15 +153,15 @@ impl MessagePlan {
                     bytes.extend_from_slice(encoded);
                     true
                 }
-                Part::Pairs(pairs) => pairs.read(view, &mut at, &mut bytes, wait),
-                Part::Events(events) => events.read(view, &mut at, &mut bytes, wait),
+                Part::Pairs(pairs) => pairs.read(view, &mut at, &mut bytes, wait)?,
+                Part::Events(events) => events.read(view, &mut at, &mut bytes, wait)?,
             };
             if is_done {
                 at = Position { part: at.part + 1, ..Position::default() };
             }
         }
         let has_more = at.part < self.parts.len();
-        Piece { bytes, next: has_more.then_some(at) }
+        Ok(Piece { bytes, next: has_more.then_some(at) })
     }
 }
 

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::RangeRequest;
 
 use super::{MessagePlan, PIECE_BYTES, Part, Position, pair_bytes};
+use crate::Revision;
 use crate::auth::Access;
 use crate::block_file::MayWait;
+use crate::damage::Damage;
 use crate::mvcc::allowance::Selection;
 use crate::mvcc::block::Slot;
-use crate::mvcc::reader::{Found, read_values};
+use crate::mvcc::reader::{Found, ReadError, read_values};
 use crate::mvcc::view::View;
-use crate::{Error, Revision};
 
 /// Maximum number of times that a range is sorted while its response is sent. To save memory, only
 /// a *window* of the sorted result is cached, which is 1/`SORTS_MAX` of it. The range is sorted
@@ -56,7 +57,7 @@ impl View {
         request: &RangeRequest,
         access: &Access,
         wait: MayWait,
-    ) -> Result<(MessagePlan, RangeSummary), Error> {
+    ) -> Result<(MessagePlan, RangeSummary), ReadError> {
         access.check_read(&request.key, &request.range_end)?;
         let reader = self.reader();
         reader.check_revision(request.revision)?;
@@ -64,7 +65,7 @@ impl View {
             return Ok(Default::default());
         }
         let selection = Selection { request: request.clone(), upto: reader.last_visible(request) };
-        Ok(Pairs::plan(self, selection, RANGE_PAIRS, wait))
+        Ok(Pairs::plan(self, selection, RANGE_PAIRS, wait)?)
     }
 }
 
@@ -76,7 +77,7 @@ impl Pairs {
         selection: Selection,
         field: u32,
         wait: MayWait,
-    ) -> (MessagePlan, RangeSummary) {
+    ) -> Result<(MessagePlan, RangeSummary), Damage> {
         let request = &selection.request;
         let range = selection.range_from(&selection.request.key);
         // The sort order decides which pairs are within the limit. Without a limit, all pairs are
@@ -84,11 +85,11 @@ impl Pairs {
         let (size_bytes, summary) = if selection.is_in_key_order() || request.limit <= 0 {
             measure(selection.candidates(view, &range), request)
         } else {
-            measure(selection.sorted(view, &range, wait).into_iter(), request)
+            measure(selection.sorted(view, &range, wait)?.into_iter(), request)
         };
         let required_revision = selection.required_revision();
         let parts = vec![Part::Pairs(Box::new(Self { selection, field, count: summary.pairs }))];
-        (MessagePlan { parts, size_bytes, required_revision }, summary)
+        Ok((MessagePlan { parts, size_bytes, required_revision }, summary))
     }
 
     /// Appends pairs to `piece` until it is full, and advances `at`. Returns true once the last
@@ -99,7 +100,7 @@ impl Pairs {
         at: &mut Position,
         piece: &mut Vec<u8>,
         wait: MayWait,
-    ) -> bool {
+    ) -> Result<bool, Damage> {
         let start_key = at.next_key.as_ref().unwrap_or(&self.selection.request.key);
         let range = self.selection.range_from(start_key);
         let pairs_left = self.count - at.done;
@@ -112,8 +113,10 @@ impl Pairs {
             // `at.sorted` caches one window of the sorted result. If all pairs of that window are
             // sent, drop it, and compute the next window.
             at.sorted.take_if(|(first, revisions)| *first + revisions.len() == at.done);
-            let (first, revisions) =
-                at.sorted.get_or_insert_with(|| (at.done, self.sort(view, at.done, wait)));
+            let (first, revisions) = match &mut at.sorted {
+                Some(window) => window,
+                None => at.sorted.insert((at.done, self.sort(view, at.done, wait)?)),
+            };
             let unsent = &revisions[at.done - *first..];
             let remaining = unsent.iter().filter_map(|revision| view.slot(*revision));
             self.take_until_full(piece, remaining)
@@ -122,25 +125,22 @@ impl Pairs {
         at.done += slots.len();
         let mut found: Vec<Found<'_>> = slots.into_iter().map(Found::from).collect();
         if !self.selection.request.keys_only {
-            let Ok(()) = read_values(&mut found, wait);
+            read_values(&mut found, wait)?;
         }
         for Found { record, .. } in found {
             prost::encoding::message::encode(self.field, &record.into_key_value(), piece);
         }
-        at.done == self.count
+        Ok(at.done == self.count)
     }
 
     /// Sorts the whole range, and returns one window of the result: the revisions of the pairs from
     /// index `first` on.
-    fn sort(&self, view: &View, first: usize, wait: MayWait) -> Arc<[Revision]> {
+    fn sort(&self, view: &View, first: usize, wait: MayWait) -> Result<Arc<[Revision]>, Damage> {
         let range = self.selection.range_from(&self.selection.request.key);
-        let sorted = self.selection.sorted(view, &range, wait);
+        let sorted = self.selection.sorted(view, &range, wait)?;
         let window_len = self.count.div_ceil(SORTS_MAX).max(SORTED_PAIRS_MIN);
-        sorted[first..self.count]
-            .iter()
-            .take(window_len)
-            .map(|(block, slot)| block.revision(*slot))
-            .collect()
+        let window = sorted[first..self.count].iter().take(window_len);
+        Ok(window.map(|(block, slot)| block.revision(*slot)).collect())
     }
 
     /// Takes as many pairs from `slots` as are needed to fill `piece`, and reserves capacity for

@@ -7,6 +7,7 @@ use castd_proto::etcdserverpb::response_op::Response;
 use super::MessagePlan;
 use super::pairs::{Pairs, RANGE_PAIRS};
 use crate::block_file::MayWait;
+use crate::damage::Damage;
 use crate::mvcc::allowance::DeferredRanges;
 use crate::mvcc::view::View;
 
@@ -21,31 +22,33 @@ impl View {
     /// Returns a plan that encodes `response`, including the key-value pairs that were left out of
     /// it to save memory. `deferred` lists these pairs. `self` must be the view that the response
     /// was read from. For a write, it must be the first view that includes the write.
+    ///
+    /// # Errors
+    /// When pairs are sorted by their values, and a value is damaged.
     pub fn plan_response(
         &self,
         response: Response,
         deferred: &mut DeferredRanges,
         wait: MayWait,
-    ) -> MessagePlan {
+    ) -> Result<MessagePlan, Damage> {
         let mut plan_deferred = |field: u32| {
-            let Some(selection) = deferred.next_result() else { return MessagePlan::default() };
-            let (plan, _summary) = Pairs::plan(self, selection, field, wait);
-            plan
+            let Some(selection) = deferred.next_result() else { return Ok(MessagePlan::default()) };
+            Pairs::plan(self, selection, field, wait).map(|(plan, _summary)| plan)
         };
         match response {
             Response::ResponsePut(put) => {
-                MessagePlan::from_fields(&put).chain(plan_deferred(PREVIOUS_PAIR))
+                Ok(MessagePlan::from_fields(&put).chain(plan_deferred(PREVIOUS_PAIR)?))
             }
             Response::ResponseDeleteRange(deletion) => {
-                MessagePlan::from_fields(&deletion).chain(plan_deferred(DELETED_PAIRS))
+                Ok(MessagePlan::from_fields(&deletion).chain(plan_deferred(DELETED_PAIRS)?))
             }
             Response::ResponseRange(range) => {
                 let plan = MessagePlan::from_fields(&range);
-                let Some(selection) = deferred.next_result() else { return plan };
+                let Some(selection) = deferred.next_result() else { return Ok(plan) };
                 let count = selection.count(self);
-                let (pairs, summary) = Pairs::plan(self, selection, RANGE_PAIRS, wait);
+                let (pairs, summary) = Pairs::plan(self, selection, RANGE_PAIRS, wait)?;
                 let totals = RangeResponse { more: summary.more, count, ..Default::default() };
-                plan.chain(pairs).chain(MessagePlan::from_fields(&totals))
+                Ok(plan.chain(pairs).chain(MessagePlan::from_fields(&totals)))
             }
             Response::ResponseTxn(mut txn) => {
                 let results = std::mem::take(&mut txn.responses);
@@ -54,13 +57,13 @@ impl View {
                     let op_plan = match op.response {
                         Some(result) => {
                             let field = field_in_op(&result);
-                            self.plan_response(result, deferred, wait).into_field(field)
+                            self.plan_response(result, deferred, wait)?.into_field(field)
                         }
                         None => MessagePlan::default(),
                     };
                     plan = plan.chain(op_plan.into_field(TXN_RESULTS));
                 }
-                plan
+                Ok(plan)
             }
         }
     }

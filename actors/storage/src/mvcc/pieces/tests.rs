@@ -68,18 +68,21 @@ fn assert_same_responses(txns: Vec<Vec<Request>>, allowance_bytes: usize) {
         let mut allowance = Allowance::new(allowance_bytes);
         let outcome =
             store.apply(OperationKind::of_txn(request), &access, Some(&mut allowance), &mut vec![]);
-        let Ok(Outcome::Txn(response)) = outcome else { panic!("{outcome:?}") };
+        let Ok(Ok(Outcome::Txn(response))) = outcome else { panic!("{outcome:?}") };
         store.finish_batch();
         let view = store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
         let response = Response::ResponseTxn(response);
-        plans.push((view.plan_response(response, &mut allowance.into_deferred(), WAIT), expected));
+        plans.push((
+            view.plan_response(response, &mut allowance.into_deferred(), WAIT).unwrap(),
+            expected,
+        ));
     }
     let view = store.view(LogIndex::ZERO, Term::ZERO, Arc::default());
     for (plan, expected) in plans {
         let mut bytes = Vec::new();
         let mut next = Some(Position::default());
         while let Some(at) = next {
-            let piece = plan.read_piece(&view, at, WAIT);
+            let piece = plan.read_piece(&view, at, WAIT).unwrap();
             bytes.extend_from_slice(&piece.bytes);
             next = piece.next;
         }

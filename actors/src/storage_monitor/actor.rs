@@ -1,0 +1,220 @@
+//! The actor: collects the findings, and carries out the decision.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::core::{Decision, Directory, Findings, decide};
+use super::messages::{ActorStop, FailureInboxes, StorageExit};
+use crate::damage::Damage;
+use crate::disk::Disk;
+use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
+use crate::mvcc::View;
+use crate::pinned::{DirFault, DirLost};
+use crate::raft_node::{RaftMessage, RaftStatus};
+
+/// How often a lasting fault is logged.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Settings of StorageMonitor.
+#[derive(Clone, Debug, Default)]
+pub struct StorageSettings {
+    /// How often the directories are inspected. With `None`, only damage leads to an inspection.
+    pub inspection_interval: Option<Duration>,
+    /// The client URL in the advice to save a snapshot.
+    pub client_url: String,
+}
+
+/// StorageMonitor's connections.
+pub struct StorageEdges {
+    /// Owns the member's directories.
+    pub disk: Arc<dyn Disk>,
+    /// Is told whether to refuse writes.
+    pub raft_requests: Mailbox<RaftMessage>,
+    /// Tells whether this member is the only voter.
+    pub raft: Published<RaftStatus>,
+    /// Tells the size of the unsaved values.
+    pub view: Published<View>,
+    /// Ends the process when an actor has stopped.
+    pub fatal: FatalReport,
+}
+
+/// The actor. It stops once it has decided on an exit.
+pub struct StorageMonitor {
+    settings: StorageSettings,
+    /// From this size of the unsaved values on, writes slow down.
+    scarce_memory_bytes: u64,
+    edges: StorageEdges,
+    inboxes: FailureInboxes,
+    exit: Option<oneshot::Sender<StorageExit>>,
+    /// The first damage that was reported.
+    damage: Option<Damage>,
+    damage_logs: Throttle,
+    is_inspecting: bool,
+    missing_since: Option<Instant>,
+    decision: Decision,
+    decision_logs: Throttle,
+}
+
+impl StorageMonitor {
+    /// Creates the actor, and the channel on which it sends why the member must exit.
+    pub fn new(
+        settings: StorageSettings,
+        unsaved_bytes_max: u64,
+        edges: StorageEdges,
+        inboxes: FailureInboxes,
+    ) -> (Self, oneshot::Receiver<StorageExit>) {
+        let (exit, exit_receiver) = oneshot::channel();
+        let monitor = Self {
+            settings,
+            scarce_memory_bytes: unsaved_bytes_max / 2,
+            edges,
+            inboxes,
+            exit: Some(exit),
+            damage: None,
+            damage_logs: Throttle::new(LOG_INTERVAL),
+            is_inspecting: false,
+            missing_since: None,
+            decision: Decision::Serve,
+            decision_logs: Throttle::new(LOG_INTERVAL),
+        };
+        (monitor, exit_receiver)
+    }
+
+    fn add_damage(&mut self, damage: Damage, context: &mut Context<Self>) {
+        if self.damage_logs.pass(context.now()) {
+            tracing::error!(error = %damage.range(), "a read has failed: it needs a damaged value");
+        }
+        if self.damage.is_none() {
+            self.damage = Some(damage);
+            self.inspect(context);
+        }
+    }
+
+    /// Inspects the directories on another thread, and then decides.
+    fn inspect(&mut self, context: &mut Context<Self>) {
+        if std::mem::replace(&mut self.is_inspecting, true) {
+            return;
+        }
+        // Only an inspection that begins after the damage shows whether the last copy is at stake.
+        let damage = self.damage.clone();
+        let disk = Arc::clone(&self.edges.disk);
+        let inspection = run_blocking(move |_| disk.inspect());
+        context.run_when_ready(inspection, move |monitor, context, inspected| {
+            monitor.is_inspecting = false;
+            let Ok(fault) = inspected else { return };
+            let has_new_damage = damage != monitor.damage;
+            monitor.judge(fault, damage, context);
+            if has_new_damage {
+                monitor.inspect(context);
+            }
+        });
+    }
+
+    fn judge(
+        &mut self,
+        fault: Option<DirFault>,
+        damage: Option<Damage>,
+        context: &mut Context<Self>,
+    ) {
+        let now = context.now();
+        let raft = self.edges.raft.get();
+        let decision = decide(Findings {
+            directory: self.directory(fault.as_ref(), now),
+            has_damage: damage.is_some(),
+            is_only_voter: raft.voters == 1 && !raft.is_learner,
+            is_memory_scarce: self.edges.view.get().unsaved_bytes() >= self.scarce_memory_bytes,
+        });
+        if decision == Decision::Exit {
+            context.stop();
+            if let Some((exit, cause)) = self.exit.take().zip(exit_cause(fault, damage)) {
+                // Fails if the member is stopping anyway.
+                let _ = exit.send(cause);
+            }
+            return;
+        }
+        let refuses_writes = decision == Decision::RefuseWrites;
+        if refuses_writes != raft.is_directory_lost {
+            // If the mailbox is full, the next inspection tries again.
+            let _ =
+                self.edges.raft_requests.try_send(RaftMessage::SetDirectoryLost(refuses_writes));
+        }
+        self.log(decision, fault, now);
+    }
+
+    fn directory(&mut self, fault: Option<&DirFault>, now: Instant) -> Directory {
+        let missing_since = self.missing_since.take().unwrap_or(now);
+        match fault {
+            None => Directory::Intact,
+            Some(DirFault::Forbidden(_)) => Directory::Forbidden,
+            Some(DirFault::Replaced(_)) => Directory::Replaced,
+            Some(DirFault::Missing(_)) => {
+                self.missing_since = Some(missing_since);
+                Directory::Missing(now - missing_since)
+            }
+        }
+    }
+
+    /// Logs a new decision at once, and repeats it while the fault lasts.
+    fn log(&mut self, decision: Decision, fault: Option<DirFault>, now: Instant) {
+        let is_new = std::mem::replace(&mut self.decision, decision) != decision;
+        if is_new {
+            self.decision_logs = Throttle::new(LOG_INTERVAL);
+        }
+        let url = &self.settings.client_url;
+        match (fault, decision) {
+            (None, _) if is_new => tracing::info!("the data directory is back"),
+            _ if !self.decision_logs.pass(now) => {}
+            (Some(DirFault::Missing(path)), Decision::RefuseWrites) => tracing::error!(
+                error = %DirLost::Missing(path),
+                "refusing writes. This process may have the last copy of the data: before you stop it, run \
+                 'castctl --endpoints={url} snapshot save backup.db'"
+            ),
+            (Some(DirFault::Missing(path)), _) => tracing::warn!(
+                error = %DirLost::Missing(path),
+                "this member exits in a few seconds, unless its files come back"
+            ),
+            (Some(DirFault::Forbidden(dir)), Decision::RefuseWrites) => tracing::error!(
+                error = %dir,
+                "refusing writes until this member may use its data directory again; no write is lost"
+            ),
+            (Some(DirFault::Forbidden(dir)), _) => tracing::warn!(
+                error = %dir,
+                "this member may not use its data directory. It goes on, but writes no checkpoint and \
+                 could not start again: correct the owner or the mode"
+            ),
+            (None | Some(DirFault::Replaced(_)), _) => {}
+        }
+    }
+}
+
+fn exit_cause(fault: Option<DirFault>, damage: Option<Damage>) -> Option<StorageExit> {
+    match (damage, fault) {
+        (Some(damage), _) => Some(StorageExit::Damaged(damage)),
+        (None, Some(DirFault::Replaced(replaced))) => Some(StorageExit::Replaced(replaced)),
+        (None, Some(DirFault::Missing(path))) => Some(StorageExit::Lost(DirLost::Missing(path))),
+        (None, None | Some(DirFault::Forbidden(_))) => None,
+    }
+}
+
+impl Actor for StorageMonitor {
+    const NAME: &'static str = "storage_monitor";
+
+    fn start(&mut self, context: &mut Context<Self>) {
+        if let Some(interval) = self.settings.inspection_interval {
+            context.run_interval(interval, Self::inspect);
+        }
+    }
+
+    fn step(&mut self, context: &mut Context<Self>) {
+        for ActorStop { actor, failure } in
+            context.take_batch(&mut self.inboxes.stops).unwrap_or_default()
+        {
+            (self.edges.fatal)(actor, failure);
+        }
+        for damage in context.take_batch(&mut self.inboxes.damages).unwrap_or_default() {
+            self.add_damage(damage, context);
+        }
+    }
+}

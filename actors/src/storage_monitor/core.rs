@@ -1,0 +1,95 @@
+//! The table that turns findings about the storage into a decision.
+
+use std::time::Duration;
+
+/// A directory that comes back within this time does not end the member.
+const MISSING_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The state of the member's directories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Directory {
+    Intact,
+    Forbidden,
+    Replaced,
+    /// Missing since this time.
+    Missing(Duration),
+}
+
+/// All that a decision depends on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Findings {
+    pub(super) directory: Directory,
+    /// Whether a read has found a damaged value.
+    pub(super) has_damage: bool,
+    pub(super) is_only_voter: bool,
+    /// Whether the values that no checkpoint has saved fill so much memory that writes slow down.
+    pub(super) is_memory_scarce: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    Serve,
+    Warn,
+    RefuseWrites,
+    Exit,
+}
+
+/// The first matching row decides. An actor that has stopped needs no row: the member always exits.
+pub(super) fn decide(findings: Findings) -> Decision {
+    use Directory::{Forbidden, Intact, Missing, Replaced};
+    let Findings { directory, has_damage, is_only_voter, is_memory_scarce } = findings;
+    match directory {
+        // The process may have the last copy of the data, so not even damage ends it.
+        Missing(_) if is_only_voter => Decision::RefuseWrites,
+        _ if has_damage => Decision::Exit,
+        Replaced => Decision::Exit,
+        Missing(time) if time >= MISSING_TIME_MAX => Decision::Exit,
+        Missing(_) => Decision::Warn,
+        // Further writes would wait for a checkpoint, and reads and logins would wait behind them.
+        // One of several voters cannot refuse what the others commit.
+        Forbidden if is_only_voter && is_memory_scarce => Decision::RefuseWrites,
+        // The open log still takes all writes, and a restart would fail.
+        Forbidden => Decision::Warn,
+        Intact => Decision::Serve,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The decisions for one of several voters, and for an only voter.
+    fn decisions(directory: Directory, has_damage: bool, is_memory_scarce: bool) -> [Decision; 2] {
+        [false, true].map(|is_only_voter| {
+            decide(Findings { directory, has_damage, is_only_voter, is_memory_scarce })
+        })
+    }
+
+    #[test]
+    fn scarce_memory_alone_changes_nothing() {
+        assert_eq!(decisions(Directory::Intact, false, true), [Decision::Serve; 2]);
+    }
+
+    #[test]
+    fn forbidden_directory_ends_no_member() {
+        assert_eq!(decisions(Directory::Forbidden, false, false), [Decision::Warn; 2]);
+        let expected = [Decision::Warn, Decision::RefuseWrites];
+        assert_eq!(decisions(Directory::Forbidden, false, true), expected);
+    }
+
+    #[test]
+    fn missing_directory_ends_one_of_several_voters_after_a_while() {
+        let after = |ms| decisions(Directory::Missing(Duration::from_millis(ms)), false, false);
+        assert_eq!(after(4999), [Decision::Warn, Decision::RefuseWrites]);
+        assert_eq!(after(5000), [Decision::Exit, Decision::RefuseWrites]);
+    }
+
+    #[test]
+    fn damage_ends_each_member_but_the_last_copy() {
+        for directory in [Directory::Intact, Directory::Forbidden, Directory::Replaced] {
+            assert_eq!(decisions(directory, true, false), [Decision::Exit; 2]);
+        }
+        let expected = [Decision::Exit, Decision::RefuseWrites];
+        assert_eq!(decisions(Directory::Missing(Duration::ZERO), true, false), expected);
+    }
+}
