@@ -81,7 +81,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	wantText(t, ctl(t, ours, 0, "--endpoints "+etcd.URL()+" get damaged"), "RIGHT-VALUE")
 	slow := harness.StartProxy(t, etcd)
 	slow.SetSetupTime(time.Second)
-	ctl(t, ours, 0, "--endpoints http://"+slow.Addr+" --dial-timeout 1m --command-timeout 1m put elsewhere value")
+	ctl(t, ours, 0, "--endpoints "+strings.Replace(etcd.URL(), etcd.Addr, slow.Addr, 1)+" put elsewhere value")
 	harness.Equal(t, "alarms", ctl(t, ours, 0, "alarm list"), "")
 	wantText(t, ctl(t, ours, 0, "snapshot save "+t.TempDir()+"/backup"), "Warning: "+quarantined)
 
