@@ -172,6 +172,9 @@ async fn run_member(
     // While the data is read, this thread's CPU time shows that the start makes progress.
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
+    // If root runs the member, new files still get the owner of the existing data. The actors'
+    // threads inherit that from this thread.
+    let owner_guard = AsOwner::of(&config.snap_dir())?;
     let opened = open_data(config, &directories(config, &disk, &plan, &registry)?, bootstrap)?;
     data_dir.watch(&config.snap_dir())?;
     data_dir.watch(&config.wal_dir())?;
@@ -186,6 +189,7 @@ async fn run_member(
     let mut arbiters =
         held.network.start(c"network", plan.network_threads).map_err(StartError::Thread)?;
     let (actors, running) = start(opened, &actors_config)?;
+    drop(owner_guard);
     let running = held.actors.insert(running);
     // From here on, raft's status shows whether the start makes progress.
     startup.follow_raft(actors.clone());
@@ -336,10 +340,7 @@ fn open_data(
     if config.force_new_cluster && !has_data {
         tracing::warn!("--force-new-cluster is ignored: this member has no data yet");
     }
-    // If root runs the member, new files still get the owner of the existing data.
-    let owner_guard = AsOwner::of(&config.snap_dir())?;
     let opened = open(dir, identity, &initial_state, force_new)?;
-    drop(owner_guard);
     check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
     Ok(opened)
 }
