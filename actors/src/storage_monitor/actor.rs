@@ -53,6 +53,7 @@ pub struct StorageMonitor {
     damage_logs: Throttle,
     is_inspecting: bool,
     missing_since: Option<Instant>,
+    forbidden_since: Option<Instant>,
     decision: Decision,
     decision_logs: Throttle,
 }
@@ -76,6 +77,7 @@ impl StorageMonitor {
             damage_logs: Throttle::new(LOG_INTERVAL),
             is_inspecting: false,
             missing_since: None,
+            forbidden_since: None,
             decision: Decision::Serve,
             decision_logs: Throttle::new(LOG_INTERVAL),
         };
@@ -145,9 +147,13 @@ impl StorageMonitor {
 
     fn directory(&mut self, fault: Option<&DirFault>, now: Instant) -> Directory {
         let missing_since = self.missing_since.take().unwrap_or(now);
+        let forbidden_since = self.forbidden_since.take().unwrap_or(now);
         match fault {
             None => Directory::Intact,
-            Some(DirFault::Forbidden(_)) => Directory::Forbidden,
+            Some(DirFault::Forbidden(_)) => {
+                self.forbidden_since = Some(forbidden_since);
+                Directory::Forbidden(now - forbidden_since)
+            }
             Some(DirFault::Replaced(_)) => Directory::Replaced,
             Some(DirFault::Missing(_)) => {
                 self.missing_since = Some(missing_since);
@@ -182,7 +188,7 @@ impl StorageMonitor {
             (Some(DirFault::Forbidden(dir)), _) => tracing::warn!(
                 error = %dir,
                 "this member may not use its data directory. It goes on, but writes no checkpoint and \
-                 could not start again: correct the owner or the mode"
+                 could not start again: correct the owner or the mode, also of all files in it"
             ),
             (None | Some(DirFault::Replaced(_)), _) => {}
         }
@@ -194,7 +200,10 @@ fn exit_cause(fault: Option<DirFault>, damage: Option<Damage>) -> Option<Storage
         (Some(damage), _) => Some(StorageExit::Damaged(damage)),
         (None, Some(DirFault::Replaced(replaced))) => Some(StorageExit::Replaced(replaced)),
         (None, Some(DirFault::Missing(path))) => Some(StorageExit::Lost(DirLost::Missing(path))),
-        (None, None | Some(DirFault::Forbidden(_))) => None,
+        (None, Some(DirFault::Forbidden(dir))) => {
+            Some(StorageExit::Lost(DirLost::Forbidden(dir.path)))
+        }
+        (None, None) => None,
     }
 }
 

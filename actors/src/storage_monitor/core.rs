@@ -5,11 +5,15 @@ use std::time::Duration;
 /// A directory that comes back within this time does not end the member.
 const MISSING_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// A directory that is forbidden for this time or less does not end the member.
+const FORBIDDEN_TIME_MIN: Duration = Duration::from_secs(60);
+
 /// The state of the member's directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Directory {
     Intact,
-    Forbidden,
+    /// Forbidden since this time.
+    Forbidden(Duration),
     Replaced,
     /// Missing since this time.
     Missing(Duration),
@@ -46,10 +50,12 @@ pub(super) fn decide(findings: Findings) -> Decision {
         Missing(time) if time >= MISSING_TIME_MAX => Decision::Exit,
         Missing(_) => Decision::Warn,
         // Further writes would wait for a checkpoint, and reads and logins would wait behind them.
-        // One of several voters cannot refuse what the others commit.
-        Forbidden if is_only_voter && is_memory_scarce => Decision::RefuseWrites,
+        Forbidden(_) if is_only_voter && is_memory_scarce => Decision::RefuseWrites,
+        // One of several voters cannot refuse what the others commit. It applies nothing more, and
+        // as the leader it would let no lease begin or end.
+        Forbidden(time) if is_memory_scarce && time > FORBIDDEN_TIME_MIN => Decision::Exit,
         // The open log still takes all writes, and a restart would fail.
-        Forbidden => Decision::Warn,
+        Forbidden(_) => Decision::Warn,
         Intact => Decision::Serve,
     }
 }
@@ -71,10 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn forbidden_directory_ends_no_member() {
-        assert_eq!(decisions(Directory::Forbidden, false, false), [Decision::Warn; 2]);
-        let expected = [Decision::Warn, Decision::RefuseWrites];
-        assert_eq!(decisions(Directory::Forbidden, false, true), expected);
+    fn forbidden_directory_ends_a_member_only_after_a_minute_and_with_scarce_memory() {
+        let after = |seconds, is_memory_scarce| {
+            decisions(Directory::Forbidden(Duration::from_secs(seconds)), false, is_memory_scarce)
+        };
+        assert_eq!(after(100_000, false), [Decision::Warn; 2]);
+        assert_eq!(after(60, true), [Decision::Warn, Decision::RefuseWrites]);
+        assert_eq!(after(61, true), [Decision::Exit, Decision::RefuseWrites]);
     }
 
     #[test]
@@ -86,7 +95,9 @@ mod tests {
 
     #[test]
     fn damage_ends_each_member_but_the_last_copy() {
-        for directory in [Directory::Intact, Directory::Forbidden, Directory::Replaced] {
+        for directory in
+            [Directory::Intact, Directory::Forbidden(Duration::ZERO), Directory::Replaced]
+        {
             assert_eq!(decisions(directory, true, false), [Decision::Exit; 2]);
         }
         let expected = [Decision::Exit, Decision::RefuseWrites];

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -170,6 +171,31 @@ func TestForbiddenDirectoriesEndNoMember(t *testing.T) {
 	c.KillAll(t)
 	c.StartAll(t)
 	harness.Equal(t, "value", shell.Run(t, "castctl get k").Stdout, "k\nv\n")
+}
+
+func TestForbiddenLeaderThatAppliesNothingMoreExits(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	s := c.Members[0]
+	s.LimitMemory(t, 128<<20)
+	s.RestartThrough(t, withoutRoot)
+	c.MakeLeader(t, s)
+	shell := c.Shell(t, "DATA="+s.DataDir())
+	shell.Run(t, "chmod 0 $DATA")
+	client := c.Members[1].SingleClient(t)
+	for range 6 {
+		_, err := client.Put(harness.Context(t, limit), "k", strings.Repeat("v", 1_000_000))
+		harness.Fatal(t, err)
+	}
+	harness.Eventually(t, 3*time.Minute, "the member exits", func() error {
+		if !s.Exited() {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	harness.Matches(t, s.Log(t), `"fatal".*permission denied for `+s.DataDir())
+	shell.Run(t, "chmod 700 $DATA")
+	s.Restart(t)
 }
 
 func TestDirectoryThatIsMovedBehindAForbiddenPathIsGone(t *testing.T) {
