@@ -181,3 +181,32 @@ func TestRestartedLeaderSendsEntriesAndNoSnapshotToAFollowerThatIsBehind(t *test
 	behind.CatchUp(t)
 	harness.Equal(t, "snapshots", behind.SnapshotsReceived(t), 0)
 }
+
+func TestFilesThatRootsMemberWritesBelongToTheOwnerOfTheData(t *testing.T) {
+	t.Parallel()
+	s, shell := start(t)
+	s.Stop(t)
+	shell.Run(t, "chown -R 65534:65534 $DATA")
+	s.Restart(t)
+	fillSegment(t, s)
+	shell.Run(t, "castctl put k v")
+	s.Stop(t)
+	harness.Equal(t, "files of root", shell.Run(t, "find $DATA -user root").Stdout, "")
+}
+
+func TestMergeOfSmallCheckpointsSkipsADamagedValue(t *testing.T) {
+	t.Parallel()
+	s, shell := start(t)
+	for n := range 34 {
+		shell.Run(t, fmt.Sprintf("castctl put k VALUE%02d", n))
+		s.Stop(t)
+		if n == 20 {
+			shell.Run(t, damageValue("VALUE10", "$DATA/member/snap/blocks-*"))
+		}
+		s.Restart(t)
+	}
+	s.WaitForLog(t, "mvcc/compaction.rs")
+	harness.Matches(t, s.Log(t), `checkpoint/[^\n]*a value is damaged`)
+	harness.Equal(t, "a checkpoint has failed", strings.Contains(s.Log(t), "failed to write checkpoint"), false)
+	harness.Equal(t, "value", shell.Run(t, "castctl get k").Stdout, "k\nVALUE33\n")
+}

@@ -361,12 +361,19 @@ impl VolumeStore {
 
     /// Writes the files of a checkpoint. If the disk refuses them, an optional job is abandoned and
     /// the result is `None`. On a full disk, any other job is tried again without rewriting old
-    /// block files.
+    /// block files, and so is an optional job that would move a damaged block.
     fn write_what_fits(&mut self, job: &CheckpointJob) -> Result<Option<NewFiles>, StoreError> {
         let error = match self.write_files(job, self.room_bytes(job)) {
             // Without a manifest, the files of the failed attempt cannot be removed: the manifest
             // may have been lost, and other files are then still needed.
             Err(error) if error.is_refusal() && self.manifest.is_some() => error,
+            Err(error @ StoreError::VolumeDamaged { .. })
+                if job.is_optional && self.manifest.is_some() =>
+            {
+                tracing::warn!(%error, "a value is damaged, and reading it would end this member");
+                self.remove_failed_attempt()?;
+                return self.write_files(job, 0).map(Some);
+            }
             written => return written.map(Some),
         };
         if job.is_optional {

@@ -55,6 +55,8 @@ pub(super) struct Compaction {
     tombstones: VecDeque<Revision>,
     /// The blocks that wait for a rewrite, each identified by the revision of its first record.
     rewrites: BTreeSet<Revision>,
+    /// Whether all of `rewrites` only merge tiny blocks, which no client has asked for.
+    is_only_merging: bool,
     /// Whether a rewrite was skipped for lack of disk space. Reset when a defragmentation or a
     /// compaction begins.
     has_lacked_room: bool,
@@ -69,6 +71,7 @@ impl Default for Compaction {
             dead_records_total: 0,
             tombstones: VecDeque::new(),
             rewrites: BTreeSet::new(),
+            is_only_merging: false,
             has_lacked_room: false,
         }
     }
@@ -105,6 +108,7 @@ impl Compaction {
     pub(super) fn rewrite_all(&mut self, log: &RevisionLog) {
         let blocks = log.blocks_from(Revision::ZERO).filter(|entry| entry.dead.is_some());
         self.rewrites.extend(blocks.map(|entry| entry.block.first()));
+        self.is_only_merging = false;
         self.has_lacked_room = false;
     }
 
@@ -117,6 +121,7 @@ impl Compaction {
 
     /// Schedules a rewrite for each series of [`TINY_BLOCKS_MERGED`] tiny blocks, which merges them.
     pub(super) fn merge_tiny_blocks(&mut self, log: &RevisionLog) {
+        self.is_only_merging |= self.rewrites.is_empty();
         let mut series = Vec::new();
         for entry in log.sealed_blocks() {
             if entry.block.bytes() < BLOCK_BYTES / TINY_BLOCKS_MERGED {
@@ -247,6 +252,7 @@ impl Compaction {
             self.dead_records_total += 1;
             if entry.is_mostly_dead() {
                 self.rewrites.insert(entry.block.first());
+                self.is_only_merging = false;
             }
         }
     }
@@ -284,7 +290,13 @@ impl Compaction {
             room_bytes -= live_size(run);
             // With this cost, `READS_PER_STEP` disk reads use up the whole step.
             let read_cost = records_max.div_ceil(READS_PER_STEP);
-            let cost = self.rewrite_run(log, first, run, read_cost)?;
+            let cost = match self.rewrite_run(log, first, run, read_cost) {
+                Err(damage) if self.is_only_merging => {
+                    tracing::warn!(error = %damage.range(), "a value is damaged, and reading it would end this member");
+                    read_cost
+                }
+                result => result?,
+            };
             processed += cost.max(1);
         }
         // Prefetch the blocks that the next step rewrites.
