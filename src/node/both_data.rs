@@ -34,7 +34,8 @@ pub(crate) fn describe_both(snap_dir: &Path, wal_dir: &Path) -> String {
         Err(error) => error.to_string(),
     };
     format!(
-        "{} has both castd's data, at {}, and etcd's data, at {etcd_revision}. {ways}",
+        "{} has both castd's data, at {}, and etcd's data, at {etcd_revision}. Each may have writes \
+         that the other lacks. {ways}",
         snap_dir.display(),
         castd_revision(snap_dir, wal_dir)
     )
@@ -46,7 +47,7 @@ fn castd_revision(snap_dir: &Path, wal_dir: &Path) -> String {
         return format!("revision {}", export.view().revision());
     }
     match files.checkpoint_revision() {
-        Ok(revision) => format!("revision {revision} or later"),
+        Ok(revision) => format!("revision {revision} and any later writes in its log"),
         Err(error) => format!("an unknown revision ({error})"),
     }
 }
@@ -62,8 +63,10 @@ fn describe_ways(files: &Files) -> String {
         names(&files.etcd)
     );
     if !files.set_aside.is_empty() {
-        text +=
-            &format!(" ; and then remove {BROKEN} from the name of {}", names(&files.set_aside));
+        text += &format!(
+            " ; for castd's data, then remove {BROKEN} from the name of {}",
+            names(&files.set_aside)
+        );
     }
     text
 }
