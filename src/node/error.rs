@@ -35,8 +35,8 @@ pub enum RunError {
     /// over it.
     #[error(transparent)]
     DirReplaced(#[from] DirReplaced),
-    /// A directory with the member's data was deleted or moved.
-    #[error("{0}; put it back, or replace this member with 'castd join'")]
+    /// A directory with the member's data was deleted, moved or forbidden.
+    #[error("{0}; {advice}", advice = advice_for(.0))]
     DirLost(#[from] DirLost),
     /// A stored value is damaged.
     #[error(transparent)]
@@ -99,6 +99,13 @@ pub enum RunError {
         /// The error of the operating system.
         source: io::Error,
     },
+}
+
+fn advice_for(lost: &DirLost) -> &'static str {
+    match lost {
+        DirLost::Missing(_) => "put it back, or replace this member with 'castd join'",
+        DirLost::Forbidden(_) => "correct the owner or the mode, also of all files in it",
+    }
 }
 
 impl From<StorageExit> for RunError {

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use super::core::{Decision, Directory, Findings, decide};
 use super::messages::{ActorStop, FailureInboxes, StorageExit};
+use crate::MemberId;
 use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
@@ -135,6 +136,13 @@ impl StorageMonitor {
                 let _ = exit.send(cause);
             }
             return;
+        }
+        // Only once, because the directories of all members may be forbidden.
+        if decision == Decision::HandOver && self.decision != decision && raft.is_leader {
+            let (reply, _) = oneshot::channel();
+            let transfer = RaftMessage::TransferLeader { to: MemberId::NONE, reply };
+            // If the transfer fails, the exit ends the leadership.
+            let _ = self.edges.raft_requests.try_send(transfer);
         }
         let refuses_writes = decision == Decision::RefuseWrites;
         if refuses_writes != raft.is_directory_lost {

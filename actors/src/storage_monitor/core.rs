@@ -34,6 +34,8 @@ pub(super) struct Findings {
 pub(super) enum Decision {
     Serve,
     Warn,
+    /// Warn, and leave the leadership to another member.
+    HandOver,
     RefuseWrites,
     Exit,
 }
@@ -54,6 +56,7 @@ pub(super) fn decide(findings: Findings) -> Decision {
         // One of several voters cannot refuse what the others commit. It applies nothing more, and
         // as the leader it would let no lease begin or end.
         Forbidden(time) if is_memory_scarce && time > FORBIDDEN_TIME_MIN => Decision::Exit,
+        Forbidden(_) if is_memory_scarce => Decision::HandOver,
         // The open log still takes all writes, and a restart would fail.
         Forbidden(_) => Decision::Warn,
         Intact => Decision::Serve,
@@ -82,7 +85,7 @@ mod tests {
             decisions(Directory::Forbidden(Duration::from_secs(seconds)), false, is_memory_scarce)
         };
         assert_eq!(after(100_000, false), [Decision::Warn; 2]);
-        assert_eq!(after(60, true), [Decision::Warn, Decision::RefuseWrites]);
+        assert_eq!(after(60, true), [Decision::HandOver, Decision::RefuseWrites]);
         assert_eq!(after(61, true), [Decision::Exit, Decision::RefuseWrites]);
     }
 

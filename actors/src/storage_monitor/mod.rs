@@ -1,15 +1,15 @@
 //! StorageMonitor: decides what a failure of the member's storage means for the member.
 //!
-//! **Owns** that decision, which is one table in `core.rs`: warn, refuse writes, or exit.
+//! **Owns** that decision, which is one table in `core.rs`: warn, hand over, refuse writes, or exit.
 //!
 //! **Receives** the damaged values that reads have found, and the failures that have stopped
 //! WalWriter, Checkpointer or Mvcc ([`FailureReporter`]). It inspects the member's directories
 //! itself, because writes to open files succeed even when no later start would find them.
 //!
-//! **Sends** RaftNode whether to refuse writes, and the member's main task why it must exit
-//! ([`StorageExit`]).
+//! **Sends** RaftNode whether to refuse writes or to hand over the leadership, and the member's main
+//! task why it must exit ([`StorageExit`]).
 //!
-//! **Never** ends a member over a directory that is only forbidden, and never waits for the disk.
+//! **Never** waits for the disk.
 
 mod actor;
 mod core;

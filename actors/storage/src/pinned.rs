@@ -55,7 +55,7 @@ pub enum DirLost {
     #[error("the data directory is gone: {0} was deleted, moved or replaced")]
     Missing(PathBuf),
     /// This process may no longer use the directory.
-    #[error("the data directory is gone: permission denied for {0}")]
+    #[error("this member may not use its data directory: permission denied for {0}")]
     Forbidden(PathBuf),
 }
 

@@ -187,13 +187,14 @@ func TestForbiddenLeaderThatAppliesNothingMoreExits(t *testing.T) {
 		_, err := client.Put(harness.Context(t, limit), "k", strings.Repeat("v", 1_000_000))
 		harness.Fatal(t, err)
 	}
+	s.WaitForLog(t, "to transfer leadership")
 	harness.Eventually(t, 3*time.Minute, "the member exits", func() error {
 		if !s.Exited() {
 			return harness.ErrNotYet
 		}
 		return nil
 	})
-	harness.Matches(t, s.Log(t), `"fatal".*permission denied for `+s.DataDir())
+	harness.Matches(t, s.Log(t), `"fatal".*permission denied for `+s.DataDir()+".*correct the owner")
 	shell.Run(t, "chmod 700 $DATA")
 	s.Restart(t)
 }

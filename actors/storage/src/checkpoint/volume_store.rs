@@ -370,7 +370,7 @@ impl VolumeStore {
             Err(error @ StoreError::VolumeDamaged { .. })
                 if job.is_optional && self.manifest.is_some() =>
             {
-                tracing::warn!(%error, "a value is damaged, and reading it would end this member");
+                tracing::warn!(%error, "a value is damaged: this member ends when a read, a compaction or a large checkpoint needs it");
                 self.remove_failed_attempt()?;
                 return self.write_files(job, 0).map(Some);
             }

@@ -292,7 +292,7 @@ impl Compaction {
             let read_cost = records_max.div_ceil(READS_PER_STEP);
             let cost = match self.rewrite_run(log, first, run, read_cost) {
                 Err(damage) if self.is_only_merging => {
-                    tracing::warn!(error = %damage.range(), "a value is damaged, and reading it would end this member");
+                    tracing::warn!(error = %damage.range(), "a value is damaged: this member ends when a read, a compaction or a large checkpoint needs it");
                     read_cost
                 }
                 result => result?,
