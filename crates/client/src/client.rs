@@ -14,6 +14,7 @@ use tonic_prost::ProstCodec;
 
 use crate::balancer::{Balancer, Policy};
 use crate::login::Login;
+use crate::relay::Gate;
 use crate::retry::{DEFAULT_TIMEOUT, RETRY_PAUSE};
 use crate::route::{Metadata, Route};
 use crate::rpc::CallKind;
@@ -40,6 +41,7 @@ pub struct Client {
     balancer: Arc<Mutex<Arc<Balancer>>>,
     pub(crate) login: Arc<Login>,
     pub(crate) needs_leader: bool,
+    pub(crate) gate: Option<Arc<dyn Gate>>,
     pub(crate) namespace: Namespace,
     pub(crate) timeout: Duration,
     /// How long `call` waits while no endpoint can be reached.
@@ -62,6 +64,7 @@ impl Client {
         Ok(Self {
             login: Arc::new(Login::new(options.credentials.clone(), token)),
             needs_leader: false,
+            gate: None,
             namespace: Namespace::default(),
             timeout: DEFAULT_TIMEOUT,
             connection_wait: Duration::ZERO,

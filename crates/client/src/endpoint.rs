@@ -1,9 +1,11 @@
 //! Endpoints, and connections to them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
+use bytes::Buf;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryFutureExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -18,7 +20,11 @@ pub(crate) const HTTP2: &str = "h2";
 /// The beginning of an HTTP/2 connection, with empty settings. A server answers with its own.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+const FRAME_HEADER_BYTES: usize = 9;
 const SETTINGS_FRAME: u8 = 4;
+/// A setting has an id of two bytes, and a value of four.
+const SETTING_BYTES: usize = 6;
+const MAX_CONCURRENT_STREAMS: u16 = 3;
 
 /// Time after which the next endpoint is tried beside those that have not answered.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
@@ -30,6 +36,8 @@ pub(crate) struct Endpoint {
     pub(crate) tls: Option<Arc<Connector>>,
     pub(crate) connect_timeout: Duration,
     pub(crate) backoff: Backoff,
+    /// The server's limit of streams on a connection; 0 until it is known.
+    streams_max: AtomicU32,
     /// A connection ends when TCP gets no acknowledgement for this long.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     ack_timeout: Option<Duration>,
@@ -135,6 +143,7 @@ impl Endpoint {
             tls: tls.cloned(),
             connect_timeout: options.connect_timeout,
             backoff: Backoff::new(),
+            streams_max: AtomicU32::new(0),
             // As in Go's client, the timeout of pings applies to all sent data.
             ack_timeout: has_pings.then_some(options.keepalive_timeout),
         })
@@ -155,6 +164,28 @@ impl Endpoint {
             }
         })
         .await
+    }
+
+    pub(crate) fn streams_max(&self) -> Option<usize> {
+        let streams_max = self.streams_max.load(Ordering::Relaxed);
+        (streams_max > 0).then_some(streams_max as usize)
+    }
+
+    /// Learns the limit of streams from the first bytes that the server has sent on a connection.
+    pub(crate) fn read_settings(&self, bytes: &[u8]) {
+        let Some((mut header, rest)) = bytes.split_at_checked(FRAME_HEADER_BYTES) else { return };
+        let length = header.get_uint(3) as usize;
+        let Some(settings) = rest.get(..length).filter(|_| header.get_u8() == SETTINGS_FRAME)
+        else {
+            return;
+        };
+        let mut streams_max = u32::MAX;
+        for mut setting in settings.chunks_exact(SETTING_BYTES) {
+            if setting.get_u16() == MAX_CONCURRENT_STREAMS {
+                streams_max = setting.get_u32();
+            }
+        }
+        self.streams_max.store(streams_max, Ordering::Relaxed);
     }
 
     /// Connects for a protocol such as [`HTTP2`].

@@ -78,9 +78,12 @@ mod link;
 mod list;
 mod lock;
 mod login;
+mod messages;
 mod namespace;
 mod options;
 mod progress;
+#[doc(hidden)]
+pub mod relay;
 mod retry;
 mod route;
 mod rpc;
@@ -88,6 +91,7 @@ mod session;
 #[cfg(feature = "srv")]
 pub mod srv;
 mod status;
+mod stream_links;
 mod task;
 #[cfg(not(feature = "tls"))]
 pub mod tls;

@@ -1,19 +1,20 @@
 //! The connection to one endpoint, and what is known about its member.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tonic::transport::Channel;
 use tower::service_fn;
 
 use crate::endpoint::{Endpoint, HTTP2, Socket};
-use crate::progress::{Server, start_ticks};
+use crate::progress::Server;
+use crate::stream_links::StreamLinks;
 use crate::{ClientOptions, ConnectError};
 
 /// The most bytes of responses that wait to be read: as many as HTTP/2 allows. Each stream has a limit of
@@ -46,13 +47,12 @@ pub(crate) struct Link {
     pub(crate) max_response_bytes: usize,
     /// Has a permit for each further watch.
     watches: Arc<Semaphore>,
-    /// Another connection to the endpoint, for the watches that this one has no room for.
-    overflow: OnceLock<Arc<Link>>,
+    /// For the watches that this link has no room for.
+    pub(crate) stream_links: StreamLinks,
     /// Belongs to the channel's newest socket, and is gone once that is closed.
     socket: Arc<Mutex<Weak<SocketState>>>,
-    /// Shared with `overflow`.
+    /// Shared with `stream_links`.
     is_replaced: Arc<AtomicBool>,
-    progress_ticks: OnceLock<watch::Receiver<()>>,
     next_probe_at: Mutex<Instant>,
     /// The member has passed its last probe, and has not failed since.
     has_passed_probe: AtomicBool,
@@ -84,26 +84,19 @@ impl Link {
             settings,
             max_response_bytes,
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
-            overflow: OnceLock::new(),
+            stream_links: StreamLinks::default(),
             socket,
             is_replaced: Arc::default(),
-            progress_ticks: OnceLock::new(),
             next_probe_at: Mutex::new(Instant::now()),
             has_passed_probe: AtomicBool::new(false),
         }
     }
 
-    fn another(&self) -> Self {
-        Self::with_settings(
-            Arc::clone(&self.endpoint),
-            Arc::clone(&self.settings),
-            self.max_response_bytes,
-        )
-    }
-
     /// A new link to the same endpoint.
     pub(crate) fn successor(&self) -> Arc<Self> {
-        Arc::new(self.another())
+        let endpoint = Arc::clone(&self.endpoint);
+        let settings = Arc::clone(&self.settings);
+        Arc::new(Self::with_settings(endpoint, settings, self.max_response_bytes))
     }
 
     pub(crate) fn is_replaced(&self) -> bool {
@@ -114,23 +107,21 @@ impl Link {
         self.is_replaced.store(true, Ordering::Relaxed);
     }
 
-    /// A link to the same endpoint that has room for a watch, and the permit for that watch.
-    pub(crate) fn reserve_watch(self: &Arc<Self>) -> (Arc<Self>, OwnedSemaphorePermit) {
-        let mut link = self;
-        loop {
-            if let Ok(permit) = Arc::clone(&link.watches).try_acquire_owned() {
-                return (Arc::clone(link), permit);
-            }
-            link = link.overflow.get_or_init(|| {
-                Arc::new(Self { is_replaced: Arc::clone(&self.is_replaced), ..self.another() })
-            });
-        }
+    /// Another link to the same endpoint, whose streams have a flow control window of this size.
+    pub(crate) fn for_streams(&self, window_bytes: usize) -> Arc<Self> {
+        let settings = (*self.settings).clone().initial_stream_window_size(window_bytes as u32);
+        let endpoint = Arc::clone(&self.endpoint);
+        Arc::new(Self {
+            // A successor is for calls.
+            settings: Arc::clone(&self.settings),
+            is_replaced: Arc::clone(&self.is_replaced),
+            ..Self::with_settings(endpoint, Arc::new(settings), self.max_response_bytes)
+        })
     }
 
-    pub(crate) fn progress_ticks(&self) -> watch::Receiver<()> {
-        let mut ticks = self.progress_ticks.get_or_init(start_ticks).clone();
-        ticks.borrow_and_update();
-        ticks
+    /// The permit for a watch on this link, unless it has no room.
+    pub(crate) fn reserve_watch(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.watches).try_acquire_owned().ok()
     }
 
     pub(crate) fn socket(&self) -> Option<Arc<SocketState>> {
@@ -176,8 +167,13 @@ async fn connect(
     // The previous socket takes no more requests, even if it is still open.
     *newest.lock() = Arc::downgrade(&state);
     let socket = endpoint.connect(HTTP2).await?;
-    let record =
-        move |bytes: &[u8]| *state.received_at.lock() = (!bytes.is_empty()).then(Instant::now);
+    let record = move |bytes: &[u8]| {
+        let mut received_at = state.received_at.lock();
+        if received_at.is_none() {
+            endpoint.read_settings(bytes);
+        }
+        *received_at = (!bytes.is_empty()).then(Instant::now);
+    };
     Ok(TokioIo::new(InspectReader::new(socket, record)))
 }
 

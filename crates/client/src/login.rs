@@ -74,7 +74,7 @@ impl Client {
             Token::Known(token) => token,
             Token::Missing => Task::spawn(self.clone().log_in_once()).join().await?,
         };
-        Ok(Metadata { token, needs_leader: self.needs_leader })
+        Ok(Metadata { token, needs_leader: self.needs_leader, gate: self.gate.clone() })
     }
 
     async fn log_in_once(self) -> Result<Option<AsciiMetadataValue>, Status> {
@@ -93,7 +93,7 @@ impl Client {
             let request = route.metadata.request(AuthenticateRequest::from(credentials));
             async move { AuthClient::new(route.link.channel.clone()).authenticate(request).await }
         };
-        let anonymous = Metadata { token: None, needs_leader: self.needs_leader };
+        let anonymous = Metadata { needs_leader: self.needs_leader, ..Metadata::default() };
         match self.balancer().send(CallKind::Sticky, &anonymous, &attempt).await {
             Ok(response) => {
                 let invalid = |_| Status::internal("the server has returned an invalid token");

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use castd_proto::etcdserverpb::{MemberListRequest, StatusRequest, WatchResponse};
 use futures_util::{Stream, stream};
-use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
 
+use crate::retry::random;
 use crate::route::{Metadata, PROBE_TIMEOUT, Route};
 use crate::status::{is_broken_stream, is_token_rejected};
 
@@ -21,17 +22,6 @@ const REQUESTS_MAX: usize = 8;
 
 /// The watch id in the answer to a progress request.
 const ALL_WATCHES: i64 = -1;
-
-/// Starts the timer for all watches of a link.
-pub(crate) fn start_ticks() -> watch::Receiver<()> {
-    let (sender, ticks) = watch::channel(());
-    tokio::spawn(async move {
-        while timeout(INTERVAL, sender.closed()).await.is_err() {
-            sender.send_replace(());
-        }
-    });
-    ticks
-}
 
 /// How the server of a connection treats progress requests.
 #[derive(Clone, Copy, Debug)]
@@ -100,10 +90,12 @@ struct State {
 
 impl Progress {
     /// Also returns a stream with an item for each request to send. It ends when `Self` is dropped.
-    pub(crate) fn new(ticks: watch::Receiver<()>) -> (Self, impl Stream<Item = ()>) {
+    pub(crate) fn new() -> (Self, impl Stream<Item = ()>) {
         let (requests, asked) = mpsc::channel(REQUESTS_MAX);
         let state = Arc::<State>::default();
-        let due = DueRequests { asked, ticks, state: Arc::clone(&state) };
+        // Watches that begin together must not ask together.
+        let tick_at = Instant::now() + INTERVAL.mul_f64(f64::from(random()) / f64::from(u32::MAX));
+        let due = DueRequests { asked, tick_at, state: Arc::clone(&state) };
         (Self { requests, state, is_trusted: false }, stream::unfold(due, DueRequests::next))
     }
 
@@ -138,16 +130,20 @@ impl Progress {
 
 struct DueRequests {
     asked: mpsc::Receiver<()>,
-    ticks: watch::Receiver<()>,
+    /// When the next automatic request is due.
+    tick_at: Instant,
     state: Arc<State>,
 }
 
 impl DueRequests {
     async fn next(mut self) -> Option<((), Self)> {
         loop {
-            let is_automatic = tokio::select! {
-                asked = self.asked.recv() => asked.map(|()| false)?,
-                Ok(()) = self.ticks.changed() => true,
+            let is_automatic = match timeout_at(self.tick_at, self.asked.recv()).await {
+                Ok(asked) => asked.map(|()| false)?,
+                Err(_) => {
+                    self.tick_at = Instant::now() + INTERVAL;
+                    true
+                }
             };
             if !is_automatic || self.state.follows_ticks.load(Relaxed) {
                 self.state.is_newest_automatic.store(is_automatic, Relaxed);
@@ -174,9 +170,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    async fn watches_that_begin_together_ask_at_different_times() {
+        let began = Instant::now();
+        let first_request = || async {
+            let (mut progress, due) = Progress::new();
+            progress.set_server(Server { is_trusted: true, is_proxy: false });
+            pin!(due).next().await;
+            began.elapsed().as_secs()
+        };
+        let mut per_second = [0; 61];
+        for second in futures_util::future::join_all((0..6000).map(|_| first_request())).await {
+            per_second[second as usize] += 1;
+        }
+        assert!(per_second.iter().all(|count| *count < 200), "{per_second:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_trusted_members_are_asked_and_only_requested_answers_are_passed_on() {
         let answer = WatchResponse { watch_id: ALL_WATCHES, ..WatchResponse::default() };
-        let (mut progress, due) = Progress::new(start_ticks());
+        let (mut progress, due) = Progress::new();
         let mut due = pin!(due);
         for (is_trusted, is_proxy, is_asked) in
             [(false, false, false), (true, true, false), (true, false, true)]

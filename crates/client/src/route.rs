@@ -4,17 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::{MemberListRequest, RangeRequest};
+use futures_util::stream;
 use http::uri::PathAndQuery;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::client::Grpc;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::codec::SmallCodec;
 use crate::cursor::{CANCEL_PATIENCE, PATIENCE};
 use crate::dialer::Dialer;
 use crate::link::Link;
+use crate::messages::Messages;
+use crate::relay::Gate;
 use crate::rpc::CallKind;
 use crate::status::{
     NO_API, has_no_leader, is_broken_stream, is_connection_lost, is_for_another_member,
@@ -31,10 +34,12 @@ pub(crate) struct Metadata {
     /// Marked as sensitive, which hides it from `Debug`.
     pub(crate) token: Option<AsciiMetadataValue>,
     pub(crate) needs_leader: bool,
+    /// Admits the large responses.
+    pub(crate) gate: Option<Arc<dyn Gate>>,
 }
 
 impl Metadata {
-    pub(crate) const WITH_LEADER: Self = Self { token: None, needs_leader: true };
+    pub(crate) const WITH_LEADER: Self = Self { token: None, needs_leader: true, gate: None };
 
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -72,17 +77,30 @@ impl Route {
 
     pub(crate) async fn unary<R: Rpc>(self, message: R) -> Result<R::Response, Status> {
         let size_bytes = message.encoded_len();
-        let codec = SmallCodec::<R, R::Response>::default();
-        let path = PathAndQuery::from_static(R::PATH);
-        let response = self.grpc().await?.unary(self.metadata.request(message), path, codec).await;
+        let response = if self.metadata.gate.is_some() {
+            self.call_through_gate(message).await
+        } else {
+            let codec = SmallCodec::<R, R::Response>::default();
+            let path = PathAndQuery::from_static(R::PATH);
+            let request = self.metadata.request(message);
+            self.grpc().await?.unary(request, path, codec).await.map(Response::into_inner)
+        };
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
         tracing::debug!(method = R::PATH, size_bytes, ?code, "request finished");
         match response {
             Err(status) if code == Code::Unimplemented && status.message().is_empty() => {
                 Err(Status::unimplemented(format!("{} {NO_API}", self.link.endpoint.address)))
             }
-            response => Ok(response?.into_inner()),
+            response => response,
         }
+    }
+
+    async fn call_through_gate<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
+        let (_, mut messages) = Messages::open(self, R::PATH, stream::iter([message])).await?;
+        let response = messages.next().await?;
+        // The status follows the message.
+        messages.next::<()>().await?;
+        response.ok_or_else(|| Status::internal("Missing response message."))
     }
 
     /// Adapts the back-off to the outcome of a request.

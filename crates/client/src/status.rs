@@ -14,8 +14,9 @@ const QUARANTINED: &str = "castd: this member is quarantined";
 pub(crate) const NO_API: &str = "does not serve etcd's API: is it a peer URL?";
 
 /// The start of tonic's errors for a stream that has ended too early, as when etcd stops.
-const TRUNCATED: [&str; 2] =
-    ["protocol error: missing grpc-status trailer", "Unexpected EOF decoding stream"];
+pub(crate) const NO_STATUS: &str = "protocol error: missing grpc-status trailer";
+pub(crate) const UNEXPECTED_END: &str = "Unexpected EOF decoding stream";
+const TRUNCATED: [&str; 2] = [NO_STATUS, UNEXPECTED_END];
 
 /// The reason if a request was not sent, because no endpoint could be reached.
 pub fn connect_error(status: &Status) -> Option<&ConnectError> {

@@ -8,17 +8,19 @@ use castd_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use futures_util::{StreamExt, stream};
-use http::uri::PathAndQuery;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
-use crate::codec::SmallCodec;
+use crate::messages::Messages;
 use crate::progress::{Progress, Server, is_progress};
 use crate::retry::{after, by_deadline};
 use crate::route::Route;
 use crate::rpc::CallKind;
+use crate::stream_links::StreamPermit;
 use crate::{Client, Error, Result, is_connection_lost};
+
+const PATH: &str = "/etcdserverpb.Watch/Watch";
 
 /// A member is probed when it has sent nothing for this long, on any stream of the connection.
 const QUIET_MAX: Duration = Duration::from_secs(3);
@@ -33,22 +35,37 @@ pub(crate) struct WatchStream {
     client: Client,
     pub(crate) route: Route,
     pub(crate) progress: Progress,
-    responses: Streaming<WatchResponse>,
+    responses: Messages,
     opened_at: Instant,
+    /// The stream's place on the connection of the calls, or else on a further connection.
     _room: Option<OwnedSemaphorePermit>,
+    permit: Option<StreamPermit>,
     /// The server has announced that the watch has no event up to the revision of `created`.
     pub(crate) is_created_resumable: bool,
 }
 
 impl WatchStream {
-    /// Opens a watch on the connection that calls use.
+    /// Opens a watch on the connection that calls use, unless the client has a gate.
     pub(crate) async fn open(
         client: &Client,
         mut request: WatchCreateRequest,
     ) -> Result<Self, Status> {
         client.namespace.add_to_watch(&mut request);
         let kind = if client.needs_leader { CallKind::Sticky } else { CallKind::Stream };
-        client.on_healthy_member(kind, |route| Self::open_at(client, route, request.clone())).await
+        let open = |route: Route| async {
+            let Some(gate) = &client.gate else {
+                return Self::open_at(client, route, request.clone()).await;
+            };
+            let (route, mut permit) = route.apart(gate.windows_bytes()).await?;
+            if !client.needs_leader {
+                permit.supervise(client, &route);
+            }
+            Ok(Self {
+                permit: Some(permit),
+                ..Self::open_at(client, route, request.clone()).await?
+            })
+        };
+        client.on_healthy_member(kind, open).await
     }
 
     /// Opens a watch that requires a leader, within the client's timeout. Many watches get further connections.
@@ -58,10 +75,18 @@ impl WatchStream {
     ) -> Result<Self> {
         client.namespace.add_to_watch(&mut request);
         let client = &client.require_leader();
-        let open = |route: Route| {
-            let (link, room) = route.link.reserve_watch();
-            let opening = Self::open_at(client, Route { link, ..route }, request.clone());
-            async move { Ok(Self { _room: Some(room), ..opening.await? }) }
+        let open = |route: Route| async {
+            if let room @ Some(_) = route.link.reserve_watch() {
+                return Ok(Self {
+                    _room: room,
+                    ..Self::open_at(client, route, request.clone()).await?
+                });
+            }
+            let (route, permit) = route.apart(usize::MAX).await?;
+            Ok(Self {
+                permit: Some(permit),
+                ..Self::open_at(client, route, request.clone()).await?
+            })
         };
         let deadline = after(Instant::now(), client.timeout);
         by_deadline(deadline, client.on_healthy_member(CallKind::Sticky, open)).await
@@ -72,17 +97,15 @@ impl WatchStream {
         route: Route,
         request: WatchCreateRequest,
     ) -> Result<Self, Status> {
-        let (mut progress, due) = Progress::new(route.link.progress_ticks());
+        let (mut progress, due) = Progress::new();
         let create =
             RequestUnion::CreateRequest(WatchCreateRequest { progress_notify: true, ..request });
         let progress_requests =
             due.map(|()| RequestUnion::ProgressRequest(WatchProgressRequest {}));
         let requests = stream::iter([create]).chain(progress_requests);
         let requests = requests.map(|request| WatchRequest { request_union: Some(request) });
-        let request = route.metadata.request(requests.boxed());
-        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let response = route.grpc().await?.streaming(request, path, SmallCodec::default()).await?;
-        let is_castd = response.metadata().contains_key(RESUMABLE_CREATED_KEY);
+        let (headers, responses) = Messages::open(&route, PATH, requests.boxed()).await?;
+        let is_castd = headers.contains_key(RESUMABLE_CREATED_KEY);
         progress.set_server(Server::of(&route, is_castd).await);
         Ok(Self {
             client: client.clone(),
@@ -90,17 +113,25 @@ impl WatchStream {
             progress,
             opened_at: Instant::now(),
             _room: None,
+            permit: None,
             is_created_resumable: is_castd,
-            responses: response.into_inner(),
+            responses,
         })
     }
 
     /// The next response. Safe to cancel.
     pub(crate) async fn message(&mut self) -> Result<WatchResponse, Status> {
         let ended = || Status::unavailable("the watch stream has ended");
-        let received = self.responses.message().await;
+        let received = match &self.permit {
+            None => self.responses.next().await,
+            Some(permit) => tokio::select! {
+                biased;
+                received = self.responses.next() => received,
+                () = permit.retired() => Err(Status::unavailable("another member has a leader")),
+            },
+        };
         let received = received.map_err(|status| self.handle_error(status))?;
-        let mut response = received.ok_or_else(ended)?;
+        let mut response: WatchResponse = received.ok_or_else(ended)?;
         self.client.namespace.strip_watch(&mut response);
         Ok(response)
     }
