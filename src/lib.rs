@@ -19,13 +19,15 @@
 //! | [`metrics`] | the metrics of the services and of the process, under etcd's names |
 //! | [`config`] | flags, environment variables, configuration file |
 //! | [`auth`] | passwords and tokens |
-//! | `methods`, `error`, `threads` | the table of methods, errors of requests, pools of threads |
+//! | `methods`, `error`, `threads`, `memory`, `control_groups` | the table of methods, errors of requests, pools of threads, the limits of the process |
 
 pub mod api;
 pub mod auth;
 pub mod config;
+mod control_groups;
 pub mod diagnostics;
 mod error;
+mod memory;
 mod methods;
 pub mod metrics;
 pub mod node;

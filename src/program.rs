@@ -6,17 +6,9 @@ use std::process::ExitCode;
 use castd_common::logging::{self, FATAL};
 
 use crate::config::{self, Config, Exit, Outcome};
-use crate::node::{self, MigrationError, PurgeSchedule, RunError, StopReason};
+use crate::node::{self, MigrationError, RunError, StopReason};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
-
-// Makes the linker include mimalloc, which provides `mi_collect`.
-use mimalloc as _;
-
-unsafe extern "C" {
-    /// mimalloc's function for returning freed memory to the operating system.
-    safe fn mi_collect(force: bool);
-}
 
 /// Runs the command that the process's arguments specify. The global allocator must be mimalloc.
 pub fn run() -> ExitCode {
@@ -112,7 +104,7 @@ fn serve(config: Config) -> ExitCode {
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
     let run = async {
-        actix::spawn(purge_memory());
+        actix::spawn(node::purge_memory());
         node::run(config).await
     };
     match actix::System::new().block_on(run) {
@@ -128,19 +120,6 @@ fn serve(config: Config) -> ExitCode {
             tracing::error!(target: FATAL, %error, "castd failed");
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Periodically returns freed memory to the operating system.
-///
-/// mimalloc would do this by itself, one second after the memory was freed. But it does so only
-/// during an allocation, and blocks the allocating thread for 0.2 seconds per gigabyte. This task
-/// runs on the main thread instead, which serves no clients.
-async fn purge_memory() {
-    let schedule = PurgeSchedule::of_process();
-    loop {
-        tokio::time::sleep(schedule.next_pause()).await;
-        mi_collect(true);
     }
 }
 

@@ -14,9 +14,9 @@
 //! | [`storage_monitor`] | decides whether a failure of the storage ends the member |
 //! | [`peer_transport`] | connections to the other members |
 //!
-//! Three modules have no actor. [`data_dir`] opens a member's data. [`actor_system`] starts the
+//! Five modules have no actor. [`data_dir`] opens a member's data. [`actor_system`] starts the
 //! actors, and is the API for the network services. [`framework`] has the mailboxes, and the driver
-//! that runs an actor.
+//! that runs an actor. [`unsent`] and [`compacted_views`] limit the memory that slow clients hold.
 //!
 //! The store, the file formats and the other code that needs no actors are in [`castd_storage`].
 //! Each module here re-exports the related items of that crate.
@@ -31,6 +31,7 @@ pub mod actor_system;
 pub mod apply_loop;
 pub mod checkpointer;
 pub mod cluster_monitor;
+pub mod compacted_views;
 pub mod compactor;
 pub mod data_dir;
 pub mod framework;
@@ -39,6 +40,7 @@ pub mod mvcc;
 pub mod peer_transport;
 pub mod raft_node;
 pub mod storage_monitor;
+pub mod unsent;
 pub mod wal_writer;
 pub mod watch_hub;
 

@@ -10,7 +10,7 @@ use super::System;
 use super::auth::auth;
 use super::initial_cluster::InitialCluster;
 use super::model::{
-    ClusterState, Config, Discovery, DiscoveryService, KeepAlive, Listen, MetricsDetail,
+    ClusterState, Config, Discovery, DiscoveryService, Feature, KeepAlive, Listen, MetricsDetail,
     TraceOptions,
 };
 use super::settings::Settings;
@@ -107,7 +107,7 @@ pub(crate) fn assemble(
             .then(|| settings.duration("compact-hash-check-time").to_std()),
         downgrade_check_time: settings.duration("downgrade-check-time").to_std(),
         lease_checkpoint: is_enabled(gates::LEASE_CHECKPOINT),
-        features: gates::features(settings.text("feature-gates"))?,
+        features: features(settings)?,
         warning_apply_duration: settings.duration("warning-apply-duration").to_std(),
         warning_unary_request_duration: duration_or_default(
             settings,
@@ -449,4 +449,13 @@ fn duration_or_default(settings: &Settings, name: &str) -> Duration {
         Value::Duration(default) if value.is_zero() => default.to_std(),
         _ => value,
     }
+}
+
+/// The feature gates, and the switches of castd for which [`Config`] has no field.
+fn features(settings: &Settings) -> Result<Vec<Feature>, String> {
+    let mut features = gates::features(settings.text("feature-gates"))?;
+    if settings.bool("watch-progress-for-all") {
+        features.push(Feature::WATCH_PROGRESS_FOR_ALL);
+    }
+    Ok(features)
 }

@@ -297,6 +297,12 @@ pub struct Feature {
     pub enabled: bool,
 }
 
+impl Feature {
+    /// [`Config::features`] has this entry if `--watch-progress-for-all` is set.
+    pub const WATCH_PROGRESS_FOR_ALL: Self =
+        Self { name: "WatchProgressForAll", stage: "ALPHA", enabled: true };
+}
+
 /// The value of `--initial-cluster-state`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterState {
@@ -337,6 +343,10 @@ pub enum MetricsDetail {
 }
 
 impl Config {
+    pub(crate) fn watch_progress_for_all(&self) -> bool {
+        self.features.contains(&Feature::WATCH_PROGRESS_FOR_ALL)
+    }
+
     /// The duration of a raft tick.
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.heartbeat_ms)

@@ -112,6 +112,7 @@ pub(super) fn actor_system_config(
         monitor,
         watch_threads: plan.watch_threads,
         watch_progress: config.watch_progress_notify_interval,
+        watch_progress_for_all: config.watch_progress_for_all(),
         watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment_bytes).unwrap_or(usize::MAX),
         peers,

@@ -38,6 +38,7 @@ use super::plan::{OVERDRAWN, Plan, Resources};
 use super::remote::{self, RemoteCluster, Requests};
 use super::tls;
 use crate::config::{ClusterState, Config, Url};
+use crate::server::ClientLimit;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of attempts to read etcd's database. A read can fail while etcd is writing to the file.
@@ -171,6 +172,12 @@ fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
     report.add_line("ok", "plan", plan);
     if !plan.fits() {
         report.add_line("note", "plan", OVERDRAWN);
+    }
+    if let Ok(mut options) = server_options(config, plan)
+        && let Ok(limits) = plan.connections(config.initial_cluster.members().len())
+    {
+        options.max_connections = limits;
+        report.add_line("ok", "connections", ClientLimit::of_member(&options).at_start());
     }
     if has_etcd_data(&config.snap_dir()).unwrap_or(false) {
         match with_retries(|| estimate_key_memory(&config.snap_dir().join("db"))) {

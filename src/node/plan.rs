@@ -1,5 +1,5 @@
-//! Decides how a member divides its memory, cores and file descriptors. The result is a `Plan`. No
-//! other code derives a size from the memory limit.
+//! Decides how a member divides its memory, cores and file descriptors. The result is a `Plan`. Only
+//! the [limit of connections](crate::server::ClientLimit) also depends on the memory that is in use.
 //!
 //! Memory is first reserved for keys, large requests and forwarded proposals, because exceeding one
 //! of these budgets makes a client's request fail. The remaining memory is divided among the queues
@@ -14,9 +14,9 @@ use castd_actors::raft_node::RaftBudgets;
 use rustix::process::{Resource, getrlimit};
 
 use super::descriptors::{self, TooFewDescriptors};
-use super::memory;
 use crate::auth::LoginLimits;
 use crate::config::Config;
+use crate::memory;
 use crate::server::{ConnectionLimits, ServerOptions};
 use crate::services::{KeyBudget, ServiceBudgets};
 
@@ -168,15 +168,18 @@ impl Plan {
             applying_bytes: decoded_entries_bytes / DECODED_FACTOR,
             forwarded_bytes,
         };
+        let response_bytes = share(RESPONSES_WEIGHT, 256);
+        let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let actors = Budgets {
             raft,
             pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
+            unsent_bytes: response_bytes / 2,
+            compacted_views,
             learner_queues_bytes: share(LEARNERS_WEIGHT, 64),
             mailbox_capacity_max: usize::MAX,
         };
-        let response_bytes = share(RESPONSES_WEIGHT, 256);
         let budgets_of_any_member = [
             program_bytes,
             request_bytes,
@@ -205,7 +208,6 @@ impl Plan {
 
         // The remaining limits grow with the memory or the threads, within fixed bounds.
         let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
-        let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let window_bytes = u32::try_from(memory / 512).unwrap_or(u32::MAX);
         let login_threads = resources.cores.clamp(1, CONNECTING_THREADS_MAX);
         let waiting_max = (memory / MEMORY_PER_LOGIN).clamp(1 << 10, 1 << 17) as usize;

@@ -27,14 +27,14 @@ use super::owner::AsOwner;
 use super::peers::check_before_migration;
 use super::plan::{Plan, Resources};
 use super::replayed_tokens::Absence;
-use super::shutdown::{Held, transfer_leadership};
+use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
 use super::vitals::{Sampler, Vitals};
 use super::{RunError, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
-use crate::server::{Listeners, Role, ServerHandle, serve};
+use crate::server::{ClientLimit, Listeners, Role, ServerHandle, serve};
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -198,10 +198,12 @@ async fn run_member(
     let members = actors.view().cluster().members.len();
     options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
+    let client_limit = ClientLimit::of_member(&options).at_start();
     tracing::info!(
         { "local-member-id" = %identity.member_id,
           "cluster-id" = %identity.cluster_id,
-          "client-connections-max" = options.max_connections.clients },
+          "client-connections-max" = client_limit.connections,
+          "client-connections-limited-by" = %client_limit.cause },
         "started member"
     );
 
@@ -453,6 +455,7 @@ async fn stop(
     match ending {
         Ending::Requested => {
             transfer_leadership(actors, config).await;
+            control.disconnect.run_until_cancelled(inform_watchers(actors)).await;
             control.disconnect.run_until_cancelled(server.stop()).await;
             actors.raft().write_commit().await;
             held.stop_actors_cleanly().await;

@@ -26,6 +26,9 @@ const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
 /// intervals, because some followers may not know the new leader yet.
 const LEADER_TRANSFER_HEARTBEATS: u32 = 2;
 
+/// How long a stop waits for clients that have no room for the progress of their watchers.
+const INFORM_TIMEOUT: Duration = Duration::from_millis(900);
+
 /// The threads and the lock that a member has acquired so far.
 #[derive(Default)]
 pub(super) struct Held {
@@ -96,4 +99,10 @@ pub(super) async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
         Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
         Err(_) => tracing::warn!("leadership transfer took too long"),
     }
+}
+
+/// Tells the watchers their progress, from which their clients resume at the next member.
+pub(super) async fn inform_watchers(actors: &ActorSystem) {
+    // A watcher that is not informed resumes after its last event, as with etcd.
+    let _ = tokio::time::timeout(INFORM_TIMEOUT, actors.inform_watchers()).await;
 }

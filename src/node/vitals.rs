@@ -18,13 +18,13 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::control_groups::throttled_time;
 use super::disk_space::DiskSpace;
 use super::history::{History, Size};
-use super::{memory, tls};
+use super::tls;
 use crate::config::Config;
+use crate::control_groups::throttled_time;
 use crate::diagnostics::holdings;
-use crate::metrics::{Family, MetricDesc};
+use crate::metrics::{Family, MemoryCollector, MetricDesc};
 use crate::services::KeyBudget;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,14 +45,6 @@ const DISK_INODES: MetricDesc = MetricDesc::gauge(
     "castd_disk_free_inodes",
     "Files that can still be created on the disk of the store or of the log.",
 );
-const MEMORY_LIMIT: MetricDesc = MetricDesc::gauge(
-    "castd_memory_limit_bytes",
-    "Memory of the machine, or the limit of a control group if that limit is lower.",
-);
-const MEMORY_AVAILABLE: MetricDesc = MetricDesc::gauge(
-    "castd_memory_available_bytes",
-    "Memory still available within the machine's and the cgroups' limits, including page cache.",
-);
 const KEY_MEMORY_MAX: MetricDesc = MetricDesc::gauge(
     "castd_key_memory_max_bytes",
     "The value of castd_key_memory_bytes above which puts are refused.",
@@ -72,14 +64,12 @@ const CPU_THROTTLED: MetricDesc = MetricDesc::counter(
     "Time for which the CPU limit of a control group has stopped the member, summed over the cores.",
 );
 
-const METRICS: [MetricDesc; 12] = [
+const METRICS: [MetricDesc; 10] = [
     CPU_THROTTLED,
     CERTIFICATE_EXPIRY,
     DISK_FREE,
     DISK_SIZE,
     DISK_INODES,
-    MEMORY_LIMIT,
-    MEMORY_AVAILABLE,
     KEY_MEMORY_MAX,
     HISTORY_FILLS_QUOTA,
     CLIENT_WATCHERS,
@@ -136,6 +126,7 @@ impl Vitals {
             descs: METRICS.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?,
         };
         registry.register(Box::new(vitals))?;
+        registry.register(Box::new(MemoryCollector::new()?))?;
         actix::spawn(certificates.warn_periodically());
         Ok(sampler)
     }
@@ -215,13 +206,6 @@ impl Collector for Vitals {
             CPU_THROTTLED.with_value(throttled_time().as_secs_f64()),
             HEARTBEAT.with_value(self.heartbeat.as_secs_f64()),
         ];
-        let memory =
-            [(MEMORY_LIMIT, memory::limit_bytes()), (MEMORY_AVAILABLE, memory::available_bytes())];
-        for (desc, bytes) in memory {
-            if let Some(bytes) = bytes {
-                families.push(desc.with_value(bytes as f64));
-            }
-        }
         families.retain(|family| !family.get_metric().is_empty());
         families
     }

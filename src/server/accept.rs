@@ -16,7 +16,7 @@ use super::connection::{self, ConnectionContext, Handler};
 use super::connection_limits::{ConnectionLimiters, ConnectionPermit};
 use super::listeners::{BoundListener, ListenerSocket, Role, Security};
 use super::socket::Socket;
-use super::{ServerHandle, ServerOptions, set_tcp_options};
+use super::{ClientLimit, ConnectionLimits, ServerHandle, ServerOptions, set_tcp_options};
 use crate::services::Phase;
 
 /// A listener repeats the same warning at most once in this interval.
@@ -24,6 +24,9 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long to wait before accepting again after `accept` has failed.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How often the limit of client connections follows the memory that is in use.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A thread that serves connections.
 pub(super) struct Worker<H> {
@@ -39,6 +42,7 @@ pub(super) struct Acceptor<H> {
     accepts_clients: watch::Receiver<bool>,
     limiters: ConnectionLimiters,
     hosts: ClientHosts,
+    limit: ClientLimit,
     /// Each connection of a client or a metrics scraper holds a clone of this sender. A shutdown
     /// waits until all clones are dropped.
     connection_guard: mpsc::Sender<()>,
@@ -52,17 +56,21 @@ impl<H: Handler> Acceptor<H> {
         accepts_clients: watch::Sender<bool>,
         registry: &Registry,
         options: &ServerOptions,
+        limit: ClientLimit,
     ) -> prometheus::Result<(Arc<Self>, ServerHandle)> {
         let (connection_guard, connections) = mpsc::channel(1);
-        let hosts = ClientHosts::new(options.max_connections.clients)?;
+        let hosts = ClientHosts::new(limit)?;
+        let clients = limit.at_start().connections;
+        let max = ConnectionLimits { clients, ..options.max_connections };
         registry.register(Box::new(hosts.clone()))?;
         let permits = Arc::clone(&options.client_permits);
         let acceptor = Arc::new(Self {
             hosts,
+            limit,
             workers,
             phase: phase.subscribe(),
             accepts_clients: accepts_clients.subscribe(),
-            limiters: ConnectionLimiters::new(options.max_connections, permits),
+            limiters: ConnectionLimiters::new(max, permits),
             connection_guard,
         });
         Ok((acceptor, ServerHandle { phase, connections, accepts_clients, drain: options.drain }))
@@ -88,6 +96,21 @@ impl<H: Handler> Acceptor<H> {
         };
         if let Err(error) = result {
             tracing::error!(?role, %error, "listener failed");
+        }
+    }
+
+    /// Lowers the limit of client connections while the memory is short, until the shutdown begins.
+    pub(super) async fn follow_memory(self: Arc<Self>) {
+        let highest = self.limit.at_start().connections;
+        let guaranteed = self.limit.guaranteed();
+        let mut withheld = 0;
+        while guaranteed < highest && *self.phase.borrow() == Phase::Serving {
+            tokio::time::sleep(MEMORY_INTERVAL).await;
+            let open = self.hosts.open();
+            // Reading the memory takes time, and a few connections need no such check.
+            let max =
+                if open < guaranteed / 2 { highest } else { self.limit.now(open).connections };
+            withheld = self.limiters.of(Role::Client).withhold(withheld, highest - max);
         }
     }
 
@@ -147,7 +170,9 @@ impl<H: Handler> Acceptor<H> {
         if warnings.pass(Instant::now()) {
             let busiest_host = if role.is_for_clients() { self.hosts.top() } else { None };
             let (host, count) = busiest_host.unzip();
-            tracing::warn!({ ?role, "top-host" = host, "top-host-connections" = count }, "too many connections: new ones wait until another ends");
+            let cause =
+                role.is_for_clients().then(|| self.limit.now(self.hosts.open()).cause.to_string());
+            tracing::warn!({ ?role, "limited-by" = cause, "top-host" = host, "top-host-connections" = count }, "too many connections: new ones wait until another ends");
         }
         limiter.acquire().await
     }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 
+use super::ClientLimit;
 use crate::metrics::{Family, MetricDesc};
 
 const OPEN: MetricDesc =
@@ -29,7 +30,7 @@ pub(super) struct ClientHosts {
     /// The number of open connections, by IP address. The key `None` stands for all connections
     /// over Unix sockets.
     counts: Arc<Mutex<HashMap<Option<IpAddr>, usize>>>,
-    max: usize,
+    limit: ClientLimit,
     descs: Arc<[Desc]>,
 }
 
@@ -41,16 +42,21 @@ pub(super) struct Counted {
 }
 
 impl ClientHosts {
-    /// Creates empty counts. `max` is the limit on client connections, which the metrics report.
-    pub(super) fn new(max: usize) -> prometheus::Result<Self> {
+    /// Creates empty counts. The metrics also report `limit`.
+    pub(super) fn new(limit: ClientLimit) -> prometheus::Result<Self> {
         let descs = [OPEN, MAX, TOP_HOST].iter().map(MetricDesc::desc).collect::<Result<_, _>>()?;
-        Ok(Self { counts: Arc::default(), max, descs })
+        Ok(Self { counts: Arc::default(), limit, descs })
     }
 
     /// Counts one connection from `host` until the returned guard is dropped.
     pub(super) fn count(&self, host: Option<IpAddr>) -> Counted {
         *self.counts.lock().entry(host).or_default() += 1;
         Counted { hosts: self.clone(), host }
+    }
+
+    /// Number of open connections.
+    pub(super) fn open(&self) -> usize {
+        self.counts.lock().values().sum()
     }
 
     /// Returns the host with the most connections, and the number of its connections.
@@ -78,14 +84,15 @@ impl Collector for ClientHosts {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let open: usize = self.counts.lock().values().sum();
+        let open = self.open();
+        let max = self.limit.now(open).connections;
         let (host, host_connections) = self.top().unwrap_or_default();
         // Name the host only when the member is near its connection limit. If the host were always
         // named, every change of the top host would create a new time series.
-        let is_near_limit = open as f64 > 0.8 * self.max as f64;
+        let is_near_limit = open as f64 > 0.8 * max as f64;
         let host = if is_near_limit { host.as_str() } else { "" };
         let top_host =
             Family::new(TOP_HOST).with(&[("host", host)], host_connections as f64).build();
-        vec![OPEN.with_value(open as f64), MAX.with_value(self.max as f64), top_host]
+        vec![OPEN.with_value(open as f64), MAX.with_value(max as f64), top_host]
     }
 }

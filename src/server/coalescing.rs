@@ -65,8 +65,10 @@ pub(super) struct CoalescingSocket<S> {
     sent: usize,
     window: SendWindow,
     /// The cached result of [`SendWindow::room_bytes`]. It is cleared when the buffer has been
-    /// sent, and set to zero when a write would block.
+    /// sent.
     room_bytes: Option<usize>,
+    /// The socket has refused a part of `buffer`. The buffer then takes no further data.
+    is_blocked: bool,
     /// Set while flushes are being delayed.
     flush_delay: Option<Arc<Pause>>,
     /// Whether the most recent write completed a frame of the maximum size, so that another frame
@@ -91,6 +93,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             sent: 0,
             window: SendWindow::default(),
             room_bytes: None,
+            is_blocked: false,
             flush_delay: None,
             expects_frame: false,
             read_since_pause: 0,
@@ -106,6 +109,9 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
 
     /// Whether the buffer may grow to this size.
     fn has_room(&mut self, size_bytes: usize) -> bool {
+        if self.is_blocked {
+            return false;
+        }
         if size_bytes <= BUFFER_BYTES {
             return true;
         }
@@ -118,15 +124,15 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
 
     /// Handles a write that would block, and always returns `Pending`.
     ///
-    /// If the buffer has grown beyond its normal size, shrinks it to the size of the unsent data.
-    /// Otherwise a client that has stopped reading could hold that memory for a long time.
+    /// Shrinks the buffer to the size of the unsent data. Otherwise a client that has stopped
+    /// reading could hold that memory for a long time.
     fn shrink_and_wait<T>(&mut self) -> Poll<T> {
         let unsent_bytes = self.buffer.len() - self.sent;
-        if self.buffer.capacity() > BUFFER_BYTES.max(unsent_bytes) {
+        if self.buffer.capacity() > 2 * unsent_bytes {
             self.buffer = self.buffer[self.sent..].to_vec();
             self.sent = 0;
         }
-        self.room_bytes = Some(0);
+        self.is_blocked = true;
         Poll::Pending
     }
 
@@ -210,6 +216,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     fn release_buffer(&mut self) {
         self.buffer.clear();
         self.room_bytes = None;
+        self.is_blocked = false;
         self.sent = 0;
         if self.buffer.capacity() > 0 {
             SPARE_BUFFER.set(std::mem::take(&mut self.buffer));

@@ -108,6 +108,16 @@ impl ConnectionLimiter {
         Some(ConnectionPermit { _permit: permit, waiting: Arc::clone(&self.waiting), borrowed })
     }
 
+    /// Changes the number of permits that are out of use from `withheld` toward `wanted`. Returns
+    /// the new number, which is lower than `wanted` if open connections hold the other permits.
+    pub(super) fn withhold(&self, withheld: usize, wanted: usize) -> usize {
+        if wanted < withheld {
+            self.permits.add_permits(withheld - wanted);
+            return wanted;
+        }
+        withheld + self.permits.forget_permits(wanted - withheld)
+    }
+
     /// Waits for a permit.
     pub(super) async fn acquire(&self) -> ConnectionPermit {
         let _waiting = Waiting::new(&self.waiting);

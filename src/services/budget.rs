@@ -3,16 +3,14 @@
 //! The response budget has two halves:
 //! - One half is for the pieces of responses that are being read from the store. When this half is
 //!   full, further reads wait.
-//! - The other half is for bytes that connections have not sent yet. When this half is full,
-//!   responses are sent in small frames. Waiting for room is not an option here, because a client
-//!   that does not read may never release its unsent bytes.
+//! - The other half is for [bytes that connections have not sent yet](castd_actors::unsent), which
+//!   include the events of watchers. When this half is full, responses are sent in small frames.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use castd_actors::mvcc::{BLOCK_BYTES, KeyBudget};
+use castd_actors::unsent::UnsentBytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const KIB: usize = 1 << 10;
@@ -38,12 +36,12 @@ pub struct ServiceBudgets {
 #[derive(Clone, Debug)]
 pub(super) struct ResponseBudget {
     reading: MemoryPool,
-    unsent_bytes: Arc<AtomicUsize>,
+    unsent: UnsentBytes,
 }
 
 impl ResponseBudget {
-    pub(super) fn new(bytes: u64) -> Self {
-        Self { reading: MemoryPool::new(bytes / 2), unsent_bytes: Arc::default() }
+    pub(super) fn new(reading_bytes: u64, unsent: UnsentBytes) -> Self {
+        Self { reading: MemoryPool::new(reading_bytes), unsent }
     }
 
     /// Waits until `bytes` of memory are free for reading one piece of a response, and reserves
@@ -52,58 +50,52 @@ impl ResponseBudget {
         self.reading.reserve(bytes).await
     }
 
-    /// Whether another large buffer may be passed to a connection. That is the case while unsent
-    /// bytes take less than half of the budget. The check reserves nothing, so each calling thread
-    /// can exceed the budget by one buffer.
     pub(super) fn has_room_to_send(&self) -> bool {
-        // The pool `reading` is half of the budget, so its size is also the limit for unsent bytes.
-        self.unsent_bytes.load(Relaxed) < self.reading.total_bytes
+        self.unsent.has_room()
     }
 
     /// Converts `buffer` to `Bytes` that count as unsent until their last byte is sent or dropped.
     pub(super) fn hold(&self, buffer: Vec<u8>) -> Bytes {
-        self.count_unsent(buffer.capacity(), buffer)
+        self.unsent.count(buffer.capacity(), buffer)
     }
 
     /// Counts a stored `value` as unsent until the returned `Bytes` are sent or dropped. The value
     /// points into one of the store's blocks of records, and keeps that whole block in memory. So
     /// the size of a block is counted too.
     pub(super) fn hold_value(&self, value: Bytes) -> Bytes {
-        self.count_unsent(value.len() + BLOCK_BYTES, value)
-    }
-
-    /// Adds `bytes` to the total of unsent bytes, until the returned wrapper of `buffer` is
-    /// dropped.
-    fn count_unsent(&self, bytes: usize, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
-        self.unsent_bytes.fetch_add(bytes, Relaxed);
-        Bytes::from_owner(Unsent { buffer, bytes, total_bytes: Arc::clone(&self.unsent_bytes) })
+        self.unsent.count(value.len() + BLOCK_BYTES, value)
     }
 }
 
 /// A memory budget from which requests reserve bytes, first come, first served. Clones share the
 /// budget.
 #[derive(Clone, Debug)]
-pub(super) struct MemoryPool {
+pub(crate) struct MemoryPool {
     total_bytes: usize,
     free_kib: Arc<Semaphore>,
 }
 
 impl MemoryPool {
-    pub(super) fn new(bytes: u64) -> Self {
+    pub(crate) fn new(bytes: u64) -> Self {
         // The semaphore has one permit per KiB. The pool has at least 1 KiB, and less than 4 GiB.
         let total_bytes = bytes.clamp(KIB as u64, u64::from(u32::MAX)) as usize;
         Self { total_bytes, free_kib: Arc::new(Semaphore::new(total_bytes.div_ceil(KIB))) }
     }
 
+    /// Whether at least half of the pool is free. Nothing is free while a reservation waits.
+    pub(crate) fn is_half_free(&self) -> bool {
+        self.free_kib.available_permits() * KIB >= self.total_bytes / 2
+    }
+
     /// Reserves `bytes` without waiting. Returns `None` if not enough memory is free.
-    pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         let kib = u32::try_from(bytes.div_ceil(KIB)).ok()?;
         Arc::clone(&self.free_kib).try_acquire_many_owned(kib).ok().map(Reservation)
     }
 
     /// Waits until `bytes` are free, and reserves them. If `bytes` exceeds the size of the pool,
     /// reserves the whole pool instead.
-    pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         let kib = bytes.min(self.total_bytes).div_ceil(KIB) as u32;
         let permit = Arc::clone(&self.free_kib).acquire_many_owned(kib).await;
         Reservation(permit.expect("the semaphore is never closed"))
@@ -123,26 +115,6 @@ impl Reservation {
     }
 }
 
-/// A buffer that counts toward the total of unsent bytes until it is dropped.
-struct Unsent<B> {
-    buffer: B,
-    /// The amount that was added to `total_bytes` for this buffer.
-    bytes: usize,
-    total_bytes: Arc<AtomicUsize>,
-}
-
-impl<B: AsRef<[u8]>> AsRef<[u8]> for Unsent<B> {
-    fn as_ref(&self) -> &[u8] {
-        self.buffer.as_ref()
-    }
-}
-
-impl<B> Drop for Unsent<B> {
-    fn drop(&mut self) {
-        self.total_bytes.fetch_sub(self.bytes, Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
@@ -151,7 +123,7 @@ mod tests {
 
     #[test]
     fn unsent_buffer_counts_until_dropped_and_does_not_block_reads() {
-        let budget = ResponseBudget::new(8 << 10);
+        let budget = ResponseBudget::new(4 << 10, UnsentBytes::new(4 << 10));
         let last_byte = budget.hold(vec![0; 4 * KIB]).split_off(4 * KIB - 1);
         assert!(!budget.has_room_to_send());
         assert!(budget.reserve(usize::MAX).now_or_never().is_some());
@@ -161,7 +133,7 @@ mod tests {
 
     #[test]
     fn read_waits_until_another_releases_memory() {
-        let budget = ResponseBudget::new(8 << 10);
+        let budget = ResponseBudget::new(4 << 10, UnsentBytes::new(4 << 10));
         let mut first = budget.reserve(4 * KIB).now_or_never().unwrap();
         assert!(budget.reserve(KIB).now_or_never().is_none());
         first.shrink_to(KIB);

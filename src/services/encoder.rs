@@ -81,6 +81,7 @@ unsafe impl BufMut for Encoder {
 
 #[cfg(test)]
 mod tests {
+    use castd_actors::unsent::UnsentBytes;
     use castd_proto::etcdserverpb::RangeResponse;
     use castd_proto::mvccpb::KeyValue;
     use prost::Message;
@@ -96,7 +97,7 @@ mod tests {
             ..KeyValue::default()
         };
         let message = RangeResponse { kvs: lengths.map(pair).into(), ..RangeResponse::default() };
-        let budget = ResponseBudget::new(4 * SHARED_BYTES_MIN as u64);
+        let budget = ResponseBudget::new(0, UnsentBytes::new(2 * SHARED_BYTES_MIN as u64));
         let mut encoder = Encoder::new(Vec::new());
         message.encode_raw(&mut encoder);
         let mut parts = encoder.into_parts(&budget);

@@ -12,10 +12,9 @@
 
 pub(crate) mod activity;
 pub(crate) mod auth;
-mod budget;
+pub(crate) mod budget;
 mod call;
 pub(crate) mod cluster;
-mod compacted_views;
 mod contest;
 mod duplicate_keys;
 pub(crate) mod election;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::compacted_views::KeptView;
 use castd_actors::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position};
 use castd_actors::{Chunk, Code, Error, View};
 use futures::StreamExt;
@@ -22,7 +23,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::budget::Reservation;
-use super::compacted_views::KeptView;
 use super::read_threads::Cost;
 use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, grpc_message_header};
 use super::{Responses, ServiceError, Services};
@@ -224,8 +224,8 @@ impl Task {
             return Ok(());
         }
         let views = &self.services.compacted_views;
-        let now = Instant::now();
-        let kept = self.kept.get_or_insert_with(|| views.keep(self.view.compact_revision(), now));
+        let now = Instant::now().into_std();
+        let kept = self.kept.get_or_insert_with(|| views.keep(self.view.intact_revision(), now));
         let views_max = self.services.options.budgets.compacted_views;
         if views.has_expired(kept, views_max, now) { Err(compacted()) } else { Ok(()) }
     }

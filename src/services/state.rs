@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use castd_actors::compacted_views::CompactedViews;
 use castd_actors::framework::ticks;
 use castd_actors::{ActorSystem, Error, MemberId};
 use futures::StreamExt;
@@ -13,7 +14,6 @@ use tokio::sync::{Semaphore, watch};
 
 use super::KeyBudget;
 use super::budget::{ResponseBudget, ServiceBudgets};
-use super::compacted_views::CompactedViews;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
@@ -177,7 +177,10 @@ impl Services {
                 options.budgets.backups,
             )),
             uploads: Uploads::new(options.budgets.request_bytes),
-            budget: ResponseBudget::new(options.budgets.response_bytes),
+            budget: ResponseBudget::new(
+                options.budgets.response_bytes / 2,
+                actors.unsent().clone(),
+            ),
             backups: Stalls::default(),
             compacted_views: CompactedViews::default(),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),

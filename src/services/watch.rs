@@ -162,13 +162,9 @@ pub(super) fn read_deferred(
     services: Arc<Services>,
     events: Box<DeferredEvents>,
 ) -> Responses<Chunk> {
-    let actors = services.actors.clone();
     let plan = move |_| {
-        let DeferredEvents { header, watch_id, filter, fragment_bytes } = *events;
-        let view = actors.view();
-        if view.compact_revision() > filter.revision {
-            return Err(pieces::compacted());
-        }
+        let DeferredEvents { header, watch_id, filter, view, fragment_bytes } = *events;
+        let view = view.get().ok_or_else(pieces::compacted)?;
         let fragment_bytes_max = fragment_bytes.map_or(u64::MAX, |bytes| bytes as u64);
         let fragments = filter.plan(&view, fragment_bytes_max);
         let fragment_count = fragments.len();
@@ -184,7 +180,7 @@ pub(super) fn read_deferred(
         };
         let numbered = fragments.into_iter().zip(1..);
         let responses: Vec<MessagePlan> = numbered.map(build_response).collect();
-        Ok((view, responses))
+        Ok::<_, ServiceError>((view, responses))
     };
     let sending = async move {
         let (view, responses) = services.read_threads.run(Cost::Page, plan).await??;

@@ -54,6 +54,7 @@ use crate::raft_node::{
 use crate::storage_monitor::{
     FailureInboxes, FailureReporter, StorageEdges, StorageExit, StorageMonitor,
 };
+use crate::unsent::UnsentBytes;
 use crate::v2::V2Store;
 use crate::wal_writer::{
     self, Identity, Wal, WalError, WalEvents, WalHandle, WalMetrics, WalWriter,
@@ -224,8 +225,18 @@ pub fn assemble(
     };
     let query_permits = Arc::new(Semaphore::new(MVCC_QUERIES_MAX));
     let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), query_permits);
-    let assembler =
-        Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc, failures };
+    let unsent = UnsentBytes::new(config.budgets.unsent_bytes);
+    let assembler = Assembler {
+        identity,
+        config,
+        incarnation,
+        mailboxes,
+        published,
+        proposer,
+        mvcc,
+        failures,
+        unsent,
+    };
 
     // Create each actor with its inboxes and its publishers.
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
@@ -284,6 +295,7 @@ struct Assembler<'a> {
     proposer: Proposer,
     mvcc: MvccHandle,
     failures: FailureReporter,
+    unsent: UnsentBytes,
 }
 
 impl Assembler<'_> {
@@ -500,9 +512,15 @@ impl Assembler<'_> {
         let settings = HubSettings {
             response_bytes_max: self.config.watch_response_bytes_max,
             log_bytes: log_bytes_per_shard,
+            compacted_views: self.config.budgets.compacted_views,
+            informs_all: self.config.watch_progress_for_all,
             ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
         };
-        let edges = HubEdges { view: self.published.view.clone(), failures: self.failures.clone() };
+        let edges = HubEdges {
+            view: self.published.view.clone(),
+            failures: self.failures.clone(),
+            unsent: self.unsent.clone(),
+        };
         let metrics = HubMetrics::new(self.metrics_registry())?;
         Ok(HubParts { settings, edges, metrics, shards })
     }
@@ -585,6 +603,7 @@ impl Assembler<'_> {
             v2: self.published.v2,
             mailbox_registry,
             block_files: peers.settings.block_files.clone(),
+            unsent: self.unsent,
             rules: self.config.rules,
             serves_as_learner: self.config.serves_as_learner,
             quota: self.config.quota,

@@ -53,6 +53,10 @@ pub struct Budgets {
     pub unsaved_bytes: u64,
     /// Memory limit for WatchHub's buffers of recent events, summed over all shards.
     pub watch_log_bytes: u64,
+    /// Memory limit for the events and the large responses that wait for their clients.
+    pub unsent_bytes: u64,
+    /// Number of views from before a compaction that WatchHub may keep for its watchers.
+    pub compacted_views: usize,
     /// Memory limit for the log entries that are queued for learners, summed over all learners.
     pub learner_queues_bytes: u64,
     /// Maximum capacity of a mailbox, in messages; at least 2. Only the simulator lowers this
@@ -74,6 +78,8 @@ impl Default for Budgets {
             pending_bytes: Self::PENDING_BYTES_MAX,
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
+            unsent_bytes: 1 << 30,
+            compacted_views: 3,
             learner_queues_bytes: 64 << 20,
             mailbox_capacity_max: usize::MAX,
         }
@@ -139,6 +145,9 @@ pub struct ActorSystemConfig {
     pub watch_threads: WatchThreads,
     /// The interval of progress notifications to idle watchers.
     pub watch_progress: Duration,
+    /// Whether watchers without `progress_notify` are also told their progress after a compaction
+    /// and before a stop.
+    pub watch_progress_for_all: bool,
     /// A watch response above this size is split into fragments, if the watcher has asked for
     /// fragments.
     pub watch_fragment_bytes: usize,
@@ -190,6 +199,7 @@ impl ActorSystemConfig {
             monitor: MonitorSettings::default(),
             watch_threads: WatchThreads::Consensus,
             watch_progress: Duration::from_secs(600),
+            watch_progress_for_all: false,
             watch_response_bytes_max: usize::MAX,
             watch_fragment_bytes: 2 << 20,
             peers: PeerConfig::default(),

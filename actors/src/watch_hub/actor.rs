@@ -14,7 +14,7 @@ use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::core::{HubCore, HubSettings, Outbox};
 use super::metrics::{HubMetrics, RevisionTimes};
@@ -26,13 +26,15 @@ use crate::damage::Damage;
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::mvcc::View;
 use crate::storage_monitor::FailureReporter;
+use crate::unsent::UnsentBytes;
 
 /// Limits how many chunks of responses a shard sends before it yields; see [`Pace`]. Serving one
 /// stream once is called a *turn*. A turn costs 1, or more if it reads the store. The shard yields
 /// when the total cost of its turns reaches this budget.
 const TURN_BUDGET: usize = 64;
-/// How often the lag metrics are updated.
-const LAG_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the shard updates the lag metrics, frees what it no longer needs, and looks for a
+/// compaction of which it has to inform watchers.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Read-only access to the state that other actors publish.
 #[derive(Clone, Debug)]
@@ -41,6 +43,8 @@ pub struct HubEdges {
     pub view: Published<View>,
     /// Receives the damage that a read of past events has found.
     pub failures: FailureReporter,
+    /// The budget in which the events count until their clients have read them.
+    pub unsent: UnsentBytes,
 }
 
 /// A stream that is no longer blocked. If it was waiting for a disk read, the second field holds
@@ -196,6 +200,8 @@ pub struct WatchHub {
     /// Whether the shard has paused sending, and has scheduled its next round of serving streams.
     /// No stream is served until that round begins.
     is_round_scheduled: bool,
+    /// Gets its reply when the watchers have been informed before a stop.
+    stopping: Option<oneshot::Sender<()>>,
 }
 
 impl WatchHub {
@@ -211,7 +217,7 @@ impl WatchHub {
         metrics: HubMetrics,
     ) -> Self {
         Self {
-            core: HubCore::new(settings, edges.view.get(), metrics.clone()),
+            core: HubCore::new(settings, edges.view.get(), edges.unsent.clone(), metrics.clone()),
             settings,
             edges,
             streams: StreamChannels::default(),
@@ -222,6 +228,7 @@ impl WatchHub {
             metrics,
             revision_times: RevisionTimes::default(),
             is_round_scheduled: false,
+            stopping: None,
         }
     }
 
@@ -246,6 +253,10 @@ impl WatchHub {
                 hub.handle(message, now);
             }
             hub.revision_times.record(hub.core.revision(), now);
+            hub.core.inform_after_compaction(now);
+            if hub.core.views.has_new_old_view() {
+                hub.core.release_views(now);
+            }
         });
     }
 
@@ -299,7 +310,9 @@ impl WatchHub {
         let streams = self.streams.channels.len();
         tracing::error!(shard, streams, panic, "watch shard panicked; closing its streams");
         self.streams.channels.clear();
-        self.core = HubCore::new(self.settings, self.edges.view.get(), self.metrics.clone());
+        let unsent = self.edges.unsent.clone();
+        self.core =
+            HubCore::new(self.settings, self.edges.view.get(), unsent, self.metrics.clone());
     }
 
     /// Runs [`Self::serve_round`], unless the shard is waiting for a scheduled round. Then
@@ -307,6 +320,9 @@ impl WatchHub {
     fn serve_streams(&mut self) -> bool {
         let has_more = self.is_round_scheduled || self.serve_round();
         self.core.publish_metrics();
+        if let Some(reply) = self.stopping.take_if(|_| !self.core.has_running_round()) {
+            let _ = reply.send(());
+        }
         has_more
     }
 
@@ -374,6 +390,10 @@ impl WatchHub {
             HubMessage::Count(reply) => {
                 let _ = reply.send(self.count_watchers());
             }
+            HubMessage::Stopping(reply) => {
+                self.core.inform_before_stop();
+                self.stopping = Some(reply);
+            }
             HubMessage::Close { stream } => self.close(stream),
         }
     }
@@ -423,9 +443,14 @@ impl Actor for WatchHub {
     fn start(&mut self, context: &mut Context<Self>) {
         self.serve_when_unblocked(context);
         context.run_interval(self.progress_interval, Self::notify_progress);
-        context.run_interval(LAG_INTERVAL, |hub, context| {
-            // This timer also empties the cache of recent reads.
-            hub.core.forget_reads();
+        context.run_interval(TICK_INTERVAL, |hub, context| {
+            let now = context.now();
+            hub.update(context, |hub| {
+                hub.refresh_from_view();
+                hub.core.forget_reads();
+                hub.core.release_views(now);
+                hub.core.inform_after_compaction(now);
+            });
             hub.publish_lag(context);
         });
     }

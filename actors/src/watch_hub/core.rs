@@ -6,19 +6,23 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use castd_proto::etcdserverpb::ResponseHeader;
 
 use super::encode::{EncodedHeader, RESPONSE_EVENTS_BYTES};
 use super::metrics::{HubMetrics, ShardMetrics};
+use super::notify::CompactionRounds;
 use super::paged_slab::PagedSlab;
 use super::recent_reads::RecentReads;
 use super::run_queue::{QueueKind, RunQueues, ScheduledStream};
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::{RequiredRoom, Stream, WatcherGroup};
+use super::views::Views;
 use super::watched_range::WatchedRanges;
 use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
+use crate::unsent::UnsentBytes;
 use crate::{ClusterId, MemberId, Term};
 
 /// Each request of a batch may examine [`HubSettings::look_ahead_records`] / n records, where n is
@@ -52,6 +56,11 @@ pub struct HubSettings {
     /// than this number of such responses to catch up, several revisions are merged into each
     /// response.
     pub unmerged_responses_max: usize,
+    /// Number of views from before a compaction that the shard may keep for a long time.
+    pub compacted_views: usize,
+    /// Whether watchers without `progress_notify` are also told their progress after a compaction
+    /// and before a stop.
+    pub informs_all: bool,
 }
 
 impl HubSettings {
@@ -73,6 +82,8 @@ impl HubSettings {
             // etcd merges revisions once the stream's channel (128 responses) is full and gRPC's
             // buffers are full too.
             unmerged_responses_max: 1024,
+            compacted_views: 3,
+            informs_all: false,
         }
     }
 
@@ -121,6 +132,9 @@ pub(super) struct HubCore {
     pub(super) deferred_progress: Vec<u32>,
     /// The view of the store that came with the last batch of events.
     pub(super) view: Arc<View>,
+    pub(super) views: Views,
+    pub(super) compaction_rounds: CompactionRounds,
+    pub(super) unsent: UnsentBytes,
     /// The latest compact revision. It may be newer than the compact revision of `view`.
     pub(super) compact_revision: i64,
     /// The raft term for response headers: the term of the last applied entry. The term can rise
@@ -136,7 +150,12 @@ pub(super) struct HubCore {
 
 impl HubCore {
     /// A shard without streams.
-    pub fn new(settings: HubSettings, view: Arc<View>, metrics: HubMetrics) -> Self {
+    pub fn new(
+        settings: HubSettings,
+        view: Arc<View>,
+        unsent: UnsentBytes,
+        metrics: HubMetrics,
+    ) -> Self {
         let metrics = ShardMetrics::new(metrics, view.revision());
         Self {
             settings,
@@ -147,6 +166,9 @@ impl HubCore {
             run_queues: RunQueues::default(),
             recent_reads: RecentReads::default(),
             deferred_progress: Vec::new(),
+            views: Views::new(Arc::clone(&view)),
+            compaction_rounds: CompactionRounds::new(view.compact_revision()),
+            unsent,
             compact_revision: view.compact_revision(),
             term: view.applied_term(),
             view,
@@ -161,7 +183,7 @@ impl HubCore {
         self.recent_reads = RecentReads::default();
     }
 
-    /// Sets the compact revision. Events before that revision can no longer be read.
+    /// Sets the compact revision. Only synced watchers can still read the events before it.
     pub fn set_compact_revision(&mut self, revision: i64) {
         self.compact_revision = revision;
     }
@@ -191,6 +213,24 @@ impl HubCore {
     pub fn oldest_unsent_revision(&self) -> Option<i64> {
         let queued = self.streams.iter().flat_map(|(_, stream)| stream.queued_groups());
         queued.map(|group_slot| self.groups[group_slot].next_revision).min()
+    }
+
+    fn set_view(&mut self, view: Arc<View>) {
+        let previous = std::mem::replace(&mut self.view, view);
+        self.views.advance(previous, &self.view);
+    }
+
+    /// Drops the views from before a compaction that no synced watcher needs, or that were kept
+    /// for too long.
+    pub fn release_views(&mut self, now: Instant) {
+        let Some(oldest_kept) = self.views.oldest_revision() else { return };
+        let queued = self.streams.iter().flat_map(|(_, stream)| stream.queued_groups());
+        let needed_from = queued
+            .map(|group_slot| &self.groups[group_slot])
+            .filter(|group| !group.is_reading_history && group.next_revision >= oldest_kept)
+            .map(|group| group.next_revision)
+            .min();
+        self.views.release(needed_from.unwrap_or(i64::MAX), self.settings.compacted_views, now);
     }
 
     /// Publishes the shard's metrics.
@@ -254,7 +294,7 @@ impl HubCore {
             return;
         }
         let first_revision = self.view.revision() + 1;
-        self.view = Arc::clone(&batch.view);
+        self.set_view(Arc::clone(&batch.view));
         self.advance_term(&batch.view);
         self.metrics.set_revision(self.view.revision());
         if batch.block.records.is_empty() {
@@ -299,7 +339,7 @@ impl HubCore {
         let previous_revision = self.view.revision();
         self.compact_revision = self.compact_revision.max(view.compact_revision());
         self.term = self.term.max(view.applied_term());
-        self.view = view;
+        self.set_view(view);
         self.metrics.set_revision(self.view.revision());
         self.ranges.clear_logs();
         self.forget_reads();
@@ -374,23 +414,6 @@ impl HubCore {
             self.streams[stream_slot].from_disk = events;
         }
         self.schedule(stream_slot);
-    }
-
-    /// Starts a round of progress notifications. They go to each watcher that has set
-    /// `progress_notify` and was sent no events since the last round.
-    pub fn notify_progress(&mut self) {
-        let mut due = Vec::new();
-        for (stream_slot, stream) in self.streams.iter() {
-            let is_round_running = stream.next_notified.is_some();
-            if !stream.notified_watchers.is_empty() && !is_round_running {
-                due.push(stream_slot);
-            }
-        }
-        for stream_slot in due {
-            // The round visits the stream's watchers in the order of their ids, from the lowest.
-            self.streams[stream_slot].next_notified = Some(i64::MIN);
-            self.schedule(stream_slot);
-        }
     }
 
     pub(super) fn stream_slot(&self, stream: StreamId) -> Option<u32> {

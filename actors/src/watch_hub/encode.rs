@@ -15,9 +15,10 @@ use castd_proto::mvccpb::{Event, event::EventType};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES};
+use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES, ViewSlot};
 use crate::mvcc::{EventFilter, NoWait, Record, Revision, View, WaitPolicy};
 use crate::prefix::KeyPrefix;
+use crate::unsent::UnsentBytes;
 
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
@@ -25,6 +26,47 @@ pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 /// Target for the total size of the events that one watcher gets in one chunk. A read may exceed
 /// this size to complete a revision, because the events of one revision are sent together.
 pub(super) const RESPONSE_EVENTS_BYTES: usize = CHUNK_BYTES - 256;
+
+/// The size of a chunk while the budget for unsent bytes is full.
+const SMALL_CHUNK_BYTES: usize = 2 * 1024;
+
+/// Chunks are small while the budget for unsent bytes is full. A client that stops reading then
+/// holds about as much memory as its stream needs anyway.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum ChunkSize {
+    #[default]
+    Usual,
+    Small,
+}
+
+impl ChunkSize {
+    pub(super) fn within(unsent: &UnsentBytes) -> Self {
+        if unsent.has_room() { Self::Usual } else { Self::Small }
+    }
+
+    fn bytes(self) -> usize {
+        match self {
+            Self::Usual => CHUNK_BYTES,
+            Self::Small => SMALL_CHUNK_BYTES,
+        }
+    }
+
+    /// The size at which a read of events ends with the current revision.
+    pub(super) fn read_bytes(self, usual: usize) -> usize {
+        match self {
+            Self::Usual => usual,
+            Self::Small => usual.min(SMALL_CHUNK_BYTES),
+        }
+    }
+
+    /// The size that a read of events must not exceed. A larger revision is deferred.
+    pub(super) fn read_bytes_max(self) -> usize {
+        match self {
+            Self::Usual => usize::MAX,
+            Self::Small => CHUNK_BYTES,
+        }
+    }
+}
 
 /// If the events of a response total at least this size, the chunk refers to their buffer instead
 /// of copying it. Smaller events are copied into the chunk's own buffer, because that is cheaper
@@ -147,6 +189,7 @@ struct EventEnd {
 #[derive(Debug)]
 struct LargeRevision {
     filter: EventFilter,
+    view: ViewSlot,
     /// Number of events.
     count: usize,
 }
@@ -166,8 +209,8 @@ pub(super) struct EncodedEvents {
 
 impl EncodedEvents {
     /// Concatenates encoded events, each given with its revision. If there is only one event, its
-    /// buffer is shared instead of copied.
-    pub(super) fn new(events: &[(i64, Bytes)]) -> Self {
+    /// buffer is shared instead of copied. The events count in `unsent` until all watchers have them.
+    pub(super) fn new(events: &[(i64, Bytes)], unsent: &UnsentBytes) -> Self {
         let mut ends = Vec::with_capacity(events.len());
         let mut size_bytes = 0;
         for (revision, event) in events {
@@ -185,16 +228,16 @@ impl EncodedEvents {
             }
         };
         let revisions = count_revisions(&ends);
-        Self { bytes, ends, revisions, deferred: None }
+        Self { bytes: unsent.hold(bytes), ends, revisions, deferred: None }
     }
 
     /// Creates a placeholder for `count` events that are too large for the hub to encode. The
     /// receiver of the chunk uses `filter` to read them from the store.
-    pub(super) fn deferred(filter: EventFilter, count: usize) -> Self {
+    pub(super) fn deferred(filter: EventFilter, view: ViewSlot, count: usize) -> Self {
         if count == 0 {
             return Self::default();
         }
-        Self { deferred: Some(Arc::new(LargeRevision { filter, count })), ..Self::default() }
+        Self { deferred: Some(Arc::new(LargeRevision { filter, view, count })), ..Self::default() }
     }
 
     /// Returns the events at or after `revision`. The result shares its bytes with `self`.
@@ -209,6 +252,13 @@ impl EncodedEvents {
             revisions: count_revisions(rest),
             deferred: self.deferred.clone().filter(|large| large.filter.revision >= revision),
         }
+    }
+
+    /// Whether the events may be sent in a chunk of this size.
+    pub(super) fn fit(&self, size: ChunkSize) -> bool {
+        let usual_bytes = size.read_bytes(usize::MAX).saturating_mul(2);
+        self.bytes.len() <= usual_bytes
+            || self.revisions == 1 && self.bytes.len() <= size.read_bytes_max()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -300,6 +350,7 @@ impl EncodedHeader {
 /// Collects responses for one chunk.
 #[derive(Debug, Default)]
 pub(super) struct ChunkBuilder {
+    pub(super) size: ChunkSize,
     parts: Vec<Bytes>,
     buffer: BytesMut,
     size_bytes: usize,
@@ -311,7 +362,7 @@ pub(super) struct ChunkBuilder {
 
 impl ChunkBuilder {
     pub(super) fn has_space(&self) -> bool {
-        self.size_bytes < CHUNK_BYTES
+        self.size_bytes < self.size.bytes()
     }
 
     /// Whether events may be added. A chunk that has no events yet accepts them even when it is
@@ -336,7 +387,7 @@ impl ChunkBuilder {
         let bytes_per_watcher = events.size_bytes(layout);
         if events.bytes.len() < ZERO_COPY_BYTES_MIN {
             let needed_bytes = bytes_per_watcher.saturating_mul(watchers);
-            let free_bytes = CHUNK_BYTES.saturating_sub(self.size_bytes);
+            let free_bytes = self.size.bytes().saturating_sub(self.size_bytes);
             // Allow for at least one watcher, even if the chunk is full.
             let allowed_bytes = free_bytes.max(bytes_per_watcher);
             self.buffer.reserve(needed_bytes.min(allowed_bytes));
@@ -355,17 +406,19 @@ impl ChunkBuilder {
         events: &EncodedEvents,
         layout: &Layout,
     ) -> bool {
-        let is_full = self.has_events && self.size_bytes + events.size_bytes(layout) > CHUNK_BYTES;
+        let is_full =
+            self.has_events && self.size_bytes + events.size_bytes(layout) > self.size.bytes();
         if is_full || self.deferred.is_some() {
             return false;
         }
         self.has_events = true;
         let Layout { header, is_merged, fragment_bytes } = *layout;
-        if let Some(LargeRevision { filter, .. }) = events.deferred.as_deref() {
+        if let Some(LargeRevision { filter, view, .. }) = events.deferred.as_deref() {
             let header = ResponseHeader { revision: filter.revision, ..header };
             let filter = filter.clone();
+            let view = view.clone();
             self.deferred =
-                Some(Box::new(DeferredEvents { header, watch_id, filter, fragment_bytes }));
+                Some(Box::new(DeferredEvents { header, watch_id, filter, view, fragment_bytes }));
             // Deferred events must come last in their chunk, so mark the chunk as full.
             self.size_bytes += CHUNK_BYTES;
             return true;
@@ -469,10 +522,10 @@ impl ChunkBuilder {
         self.has_events = true;
     }
 
-    pub(super) fn build(mut self) -> Chunk {
+    pub(super) fn build(mut self, unsent: &UnsentBytes) -> Chunk {
         if !self.buffer.is_empty() {
             self.parts.reserve_exact(1);
-            self.parts.push(self.buffer.freeze());
+            self.parts.push(unsent.hold(self.buffer.freeze()));
         }
         let Self { parts, responses, deferred, events, .. } = self;
         Chunk { parts, responses, deferred, events }
@@ -501,6 +554,10 @@ mod tests {
         }
     }
 
+    fn unlimited() -> UnsentBytes {
+        UnsentBytes::new(u64::MAX)
+    }
+
     fn header() -> ResponseHeader {
         ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision: 77, raft_term: 3 }
     }
@@ -521,7 +578,7 @@ mod tests {
             (2..).zip(value_sizes).map(|(revision, size)| record(revision, *size)).collect();
         let event = |record: &Record| (record.revision.main, encode_event(record, None));
         let events: Vec<(i64, Bytes)> = records.iter().map(event).collect();
-        (records, EncodedEvents::new(&events))
+        (records, EncodedEvents::new(&events, &unlimited()))
     }
 
     #[test]
@@ -544,7 +601,7 @@ mod tests {
                     events: records.iter().map(event).collect(),
                     ..WatchResponse::default()
                 };
-                assert_eq!(chunk.build().decode(), Some(vec![expected]));
+                assert_eq!(chunk.build(&unlimited()).decode(), Some(vec![expected]));
             }
         }
     }
@@ -554,7 +611,7 @@ mod tests {
         let (_, events) = events(&[400, 400, 5000, 1, 1, 1]);
         let mut chunk = ChunkBuilder::default();
         assert!(push(&mut chunk, 1, &events, Some(1000)));
-        let responses = chunk.build().decode().unwrap();
+        let responses = chunk.build(&unlimited()).decode().unwrap();
         let shape = |response: &WatchResponse| {
             (response.events.len(), response.fragment, response.header.unwrap().revision)
         };
@@ -567,12 +624,16 @@ mod tests {
         let range = crate::mvcc::KeyRange::From(Bytes::new());
         let filter =
             EventFilter { revision: 2, range, no_put: false, no_delete: false, prev_kv: false };
-        let events = EncodedEvents::deferred(filter, 1);
+        let view = ViewSlot::new(super::super::tests::view(&crate::mvcc::Store::default()));
+        let events = EncodedEvents::deferred(filter, view, 1);
         let mut chunk = ChunkBuilder::default();
         let layout = Layout { header: header(), is_merged: false, fragment_bytes: None };
         let mut encoded = EncodedHeader::new(&header());
         let accepted = [1, 2].map(|id| chunk.push_events(&mut encoded, id, &events, &layout));
-        assert_eq!((accepted, chunk.build().deferred.unwrap().watch_id), ([true, false], 1));
+        assert_eq!(
+            (accepted, chunk.build(&unlimited()).deferred.unwrap().watch_id),
+            ([true, false], 1)
+        );
     }
 
     #[test]
@@ -583,6 +644,6 @@ mod tests {
         assert!(push(&mut chunk, 1, &large, None));
         assert!(!chunk.has_space());
         assert!(!push(&mut chunk, 2, &small, None));
-        assert_eq!(chunk.build().responses, 1);
+        assert_eq!(chunk.build(&unlimited()).responses, 1);
     }
 }

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use futures::future::try_join_all;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -75,6 +76,15 @@ impl WatchHubHandle {
     /// [`Error::Stopped`] when the hub has stopped.
     pub async fn count(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
         self.ask_shards(HubMessage::Count).await
+    }
+
+    /// Tells the synced watchers their progress before a stop.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] when the hub has stopped.
+    pub async fn inform(&self) -> Result<(), Error> {
+        let informing = self.shards.iter().map(|shard| shard.ask(HubMessage::Stopping));
+        try_join_all(informing).await.map(drop)
     }
 
     /// Sends a request to each shard, and concatenates the replies. `question` builds the request

@@ -34,6 +34,9 @@
 //! [`STREAM_CAPACITY_CHUNKS`] chunks, the result of one read of events, and the responses to a
 //! bounded number of requests. A chunk exceeds its usual size only if it contains an oversized
 //! response. After such a chunk, the shard sends nothing to the stream until the channel is empty.
+//!
+//! The events and chunks of all streams count in one [budget](crate::unsent). While it is full,
+//! chunks are small, and a large revision is only named: see [`DeferredEvents`].
 
 mod actor;
 mod core;
@@ -41,6 +44,7 @@ mod encode;
 mod handle;
 mod lag;
 mod metrics;
+mod notify;
 mod options;
 mod pace;
 mod paged_slab;
@@ -54,6 +58,7 @@ mod store_read;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod views;
 mod watched_range;
 
 use std::sync::Arc;
@@ -72,6 +77,7 @@ pub use handle::{WatchHubHandle, WatchStreamHandle};
 pub use lag::LaggingWatchers;
 pub use metrics::HubMetrics;
 pub use pace::ReaderThread;
+pub use views::ViewSlot;
 
 use crate::auth::Access;
 use crate::mvcc::{EventBatch, EventFilter, View};
@@ -123,6 +129,8 @@ pub struct DeferredEvents {
     pub watch_id: i64,
     /// Specifies which events to read from the store.
     pub filter: EventFilter,
+    /// Has the view to read them from.
+    pub view: ViewSlot,
     /// The maximum size of a response fragment. `None` if the watcher did not set `fragment`.
     pub fragment_bytes: Option<usize>,
 }
@@ -184,6 +192,9 @@ pub enum HubMessage {
     /// Asks how many watchers each stream has. The reply lists (client name, number of watchers),
     /// and omits streams without watchers.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
+    /// The member is about to stop. The reply comes when the synced watchers have been told their
+    /// progress.
+    Stopping(oneshot::Sender<()>),
     /// Requests of a stream.
     Requests {
         /// The stream.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::encode::FoundEvents;
+use super::encode::{ChunkSize, FoundEvents};
 use super::options::WatchOptions;
 use super::store_read::{StoreEvents, StoreRead};
 use crate::mvcc::KeyRange;
@@ -76,7 +76,8 @@ impl RecentReads {
         }
         let best = best?;
         let events = best.events.since(read.next_revision);
-        Some(FoundEvents { events, end_revision: best.end_revision })
+        let fits = events.fit(ChunkSize::within(&read.unsent));
+        fits.then_some(FoundEvents { events, end_revision: best.end_revision })
     }
 
     /// Caches `found`, the result of `read`. First empties the cache if it exceeds `bytes_max`, or

@@ -122,10 +122,14 @@ impl HubCore {
             id => id,
         };
         stream.compacted_watchers.remove(&id);
-        if request.progress_notify {
+        if request.progress_notify || self.settings.informs_all {
             stream.notified_watchers.insert(id);
         }
-        let watcher = Watcher { id, had_events: false };
+        // With a start revision, Go's client ignores the revision of the `created` response.
+        let has_start = request.start_revision > 0;
+        let told_revision = if has_start { request.start_revision - 1 } else { store_revision };
+        let progress_notify = request.progress_notify;
+        let watcher = Watcher { id, told_revision, had_events: false, progress_notify };
         let options = WatchOptions::new(request);
         let start = look_ahead.start_revision(&range, options, request.start_revision);
         stream.latest_start = stream.latest_start.max(start);

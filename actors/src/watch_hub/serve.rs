@@ -6,14 +6,15 @@ use std::sync::Arc;
 
 use castd_proto::etcdserverpb::WatchResponse;
 
+use super::ViewSlot;
 use super::core::{HubCore, Outbox, to_u32};
-use super::encode::{ChunkBuilder, FoundEvents, Layout};
+use super::encode::{ChunkBuilder, ChunkSize, FoundEvents, Layout};
 use super::requests::NO_WATCHER;
 use super::run_queue::{QueueKind, ScheduledStream, UNSYNCED_TURN_COST};
 use super::store_read::StoreRead;
 use super::stream::{Delivery, ProgressRequests, RequiredRoom, Watcher, WatcherPosition};
 use crate::framework::{InjectedFault, is_injected};
-use crate::mvcc::{NoWait, NotInMemory};
+use crate::mvcc::{NoWait, NotInMemory, View};
 
 /// Maximum number of watcher groups that the hub visits to fill one chunk. The limit is reached
 /// only if the groups have no matching events, because otherwise the chunk is full first.
@@ -78,14 +79,17 @@ impl HubCore {
         if !chunk.is_empty() {
             outbox.answered(id);
         }
+        chunk.size = ChunkSize::within(&self.unsent);
         let has_read_store = self.fill_chunk(stream_slot, kind, &mut chunk, outbox);
         let cost = if has_read_store { UNSYNCED_TURN_COST } else { ORDINARY_TURN_COST };
         // Decide whether the stream's next chunk has to wait until the channel is empty.
-        let must_drain = chunk.is_large() || self.stream_slots.len() > QUEUING_STREAMS_MAX;
+        let must_drain = chunk.is_large()
+            || !self.unsent.has_room()
+            || self.stream_slots.len() > QUEUING_STREAMS_MAX;
         let stream = &mut self.streams[stream_slot];
         stream.required_room = if must_drain { RequiredRoom::All } else { RequiredRoom::Any };
         if !chunk.is_empty() {
-            outbox.send(id, chunk.build());
+            outbox.send(id, chunk.build(&self.unsent));
         }
         self.schedule(stream_slot);
         cost
@@ -194,21 +198,15 @@ impl HubCore {
     fn next_events(&mut self, stream_slot: u32, group_slot: u32) -> NextEvents {
         let group = &mut self.groups[group_slot];
         let found = if group.is_unsynced {
-            if group.next_revision < self.compact_revision {
-                if !is_injected(InjectedFault::WatchSkipsCompacted) {
-                    return NextEvents::Compacted;
-                }
-                // Injected fault: skip the compacted events instead of canceling the watchers.
-                group.next_revision = self.compact_revision;
-            }
-            match self.read_store(stream_slot, group_slot) {
+            let Some(source) = self.find_view(group_slot) else { return NextEvents::Compacted };
+            match self.read_store(stream_slot, group_slot, source) {
                 Ok(found) => found,
                 Err(read) => return NextEvents::OnDisk(read),
             }
         } else {
             let revision = self.view.revision();
             let range = self.ranges.get_mut(group.range);
-            match range.read_log(group.options, group.next_revision, revision) {
+            match range.read_log(group.options, group.next_revision, revision, &self.unsent) {
                 Some(found) => found,
                 None => return NextEvents::NotLogged,
             }
@@ -226,6 +224,20 @@ impl HubCore {
         NextEvents::Found(found)
     }
 
+    /// The view with a group's next events; `None` if they are compacted. As in etcd, a compaction
+    /// cancels a group that reads history. A group that was synced may use an older view.
+    fn find_view(&mut self, group_slot: u32) -> Option<(Arc<View>, ViewSlot)> {
+        let group = &mut self.groups[group_slot];
+        if group.next_revision < self.compact_revision {
+            if is_injected(InjectedFault::WatchSkipsCompacted) {
+                group.next_revision = self.compact_revision.min(self.view.revision());
+            } else if group.is_reading_history {
+                return None;
+            }
+        }
+        self.views.find(group.next_revision)
+    }
+
     /// Reads a group's next events from the store, or takes them from the cache of recent reads. If
     /// the read needs the disk or would take too long, `Err` holds the prepared read, which the
     /// caller must run on another thread.
@@ -233,10 +245,13 @@ impl HubCore {
         &mut self,
         stream_slot: u32,
         group_slot: u32,
+        (view, slot): (Arc<View>, ViewSlot),
     ) -> Result<FoundEvents, Box<StoreRead>> {
         let group = &self.groups[group_slot];
         let read = StoreRead {
-            view: Arc::clone(&self.view),
+            view,
+            slot,
+            unsent: self.unsent.clone(),
             range: self.ranges.get(group.range).key_range(),
             next_revision: group.next_revision,
             options: group.options,
@@ -302,6 +317,7 @@ impl HubCore {
                     break;
                 }
                 watcher.had_events = true;
+                watcher.told_revision = last_event_revision;
                 delivery.served += 1;
             }
             let newly_served = (delivery.served - served_before) as usize;
@@ -458,31 +474,5 @@ impl HubCore {
         if revision < last_request_revision {
             self.deferred_progress.push(stream_slot);
         }
-    }
-
-    /// Continues the current round of progress notifications until the chunk is full. A watcher
-    /// with `progress_notify` is notified if it is up to date, and has had no events since the last
-    /// round.
-    fn send_notifications(&mut self, stream_slot: u32, chunk: &mut ChunkBuilder) {
-        let revision = self.view.revision();
-        let header = Some(self.header(revision));
-        let stream = &mut self.streams[stream_slot];
-        let Some(first_id) = stream.next_notified else { return };
-        for id in stream.notified_watchers.range(first_id..) {
-            if !chunk.has_space() {
-                stream.next_notified = Some(*id);
-                return;
-            }
-            let Some(position) = stream.watchers.get(id) else { continue };
-            let group = &mut self.groups[position.group];
-            let watcher = &mut group.watchers[position.index as usize];
-            let had_events = mem::take(&mut watcher.had_events);
-            let starts_in_future = group.next_revision > revision + 1;
-            if !had_events && !group.is_queued && !starts_in_future {
-                let response = WatchResponse { header, watch_id: *id, ..WatchResponse::default() };
-                chunk.push_response(&response);
-            }
-        }
-        stream.next_notified = None;
     }
 }

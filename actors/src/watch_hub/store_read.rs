@@ -5,15 +5,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::encode::{COPIED_BYTES_MAX, EncodedEvents, encode_event, encode_event_with_prev_kv};
+use super::ViewSlot;
+use super::encode::{
+    COPIED_BYTES_MAX, ChunkSize, EncodedEvents, encode_event, encode_event_with_prev_kv,
+};
 use super::options::WatchOptions;
 use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::{EventFilter, KeyRange, PieceLimits, View, WaitPolicy};
+use crate::unsent::UnsentBytes;
 
 /// A request to read the next events of an unsynced watcher group from the store.
 #[derive(Debug)]
 pub(super) struct StoreRead {
     pub(super) view: Arc<View>,
+    /// The slot of `view`, for deferred events.
+    pub(super) slot: ViewSlot,
+    pub(super) unsent: UnsentBytes,
     pub(super) range: KeyRange,
     pub(super) next_revision: i64,
     pub(super) options: WatchOptions,
@@ -67,14 +74,21 @@ impl StoreRead {
         let filter =
             EventFilter { revision, range: self.range.clone(), no_put, no_delete, prev_kv };
         let count = filter.count(&self.view);
-        Ok(self.result(EncodedEvents::deferred(filter, count), revision))
+        Ok(self.result(EncodedEvents::deferred(filter, self.slot.clone(), count), revision))
     }
 
     /// Reads and encodes the events. With `NoWait`, fails if the read needs the disk, or would take
     /// too long for the hub's thread.
     pub(super) fn run<W: WaitPolicy>(&self, wait: W) -> Result<StoreEvents, W::Error> {
-        let Self { view, range, next_revision, options, limits, response_bytes_max } = self;
-        let limits = PieceLimits { revision_bytes: *response_bytes_max, ..*limits };
+        let Self { view, range, next_revision, options, unsent, .. } = self;
+        // The budget may have filled while this read waited for a thread.
+        let size = ChunkSize::within(unsent);
+        let response_bytes_max = self.response_bytes_max.min(size.read_bytes_max());
+        let limits = PieceLimits {
+            bytes: size.read_bytes(self.limits.bytes),
+            revision_bytes: response_bytes_max,
+            ..self.limits
+        };
         let changes = view.changes(range, *next_revision, limits, wait)?;
         let is_synced = changes.next > view.revision();
         let has_advanced = changes.next != *next_revision;
@@ -83,7 +97,7 @@ impl StoreRead {
             return self.defer(changes.next, wait);
         }
         let finish = |events: &[(i64, Bytes)], end_revision| {
-            Ok(self.result(EncodedEvents::new(events), end_revision))
+            Ok(self.result(EncodedEvents::new(events, unsent), end_revision))
         };
         let mut events = Vec::new();
         let mut bytes = 0;
@@ -110,7 +124,7 @@ impl StoreRead {
                 bytes += event.len();
                 events.push((revision, event));
             }
-            if bytes > *response_bytes_max {
+            if bytes > response_bytes_max {
                 // This revision does not fit, so leave it to the next read. If it has the first
                 // events of this read, it is too large by itself and needs a placeholder.
                 events.retain(|(event_revision, _)| *event_revision < revision);

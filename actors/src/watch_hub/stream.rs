@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 
 use super::StreamId;
 use super::encode::{ChunkBuilder, EncodedEvents};
+use super::notify::Round;
 use super::options::WatchOptions;
 use super::run_queue::QueueKind;
 use super::store_read::StoreEvents;
@@ -25,8 +26,12 @@ pub(super) enum RequiredRoom {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Watcher {
     pub(super) id: i64,
-    /// Whether the watcher was sent events since the last round of progress notifications.
+    /// The watcher's client would resume after this revision.
+    pub(super) told_revision: i64,
+    /// Whether the watcher was sent events since the last periodic round of notifications.
     pub(super) had_events: bool,
+    /// Whether the watcher has asked for periodic notifications.
+    pub(super) progress_notify: bool,
 }
 
 /// Watchers of one stream with the same range, options and next revision.
@@ -177,12 +182,10 @@ pub(super) struct Stream {
     /// No watcher of the stream has a start revision above this one. The value may be too high
     /// after a watcher was canceled.
     pub(super) latest_start: i64,
-    /// Watchers created with `progress_notify`.
+    /// The watchers that may get progress notifications.
     pub(super) notified_watchers: BTreeSet<i64>,
-    /// Progress notifications are sent in periodic rounds, in the order of watcher ids. One round
-    /// may need several batches of responses. This is the id at which the current round continues,
-    /// or `None` between rounds.
-    pub(super) next_notified: Option<i64>,
+    /// The running round of progress notifications.
+    pub(super) round: Option<Round>,
     /// Whether the stream is waiting to be served in the hub's synced run queue, and in its
     /// unsynced run queue. Indexed by [`QueueKind`].
     pub(super) is_scheduled: [bool; 2],
@@ -210,7 +213,7 @@ impl Stream {
             newest_sent: 0,
             latest_start: 0,
             notified_watchers: BTreeSet::new(),
-            next_notified: None,
+            round: None,
             is_scheduled: [false; 2],
             is_blocked: false,
             required_room: RequiredRoom::Any,
@@ -231,7 +234,7 @@ impl Stream {
         if kind == QueueKind::Unsynced {
             return false;
         }
-        if !self.control_responses.is_empty() || self.next_notified.is_some() {
+        if !self.control_responses.is_empty() || self.round.is_some() {
             return true;
         }
         let Some(requests) = self.progress_requests else { return false };

@@ -2,9 +2,12 @@
 //! receive exactly the events that it requested, in order, regardless of how much room its stream's
 //! channel has.
 
+mod slow_watchers;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -18,21 +21,27 @@ use castd_storage::sim::open_checkpoints;
 use proptest::prelude::*;
 
 use super::core::{HubCore, Outbox};
+use super::encode::{ChunkBuilder, EncodedHeader, Layout};
 use super::options::WatchOptions;
 use super::recent_reads::RecentReads;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
-use super::{Chunk, HubMetrics, HubSettings, StreamId, StreamRequest};
+use super::{Chunk, DeferredEvents, HubMetrics, HubSettings, StreamId, StreamRequest, ViewSlot};
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, Reclaim};
 use crate::cluster::ClusterState;
-use crate::mvcc::{EventBatch, KeyRange, MayWait, PieceLimits, Record, Store, StoreMeta, View};
+use crate::mvcc::{
+    EventBatch, EventFilter, KeyRange, MayWait, PieceLimits, Record, Store, StoreMeta, View,
+};
 use crate::sim::SimDisk;
 use crate::snapshot::{Export, SnapshotReceiver};
+use crate::unsent::UnsentBytes;
 use crate::{ClusterId, LogIndex, MemberId, Term};
 
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;
+
+const UNSENT_BYTES: usize = 1 << 30;
 
 /// Fake response channels for the streams. The test sets how many chunks (batches of responses)
 /// each channel has room for.
@@ -60,6 +69,8 @@ impl Outbox for TestChannels {
         let responses = chunk.decode().expect("a chunk has whole responses");
         assert_eq!(responses.len(), chunk.responses as usize);
         self.received.extend(responses.into_iter().map(|response| (stream, response)));
+        let deferred = chunk.deferred.as_deref().map(read_deferred).unwrap_or_default();
+        self.received.extend(deferred.into_iter().map(|response| (stream, response)));
         self.chunks.push((stream, chunk));
     }
 
@@ -92,13 +103,16 @@ struct World {
     /// The open streams. A `Step` selects a stream by its index in this list.
     streams: Vec<StreamId>,
     disk: SimDisk,
+    now: Instant,
+    /// Fills the budget for unsent bytes.
+    ballast: Option<Bytes>,
 }
 
 fn default_settings() -> HubSettings {
     HubSettings::new(ClusterId::new(1), MemberId::new(2), FRAGMENT_BYTES)
 }
 
-fn view(store: &Store) -> Arc<View> {
+pub(super) fn view(store: &Store) -> Arc<View> {
     Arc::new(store.view(LogIndex::new(1), Term::new(1), Arc::new(ClusterState::default())))
 }
 
@@ -124,6 +138,27 @@ fn read_from_disk(read: &StoreRead) -> StoreEvents {
     read.run(MayWait::on_this_thread()).unwrap()
 }
 
+/// The responses that the stream's task would read from the store.
+fn read_deferred(deferred: &DeferredEvents) -> Vec<WatchResponse> {
+    let DeferredEvents { header, watch_id, ref filter, ref view, fragment_bytes } = *deferred;
+    let unsent = UnsentBytes::new(u64::MAX);
+    let EventFilter { revision, no_put, no_delete, prev_kv, .. } = *filter;
+    let found = read_from_disk(&StoreRead {
+        view: view.get().unwrap(),
+        slot: view.clone(),
+        unsent: unsent.clone(),
+        range: filter.range.clone(),
+        next_revision: revision,
+        options: WatchOptions { prev_kv, no_put, no_delete, fragment: false },
+        limits: PieceLimits { records: 1000, bytes: 1, revision_bytes: usize::MAX },
+        response_bytes_max: usize::MAX,
+    });
+    let mut chunk = ChunkBuilder::default();
+    let layout = Layout { header, is_merged: false, fragment_bytes };
+    chunk.push_events(&mut EncodedHeader::new(&header), watch_id, &found.events, &layout);
+    chunk.build(&unsent).decode().unwrap()
+}
+
 impl World {
     fn new() -> Self {
         // Use small limits, so that the tests reach every one of them.
@@ -140,7 +175,8 @@ impl World {
     fn with(settings: HubSettings) -> Self {
         let store = Store::default();
         let metrics = HubMetrics::new(&prometheus::Registry::new()).unwrap();
-        let hub = HubCore::new(settings, view(&store), metrics.clone());
+        let unsent = UnsentBytes::new(UNSENT_BYTES as u64);
+        let hub = HubCore::new(settings, view(&store), unsent, metrics.clone());
         Self {
             store,
             hub,
@@ -151,6 +187,8 @@ impl World {
             turns_max: usize::MAX,
             streams: Vec::new(),
             disk: SimDisk::new(),
+            now: Instant::now(),
+            ballast: None,
         }
     }
 
@@ -275,6 +313,30 @@ impl World {
         self.serve();
     }
 
+    /// Compacts the store in the batch of its unpublished changes, and then frees the records.
+    fn compact(&mut self, revision: i64) {
+        // The compaction fails if the revision is compacted already. That error is ignored.
+        let _ = self.store.compact(&CompactionRequest { revision, physical: false });
+        self.hub.set_compact_revision(self.store.compact_revision());
+        self.publish();
+        while !self.store.scrub(usize::MAX).unwrap().done {}
+        self.hub.handle_events(&EventBatch::new(view(&self.store), Vec::new()));
+        self.tick(0);
+    }
+
+    /// Lets time pass, and does what the actor does each second.
+    fn tick(&mut self, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+        self.hub.forget_reads();
+        self.hub.release_views(self.now);
+        self.hub.inform_after_compaction(self.now);
+        self.serve();
+    }
+
+    fn set_budget_full(&mut self, is_full: bool) {
+        self.ballast = is_full.then(|| self.hub.unsent.count(UNSENT_BYTES, []));
+    }
+
     /// The compact revision with which a watcher was canceled.
     fn canceled_at(&self, stream: StreamId, id: i64) -> Option<i64> {
         let mut of_watcher =
@@ -371,6 +433,11 @@ enum Step {
         stream: usize,
     },
     Notify,
+    InformBeforeStop,
+    /// Compacts the store this many revisions before its newest revision.
+    Compact(u8),
+    Tick(u64),
+    FillBudget(bool),
     Room {
         stream: usize,
         chunks: usize,
@@ -400,6 +467,10 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (stream(), 0i64..6).prop_map(|(stream, id)| Step::Cancel { stream, id }),
         2 => stream().prop_map(|stream| Step::Progress { stream }),
         1 => Just(Step::Notify),
+        1 => Just(Step::InformBeforeStop),
+        1 => (0u8..6).prop_map(Step::Compact),
+        1 => (0u64..60).prop_map(Step::Tick),
+        2 => any::<bool>().prop_map(Step::FillBudget),
         6 => (stream(), 0usize..4).prop_map(|(stream, chunks)| Step::Room { stream, chunks }),
         1 => stream().prop_map(|stream| Step::Reopen { stream }),
         2 => prop::option::of(0usize..6).prop_map(Step::LimitTurns),
@@ -479,6 +550,13 @@ impl World {
                 self.hub.notify_progress();
                 self.serve();
             }
+            Step::InformBeforeStop => {
+                self.hub.inform_before_stop();
+                self.serve();
+            }
+            Step::Compact(back) => self.compact(self.store.revision() - i64::from(back)),
+            Step::Tick(seconds) => self.tick(seconds),
+            Step::FillBudget(is_full) => self.set_budget_full(is_full),
             Step::Room { stream, chunks } => {
                 self.room(self.streams[stream], chunks);
                 self.serve();
@@ -705,6 +783,8 @@ fn cached_read_is_shared_unless_store_was_compacted_since() {
     }
     let read = |world: &mut World, next_revision| StoreRead {
         view: world.newest(),
+        slot: ViewSlot::new(world.newest()),
+        unsent: UnsentBytes::new(u64::MAX),
         range: KeyRange::Between("a".into(), "z".into()),
         next_revision,
         options: WatchOptions::new(&WatchCreateRequest::default()),

@@ -9,12 +9,13 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::encode::{EncodedEvents, EventBlock, FoundEvents, RESPONSE_EVENTS_BYTES};
+use super::encode::{ChunkSize, EncodedEvents, EventBlock, FoundEvents, RESPONSE_EVENTS_BYTES};
 use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
 use crate::mvcc::{KeyRange, Revision, View};
 use crate::prefix::KeyPrefix;
+use crate::unsent::UnsentBytes;
 
 /// Memory that a logged event uses in addition to its encoded bytes.
 const EVENT_OVERHEAD_BYTES: usize = 96;
@@ -121,10 +122,13 @@ impl EventLog {
         options: WatchOptions,
         next_revision: i64,
         hub_revision: i64,
+        unsent: &UnsentBytes,
     ) -> Option<FoundEvents> {
+        let size = ChunkSize::within(unsent);
         if let Some(cached) = &self.cached
             && cached.options == options
             && cached.next_revision == next_revision
+            && cached.found.events.fit(size)
         {
             return Some(cached.found.clone());
         }
@@ -139,7 +143,7 @@ impl EventLog {
         for event in self.events.range(begin..) {
             // Stop when the response is full, but only between two revisions.
             let starts_new_revision = event.revision != last_revision;
-            if bytes >= RESPONSE_EVENTS_BYTES && starts_new_revision {
+            if bytes >= size.read_bytes(RESPONSE_EVENTS_BYTES) && starts_new_revision {
                 end_revision = last_revision;
                 break;
             }
@@ -152,14 +156,14 @@ impl EventLog {
                 let continues_revision = events
                     .last()
                     .is_some_and(|(previous_revision, _)| *previous_revision == event.revision);
-                if bytes > JOINED_BYTES_MAX && continues_revision {
-                    // The revision is too large to copy, so the group must read from the store.
+                if bytes > JOINED_BYTES_MAX && continues_revision || bytes > size.read_bytes_max() {
+                    // The revision is too large, so the group must read from the store.
                     return None;
                 }
                 events.push((event.revision, encoded.clone()));
             }
         }
-        let found = FoundEvents { events: EncodedEvents::new(&events), end_revision };
+        let found = FoundEvents { events: EncodedEvents::new(&events, unsent), end_revision };
         self.cached = Some(CachedRead { options, next_revision, found: found.clone() });
         Some(found)
     }
@@ -210,14 +214,16 @@ impl WatchedRange {
     ///
     /// Returns `None` if the caller must read from the store instead. That is the case if the log
     /// does not reach back to `next_revision`, if an event was not logged in the form that
-    /// `options` needs, or if the events of one revision exceed [`JOINED_BYTES_MAX`].
+    /// `options` needs, or if the events of one revision exceed [`JOINED_BYTES_MAX`] or the room
+    /// in `unsent`.
     pub(super) fn read_log(
         &mut self,
         options: WatchOptions,
         next_revision: i64,
         hub_revision: i64,
+        unsent: &UnsentBytes,
     ) -> Option<FoundEvents> {
-        self.log.as_mut()?.read(options, next_revision, hub_revision)
+        self.log.as_mut()?.read(options, next_revision, hub_revision, unsent)
     }
 
     /// Whether the event log is complete from `next_revision` on.

@@ -55,10 +55,12 @@ impl Scrape {
         Some(Self::parse(str::from_utf8(&body).ok()?, Instant::now()))
     }
 
-    /// Keeps a proxy's process and connections, and takes all other metrics from its member.
+    /// Keeps a proxy's process, memory and connections, and takes all other metrics from its member.
     pub(crate) fn with_store_of(mut self, member: Option<Self>) -> Self {
         let is_own = |name: &str| {
-            name.starts_with("process_") || name.starts_with("castd_client_connections")
+            ["process_", "castd_client_connections", "castd_memory_limit", "castd_memory_available"]
+                .iter()
+                .any(|own| name.starts_with(own))
         };
         self.values.retain(|name, _| is_own(name));
         if let Some(member) = member {

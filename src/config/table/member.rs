@@ -123,6 +123,15 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     Flag::new(
         Section::Member,
+        "watch-progress-for-all",
+        Kind::Bool,
+        "false",
+        CASTD,
+        "Tell all watchers their progress after a compaction and before a stop, not only those that\n    \
+         have asked for progress notifications. Their programs must accept a response without events.",
+    ),
+    Flag::new(
+        Section::Member,
         "cores",
         Kind::Uint,
         "0",

@@ -8,7 +8,17 @@ use std::collections::BTreeSet;
 /// 3.4 or any earlier release.
 const FLAGS: &[(u8, u8, &[&str])] = &[
     // Flags that exist only in castd.
-    (0, 0, &["auto-defrag-threshold-megabytes", "cores", "memory-budget", "serve-as-learner"]),
+    (
+        0,
+        0,
+        &[
+            "auto-defrag-threshold-megabytes",
+            "cores",
+            "memory-budget",
+            "serve-as-learner",
+            "watch-progress-for-all",
+        ],
+    ),
     (
         4,
         4,

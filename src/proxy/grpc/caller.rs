@@ -1,10 +1,13 @@
 //! The gRPC metadata that the proxy copies from a client's request to its own requests to members.
 
+use std::sync::Arc;
+
 use castd_client::Client;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use tonic::metadata::AsciiMetadataValue;
 
+use super::budget::Gate;
 use crate::api::grpc::requires_leader;
 
 /// A client's auth token, and whether the client requires a leader (etcd's `hasleader` metadata).
@@ -28,5 +31,17 @@ impl Caller {
     pub(super) fn client(&self, proxy_client: &Client) -> Client {
         let client = proxy_client.with_token(self.token.clone());
         if self.needs_leader { client.require_leader() } else { client }
+    }
+}
+
+/// A caller's call or watch, whose large responses take their memory at `gate`.
+pub(super) struct Call {
+    pub(super) caller: Caller,
+    pub(super) gate: Arc<Gate>,
+}
+
+impl Call {
+    pub(super) fn client(&self, proxy_client: &Client) -> Client {
+        self.caller.client(proxy_client).with_gate(Arc::<Gate>::clone(&self.gate))
     }
 }

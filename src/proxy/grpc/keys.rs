@@ -18,15 +18,13 @@ use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use tonic::Status;
 
-use super::caller::Caller;
+use super::caller::{Call, Caller};
 use super::metrics::Metrics;
 use crate::error::ServiceError;
 
 /// The maximum number of cached responses. It is small because each write has to be compared with
 /// all cached responses.
 const CACHE_RESPONSES: u64 = 2048;
-/// The maximum total size of the cached responses and their requests.
-const CACHE_BYTES: u64 = 64 << 20;
 
 /// How long a cached response stays valid. A read that is answered from the cache can therefore be
 /// stale by at most this much more than a read at a member.
@@ -51,11 +49,13 @@ struct ReadCache {
 /// Weighs a cache entry by its size in bytes. Each entry has a minimum weight, so that at most
 /// [`CACHE_RESPONSES`] entries fit into the cache.
 #[derive(Clone)]
-struct SizeWeighter;
+struct SizeWeighter {
+    weight_min: u64,
+}
 
 impl Weighter<(Caller, Bytes), Arc<Cached>> for SizeWeighter {
     fn weight(&self, (_, request): &(Caller, Bytes), cached: &Arc<Cached>) -> u64 {
-        ((request.len() + cached.size_bytes) as u64).max(CACHE_BYTES / CACHE_RESPONSES)
+        ((request.len() + cached.size_bytes) as u64).max(self.weight_min)
     }
 }
 
@@ -65,43 +65,50 @@ struct Cached {
     read_at: Instant,
     key: Bytes,
     range_end: Bytes,
-    response: RangeResponse,
+    response: Arc<RangeResponse>,
 }
 
 impl Keys {
-    pub(super) fn new(client: Client, namespace: Namespace, metrics: Arc<Metrics>) -> Self {
-        let responses = Cache::with_weighter(CACHE_BYTES, SizeWeighter);
+    /// `cache_bytes` limits the total size of the cached responses and their requests.
+    pub(super) fn new(
+        client: Client,
+        namespace: Namespace,
+        cache_bytes: u64,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let weighter = SizeWeighter { weight_min: cache_bytes / CACHE_RESPONSES };
+        let responses = Cache::with_weighter(cache_bytes, weighter);
         Self { client, namespace, cache: Mutex::new(ReadCache { responses, writes: 0 }), metrics }
     }
 
     /// Serves a range request. A serializable request may be answered from the cache.
     pub(super) async fn range(
         &self,
-        caller: Caller,
+        call: &Call,
         mut request: RangeRequest,
-    ) -> Result<RangeResponse, Status> {
+    ) -> Result<Arc<RangeResponse>, Status> {
         require_key(&request.key)?;
         self.namespace.add_to_get(&mut request);
         if !request.serializable {
-            return self.read(&caller, request).await;
+            return self.read(call, request).await;
         }
-        let cache_key = (caller, Bytes::from(request.encode_to_vec()));
+        let cache_key = (call.caller.clone(), Bytes::from(request.encode_to_vec()));
         let (cached, writes_before) = {
             let cache = self.cache.lock();
             (cache.responses.get(&cache_key).cloned(), cache.writes)
         };
         if let Some(cached) = cached.filter(|cached| cached.read_at.elapsed() < CACHE_TIME) {
             self.metrics.cache_hits.inc();
-            return Ok(cached.response.clone());
+            return Ok(Arc::clone(&cached.response));
         }
         self.metrics.cache_misses.inc();
         let read_at = Instant::now();
         let key = request.key.clone();
         let range_end = request.range_end.clone();
-        let (caller, _) = &cache_key;
-        let response = self.read(caller, request).await?;
+        let response = self.read(call, request).await?;
         let size_bytes = response.encoded_len() + size_of_val(&response.kvs[..]);
-        let cached = Cached { size_bytes, read_at, key, range_end, response: response.clone() };
+        let cached =
+            Cached { size_bytes, read_at, key, range_end, response: Arc::clone(&response) };
         let mut cache = self.cache.lock();
         // If a write finished during the read, the response may be outdated, and is not cached.
         if cache.writes == writes_before {
@@ -112,10 +119,10 @@ impl Keys {
 
     /// Sends a range request to a member, bypassing the cache. Strips the namespace prefix from the
     /// response's keys.
-    async fn read(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let mut response = caller.client(&self.client).call(request).await?;
+    async fn read(&self, call: &Call, request: RangeRequest) -> Result<Arc<RangeResponse>, Status> {
+        let mut response = call.client(&self.client).call(request).await?;
         self.namespace.strip_range(&mut response);
-        Ok(response)
+        Ok(Arc::new(response))
     }
 
     /// Number of responses in the cache.
@@ -125,13 +132,13 @@ impl Keys {
 
     pub(super) async fn put(
         &self,
-        caller: Caller,
+        call: &Call,
         mut request: PutRequest,
     ) -> Result<PutResponse, Status> {
         require_key(&request.key)?;
         self.namespace.add(&mut request.key);
         let key = request.key.clone();
-        let response = caller.client(&self.client).call(request).await;
+        let response = call.client(&self.client).call(request).await;
         // Invalidate even after an error, because the write may have been applied anyway.
         self.invalidate(&[(key, Bytes::new())]);
         let mut response = response?;
@@ -143,13 +150,13 @@ impl Keys {
 
     pub(super) async fn delete_range(
         &self,
-        caller: Caller,
+        call: &Call,
         mut request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         require_key(&request.key)?;
         self.namespace.add_to_range(&mut request.key, &mut request.range_end);
         let range = (request.key.clone(), request.range_end.clone());
-        let response = caller.client(&self.client).call(request).await;
+        let response = call.client(&self.client).call(request).await;
         // Invalidate even after an error, because the deletion may have been applied anyway.
         self.invalidate(&[range]);
         let mut response = response?;
@@ -161,7 +168,7 @@ impl Keys {
 
     pub(super) async fn txn(
         &self,
-        caller: Caller,
+        call: &Call,
         mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         self.namespace.add_to_txn(&mut request);
@@ -172,7 +179,7 @@ impl Keys {
             .iter()
             .map(|compare| (compare.key.clone(), compare.range_end.clone()))
             .collect();
-        let response = caller.client(&self.client).call(request).await;
+        let response = call.client(&self.client).call(request).await;
         if response.as_ref().is_ok_and(|response| !response.succeeded) {
             // The comparison may have failed because the client took its expected values from a
             // stale cached response. Invalidate the compared keys too, so that the client reads

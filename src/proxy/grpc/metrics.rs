@@ -2,7 +2,7 @@
 
 use prometheus::{IntCounter, IntGauge, Registry};
 
-use crate::metrics::ProcessCollector;
+use crate::metrics::{MemoryCollector, ProcessCollector};
 
 /// Metrics of the proxy's read cache and of its shared watches.
 pub(super) struct Metrics {
@@ -18,6 +18,7 @@ impl Metrics {
     pub(super) fn new() -> prometheus::Result<Self> {
         let registry = Registry::new();
         registry.register(Box::new(ProcessCollector::new()?))?;
+        registry.register(Box::new(MemoryCollector::new()?))?;
         let gauge = |name: &str, help: &str| {
             let gauge = IntGauge::new(format!("etcd_grpc_proxy_{name}"), help)?;
             registry.register(Box::new(gauge.clone()))?;

@@ -6,8 +6,10 @@
 //! forwarded as they are. The proxy passes each client's auth token on to the member, and shares
 //! nothing between clients with different tokens.
 
+mod budget;
 mod caller;
 mod cluster;
+mod delivery;
 mod keys;
 mod lease;
 mod metrics;
@@ -15,6 +17,7 @@ mod namespace;
 mod options;
 mod ordering;
 mod pages;
+mod replies;
 mod serve;
 mod tls;
 mod watch;
@@ -29,9 +32,11 @@ use castd_tls::Certificate;
 
 use super::{listen, termination};
 use crate::api::http::profile_routes;
-use crate::node::{max_proxy_connections, memory};
-use crate::server::{Listeners, Role, ServerOptions, Tls, serve_with};
+use crate::memory;
+use crate::node::{max_proxy_connections, purge_memory};
+use crate::server::{ClientLimit, Listeners, Role, ServerOptions, Tls, serve_with};
 use crate::services::uploads::Uploads;
+use budget::Budget;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
 use lease::Leases;
@@ -46,9 +51,6 @@ use watch::WatchHub;
 /// How long a KV, `LeaseGrant` or `LeaseRevoke` request waits for a connection while no member can
 /// be reached.
 const CONNECTION_WAIT: Duration = Duration::from_secs(5);
-
-/// The limit on the total memory of all requests that the proxy has decompressed.
-const UPLOAD_BUDGET_BYTES: u64 = 128 << 20;
 
 /// Runs the gRPC proxy until the process receives a termination signal.
 pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result<(), Failure> {
@@ -75,13 +77,21 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         max_connections: max_proxy_connections(open_files, upstream.endpoints.len()),
         ..ServerOptions::default()
     };
+    let budget = Budget::new(memory::limit_bytes());
     let proxy = Arc::new(Proxy {
         keys: Keys::new(
             client.wait_for_connection(CONNECTION_WAIT),
             namespace.clone(),
+            budget.cache_bytes,
             Arc::clone(&metrics),
         ),
-        watches: WatchHub::new(client.clone(), namespace.clone(), Arc::clone(&metrics)),
+        watches: WatchHub::new(
+            client.clone(),
+            namespace.clone(),
+            options.watch_progress_for_all,
+            Arc::clone(&budget),
+            Arc::clone(&metrics),
+        ),
         metrics,
         profiles: options.enable_pprof.then(|| profile_routes(memory::limit_bytes())),
         order,
@@ -92,10 +102,12 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         namespace,
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
-        uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
+        uploads: Uploads::new(budget.upload_bytes.max(2 * options.max_send_bytes as u64)),
+        budget,
     });
 
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
+    let limit = ClientLimit::of_proxy(&server_options, tls.is_some());
     let listener = listen(&options.listen_addr).await?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
@@ -106,13 +118,19 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         listeners.add(Role::Metrics, listener, tls);
     }
     let _server =
-        serve_with(Arc::clone(&proxy), listeners, &proxy.metrics.registry, &server_options)?;
-    tracing::info!(%address, "started gRPC proxy");
+        serve_with(Arc::clone(&proxy), listeners, &proxy.metrics.registry, &server_options, limit)?;
+    let limit = limit.at_start();
+    tracing::info!({ %address, "client-connections-max" = limit.connections, "client-connections-limited-by" = %limit.cause }, "started gRPC proxy");
     castd_common::os::notify_ready();
     tokio::select! {
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
         () = advertised.register(client) => Ok(()),
-        ended = termination() => Ok(ended?),
+        () = purge_memory() => Ok(()),
+        never = proxy.watches.evict_slow_clients() => match never {},
+        ended = termination() => {
+            proxy.watches.inform_watchers().await;
+            Ok(ended?)
+        }
     }
 }
 

@@ -115,6 +115,10 @@ pub(in crate::proxy) struct Options {
     /// Log the method of each call, without keys and values.
     #[arg(long)]
     pub(super) experimental_enable_grpc_logging: bool,
+    /// Send progress notifications to all watchers, not only to those that ask for them. Their programs
+    /// must accept a response without events.
+    #[arg(long)]
+    pub(super) watch_progress_for_all: bool,
     /// Has no effect: the proxy sends all linearizable reads to a member.
     #[arg(long, default_value = "", hide_default_value = true)]
     experimental_leasing_prefix: String,

@@ -1,13 +1,14 @@
 //! Implements `--experimental-serializable-ordering`. With this flag, no read returns a lower
 //! revision than an earlier read, even after the proxy has switched to a member that lags behind.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tonic::Status;
 
-use super::caller::Caller;
+use super::caller::Call;
 use super::keys::Keys;
 
 /// Keeps the revisions of successive reads from decreasing, across all clients. Has no effect
@@ -30,11 +31,11 @@ impl ReadOrder {
     pub(super) async fn range(
         &self,
         keys: &Keys,
-        caller: Caller,
+        call: &Call,
         mut request: RangeRequest,
-    ) -> Result<RangeResponse, Status> {
+    ) -> Result<Arc<RangeResponse>, Status> {
         if !self.is_enabled {
-            return keys.range(caller, request).await;
+            return keys.range(call, request).await;
         }
         let revision_min = self.revision.load(Ordering::Relaxed);
         // Before its first response, the proxy cannot know which revisions clients have seen.
@@ -42,7 +43,7 @@ impl ReadOrder {
             request.serializable = false;
         }
         loop {
-            let response = keys.range(caller.clone(), request.clone()).await?;
+            let response = keys.range(call, request.clone()).await?;
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             if revision >= revision_min || !request.serializable {
                 self.revision.fetch_max(revision, Ordering::Relaxed);
@@ -57,18 +58,18 @@ impl ReadOrder {
     pub(super) async fn txn(
         &self,
         keys: &Keys,
-        caller: Caller,
+        call: &Call,
         mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         if !self.is_enabled {
-            return keys.txn(caller, request).await;
+            return keys.txn(call, request).await;
         }
         for op in request.success.iter_mut().chain(&mut request.failure) {
             if let Some(Op::RequestRange(range)) = &mut op.request {
                 range.serializable = false;
             }
         }
-        let response = keys.txn(caller, request).await?;
+        let response = keys.txn(call, request).await?;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         self.revision.fetch_max(revision, Ordering::Relaxed);
         Ok(response)

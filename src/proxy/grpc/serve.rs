@@ -14,26 +14,29 @@ use castd_proto::etcdserverpb::{
 use castd_proto::v3electionpb::CampaignRequest;
 use castd_proto::v3lockpb::LockRequest;
 use futures::future::ready;
-use futures::{FutureExt, StreamExt, TryStreamExt};
+use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, Request, Response};
-use http_body_util::{Either, StreamBody};
-use hyper::body::{Frame, Incoming};
+use http::{Request, Response};
+use http_body_util::{BodyExt, Either};
+use hyper::body::Incoming;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::BufferSettings;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::Grpc;
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
-use tower::{Service, ServiceExt, service_fn};
+use tower::{ServiceExt, service_fn};
 
+use super::budget::Budget;
 use super::caller::Caller;
 use super::cluster::Advertised;
 use super::keys::Keys;
 use super::lease::Leases;
 use super::metrics::Metrics;
 use super::ordering::ReadOrder;
+use super::replies::LargeBody;
 use super::watch::WatchHub;
 use super::{pages, watch};
 use crate::api::grpc::{
@@ -61,6 +64,7 @@ pub(super) struct Proxy {
     pub(super) metrics: Arc<Metrics>,
     /// The HTTP routes that serve CPU profiles; `None` without `--enable-pprof`.
     pub(super) profiles: Option<axum::Router>,
+    pub(super) budget: Arc<Budget>,
     pub(super) keys: Keys,
     pub(super) order: ReadOrder,
     pub(super) logs_calls: bool,
@@ -146,30 +150,10 @@ impl Proxy {
             tracing::info!(method = request.uri().path(), "started call");
         }
         match Method::find(request.uri().path()) {
-            Some(Method::Range) => {
-                self.unary(request, move |proxy, request| async move {
-                    proxy.order.range(&proxy.keys, caller, request).await
-                })
-                .await
-            }
-            Some(Method::Put) => {
-                self.unary(request, move |proxy, request| async move {
-                    proxy.keys.put(caller, request).await
-                })
-                .await
-            }
-            Some(Method::DeleteRange) => {
-                self.unary(request, move |proxy, request| async move {
-                    proxy.keys.delete_range(caller, request).await
-                })
-                .await
-            }
-            Some(Method::Txn) => {
-                self.unary(request, move |proxy, request| async move {
-                    proxy.order.txn(&proxy.keys, caller, request).await
-                })
-                .await
-            }
+            Some(Method::Range) => self.range(caller, request).await,
+            Some(Method::Put) => self.put(caller, request).await,
+            Some(Method::DeleteRange) => self.delete_range(caller, request).await,
+            Some(Method::Txn) => self.txn(caller, request).await,
             Some(Method::LeaseTimeToLive) => {
                 self.relay::<LeaseTimeToLiveRequest>(caller, request).await
             }
@@ -199,6 +183,7 @@ impl Proxy {
                 Status::unimplemented("castd: RangeStream does not work with ordered reads")
                     .into_http()
             }
+            Some(Method::RangeStream) => self.forward_list(&caller, request).await,
             Some(Method::LeaseGrant) => {
                 self.unary(request, move |proxy, request: LeaseGrantRequest| async move {
                     caller
@@ -245,6 +230,23 @@ impl Proxy {
         Resp: Message + Default + 'static,
         F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
+        self.respond_once(request, |proxy, request| {
+            handler(proxy, request).map_ok(tonic::Response::new)
+        })
+        .await
+    }
+
+    /// As [`Self::unary`], for a handler whose response may have a [`LargeBody`].
+    pub(super) async fn respond_once<Req, Resp, F>(
+        self: Arc<Self>,
+        request: Request<Body>,
+        handler: impl FnOnce(Arc<Self>, Req) -> F + Send + 'static,
+    ) -> Response<Body>
+    where
+        Req: Message + Default + 'static,
+        Resp: Message + Default + 'static,
+        F: Future<Output = Result<tonic::Response<Resp>, Status>> + Send + 'static,
+    {
         let mut grpc = Grpc::new(ProstCodec::<Resp, Req>::default())
             .max_decoding_message_size(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES)
             .max_encoding_message_size(usize::MAX);
@@ -258,10 +260,14 @@ impl Proxy {
             async move {
                 let responding =
                     responding.ok_or_else(|| Status::internal("a call was served twice"))?;
-                responding.await.map(tonic::Response::new)
+                responding.await
             }
         });
-        with_go_status(grpc.unary(serve, request.map(OneRequest::new)).await)
+        let mut response = with_go_status(grpc.unary(serve, request.map(OneRequest::new)).await);
+        if let Some(LargeBody(body)) = response.extensions_mut().remove() {
+            *response.body_mut() = body.lock().take().unwrap_or_default();
+        }
+        response
     }
 
     /// Serves a client's `Watch` stream. The responses arrive already encoded, so this function
@@ -275,18 +281,8 @@ impl Proxy {
         // Which revision this client expects in the header of a `created` response.
         let created = created_revision(request.headers());
         let requests = Streaming::new_request(decoder, request.into_body(), None, max_bytes);
-        let responses = watch::serve(Arc::clone(&self.watches), caller, created, requests);
-        // `responses` ends only after an error, or when the client has disconnected. So trailers
-        // are needed only for an error.
-        let frames = responses.map(|chunk| match chunk {
-            Ok(chunk) => Ok::<_, Status>(Frame::data(chunk)),
-            Err(status) => {
-                let mut trailers = HeaderMap::new();
-                with_go_text(status).add_header(&mut trailers)?;
-                Ok(Frame::trailers(trailers))
-            }
-        });
-        let mut response = Response::new(Body::new(StreamBody::new(frames)));
+        let body = watch::serve(Arc::clone(&self.watches), caller, created, requests);
+        let mut response = Response::new(body);
         response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
         announce_created_revision(created, response.headers_mut());
         response
@@ -309,17 +305,31 @@ impl Proxy {
 
     /// Forwards a request to a member, and its response to the client, without decoding either.
     pub(super) async fn forward(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
-        let mut channel = match caller.client(&self.client).member_channel().await {
-            Ok(channel) => channel,
-            Err(status) => return Status::unavailable(status.message()).into_http(),
-        };
-        let forwarded = async { channel.ready().await?.call(request).await };
-        match forwarded.await {
-            Ok(response) => response,
-            Err(error) => {
-                let status = Status::from_error(Box::new(error));
-                Status::unavailable(status.message()).into_http()
-            }
+        match caller.client(&self.client).member_channel().await {
+            Ok(channel) => forward_on(channel, request).await,
+            Err(status) => Status::unavailable(status.message()).into_http(),
         }
     }
+
+    /// Forwards a streamed list. A connection for streams has small flow control windows, so the
+    /// list of a slow client waits at the member.
+    async fn forward_list(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
+        let client = caller.client(&self.client);
+        let (channel, permit) = match client.stream_channel(self.budget.windows_bytes).await {
+            Ok(reserved) => reserved,
+            Err(status) => return Status::unavailable(status.message()).into_http(),
+        };
+        let hold_permit = move |status| {
+            let _ = &permit;
+            status
+        };
+        forward_on(channel, request).await.map(|body| Body::new(body.map_err(hold_permit)))
+    }
+}
+
+async fn forward_on(channel: Channel, request: Request<Body>) -> Response<Body> {
+    channel.oneshot(request).await.unwrap_or_else(|error| {
+        let status = Status::from_error(Box::new(error));
+        Status::unavailable(status.message()).into_http()
+    })
 }

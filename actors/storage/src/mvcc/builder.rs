@@ -42,6 +42,7 @@ impl Store {
             self.load(&LogBlock::new(block), self.compact_revision);
         }
         self.compact_revision = revision;
+        self.intact_revision = revision;
     }
 }
 

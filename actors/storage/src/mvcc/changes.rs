@@ -62,7 +62,7 @@ pub struct PieceLimits {
 
 impl View {
     /// Returns the oldest changes in `range` at or after revision `from`, as many as fit into
-    /// `limits`. `from` must not be below the compact revision.
+    /// `limits`. `from` must not be below [`View::intact_revision`].
     ///
     /// # Errors
     /// When a value is damaged, or on the disk and `wait` does not permit a read.

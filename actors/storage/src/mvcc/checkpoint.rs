@@ -178,6 +178,7 @@ impl Store {
     pub fn finish_load(&mut self, meta: &StoreMeta) {
         self.revision = self.revision.max(meta.revision);
         self.compact_revision = meta.compact_revision;
+        self.intact_revision = meta.compact_revision;
         self.compaction.mark_tombstones(&mut self.log, meta.compact_revision);
         self.compaction.start_after(meta.compact_revision);
         for lease in &meta.leases {

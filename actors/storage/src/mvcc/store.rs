@@ -50,6 +50,8 @@ pub struct Store {
     pub(super) leases: LeaseTable,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
+    /// See [`View::intact_revision`].
+    pub(super) intact_revision: i64,
     pub(super) compaction: Compaction,
     pub(super) batch: Batch,
     /// Counters of the writes in the current batch, for the metrics.
@@ -107,6 +109,7 @@ impl Default for Store {
             leases: LeaseTable::default(),
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
+            intact_revision: NEVER_COMPACTED,
             compaction: Compaction::default(),
             batch: Batch::default(),
             writes: Writes::default(),
@@ -466,6 +469,7 @@ impl Store {
         // Rewriting pauses when the unsaved bytes reach half of their limit. By then a checkpoint
         // has been triggered, which will save them.
         let room = Room { disk_bytes, unsaved_bytes_max: self.unsaved_bytes_max() / 2 };
+        self.intact_revision = self.compact_revision;
         let Self { log, index, shortcuts, compact_revision, compaction, .. } = self;
         compaction.scrub(log, index, shortcuts, *compact_revision, records_max, room)
     }
@@ -522,6 +526,7 @@ impl Store {
             leased_keys: self.leases.keys().clone(),
             revision: self.revision,
             compact_revision: self.compact_revision,
+            intact_revision: self.intact_revision,
             is_scrubbed: !self.compaction.has_work(self.compact_revision),
             applied_index,
             applied_term,

@@ -28,6 +28,7 @@ pub struct View {
     pub(super) leased_keys: LeasedKeys,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
+    pub(super) intact_revision: i64,
     pub(super) is_scrubbed: bool,
     pub(super) applied_index: LogIndex,
     pub(super) applied_term: Term,
@@ -55,6 +56,12 @@ impl View {
     /// The revision of the last compaction; -1 when there was none.
     pub fn compact_revision(&self) -> i64 {
         self.compact_revision
+    }
+
+    /// The view has all changes from this revision on. It is below the compact revision until the
+    /// store begins to free the compacted records.
+    pub fn intact_revision(&self) -> i64 {
+        self.intact_revision
     }
 
     /// Whether all background cleanup had finished when this view was created. This cleanup (the

@@ -2,40 +2,40 @@
 //! clients with the same watch request.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use castd_actors::watch_hub::CreatedRevision;
-use castd_client::{Client, Namespace, Watcher};
-use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse};
-use castd_proto::mvccpb::Event;
+use castd_client::{Client, Namespace};
+use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchResponse};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, OnceCell, oneshot};
 use tonic::Status;
 
 use super::resume;
-use super::subscription::{Subscriber, Subscription, subscribe};
-use crate::proxy::grpc::caller::Caller;
+use super::subscription::{Subscriber, Subscription, Subscriptions};
+use super::upstream::{Kind, SharedResponse, Target, Upstream, revision};
+use crate::proxy::grpc::budget::{Budget, Size};
 use crate::proxy::grpc::metrics::Metrics;
 
 /// After a progress response was skipped, the progress requests of clients are dropped for this long.
 const DISTRUST_TIME: Duration = Duration::from_secs(1);
 
-/// Identifies a shared watch. Clients share a watch if their `WatchKey`s are equal.
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct WatchKey {
-    pub(super) caller: Caller,
-    /// The encoded create request, with `start_revision`, `watch_id` and `fragment` cleared.
-    pub(super) encoded_request: Bytes,
-}
+/// How long the proxy goes on serving before a stop, so that its watchers get their progress.
+const INFORM_TIME: Duration = Duration::from_millis(800);
 
 /// All shared watches.
 pub(in crate::proxy::grpc) struct WatchHub {
     pub(super) client: Client,
     pub(super) namespace: Namespace,
-    shared: Mutex<HashMap<WatchKey, Weak<SharedWatch>>>,
+    /// Whether all watchers get progress notifications.
+    pub(super) notifies_all: bool,
+    pub(super) budget: Arc<Budget>,
+    pub(super) subscriptions: Subscriptions,
+    shared: Mutex<HashMap<Arc<Target>, Weak<SharedWatch>>>,
     /// The response header with the highest revision that any member has sent so far. The proxy
     /// puts this header into the responses that it builds itself, because Go clients need a header
     /// in every response.
@@ -70,9 +70,9 @@ pub(super) struct Position {
 impl Position {
     /// Subscribes a client, which will receive the events from `next_revision` on. Returns `None`
     /// if the watch has ended.
-    pub(super) fn subscribe(&mut self) -> Option<Subscription> {
+    pub(super) fn subscribe(&mut self, hub: &WatchHub) -> Option<Subscription> {
         let subscribers = self.subscribers.as_mut()?;
-        let (subscriber, subscription) = subscribe();
+        let (subscriber, subscription) = hub.subscriptions.open();
         // Subscribers whose client has gone are normally removed when a response is sent, but an
         // idle watch sends none. So also remove them here, whenever the `Vec` is full.
         if subscribers.len() == subscribers.capacity() {
@@ -85,24 +85,20 @@ impl Position {
     }
 }
 
-/// A response of a shared watch. It is encoded once, and sent to all clients of the watch.
-pub(super) struct SharedResponse {
-    pub(super) response: WatchResponse,
-    /// The encoded response, without a watch id.
-    pub(super) encoded: Bytes,
-    /// The revision at which the watch continues after this response.
-    pub(super) next_revision: i64,
-}
-
 impl WatchHub {
     pub(in crate::proxy::grpc) fn new(
         client: Client,
         namespace: Namespace,
+        notifies_all: bool,
+        budget: Arc<Budget>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         Arc::new(Self {
             client,
             namespace,
+            notifies_all,
+            budget,
+            subscriptions: Subscriptions::default(),
             shared: Mutex::default(),
             latest: Mutex::default(),
             distrusted_at: Mutex::default(),
@@ -110,16 +106,38 @@ impl WatchHub {
         })
     }
 
-    /// Returns the shared watch for `key`. If no such watch is running, starts a new watch with
-    /// `request`.
+    /// Takes the memory of slow clients for the responses that wait.
+    pub(in crate::proxy::grpc) async fn evict_slow_clients(&self) -> Infallible {
+        tokio::select! {
+            never = self.subscriptions.evict_slow_clients(&self.budget, Size::Small) => never,
+            never = self.subscriptions.evict_slow_clients(&self.budget, Size::Large) => never,
+        }
+    }
+
+    /// Tells the synced watchers their progress before a stop, so that they can resume from there.
+    pub(in crate::proxy::grpc) async fn inform_watchers(&self) {
+        let mut has_asked = false;
+        for (target, watch) in self.shared.lock().iter() {
+            if target.request.progress_notify
+                && let Some(watch) = watch.upgrade()
+            {
+                watch.progress.notify_one();
+                has_asked = true;
+            }
+        }
+        if has_asked {
+            tokio::time::sleep(INFORM_TIME).await;
+        }
+    }
+
+    /// Returns the shared watch for `target`. Starts it if it is not running.
     pub(super) async fn join(
         self: &Arc<Self>,
-        key: &WatchKey,
-        request: &WatchCreateRequest,
+        target: &Arc<Target>,
     ) -> Result<Arc<SharedWatch>, Status> {
         let watch = {
             let mut shared = self.shared.lock();
-            let existing = shared.get(key).and_then(Weak::upgrade);
+            let existing = shared.get(target).and_then(Weak::upgrade);
             match existing.filter(|watch| !watch.has_ended()) {
                 Some(watch) => watch,
                 None => {
@@ -131,7 +149,7 @@ impl WatchHub {
                         shared.reserve(used);
                     }
                     let watch = Arc::new(SharedWatch::default());
-                    shared.insert(key.clone(), Arc::downgrade(&watch));
+                    shared.insert(Arc::clone(target), Arc::downgrade(&watch));
                     watch
                 }
             }
@@ -141,14 +159,9 @@ impl WatchHub {
             // it has to continue even if this client's future is no longer polled.
             let hub = Arc::clone(self);
             let watch = Arc::clone(&watch);
-            let caller = key.caller.clone();
-            let request = request.clone();
+            let target = Arc::clone(target);
             let start = async move {
-                watch
-                    .started
-                    .get_or_try_init(|| hub.start(&watch, caller, request))
-                    .await
-                    .map(|_| ())
+                watch.started.get_or_try_init(|| hub.start(&watch, target)).await.map(|_| ())
             };
             let joined = tokio::spawn(start).await;
             let started = joined.map_err(|error| Status::internal(error.to_string()))?;
@@ -162,20 +175,16 @@ impl WatchHub {
     async fn start(
         self: &Arc<Self>,
         watch: &Arc<SharedWatch>,
-        caller: Caller,
-        request: WatchCreateRequest,
+        target: Arc<Target>,
     ) -> Result<oneshot::Sender<()>, Status> {
-        let client = caller.client(&self.client);
-        let key = request.key.clone();
-        let (watcher, revision) = self.open(&caller, request).await?;
+        let (upstream, revision) = self.open(&target).await?;
         *watch.position.lock() =
             Position { next_revision: revision + 1, subscribers: Some(Vec::new()) };
         let progress = Arc::clone(&watch.progress);
         let (in_use, unused) = oneshot::channel();
         tokio::spawn(Arc::clone(self).follow(
-            watcher,
-            client,
-            key,
+            upstream,
+            target,
             Arc::downgrade(watch),
             progress,
             unused,
@@ -183,25 +192,9 @@ impl WatchHub {
         Ok(in_use)
     }
 
-    /// A watch of the cluster. It always reports progress, so that its clients can resume after a compaction.
-    pub(super) fn watch(&self, caller: &Caller, request: WatchCreateRequest) -> Watcher {
-        caller.client(&self.client).watch(WatchCreateRequest { progress_notify: true, ..request })
-    }
-
-    /// Returns the next response of `watcher`. Skips the progress responses that an old etcd may send
-    /// ahead of events. Safe to cancel.
-    pub(super) async fn next_response(
-        &self,
-        watcher: &mut Watcher,
-    ) -> Result<WatchResponse, Status> {
-        loop {
-            let response = watcher.next().await?;
-            let is_progress = response.events.is_empty() && !response.created && !response.canceled;
-            if !is_progress || revision(&response) < watcher.next_revision() {
-                return Ok(response);
-            }
-            *self.distrusted_at.lock() = Some(Instant::now());
-        }
+    /// Records that a member has answered a progress request too early.
+    pub(super) fn distrust_progress(&self) {
+        *self.distrusted_at.lock() = Some(Instant::now());
     }
 
     /// Whether the member has just given an answer to a progress request that may be too early.
@@ -210,57 +203,44 @@ impl WatchHub {
     }
 
     /// Creates a watch of the cluster. Returns the watch, and the revision after which it begins.
-    async fn open(
-        &self,
-        caller: &Caller,
-        request: WatchCreateRequest,
-    ) -> Result<(Watcher, i64), Status> {
-        let mut watcher = self.watch(caller, request);
-        let created = watcher.next().await?;
-        self.record_header(created.header);
+    async fn open(&self, target: &Target) -> Result<(Upstream, i64), Status> {
+        let mut upstream = Upstream::new(self, target, 0);
+        let created = upstream.next(self).await?;
         if created.canceled {
             return Err(Status::cancelled(created.cancel_reason));
         }
-        Ok((watcher, revision(&created)))
+        Ok((upstream, revision(&created)))
     }
 
-    /// Checks that the caller may join the existing shared watch for `key`. Members check
+    /// Checks that the caller may join the existing shared watch for `target`. Members check
     /// permissions only when a watch is created, and the caller may have lost its permissions since
     /// the shared watch was created.
     ///
-    /// Returns the member's current revision. If no shared watch exists for `key`, checks nothing
+    /// Returns the member's current revision. If no shared watch exists for `target`, checks nothing
     /// and returns 0.
-    pub(super) async fn check_permission(
-        &self,
-        key: &WatchKey,
-        request: &WatchCreateRequest,
-    ) -> Result<i64, Status> {
-        let Some(next_revision) = self.position(key) else { return Ok(0) };
-        let revision = self.read_revision(key, request).await?;
+    pub(super) async fn check_permission(&self, target: &Target) -> Result<i64, Status> {
+        let Some(next_revision) = self.position(target) else { return Ok(0) };
+        let revision = self.read_revision(target).await?;
         if revision < next_revision - 1 {
             // The member is behind the shared watch, because the member lags or was restored from a
             // backup. The shared watch would skip the member's next events. Remove it from the map,
             // so that new clients get a new shared watch.
-            self.shared.lock().remove(key);
+            self.shared.lock().remove(target);
         }
         Ok(revision)
     }
 
     /// Returns the member's current revision. Fails if the caller may not read the keys that
-    /// `request` watches.
-    async fn read_revision(
-        &self,
-        key: &WatchKey,
-        request: &WatchCreateRequest,
-    ) -> Result<i64, Status> {
+    /// `target` watches.
+    async fn read_revision(&self, target: &Target) -> Result<i64, Status> {
         let count_request = RangeRequest {
-            key: request.key.clone(),
-            range_end: request.range_end.clone(),
+            key: target.request.key.clone(),
+            range_end: target.request.range_end.clone(),
             serializable: true,
             count_only: true,
             ..RangeRequest::default()
         };
-        match key.caller.client(&self.client).call(count_request).await {
+        match target.client(self).call(count_request).await {
             Ok(counted) => {
                 self.record_header(counted.header);
                 Ok(counted.header.unwrap_or_default().revision)
@@ -269,7 +249,7 @@ impl WatchHub {
             // a connection. And if the watch is refused, the client gets the exact `cancel_reason`
             // of the member.
             Err(_) => {
-                let (_, revision) = self.open(&key.caller, request.clone()).await?;
+                let (_, revision) = self.open(target).await?;
                 Ok(revision)
             }
         }
@@ -279,30 +259,36 @@ impl WatchHub {
     /// uses it any more.
     async fn follow(
         self: Arc<Self>,
-        mut watcher: Watcher,
-        client: Client,
-        key: Bytes,
+        mut upstream: Upstream,
+        target: Arc<Target>,
         watch: Weak<SharedWatch>,
         progress: Arc<Notify>,
         mut unused: oneshot::Receiver<()>,
     ) {
         loop {
+            let is_connected = upstream.watcher.is_connected();
             let response = tokio::select! {
-                response = self.next_response(&mut watcher) => response,
-                () = progress.notified(), if watcher.is_connected() => {
-                    watcher.request_progress();
+                response = upstream.next(&self) => response,
+                () = progress.notified(), if is_connected => {
+                    upstream.watcher.request_progress();
                     continue;
                 }
                 _ = &mut unused => return,
             };
             let Some(watch) = watch.upgrade() else { return };
+            let next_revision = watch.position.lock().next_revision;
             let response = match response {
                 // Another `created` response means that the watch was created again, for example
                 // after a lost connection.
                 Ok(created) if created.created => {
-                    self.record_header(created.header);
-                    let reached = watch.position.lock().next_revision - 1;
-                    Box::pin(resume::check(&client, &key, created, reached)).await
+                    let client = target.client(&self);
+                    Box::pin(resume::check(
+                        &client,
+                        &target.request.key,
+                        created,
+                        next_revision - 1,
+                    ))
+                    .await
                 }
                 other => other.map(Some),
             };
@@ -313,8 +299,7 @@ impl WatchHub {
                 return;
             };
             let Some(response) = response else { continue };
-            self.record_header(response.header);
-            if !self.pass_on(response, &watch) {
+            if !self.pass_on(&upstream.share(&self, response, next_revision).await, &watch) {
                 return;
             }
             // Yield from time to time, so that during a burst of events the clients' tasks can
@@ -324,20 +309,15 @@ impl WatchHub {
     }
 
     /// Sends a response to all clients of a watch. Returns false if the response ends the watch.
-    fn pass_on(&self, mut response: WatchResponse, watch: &SharedWatch) -> bool {
-        self.namespace.strip_watch(&mut response);
-        response.watch_id = 0;
-        let encoded = response.encode_to_vec().into();
-        let is_last = response.canceled;
+    fn pass_on(&self, shared: &Arc<SharedResponse>, watch: &SharedWatch) -> bool {
+        let is_last = shared.kind == Kind::End;
         let mut position = watch.position.lock();
-        let next = position.next_revision.max(next_revision(&response));
-        position.next_revision = next;
+        position.next_revision = shared.next_revision;
         if let Some(subscribers) = &mut position.subscribers {
-            let shared = Arc::new(SharedResponse { response, encoded, next_revision: next });
             // Queue the response for each client, and remove the clients that have left or are too
             // far behind.
-            subscribers.retain(|subscriber| subscriber.offer(&shared));
-            if !shared.response.events.is_empty() {
+            subscribers.retain(|subscriber| subscriber.offer(shared));
+            if matches!(shared.kind, Kind::Events { .. }) {
                 self.metrics.merged_events.inc_by(subscribers.len().saturating_sub(1) as u64);
             }
         }
@@ -358,9 +338,9 @@ impl WatchHub {
         }
     }
 
-    /// The next revision that the shared watch for `key` sends; `None` if no such watch is running.
-    pub(super) fn position(&self, key: &WatchKey) -> Option<i64> {
-        let watch = self.shared.lock().get(key).and_then(Weak::upgrade)?;
+    /// The next revision that the shared watch for `target` sends; `None` if no such watch is running.
+    pub(super) fn position(&self, target: &Target) -> Option<i64> {
+        let watch = self.shared.lock().get(target).and_then(Weak::upgrade)?;
         let position = watch.position.lock();
         position.subscribers.is_some().then_some(position.next_revision)
     }
@@ -392,24 +372,5 @@ impl WatchHub {
 impl SharedWatch {
     fn has_ended(&self) -> bool {
         self.started.initialized() && self.position.lock().subscribers.is_none()
-    }
-}
-
-fn revision(response: &WatchResponse) -> i64 {
-    response.header.as_ref().map_or(0, |header| header.revision)
-}
-
-pub(super) fn event_revision(event: &Event) -> i64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
-}
-
-/// Returns the revision at which a watch continues after `response`. The watch has received all
-/// events of earlier revisions.
-pub(super) fn next_revision(response: &WatchResponse) -> i64 {
-    match response.events.last().map(event_revision) {
-        // The response is a fragment, so the next response may have more events of this revision.
-        Some(revision) if response.fragment => revision,
-        Some(revision) => revision + 1,
-        None => revision(response) + 1,
     }
 }

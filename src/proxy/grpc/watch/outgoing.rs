@@ -1,63 +1,129 @@
-//! The buffer of encoded responses that wait to be sent on a client's watch stream. An idle stream
-//! holds no buffer memory.
+//! The responses that wait to be sent on a client's watch stream. They are encoded for each watch
+//! id only when the client has room. An idle stream holds no buffer memory.
 
 use std::mem;
 
 use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
+use smallvec::SmallVec;
+use tonic::Status;
 
+use crate::proxy::grpc::budget::Budget;
+use crate::proxy::grpc::delivery::{self, LargeMessage, SMALL_CHUNK_BYTES, Sender};
+use crate::services::PREFIX_BYTES;
+
+/// Responses that are ready at the same time are sent together, in chunks of about this size.
+const CHUNK_BYTES: usize = 32 << 10;
 /// The protobuf tag of `WatchResponse.watch_id`: field number 2, with wire type 0 (varint).
 const WATCH_ID_TAG: u8 = 2 << 3;
-/// A response of at least this size is not copied into the buffer: all streams share its memory.
+/// A response of at least this size is not copied into a chunk: all streams share its memory.
 /// Smaller responses are copied, because each shared response is sent separately, which ends an
 /// HTTP/2 frame.
 const SHARED_BYTES_MIN: usize = 4 << 10;
-/// The prefix of a gRPC message consists of a compression flag and a 32-bit length.
-const PREFIX_BYTES: usize = 5;
 /// The compression flag of a message that is not compressed.
 const UNCOMPRESSED: u8 = 0;
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Outgoing {
-    /// The beginning of the output, as a sequence of byte strings that no longer grow.
-    parts: Vec<Bytes>,
-    /// The output that follows `parts`. Small responses are appended here.
-    tail: Vec<u8>,
-    pub(super) size_bytes: usize,
+    entries: Vec<Entry>,
+    /// Holds memory that other responses may need. No further response is taken beside it.
+    large: Option<Box<LargeMessage>>,
+    size_bytes: usize,
+}
+
+/// A response for several watches. It is encoded without a watch id.
+struct Entry {
+    ids: SmallVec<[i64; 1]>,
+    /// `None` stands for [`Outgoing::large`].
+    response: Option<Bytes>,
 }
 
 impl Outgoing {
-    /// Adds a response for the watch `id`, as a gRPC message. `response` is encoded without a watch
-    /// id. The id is appended after it, which works because protobuf allows fields in any order.
-    pub(super) fn push(&mut self, id: i64, response: &Bytes) {
-        // protobuf omits a field whose value is 0. Any other id takes one tag byte and a varint.
-        let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
-        let message_bytes = id_bytes + response.len();
-        let is_shared = response.len() >= SHARED_BYTES_MIN;
-        self.size_bytes += PREFIX_BYTES + message_bytes;
-        let copied_bytes = if is_shared { id_bytes } else { message_bytes };
-        self.tail.reserve(PREFIX_BYTES + copied_bytes);
-        self.tail.put_u8(UNCOMPRESSED);
-        // gRPC's length prefix has 32 bits.
-        self.tail.put_u32(message_bytes as u32);
-        if is_shared {
-            let finished_tail = Bytes::from(mem::take(&mut self.tail));
-            self.parts.extend([finished_tail, response.clone()]);
-        } else {
-            self.tail.put_slice(response);
+    pub(super) fn push(&mut self, ids: &[i64], response: Bytes) {
+        self.size_bytes += ids.len() * (PREFIX_BYTES + response.len());
+        self.entries.push(Entry { ids: ids.into(), response: Some(response) });
+    }
+
+    pub(super) fn push_large(&mut self, ids: &[i64], response: LargeMessage) {
+        assert!(self.large.is_none(), "a full buffer takes no response");
+        self.large = Some(Box::new(response));
+        self.entries.push(Entry { ids: ids.into(), response: None });
+    }
+
+    /// Whether the responses must be sent before more are taken.
+    pub(super) fn is_full(&self, budget: &Budget) -> bool {
+        self.large.is_some() || self.size_bytes >= chunk_bytes(budget)
+    }
+
+    /// Sends all responses as gRPC messages. A watch id is appended to its response, which works
+    /// because protobuf allows fields in any order.
+    pub(super) async fn flush(&mut self, sender: &Sender, budget: &Budget) -> Result<(), Status> {
+        let mut chunk = Vec::new();
+        self.size_bytes = 0;
+        for Entry { ids, response } in mem::take(&mut self.entries) {
+            let large_bytes = self.large.as_ref().map_or(0, |large| large.size_bytes());
+            let response_bytes = response.as_ref().map_or(large_bytes, Bytes::len);
+            for id in ids {
+                // protobuf omits a field whose value is 0. Any other id takes a tag and a varint.
+                let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
+                let copied = response.as_ref().filter(|bytes| bytes.len() < SHARED_BYTES_MIN);
+                chunk.reserve(PREFIX_BYTES + copied.map_or(0, Bytes::len) + id_bytes);
+                chunk.put_u8(UNCOMPRESSED);
+                chunk.put_u32((response_bytes + id_bytes) as u32);
+                match copied {
+                    Some(bytes) => chunk.put_slice(bytes),
+                    None => {
+                        Box::pin(self.send_uncopied(&mut chunk, response.clone(), sender, budget))
+                            .await?
+                    }
+                }
+                if id != 0 {
+                    chunk.put_u8(WATCH_ID_TAG);
+                    encode_varint(id as u64, &mut chunk);
+                }
+                if chunk.len() >= chunk_bytes(budget) {
+                    self.send_chunk(&mut chunk, sender, budget).await?;
+                }
+            }
+            if response.is_none() {
+                self.large = None;
+            }
         }
-        if id != 0 {
-            self.tail.put_u8(WATCH_ID_TAG);
-            encode_varint(id as u64, &mut self.tail);
+        self.send_chunk(&mut chunk, sender, budget).await
+    }
+
+    /// Sends `chunk`, and then `response` or else the large response.
+    async fn send_uncopied(
+        &mut self,
+        chunk: &mut Vec<u8>,
+        response: Option<Bytes>,
+        sender: &Sender,
+        budget: &Budget,
+    ) -> Result<(), Status> {
+        self.send_chunk(chunk, sender, budget).await?;
+        match (response, self.large.as_deref_mut()) {
+            (Some(bytes), large) => delivery::send(sender, bytes, large, budget).await,
+            (None, Some(large)) => large.send(sender, budget).await,
+            (None, None) => unreachable!("`push_large` has set the response"),
         }
     }
 
-    /// Empties the buffer, and returns its content as a sequence of parts.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = Bytes> + use<> {
-        let Self { parts, tail, .. } = mem::take(self);
-        let last_part = (!tail.is_empty()).then(|| Bytes::from(tail));
-        parts.into_iter().chain(last_part)
+    async fn send_chunk(
+        &mut self,
+        chunk: &mut Vec<u8>,
+        sender: &Sender,
+        budget: &Budget,
+    ) -> Result<(), Status> {
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        let bytes = budget.unsent.hold(mem::take(chunk).into());
+        delivery::send(sender, bytes, self.large.as_deref_mut(), budget).await
     }
+}
+
+fn chunk_bytes(budget: &Budget) -> usize {
+    if budget.unsent.has_room() { CHUNK_BYTES } else { SMALL_CHUNK_BYTES }
 }
 
 #[cfg(test)]
@@ -67,20 +133,22 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn large_response_is_neither_copied_nor_kept() {
+    #[tokio::test]
+    async fn large_response_is_neither_copied_nor_kept() {
         let response =
             WatchResponse { cancel_reason: "x".repeat(5000), ..WatchResponse::default() };
         let encoded = Bytes::from(response.encode_to_vec());
         let mut outgoing = Outgoing::default();
-        outgoing.push(300, &encoded);
-        let parts: Vec<Bytes> = outgoing.take().collect();
+        outgoing.push(&[300], encoded.clone());
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(3);
+        outgoing.flush(&sender, &Budget::new(None)).await.unwrap();
+        let parts = [(); 3].map(|()| receiver.try_recv().unwrap().unwrap());
         assert_eq!(parts[1].as_ptr(), encoded.as_ptr());
         assert_eq!(
             WatchResponse::decode(&parts.concat()[5..]),
             Ok(WatchResponse { watch_id: 300, ..response })
         );
         drop(parts);
-        assert!(encoded.is_unique() && outgoing.tail.capacity() == 0);
+        assert!(encoded.is_unique() && outgoing.entries.capacity() == 0);
     }
 }

@@ -18,20 +18,19 @@ use futures::future::OptionFuture;
 use futures::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt, abortable};
 use prost::Message;
 
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
-use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
 use tonic::{Code, Status, Streaming};
 
-use super::feed::{DedicatedWatch, Feed, Item};
-use super::hub::{WatchHub, WatchKey, event_revision};
+use super::dedicated::DedicatedWatch;
+use super::feed::{Feed, Item};
+use super::hub::WatchHub;
 use super::outgoing::Outgoing;
+use super::upstream::{Kind, SharedResponse, Target, decode, event_revision};
+use crate::proxy::grpc::budget::Budget;
 use crate::proxy::grpc::caller::Caller;
-
-/// Capacity of the channel that carries encoded responses to the client's connection.
-const CHUNKS_MAX: usize = 2;
-/// Responses that are ready at the same time are sent together, in batches of about this size.
-const CHUNK_BYTES: usize = 32 << 10;
+use crate::proxy::grpc::delivery::{self, LargeMessage, SMALL_CHUNK_BYTES, Sender};
 
 /// How often an unanswered progress request to the cluster is repeated. A request is lost when its
 /// connection fails, and etcd members also drop some progress requests.
@@ -51,15 +50,14 @@ const NO_WATCH_ID: i64 = -1;
 /// held `canceled` response is sent after the answer to a progress request.
 const END_OF_WATCH: i64 = i64::MAX;
 
-/// Spawns a task that serves a client's watch requests, and returns the stream of responses. The
-/// responses are already encoded as gRPC messages, including their length prefixes.
+/// Spawns a task that serves a client's watch requests, and returns the body with the responses.
 pub(in crate::proxy::grpc) fn serve(
     hub: Arc<WatchHub>,
     caller: Caller,
     created_revision: CreatedRevision,
     requests: Streaming<WatchRequest>,
-) -> ReceiverStream<Result<Bytes, Status>> {
-    let (sender, responses) = mpsc::channel(CHUNKS_MAX);
+) -> Body {
+    let (sender, body) = delivery::body();
     let mut session = Session {
         hub,
         caller,
@@ -77,12 +75,13 @@ pub(in crate::proxy::grpc) fn serve(
     tokio::spawn(async move {
         let result = session.run(requests, &sender).await;
         session.hub.metrics.merged_watchers.sub(session.group_of_id.len() as i64);
+        drop(session);
         if let Err(status) = result {
             // Sending fails only if the client has disconnected, so the failure is ignored.
             let _ = sender.send(Err(status)).await;
         }
     });
-    ReceiverStream::new(responses)
+    body
 }
 
 /// The state of one client's watch stream.
@@ -104,14 +103,13 @@ struct Session {
     progress: Option<Progress>,
     /// The highest revision whose events have been sent to the client, on any of its watches.
     sent_revision: i64,
-    /// Responses that wait to be sent, already encoded as length-prefixed gRPC messages.
     outgoing: Outgoing,
 }
 
 /// Watches of one client that have the same options and have received the same events. They share
 /// one [`Feed`].
 struct Group {
-    key: WatchKey,
+    target: Arc<Target>,
     ids: Vec<i64>,
     /// The start revision in the client's create request; 0 if the request had none.
     start_revision: i64,
@@ -158,8 +156,9 @@ struct HeldResponse {
 
 impl Progress {
     /// Whether the held responses take too much memory, or have waited too long.
-    fn is_over_limit(&self) -> bool {
-        self.held_bytes > HELD_BYTES_MAX
+    fn is_over_limit(&self, budget: &Budget) -> bool {
+        let bytes_max = if budget.unsent.has_room() { HELD_BYTES_MAX } else { SMALL_CHUNK_BYTES };
+        self.held_bytes > bytes_max
             || self.held_since.is_some_and(|since| since.elapsed() > HELD_TIME_MAX)
     }
 }
@@ -170,7 +169,7 @@ impl Session {
     async fn run(
         &mut self,
         mut requests: Streaming<WatchRequest>,
-        sender: &mpsc::Sender<Result<Bytes, Status>>,
+        sender: &Sender,
     ) -> Result<(), Status> {
         let mut has_more_requests = true;
         let mut retry = tokio::time::interval(PROGRESS_RETRY);
@@ -184,22 +183,18 @@ impl Session {
                 },
                 Some((group_number, item)) = self.feed_items.next() => self.pass_on(group_number, item)?,
                 _ = retry.tick(), if self.progress.is_some() => {
-                    self.flush_held_responses_if(Progress::is_over_limit);
+                    self.limit_held_responses();
                     self.retry_progress();
                 }
                 () = sender.closed() => return Ok(()),
             }
             // Add the responses that are ready now, so that they are sent together.
-            while self.outgoing.size_bytes < CHUNK_BYTES
+            while !self.outgoing.is_full(&self.hub.budget)
                 && let Some(Some((group_number, item))) = self.feed_items.next().now_or_never()
             {
                 self.pass_on(group_number, item)?;
             }
-            for part in self.outgoing.take() {
-                if sender.send(Ok(part)).await.is_err() {
-                    return Ok(());
-                }
-            }
+            self.outgoing.flush(sender, &self.hub.budget).await?;
         }
     }
 
@@ -220,14 +215,14 @@ impl Session {
                 self.flush_held_responses_if(|progress| {
                     progress.held.iter().any(|held| held.watch_id == id)
                 });
-                self.outgoing.push(id, &created);
+                self.outgoing.push(&[id], created);
             }
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
                 if !self.remove_id(watch_id) {
                     return Ok(());
                 }
                 let canceled = self.hub.canceled(false, "");
-                self.send(watch_id, END_OF_WATCH, &canceled);
+                self.send(&[watch_id], END_OF_WATCH, canceled);
                 self.answer_progress();
             }
             Some(RequestUnion::ProgressRequest(_)) => match &mut self.progress {
@@ -273,23 +268,21 @@ impl Session {
         }
     }
 
-    /// Sends a response for the watch `id`, or holds it back while a progress request is
+    /// Sends a response for the watches `ids`, or holds it back while a progress request is
     /// unanswered. `revision` is the last revision that the response covers.
-    fn send(&mut self, id: i64, revision: i64, response: &Bytes) {
+    fn send(&mut self, ids: &[i64], revision: i64, response: Bytes) {
         match &mut self.progress {
             Some(progress) => {
                 progress.held_since.get_or_insert_with(Instant::now);
-                progress.held_bytes += response.len();
-                progress.held.push(HeldResponse {
-                    watch_id: id,
-                    revision,
-                    response: response.clone(),
-                });
+                progress.held_bytes += ids.len() * response.len();
+                let hold =
+                    |&watch_id| HeldResponse { watch_id, revision, response: response.clone() };
+                progress.held.extend(ids.iter().map(hold));
             }
             None => {
                 let covered_revision = if revision == END_OF_WATCH { 0 } else { revision };
                 self.sent_revision = self.sent_revision.max(covered_revision);
-                self.outgoing.push(id, response);
+                self.outgoing.push(ids, response);
             }
         }
     }
@@ -309,27 +302,29 @@ impl Session {
         self.hub.namespace.add_to_watch(&mut request);
         let requested_start = request.start_revision;
         // Clear the fields that may differ between the clients of one shared watch.
-        let request =
-            WatchCreateRequest { start_revision: 0, watch_id: 0, fragment: false, ..request };
-        let key = WatchKey {
-            caller: self.caller.clone(),
-            encoded_request: Bytes::from(request.encode_to_vec()),
+        let progress_notify = request.progress_notify || self.hub.notifies_all;
+        let request = WatchCreateRequest {
+            start_revision: 0,
+            watch_id: 0,
+            fragment: false,
+            progress_notify,
+            ..request
         };
-        let mut feed =
-            Feed::new(Arc::clone(&self.hub), key.clone(), request.clone(), requested_start);
+        let target = Arc::new(Target { caller: self.caller.clone(), request });
+        let mut feed = Feed::new(Arc::clone(&self.hub), Arc::clone(&target), requested_start);
         let progress = Arc::clone(&feed.progress);
         let position = Arc::clone(&feed.position);
         let first_revision = if requested_start == 0 {
             // Start after the member's current revision. The position of the shared watch is not
             // good enough: if that watch is idle, its position may be so old that it has been
             // compacted.
-            let start = self.hub.check_permission(&key, &request).await? + 1;
-            if let Some(first_revision) = self.join_group(&key, id, start) {
+            let start = self.hub.check_permission(&target).await? + 1;
+            if let Some(first_revision) = self.join_group(&target, id, start) {
                 return Ok((id, self.hub.created(first_revision, self.created_revision)));
             }
             feed.begin(start).await?
         } else {
-            self.resume(&mut feed, &key, &request, requested_start).await?
+            self.resume(&mut feed, &target, requested_start).await?
         };
         let items = stream::unfold(feed, Feed::next);
         if self.progress.is_some() {
@@ -340,7 +335,7 @@ impl Session {
         self.next_group += 1;
         let (items, abort_handle) = abortable(items);
         let group = Group {
-            key,
+            target,
             ids: vec![id],
             start_revision: requested_start,
             next_revision: position,
@@ -380,17 +375,16 @@ impl Session {
     async fn resume(
         &mut self,
         feed: &mut Feed,
-        key: &WatchKey,
-        request: &WatchCreateRequest,
+        target: &Target,
         start: i64,
     ) -> Result<i64, Status> {
         let hub = &*self.hub;
-        let may_be_behind = hub.position(key).is_none_or(|position| start < position);
+        let may_be_behind = hub.position(target).is_none_or(|position| start < position);
         let is_past = || start <= hub.latest.lock().revision;
         let opens_early = may_be_behind || is_past();
-        let opening = opens_early.then(|| DedicatedWatch::open(hub, key, request, start));
+        let opening = opens_early.then(|| DedicatedWatch::open(hub, target, start));
         let beginning = async {
-            hub.check_permission(key, request).await?;
+            hub.check_permission(target).await?;
             feed.begin(start).await
         };
         let (first_revision, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
@@ -398,7 +392,7 @@ impl Session {
         let dedicated = match dedicated {
             // No dedicated watch was opened above. But the member's responses have since raised
             // `hub.latest`, which shows that `start` is in the past after all.
-            None if is_past() => DedicatedWatch::open(hub, key, request, start).await,
+            None if is_past() => DedicatedWatch::open(hub, target, start).await,
             opened => opened.flatten(),
         };
         Ok(dedicated.map_or(first_revision, |watch| feed.continue_with(watch)))
@@ -407,14 +401,15 @@ impl Session {
     /// Tries to add the watch `id` to an existing group. The client has requested no start
     /// revision, and `start` is the earliest revision at which the watch may begin.
     ///
-    /// The group must have the same `key`, and must have received all events so far. Returns the
+    /// The group must have the same `target`, and must have received all events so far. Returns the
     /// first revision whose events the watch will receive, or `None` if there is no such group.
-    fn join_group(&mut self, key: &WatchKey, id: i64, start: i64) -> Option<i64> {
-        let first_revision = self.hub.position(key)?.max(start);
+    fn join_group(&mut self, target: &Target, id: i64, start: i64) -> Option<i64> {
+        let first_revision = self.hub.position(target)?.max(start);
         // Only the newest group is checked: clients usually create equal watches in a row.
         let group_number = self.next_group.checked_sub(1)?;
         let group = self.groups.get_mut(&group_number)?;
-        if group.key != *key || group.next_revision.load(Ordering::Relaxed) != first_revision {
+        if *group.target != *target || group.next_revision.load(Ordering::Relaxed) != first_revision
+        {
             return None;
         }
         group.ids.push(id);
@@ -450,14 +445,30 @@ impl Session {
     /// records its progress. Fails if the feed has failed.
     fn pass_on(&mut self, group_number: u64, item: Item) -> Result<(), Status> {
         match item {
-            Item::Response(response, revision) => {
+            Item::Response(response) => self.pass_response(group_number, &response),
+            Item::Progress(revision) => self.record_progress(group_number, revision),
+            Item::Failed(status) => return Err(status),
+        }
+        self.answer_progress();
+        self.limit_held_responses();
+        Ok(())
+    }
+
+    fn pass_response(&mut self, group_number: u64, response: &SharedResponse) {
+        let revision = response.next_revision - 1;
+        match response.kind {
+            Kind::Events { .. } => {
                 let watchers = self.groups.get(&group_number).map_or(0, |group| group.ids.len());
                 // Every watch of the group except the first counts as merged.
                 self.hub.metrics.merged_events.inc_by(watchers.saturating_sub(1) as u64);
-                self.send_to_group(group_number, revision, &response);
+                self.send_to_group(group_number, revision, response);
             }
-            Item::End(response) => {
-                self.send_to_group(group_number, END_OF_WATCH, &response);
+            Kind::Progress => {
+                self.send_to_group(group_number, revision, response);
+                self.record_progress(group_number, revision);
+            }
+            Kind::End => {
+                self.send_to_group(group_number, END_OF_WATCH, response);
                 if let Some(group) = self.groups.remove(&group_number) {
                     for id in group.ids {
                         self.group_of_id.remove(&id);
@@ -466,16 +477,13 @@ impl Session {
                     }
                 }
             }
-            Item::Failed(status) => return Err(status),
-            Item::Progress(revision) => self.record_progress(group_number, revision),
-            Item::Notification(response, revision) => {
-                self.send_to_group(group_number, revision, &response);
-                self.record_progress(group_number, revision);
-            }
         }
-        self.answer_progress();
-        self.flush_held_responses_if(Progress::is_over_limit);
-        Ok(())
+    }
+
+    fn limit_held_responses(&mut self) {
+        if self.progress.as_ref().is_some_and(|progress| progress.is_over_limit(&self.hub.budget)) {
+            self.flush_held_responses_if(|_| true);
+        }
     }
 
     /// Sends the held responses early, if a progress request is unanswered and satisfies
@@ -483,8 +491,8 @@ impl Session {
     /// revisions of the sent responses too.
     fn flush_held_responses_if(&mut self, condition: impl FnOnce(&Progress) -> bool) {
         if let Some(flushed) = self.progress.take_if(|progress| condition(progress)) {
-            for held in &flushed.held {
-                self.send(held.watch_id, held.revision, &held.response);
+            for held in flushed.held {
+                self.send(&[held.watch_id], held.revision, held.response);
             }
             self.progress =
                 Some(Progress { is_repeated: flushed.is_repeated, ..Progress::default() });
@@ -493,13 +501,21 @@ impl Session {
 
     /// Sends `response` once for each watch of the group. `revision` is the last revision that the
     /// response covers.
-    fn send_to_group(&mut self, group_number: u64, revision: i64, response: &Bytes) {
+    fn send_to_group(&mut self, group_number: u64, revision: i64, response: &SharedResponse) {
         let Some(group) = self.groups.get_mut(&group_number) else { return };
         group.delivered = group.delivered.max(revision);
         // Take the ids out of the group for a moment, because `send` needs `&mut self`.
         let ids = std::mem::take(&mut group.ids);
-        for id in &ids {
-            self.send(*id, revision, response);
+        match response.encoded.for_connection(&self.hub.budget) {
+            Some(bytes) => self.send(&ids, revision, bytes),
+            None => {
+                let refetch = response.refetch(&self.hub, &group.target);
+                // There is no room to hold this response back.
+                self.flush_held_responses_if(|_| true);
+                self.sent_revision = self.sent_revision.max(revision);
+                self.outgoing
+                    .push_large(&ids, LargeMessage::new(Arc::clone(&response.encoded), refetch));
+            }
         }
         if let Some(group) = self.groups.get_mut(&group_number) {
             group.ids = ids;
@@ -543,12 +559,12 @@ impl Session {
         let mut after_answer = Vec::new();
         for held in held_responses {
             if held.revision <= revision {
-                self.send(held.watch_id, held.revision, &held.response);
+                self.send(&[held.watch_id], held.revision, held.response);
                 continue;
             }
             let (earlier, later) = split(held.response, revision);
             if let Some(earlier) = earlier {
-                self.send(held.watch_id, revision, &earlier);
+                self.send(&[held.watch_id], revision, earlier);
             }
             after_answer.push(HeldResponse { response: later, ..held });
         }
@@ -557,10 +573,10 @@ impl Session {
         if self.groups.values().all(|group| group.start_revision <= revision + 1) {
             let header = Some(ResponseHeader { revision, ..*self.hub.latest.lock() });
             let answer = WatchResponse { header, ..WatchResponse::default() };
-            self.send(NO_WATCH_ID, revision, &answer.encode_to_vec().into());
+            self.send(&[NO_WATCH_ID], revision, answer.encode_to_vec().into());
         }
-        for held in &after_answer {
-            self.send(held.watch_id, held.revision, &held.response);
+        for held in after_answer {
+            self.send(&[held.watch_id], held.revision, held.response);
         }
         if is_repeated {
             self.progress = Some(Progress::default());
@@ -572,7 +588,7 @@ impl Session {
 /// Splits an encoded response in two. The first part has the events up to and including `revision`,
 /// and is `None` if there are no such events. The second part has the later events.
 fn split(encoded: Bytes, revision: i64) -> (Option<Bytes>, Bytes) {
-    let mut later = WatchResponse::decode(encoded.clone()).expect("the proxy encoded it");
+    let mut later = decode(&encoded);
     let earlier_count = later.events.partition_point(|event| event_revision(event) <= revision);
     if earlier_count == 0 {
         return (None, encoded);

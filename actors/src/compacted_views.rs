@@ -1,13 +1,12 @@
-//! Limits how long an unfinished response may keep an old view of the store after a compaction has
-//! removed the revision that the response reads. Such a view keeps compacted values in memory, and
-//! prevents deleted files from being freed on disk.
+//! Limits how long an unfinished response or a watcher may keep an old view of the store after a
+//! compaction has removed the revision that it reads. Such a view keeps compacted values in memory,
+//! and prevents deleted files from being freed on disk.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 /// How long a response may keep a view after a compaction has removed its revision from the store.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,11 +18,11 @@ const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tracks the old views that responses keep, grouped by compact revision. Views with the same
 /// compact revision count as one view, because they share almost all their memory.
 #[derive(Clone, Debug, Default)]
-pub(super) struct CompactedViews(Arc<Mutex<BTreeMap<i64, Weak<i64>>>>);
+pub struct CompactedViews(Arc<Mutex<BTreeMap<i64, Weak<i64>>>>);
 
 /// A guard that registers a view in [`CompactedViews`] until the guard is dropped.
 #[derive(Debug)]
-pub(super) struct KeptView {
+pub struct KeptView {
     /// Shared by all guards with this compact revision. The reference count shows whether any of
     /// them still exists.
     compact_revision: Arc<i64>,
@@ -33,7 +32,7 @@ pub(super) struct KeptView {
 impl CompactedViews {
     /// Registers an old view that a response keeps in memory, starting at `now`. The view stays
     /// registered until the returned guard is dropped.
-    pub(super) fn keep(&self, compact_revision: i64, now: Instant) -> KeptView {
+    pub fn keep(&self, compact_revision: i64, now: Instant) -> KeptView {
         let mut all = self.0.lock();
         // Forget the compact revisions whose guards have all been dropped.
         all.retain(|_, guards| guards.strong_count() > 0);
@@ -47,7 +46,7 @@ impl CompactedViews {
     /// Whether a response has kept `view` for too long. The time limit is normally [`TIMEOUT`]. It
     /// drops to [`CROWDED_TIMEOUT`] if at least `views_max` views with a later compact revision are
     /// registered.
-    pub(super) fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
+    pub fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
         let all = self.0.lock();
         let later_views = all.range(*view.compact_revision + 1..);
         let later_views_kept = later_views.filter(|(_, guards)| guards.strong_count() > 0).count();

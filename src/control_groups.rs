@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// A cgroup: its directory, and the names of its memory files. The names differ between cgroup v1
 /// and v2.
-pub(super) struct ControlGroup {
+pub(crate) struct ControlGroup {
     dir: PathBuf,
     limit_file: &'static str,
     usage_file: &'static str,
@@ -35,13 +35,13 @@ impl ControlGroup {
         number.trim().parse().ok()
     }
 
-    pub(super) fn limit_bytes(&self) -> Option<u64> {
+    pub(crate) fn limit_bytes(&self) -> Option<u64> {
         self.read(self.limit_file, "")
     }
 
     /// The group's memory limit minus its usage. The page cache does not count as used, because the
     /// kernel can reclaim it.
-    pub(super) fn available_bytes(&self) -> Option<u64> {
+    pub(crate) fn available_bytes(&self) -> Option<u64> {
         let limit = self.limit_bytes()?;
         let cache_sizes = self.cache_prefixes.iter().map(|prefix| self.read("memory.stat", prefix));
         let cached: Option<u64> = cache_sizes.sum();
@@ -52,7 +52,7 @@ impl ControlGroup {
 }
 
 /// The control groups of the process (version 1 or 2), and their ancestors.
-pub(super) fn control_groups() -> Vec<ControlGroup> {
+pub(crate) fn control_groups() -> Vec<ControlGroup> {
     let mut found = Vec::new();
     let text = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     for line in text.lines() {
@@ -70,7 +70,7 @@ pub(super) fn control_groups() -> Vec<ControlGroup> {
 
 /// How long CPU limits have throttled the process's cgroups and their ancestors, summed over all
 /// these cgroups and over all cores.
-pub(super) fn throttled_time() -> Duration {
+pub(crate) fn throttled_time() -> Duration {
     let of_group = |group: &ControlGroup| {
         let in_version_2 = group.read("cpu.stat", "throttled_usec ").map(Duration::from_micros);
         in_version_2.or_else(|| group.read("cpu.stat", "throttled_time ").map(Duration::from_nanos))

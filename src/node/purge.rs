@@ -1,10 +1,17 @@
-//! Finds the memory limit of the process, and schedules when freed memory is returned to the
-//! operating system.
+//! Returns freed memory to the operating system.
 
 use std::time::Duration;
 
-use super::control_groups::control_groups;
+use crate::memory::limit_bytes;
 use crate::metrics::Memory;
+
+// Makes the linker include mimalloc, which provides `mi_collect`.
+use mimalloc as _;
+
+unsafe extern "C" {
+    /// mimalloc's function for returning freed memory to the operating system.
+    safe fn mi_collect(force: bool);
+}
 
 /// Schedules purges, in which the allocator returns freed memory to the operating system.
 ///
@@ -47,37 +54,22 @@ impl PurgeSchedule {
     }
 }
 
-/// The memory that the process may use: the lowest cgroup limit or the machine's total memory,
-/// whichever is less.
-pub(crate) fn limit_bytes() -> Option<u64> {
-    let cgroup_bytes = control_groups().into_iter().filter_map(|group| group.limit_bytes());
-    cgroup_bytes.chain(meminfo_bytes("MemTotal:")).min()
-}
-
-/// The memory that the process can still allocate, given what other processes use. It is the
-/// available memory of the process's cgroups or of the machine, whichever is less.
-pub(super) fn available_bytes() -> Option<u64> {
-    let cgroup_bytes = control_groups().into_iter().filter_map(|group| group.available_bytes());
-    cgroup_bytes.chain(meminfo_bytes("MemAvailable:")).min()
-}
-
-/// Reads a field of `/proc/meminfo`, in bytes.
-fn meminfo_bytes(field: &str) -> Option<u64> {
-    let info = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let value = info.lines().find_map(|line| line.strip_prefix(field))?;
-    let digits = value.trim().strip_suffix("kB")?.trim();
-    let kib: u64 = digits.parse().ok()?;
-    Some(kib * 1024)
+/// Periodically returns freed memory to the operating system.
+///
+/// mimalloc would do this by itself, one second after the memory was freed. But it does so only
+/// during an allocation, and blocks the allocating thread for 0.2 seconds per gigabyte. A member
+/// runs this task on its main thread instead, which serves no clients.
+pub(crate) async fn purge_memory() {
+    let schedule = PurgeSchedule::of_process();
+    loop {
+        tokio::time::sleep(schedule.next_pause()).await;
+        mi_collect(true);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn available_memory_is_below_the_limit() {
-        assert!(available_bytes().unwrap() < limit_bytes().unwrap());
-    }
 
     #[test]
     fn purges_come_sooner_as_memory_runs_out() {

@@ -1,0 +1,110 @@
+//! The views of the store from which a shard reads events.
+//!
+//! A synced watcher that still has events to read must not be cancelled by a compaction. So the
+//! shard keeps its last view from before the compaction, within the limits of [`CompactedViews`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::compacted_views::{CompactedViews, KeptView};
+use crate::mvcc::View;
+
+/// Has the newest view with the events of certain revisions. Events that wait for a client refer to
+/// a slot instead of a view, so that the shard can replace or drop the view meanwhile.
+#[derive(Clone, Debug)]
+pub struct ViewSlot(Arc<Mutex<Option<Arc<View>>>>);
+
+impl ViewSlot {
+    pub(super) fn new(view: Arc<View>) -> Self {
+        Self(Arc::new(Mutex::new(Some(view))))
+    }
+
+    /// The view; `None` if it was kept for too long after a compaction.
+    pub fn get(&self) -> Option<Arc<View>> {
+        self.0.lock().clone()
+    }
+
+    fn set(&self, view: Option<Arc<View>>) {
+        // The previous view is freed outside the lock.
+        let _previous = std::mem::replace(&mut *self.0.lock(), view);
+    }
+
+    fn has_other_holders(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
+
+/// The last view before a compaction began to free records.
+#[derive(Debug)]
+struct OldView {
+    view: Arc<View>,
+    slot: ViewSlot,
+    /// The later views have all changes from this revision on.
+    superseded_from: i64,
+    /// Set by the first [`Views::release`].
+    kept: Option<KeptView>,
+}
+
+#[derive(Debug)]
+pub(super) struct Views {
+    newest: ViewSlot,
+    /// Oldest first.
+    old: Vec<OldView>,
+    limits: CompactedViews,
+}
+
+impl Views {
+    pub(super) fn new(view: Arc<View>) -> Self {
+        Self { newest: ViewSlot::new(view), old: Vec::new(), limits: CompactedViews::default() }
+    }
+
+    /// Switches from the view `previous` to `next`.
+    pub(super) fn advance(&mut self, previous: Arc<View>, next: &Arc<View>) {
+        let superseded_from = next.intact_revision();
+        if superseded_from <= previous.intact_revision() {
+            self.newest.set(Some(Arc::clone(next)));
+            return;
+        }
+        let slot = std::mem::replace(&mut self.newest, ViewSlot::new(Arc::clone(next)));
+        self.old.push(OldView { view: previous, slot, superseded_from, kept: None });
+    }
+
+    /// The newest view that has the changes of `revision`, and its slot.
+    pub(super) fn find(&self, revision: i64) -> Option<(Arc<View>, ViewSlot)> {
+        let newest = self.newest.get()?;
+        if newest.intact_revision() <= revision {
+            return Some((newest, self.newest.clone()));
+        }
+        let has_changes =
+            |old: &&OldView| (old.view.intact_revision()..=old.view.revision()).contains(&revision);
+        let old = self.old.iter().rfind(has_changes)?;
+        Some((Arc::clone(&old.view), old.slot.clone()))
+    }
+
+    /// The first revision that the old views have; `None` without an old view.
+    pub(super) fn oldest_revision(&self) -> Option<i64> {
+        self.old.first().map(|old| old.view.intact_revision())
+    }
+
+    /// Whether a view has become old since the last [`Self::release`].
+    pub(super) fn has_new_old_view(&self) -> bool {
+        self.old.last().is_some_and(|old| old.kept.is_none())
+    }
+
+    /// Drops the old views that were kept for too long, or that are not needed. Watchers still need
+    /// the events from `needed_from` on.
+    pub(super) fn release(&mut self, needed_from: i64, views_max: usize, now: Instant) {
+        self.old.retain_mut(|old| {
+            let is_needed = needed_from < old.superseded_from || old.slot.has_other_holders();
+            let keep = || self.limits.keep(old.view.intact_revision(), now);
+            let kept = old.kept.get_or_insert_with(keep);
+            let stays = is_needed && !self.limits.has_expired(kept, views_max, now);
+            if !stays {
+                old.slot.set(None);
+            }
+            stays
+        });
+    }
+}

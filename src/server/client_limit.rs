@@ -1,0 +1,174 @@
+//! The number of client connections that a server accepts. It follows from the open files, and from
+//! the memory.
+//!
+//! What a connection takes depends on its streams, and the keys need memory too. So the limit
+//! follows the memory that the process uses, and is lower when less is free.
+
+use std::fmt;
+
+use super::options::{ConnectionLimits, Endpoint, ServerOptions};
+use crate::memory;
+use crate::metrics::Memory;
+
+/// The most memory of a server without connections and keys. More than that at its start may be
+/// freed again.
+const PROGRAM_BYTES_MAX: u64 = 20 << 20;
+/// The least memory of a connection with one stream. A client that has not opened its stream yet
+/// counts as much.
+const CONNECTION_BYTES: u64 = 26 << 10;
+/// What the proxy needs beyond that, for its queues.
+const PROXY_BYTES: u64 = 6 << 10;
+/// What TLS adds.
+const TLS_BYTES: u64 = 6 << 10;
+/// The kernel's memory for a socket, which a control group counts too.
+const SOCKET_BYTES: u64 = 2 << 10;
+/// The memory limit divided by this number stays free for requests and events.
+const RESERVE_DIVISOR: u64 = 10;
+/// Connections may always take the memory limit divided by this number. So a member whose memory is
+/// full of keys still accepts the client that deletes them.
+const GUARANTEED_DIVISOR: u64 = 8;
+
+/// What limits the client connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LimitCause {
+    OpenFiles,
+    Memory,
+    /// [`ConnectionLimits::MAX`]
+    Maximum,
+}
+
+impl fmt::Display for LimitCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::OpenFiles => "open files",
+            Self::Memory => "memory",
+            Self::Maximum => "castd's maximum",
+        })
+    }
+}
+
+/// The limit at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CurrentLimit {
+    pub(crate) connections: usize,
+    pub(crate) cause: LimitCause,
+}
+
+impl fmt::Display for CurrentLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "at most {} clients, limited by {}", self.connections, self.cause)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientLimit {
+    by_files: usize,
+    memory_bytes: u64,
+    program_bytes: u64,
+    /// The least memory of a connection, with its socket.
+    connection_bytes: u64,
+}
+
+impl ClientLimit {
+    /// `by_files` is the limit that follows from the open files.
+    fn new(by_files: usize, is_tls: bool) -> Self {
+        let tls_bytes = if is_tls { TLS_BYTES } else { 0 };
+        Self {
+            by_files,
+            memory_bytes: memory::limit_bytes().unwrap_or(u64::MAX),
+            program_bytes: process_bytes().min(PROGRAM_BYTES_MAX),
+            connection_bytes: CONNECTION_BYTES + tls_bytes + SOCKET_BYTES,
+        }
+    }
+
+    pub(crate) fn of_proxy(options: &ServerOptions, is_tls: bool) -> Self {
+        let limit = Self::new(options.max_connections.clients, is_tls);
+        Self { connection_bytes: limit.connection_bytes + PROXY_BYTES, ..limit }
+    }
+
+    pub(crate) fn of_member(options: &ServerOptions) -> Self {
+        let is_tls = !options.client.is_empty() && options.client.iter().all(Endpoint::is_tls);
+        Self::new(options.max_connections.clients, is_tls)
+    }
+
+    /// The limit of a server without keys and connections. It is never higher.
+    pub(crate) fn at_start(self) -> CurrentLimit {
+        self.with_usage(0, 0)
+    }
+
+    /// The limit while `open` connections are open.
+    pub(super) fn now(self, open: usize) -> CurrentLimit {
+        self.with_usage(open, process_bytes())
+    }
+
+    /// The limit is never below this number, unless the open files allow fewer.
+    pub(super) fn guaranteed(self) -> usize {
+        (self.memory_bytes / GUARANTEED_DIVISOR / self.connection_bytes) as usize
+    }
+
+    fn with_usage(self, open: usize, process_bytes: u64) -> CurrentLimit {
+        let open = open as u64;
+        // The memory that is used beyond the least memory of the open connections.
+        let other_bytes = (process_bytes + open * SOCKET_BYTES)
+            .saturating_sub(open * self.connection_bytes)
+            .max(self.program_bytes);
+        let usable_bytes = self.memory_bytes - self.memory_bytes / RESERVE_DIVISOR;
+        let fitting = usable_bytes.saturating_sub(other_bytes) / self.connection_bytes;
+        let by_memory = (fitting as usize).max(self.guaranteed());
+        let cause = if by_memory < self.by_files {
+            LimitCause::Memory
+        } else if self.by_files == ConnectionLimits::MAX.clients {
+            LimitCause::Maximum
+        } else {
+            LimitCause::OpenFiles
+        };
+        CurrentLimit { connections: by_memory.min(self.by_files), cause }
+    }
+}
+
+fn process_bytes() -> u64 {
+    Memory::now().map_or(0, |memory| memory.anonymous)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const PROGRAM_BYTES: u64 = 16 * MIB;
+
+    fn limit(by_files: usize, memory_mib: u64) -> ClientLimit {
+        ClientLimit {
+            memory_bytes: memory_mib * MIB,
+            program_bytes: PROGRAM_BYTES,
+            ..ClientLimit::new(by_files, false)
+        }
+    }
+
+    #[test]
+    fn lowest_limit_names_its_cause() {
+        let cause = |by_files, memory_mib| limit(by_files, memory_mib).at_start().cause;
+        assert_eq!(cause(874, 64), LimitCause::OpenFiles);
+        assert_eq!(cause(4000, 64), LimitCause::Memory);
+        assert_eq!(cause(60_000, 8192), LimitCause::Maximum);
+    }
+
+    #[test]
+    fn fleet_that_leaves_a_fifth_of_the_memory_is_accepted() {
+        for memory_mib in [64, 256, 1024] {
+            for (keys_share, connection_kib) in [(0.0, 27), (0.0, 52), (0.4, 27), (0.4, 100)] {
+                let fleet_bytes = ((0.8 - keys_share) * (memory_mib * MIB) as f64) as u64;
+                let fleet = (fleet_bytes - PROGRAM_BYTES) as usize / (connection_kib << 10);
+                let current = limit(60_000, memory_mib).with_usage(fleet, memory_mib * MIB / 5 * 4);
+                assert!(current.connections > fleet, "{fleet} in {memory_mib} MiB: {current}");
+            }
+        }
+    }
+
+    #[test]
+    fn full_memory_stops_a_crowd_but_not_a_few_clients() {
+        let limit = limit(60_000, 256);
+        assert!(limit.with_usage(4000, 230 * MIB).connections <= 4000);
+        assert!(limit.with_usage(100, 250 * MIB).connections > 1000);
+    }
+}
