@@ -36,3 +36,9 @@ func (s *Server) launchAsProxy(t testing.TB, flags ...string) {
 	Fatal(t, s.spawnWith(append([]string{s.Name, "start", "--listen-addr=$ADDR"}, flags...)))
 	Fatal(t, s.waitReady())
 }
+
+// RestartProxy starts a stopped proxy again at its address.
+func (s *Server) RestartProxy(t testing.TB, flags ...string) {
+	t.Helper()
+	s.launchAsProxy(t, flags...)
+}

@@ -116,6 +116,7 @@ func (p *plane) restore() {
 
 // The steps share one control plane, whose start takes longer than most of them.
 func TestKubernetesSurvivesMovesFailuresAndMistakes(t *testing.T) {
+	const forAll = "--watch-progress-for-all"
 	store := harness.StartEtcds(t, "3.7", 3)
 	p := startPlane(t, store)
 	p.start("castctl archive run --flush-interval 500ms file://" + p.shell.Dir + "/main")
@@ -126,6 +127,12 @@ func TestKubernetesSurvivesMovesFailuresAndMistakes(t *testing.T) {
 	p.underWrites(func() {
 		for _, s := range store.Members {
 			s.SwapToCastd(t)
+		}
+	})
+	p.underWrites(func() {
+		for _, s := range store.Members {
+			s.Stop(t)
+			s.RestartWith(t, forAll)
 		}
 	})
 	leader := store.Leader(t)
@@ -144,6 +151,12 @@ func TestKubernetesSurvivesMovesFailuresAndMistakes(t *testing.T) {
 		harness.Equal(t, "the API server's rows: "+rows, strings.Count(rows, "\n"), 1)
 	})
 
+	p.underWrites(func() {
+		for _, s := range store.Members {
+			s.Stop(t)
+			s.RestartWithout(t, forAll)
+		}
+	})
 	p.restore()
 	p.underWrites(func() {
 		for _, s := range store.Members {

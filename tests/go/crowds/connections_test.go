@@ -1,0 +1,130 @@
+package crowds
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+func TestConnectionsBeyondTheMemoryWait(t *testing.T) {
+	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
+		s := start(t, 64<<20)
+		writer := s.voter.SingleClient(t)
+		put(t, writer, "other", "")
+		ctx, cancel := context.WithCancel(harness.Context(t, limit))
+		defer cancel()
+		created := make(chan pb.Watch_WatchClient, 2500)
+		for range cap(created) {
+			conn := s.Conn(t)
+			go func() {
+				create := &pb.WatchCreateRequest{Key: []byte("k")}
+				stream, err := pb.NewWatchClient(conn).Watch(ctx)
+				if err == nil && stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}) == nil {
+					if _, err := stream.Recv(); err == nil {
+						created <- stream
+					}
+				}
+			}()
+		}
+		s.WaitForLog(t, "too many connections")
+		harness.Matches(t, s.Log(t), `"client-connections-limited-by":"memory".*"limited-by":"memory"`)
+		const served = 900
+		var streams []pb.Watch_WatchClient
+		for range served {
+			select {
+			case stream := <-created:
+				streams = append(streams, stream)
+			case <-ctx.Done():
+				t.Fatalf("only %d clients are served", len(streams))
+			}
+		}
+		for range 3 {
+			put(t, writer, "k", strings.Repeat("v", 2000))
+			for _, stream := range streams {
+				_, err := stream.Recv()
+				harness.Fatal(t, err)
+			}
+		}
+	})
+}
+
+func TestCheckNamesTheLimitOfConnections(t *testing.T) {
+	t.Parallel()
+	output, _ := harness.RunWithin(t, 64<<20, harness.ToolPath("castd"), "check", "--data-dir", t.TempDir())
+	harness.Matches(t, output, `at most \d+ clients, limited by memory`)
+}
+
+func TestProxyServesCallsBesideMoreWatchesThanAConnectionAllows(t *testing.T) {
+	for _, streams := range []int{5, 100} {
+		t.Run(fmt.Sprint(streams), func(t *testing.T) {
+			t.Parallel()
+			member := harness.StartAlone(t, fmt.Sprint("--max-concurrent-streams=", streams))
+			c := member.StartOwnProxy(t).SingleClient(t)
+			var watches []clientv3.WatchChan
+			for n := range 2*streams + 20 {
+				watches = append(watches, watch(t, c, fmt.Sprint(n)))
+			}
+			lease, err := c.Grant(harness.Context(t, limit), 60)
+			harness.Fatal(t, err)
+			_, err = c.KeepAliveOnce(harness.Context(t, limit), lease.ID)
+			harness.Fatal(t, err)
+			for n, responses := range watches {
+				put(t, c, fmt.Sprint(n), "v")
+				harness.Equal(t, "events", len((<-responses).Events), 1)
+			}
+		})
+	}
+}
+
+func TestProxyExportsItsMemoryLimit(t *testing.T) {
+	t.Parallel()
+	s := startFront(t, "proxy", nil)
+	s.Stop(t)
+	s.LimitMemory(t, 128<<20)
+	s.restart()
+	reply, err := s.Get("/proxy/metrics")
+	harness.Fatal(t, err)
+	harness.Matches(t, reply.Body, `\ncastd_memory_available_bytes \d+.*\ncastd_memory_limit_bytes 134217728`)
+}
+
+// Without a leader the watch stays where it is, so it needs no valid token.
+func TestProxyKeepsItsWatchWhileNoMemberHasALeader(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 2)
+	member := c.Members[0]
+	responses := watch(t, member.StartOwnProxy(t).SingleClient(t), "k")
+	const refusals = `grpc_server_handled_total{grpc_code="Unavailable",grpc_method="MemberList",grpc_service="etcdserverpb.Cluster",grpc_type="unary"}`
+	const opened = `grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}`
+	before := member.Metric(t, opened)
+	c.Members[1].Kill(t)
+	harness.Eventually(t, time.Minute, "the proxy has looked for a leader", func() error {
+		if member.Metric(t, refusals) < 6 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	c.Members[1].Restart(t)
+	put(t, member.SingleClient(t), "k", "v")
+	harness.Equal(t, "events", len((<-responses).Events), 1)
+	harness.Equal(t, "watch streams", member.Metric(t, opened), before)
+}
+
+// The other endpoint is a store of its own, which stands for the members that still have a leader.
+func TestProxysWatchLeavesAMemberWithoutALeader(t *testing.T) {
+	t.Parallel()
+	members, healthy := harness.StartCluster(t, 2).Members, harness.StartAlone(t)
+	relay := harness.StartProxy(t, healthy)
+	relay.Block()
+	c := harness.StartProxyOf(t, harness.ToolPath("castd"), members[0], &harness.Server{Addr: relay.Addr}).SingleClient(t)
+	responses := watch(t, c, "k")
+	relay.Resume()
+	members[1].Kill(t)
+	put(t, healthy.SingleClient(t), "k", "v")
+	harness.Equal(t, "events", len((<-responses).Events), 1)
+}
