@@ -51,11 +51,14 @@ impl InitialState {
     /// that joins later, and must send a snapshot.
     fn position(&self) -> EntryId {
         match self {
-            Self::Bootstrap(_) => EntryId { index: LogIndex::new(1), term: Term::new(1) },
+            Self::Bootstrap(_) => FOUNDING_ENTRY,
             Self::Join(_) => EntryId { index: LogIndex::ZERO, term: Term::ZERO },
         }
     }
 }
+
+/// The position of a founder's first checkpoint.
+pub(super) const FOUNDING_ENTRY: EntryId = EntryId { index: LogIndex::new(1), term: Term::new(1) };
 
 /// Everything that [`open`] has loaded from a member's data directory.
 pub struct Opened {

@@ -8,15 +8,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castd_storage::checkpoint::ReadOnly;
-use castd_storage::wal::read_on;
-use raft::eraftpb::Entry;
+use castd_storage::wal::{read_on, salvage_on};
+use raft::eraftpb::{Entry, EntryType};
 use tracing::subscriber::NoSubscriber;
 
 use super::directories::OpenError;
 use super::offline::{ReplayError, apply_entries, tool_cache};
-use super::open::{check_log, last_entry, load_checkpoint};
+use super::open::{FOUNDING_ENTRY, check_log, last_entry, load_checkpoint};
 use crate::apply_loop::ApplyCore;
 use crate::checkpointer::{CheckpointStore, SledStore};
+use crate::cluster::ClusterState;
 use crate::damage::WAYS_OUT;
 use crate::disk::RealDisk;
 use crate::mvcc::{Origin, Store, StoreMeta, View};
@@ -60,8 +61,7 @@ pub(super) struct Checkpoint {
     files: SledStore,
     pub(super) identity: Identity,
     pub(super) last: EntryId,
-    origin: Origin,
-    revision: i64,
+    meta: StoreMeta,
 }
 
 /// A loaded checkpoint, to which entries are applied in memory.
@@ -81,12 +81,12 @@ impl MemberFiles<'_> {
     /// When the data is damaged or unreadable, or the member has not received its first snapshot.
     pub fn read(&self) -> Result<Export, OpenError> {
         let is_salvage = false;
-        let (checkpoint, log) = self.open(is_salvage)?;
+        let (mut checkpoint, log) = self.open(is_salvage)?;
         if let Some(tail) = log.cut {
             let path = tail.path.display();
             tracing::warn!(%path, offset = tail.offset, "ignored a torn write at the end of the log");
         }
-        let mut state = self.load(checkpoint)?;
+        let mut state = self.load(&mut checkpoint)?;
         state.apply(&log.entries).map_err(|error| match error {
             ReplayError::Invalid(reason) => OpenError::Mismatch(format!("{reason}; {WAYS_OUT}")),
             ReplayError::Block(error) => OpenError::Checkpoint(error.into()),
@@ -110,7 +110,7 @@ impl MemberFiles<'_> {
     /// When the checkpoint cannot be opened.
     pub fn checkpoint_revision(&self) -> Result<i64, OpenError> {
         let is_salvage = true;
-        Ok(self.open_checkpoint(is_salvage)?.revision)
+        Ok(self.open_checkpoint(is_salvage)?.meta.revision)
     }
 
     /// Opens the checkpoint, and reads the log that continues it.
@@ -118,7 +118,7 @@ impl MemberFiles<'_> {
         repeat_while_changing(|| {
             let checkpoint = self.open_checkpoint(is_salvage)?;
             let EntryId { index, term } = checkpoint.last;
-            let snapshot_term = (checkpoint.origin != Origin::Log).then_some(term);
+            let snapshot_term = (checkpoint.meta.origin != Origin::Log).then_some(term);
             let log = read_on(&RealDisk::default(), self.wal_dir, index, snapshot_term)?;
             let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
             check_log(self.wal_dir, &log, &marker, checkpoint.identity)?;
@@ -138,16 +138,10 @@ impl MemberFiles<'_> {
         let info = files.current().ok_or_else(missing)?;
         let meta = StoreMeta::from_bytes(&info.meta).map_err(|e| unreadable(e.to_string()))?;
         let identity = Identity { cluster_id: meta.cluster_id, member_id: meta.member_id };
-        Ok(Checkpoint {
-            files,
-            identity,
-            last: last_entry(&info),
-            origin: meta.origin,
-            revision: meta.revision,
-        })
+        Ok(Checkpoint { files, identity, last: last_entry(&info), meta })
     }
 
-    pub(super) fn load(&self, mut checkpoint: Checkpoint) -> Result<State, OpenError> {
+    pub(super) fn load(&self, checkpoint: &mut Checkpoint) -> Result<State, OpenError> {
         if checkpoint.last.index == LogIndex::ZERO {
             let text = "this member has not joined its cluster yet, so it has no data";
             return Err(OpenError::Mismatch(text.to_owned()));
@@ -155,6 +149,27 @@ impl MemberFiles<'_> {
         let (store, mut meta, _) = load_checkpoint(&mut checkpoint.files, self.snap_dir)?;
         let core = ApplyCore::new(std::mem::take(&mut meta.cluster));
         Ok(State { meta, store, core, applied: checkpoint.last })
+    }
+
+    /// Rebuilds the keys of `checkpoint` from an empty store. `None` unless the log has all entries
+    /// since the cluster was founded, and they lead to the checkpoint's revision and leases.
+    pub(super) fn rebuild(&self, checkpoint: Checkpoint) -> Option<State> {
+        let Checkpoint { identity, last, meta, .. } = checkpoint;
+        let log = salvage_on(&RealDisk::default(), self.wal_dir, identity, FOUNDING_ENTRY).ok()?;
+        let mut entries = log.entries;
+        entries.retain(|entry| entry.index <= last.index.get());
+        if log.doubtful_from.is_some() || entries.last()?.index != last.index.get() {
+            return None;
+        }
+        // The founders are unknown, and no key depends on the members.
+        entries.retain(|entry| entry.entry_type() == EntryType::EntryNormal);
+        let core = ApplyCore::new(ClusterState::default());
+        let mut state = State { meta, store: Store::default(), core, applied: FOUNDING_ENTRY };
+        state.apply(&entries).ok()?;
+        let is_same = state.store.revision() == state.meta.revision
+            && state.store.lease_meta() == state.meta.leases;
+        let core = ApplyCore::new(std::mem::take(&mut state.meta.cluster));
+        is_same.then_some(State { core, applied: last, ..state })
     }
 }
 

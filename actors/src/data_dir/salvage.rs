@@ -27,6 +27,8 @@ pub struct Salvaged {
     pub lost_keys: Vec<Bytes>,
     /// Why the state may not be the member's newest.
     pub lost_writes: Option<LostWrites>,
+    /// Whether the keys come from the log alone, which cannot prove that the cluster began empty.
+    pub is_rebuilt: bool,
 }
 
 impl Salvaged {
@@ -43,7 +45,7 @@ impl Salvaged {
         lost_keys.sort_unstable();
         let meta = StoreMeta { compact_revision: view.compact_revision(), ..export.meta().clone() };
         let export = Export::new(meta, Arc::new(view));
-        Self { export, damaged, has_lost_history, lost_keys, lost_writes: None }
+        Self { export, damaged, has_lost_history, lost_keys, lost_writes: None, is_rebuilt: false }
     }
 }
 
@@ -77,10 +79,12 @@ impl MemberFiles<'_> {
     /// # Errors
     /// When the checkpoint's members, users or keys cannot be read, or a file cannot be opened.
     pub fn salvage(&self) -> Result<Salvaged, OpenError> {
-        let (checkpoint, log) = self.open_damaged()?;
-        let mut state = self.load(checkpoint)?;
+        let (mut checkpoint, log) = self.open_damaged()?;
+        let loaded = self.load(&mut checkpoint);
+        let is_rebuilt = loaded.is_err();
+        let mut state = loaded.or_else(|error| self.rebuild(checkpoint).ok_or(error))?;
         let (view, lost_writes) = replay(&mut state, log);
-        Ok(Salvaged { lost_writes, ..Salvaged::of(&state.into_export(view)) })
+        Ok(Salvaged { lost_writes, is_rebuilt, ..Salvaged::of(&state.into_export(view)) })
     }
 
     fn open_damaged(&self) -> Result<(Checkpoint, SalvagedLog), OpenError> {

@@ -38,10 +38,10 @@ pub(super) fn salvage(member: &StoppedMember, path: &Path) -> Result<(), Failure
     let salvaged = files.salvage().map_err(|error| refusal(&error))?;
     drop(progress);
     let report = describe(&salvaged).join("\n");
-    let Salvaged { export, damaged, lost_keys, lost_writes, .. } = salvaged;
+    let Salvaged { export, damaged, lost_keys, lost_writes, is_rebuilt, .. } = salvaged;
     write_atomically(path, export, damaged)?;
     writeln!(io::stdout(), "{report}")?;
-    if lost_keys.is_empty() && lost_writes.is_none() {
+    if lost_keys.is_empty() && lost_writes.is_none() && !is_rebuilt {
         writeln!(io::stdout(), "The state is whole, as far as the files show")?;
         Ok(())
     } else {
@@ -84,6 +84,11 @@ fn describe(salvaged: &Salvaged) -> Vec<String> {
     }
     if salvaged.has_lost_history {
         lines.push(format!("Lost: the history before revision {revision}"));
+    }
+    if salvaged.is_rebuilt {
+        lines.push(
+            "May be lost: keys from a restore, because all keys were rebuilt from the log".into(),
+        );
     }
     for key in &salvaged.lost_keys {
         lines.push(format!("Lost: key \"{}\"", key.escape_ascii()));

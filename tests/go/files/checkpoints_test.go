@@ -36,6 +36,22 @@ func TestCleanStopLeavesAllKeysOutsideOfTheLog(t *testing.T) {
 	}
 }
 
+func TestDamagedKeysAreRebuiltOnlyFromALogThatHasAllWrites(t *testing.T) {
+	t.Parallel()
+	founder, shell := start(t)
+	shell.Run(t, `castctl member add other --learner --peer-urls http://`+harness.FreeAddr()+`
+		castctl put FIRSTKEY 1 --lease $(castctl lease grant 1000 | cut -d' ' -f2); castctl snapshot save backup.db`)
+	restored := restoreInCastd(t, shell.Dir+"/backup.db")
+	for s, code := range map[*harness.Server]int{founder: partial, restored: 1} {
+		_, err := s.SingleClient(t).Put(harness.Context(t, limit), "second", "2")
+		harness.Fatal(t, err)
+		s.Stop(t)
+		script := "DATA=" + s.DataDir() + "; " + damageValue("FIRSTKEY", "$DATA/member/snap/blocks-*")
+		harness.Equal(t, "exit code of the salvage", shell.Try(t, script+"; "+salvage).Code, code)
+	}
+	harness.Matches(t, shell.Run(t, "castutl snapshot status s.db").Stdout, ", 3, 2, ")
+}
+
 func TestStopWritesACheckpointOnlyAfterAWrite(t *testing.T) {
 	t.Parallel()
 	s, shell := start(t)
