@@ -31,7 +31,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool, FileError> {
     match path.metadata() {
         Ok(_) => Ok(true),
         Err(error) if is_missing(&error) => Ok(false),
-        Err(error) => Err(failed("look for", path)(error)),
+        Err(error) => Err(failed("stat", path)(error)),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use castd_actors::cluster_monitor::storage_version;
+use castd_actors::pinned::DirFault;
 use castd_actors::{Code, Error, MemberId, Outcome};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -97,6 +98,10 @@ pub(crate) async fn defragment(
     call: Call,
     _request: DefragmentRequest,
 ) -> ServiceResult<DefragmentResponse> {
+    if let Some(DirFault::Forbidden(dir)) = call.services.actors.dir_fault().await {
+        let text = format!("castd: cannot defragment: {dir}");
+        return Err(ServiceError::new(Code::FailedPrecondition, text));
+    }
     tracing::info!("starting defragment");
     // A script that runs `defrag && alarm disarm` must go on, even if the files take longer.
     let patience = match call.timeout {

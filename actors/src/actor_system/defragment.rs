@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::ActorSystem;
-use crate::framework::Error;
+use crate::framework::{Error, run_blocking};
 use crate::mvcc::{MvccMessage, QueryReply};
+use crate::pinned::DirFault;
 use crate::wal_writer::WalMessage;
 
 /// Number of records in one step of a defragmentation. A step blocks writes for about a
@@ -12,6 +13,12 @@ use crate::wal_writer::WalMessage;
 const DEFRAGMENT_RECORDS: usize = 2000;
 
 impl ActorSystem {
+    /// Inspects the member's directories. No file is rewritten while they have a fault.
+    pub async fn dir_fault(&self) -> Option<DirFault> {
+        let files = self.shared.block_files.clone()?;
+        run_blocking(move |_| files.disk().inspect()).await.ok().flatten()
+    }
+
     /// Frees the disk space of compacted revisions, by rewriting the store's blocks that still
     /// contain such revisions. Reads and writes continue meanwhile. Returns when the old files are
     /// gone, or their rewrite was abandoned. If the future is dropped, Compactor finishes the work.

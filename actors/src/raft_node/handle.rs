@@ -81,12 +81,6 @@ impl RaftHandle<'_> {
         let _ = self.raft_requests.try_ask(RaftMessage::WriteCommit).await;
     }
 
-    /// Makes this member refuse writes because its data directory is gone, or accept them again.
-    pub async fn set_directory_lost(&self, is_lost: bool) {
-        // Fails only when the member stops.
-        let _ = self.raft_requests.send(RaftMessage::SetDirectoryLost(is_lost)).await;
-    }
-
     /// Transfers leadership to the member `to`, or to the connected member with the longest log
     /// when `to` is [`MemberId::NONE`]. Returns when that member leads.
     ///

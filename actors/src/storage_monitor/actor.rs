@@ -7,16 +7,19 @@ use tokio::sync::oneshot;
 
 use super::core::{Decision, Directory, Findings, decide};
 use super::messages::{ActorStop, FailureInboxes, StorageExit};
-use crate::MemberId;
 use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
 use crate::mvcc::View;
 use crate::pinned::{DirFault, DirLost};
 use crate::raft_node::{RaftMessage, RaftStatus};
+use crate::{LogIndex, MemberId};
 
 /// How often a lasting fault is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A member is behind when a committed entry has waited this long. Clients give up by then.
+const BEHIND_AFTER: Duration = Duration::from_secs(5);
 
 /// Settings of StorageMonitor.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +58,8 @@ pub struct StorageMonitor {
     is_inspecting: bool,
     missing_since: Option<Instant>,
     forbidden_since: Option<Instant>,
+    /// A recent commit index, and when it was seen.
+    awaited_commit: Option<(LogIndex, Instant)>,
     decision: Decision,
     decision_logs: Throttle,
 }
@@ -79,6 +84,7 @@ impl StorageMonitor {
             is_inspecting: false,
             missing_since: None,
             forbidden_since: None,
+            awaited_commit: None,
             decision: Decision::Serve,
             decision_logs: Throttle::new(LOG_INTERVAL),
         };
@@ -128,6 +134,7 @@ impl StorageMonitor {
             has_damage: damage.is_some(),
             is_only_voter: raft.voters == 1 && !raft.is_learner,
             is_memory_scarce: self.edges.view.get().unsaved_bytes() >= self.scarce_memory_bytes,
+            is_behind: self.is_behind(&raft, now),
         });
         if decision == Decision::Exit {
             context.stop();
@@ -151,6 +158,12 @@ impl StorageMonitor {
                 self.edges.raft_requests.try_send(RaftMessage::SetDirectoryLost(refuses_writes));
         }
         self.log(decision, fault, now);
+    }
+
+    fn is_behind(&mut self, raft: &RaftStatus, now: Instant) -> bool {
+        self.awaited_commit.take_if(|(index, _)| *index <= raft.applied);
+        let (_, seen_at) = *self.awaited_commit.get_or_insert((raft.committed, now));
+        now - seen_at >= BEHIND_AFTER
     }
 
     fn directory(&mut self, fault: Option<&DirFault>, now: Instant) -> Directory {

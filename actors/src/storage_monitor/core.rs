@@ -28,6 +28,8 @@ pub(super) struct Findings {
     pub(super) is_only_voter: bool,
     /// Whether the values that no checkpoint has saved fill so much memory that writes slow down.
     pub(super) is_memory_scarce: bool,
+    /// Whether a committed entry has waited for seconds to be applied.
+    pub(super) is_behind: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +45,7 @@ pub(super) enum Decision {
 /// The first matching row decides. An actor that has stopped needs no row: the member always exits.
 pub(super) fn decide(findings: Findings) -> Decision {
     use Directory::{Forbidden, Intact, Missing, Replaced};
-    let Findings { directory, has_damage, is_only_voter, is_memory_scarce } = findings;
+    let Findings { directory, has_damage, is_only_voter, is_memory_scarce, is_behind } = findings;
     match directory {
         // The process may have the last copy of the data, so not even damage ends it.
         Missing(_) if is_only_voter => Decision::RefuseWrites,
@@ -55,7 +57,9 @@ pub(super) fn decide(findings: Findings) -> Decision {
         Forbidden(_) if is_only_voter && is_memory_scarce => Decision::RefuseWrites,
         // One of several voters cannot refuse what the others commit. It applies nothing more, and
         // as the leader it would let no lease begin or end.
-        Forbidden(time) if is_memory_scarce && time > FORBIDDEN_TIME_MIN => Decision::Exit,
+        Forbidden(time) if is_memory_scarce && is_behind && time > FORBIDDEN_TIME_MIN => {
+            Decision::Exit
+        }
         Forbidden(_) if is_memory_scarce => Decision::HandOver,
         // The open log still takes all writes, and a restart would fail.
         Forbidden(_) => Decision::Warn,
@@ -70,7 +74,13 @@ mod tests {
     /// The decisions for one of several voters, and for an only voter.
     fn decisions(directory: Directory, has_damage: bool, is_memory_scarce: bool) -> [Decision; 2] {
         [false, true].map(|is_only_voter| {
-            decide(Findings { directory, has_damage, is_only_voter, is_memory_scarce })
+            decide(Findings {
+                directory,
+                has_damage,
+                is_only_voter,
+                is_memory_scarce,
+                is_behind: true,
+            })
         })
     }
 
@@ -87,6 +97,18 @@ mod tests {
         assert_eq!(after(100_000, false), [Decision::Warn; 2]);
         assert_eq!(after(60, true), [Decision::HandOver, Decision::RefuseWrites]);
         assert_eq!(after(61, true), [Decision::Exit, Decision::RefuseWrites]);
+    }
+
+    #[test]
+    fn forbidden_member_that_applies_its_entries_does_not_exit() {
+        let findings = Findings {
+            directory: Directory::Forbidden(Duration::MAX),
+            has_damage: false,
+            is_only_voter: false,
+            is_memory_scarce: true,
+            is_behind: false,
+        };
+        assert_eq!(decide(findings), Decision::HandOver);
     }
 
     #[test]

@@ -157,6 +157,7 @@ func TestForbiddenDirectoriesEndNoMember(t *testing.T) {
 	for range 3 {
 		fillSegment(t, c.Leader(t))
 	}
+	harness.Matches(t, shell.Try(t, "castctl defrag").Stderr, "cannot defragment: permission denied")
 	shell.Run(t, "castctl put k v")
 	for _, s := range c.Members {
 		shell.Run(t, "chmod 700 "+s.DataDir())
@@ -190,6 +191,7 @@ func TestForbiddenLeaderThatAppliesNothingMoreExits(t *testing.T) {
 	s.WaitForLog(t, "to transfer leadership")
 	harness.Eventually(t, 3*time.Minute, "the member exits", func() error {
 		if !s.Exited() {
+			_, _ = client.Put(harness.Context(t, limit), "k", strings.Repeat("v", 10_000))
 			return harness.ErrNotYet
 		}
 		return nil

@@ -100,7 +100,8 @@ impl BlockFiles {
         Ok(files)
     }
 
-    pub(crate) fn disk(&self) -> &dyn Disk {
+    /// The disk that has the files.
+    pub fn disk(&self) -> &dyn Disk {
         self.disk.as_ref()
     }
 

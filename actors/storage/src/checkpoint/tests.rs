@@ -141,6 +141,19 @@ fn many_small_checkpoints_leave_few_files_and_blocks() {
 }
 
 #[test]
+fn defragmentation_right_after_a_compaction_frees_its_records() {
+    let mut store = filled(3000, 100);
+    for number in (0..3000).step_by(3) {
+        put(&mut store, number..number + 1, 100);
+    }
+    store.compact(&CompactionRequest { revision: store.revision(), physical: false }).unwrap();
+    store.defragment();
+    while !store.scrub(100).unwrap().done {}
+    let records: usize = job(1, &mut store).view.blocks().map(|entry| entry.block.len()).sum();
+    assert_eq!(records, 3000);
+}
+
+#[test]
 fn empty_directory_has_no_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let mut checkpoints = open(&dir.path().join("member/snap"));

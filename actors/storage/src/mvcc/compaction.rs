@@ -57,6 +57,8 @@ pub(super) struct Compaction {
     rewrites: BTreeSet<Revision>,
     /// Whether all of `rewrites` only merge tiny blocks, which no client has asked for.
     is_only_merging: bool,
+    /// Whether a defragmentation also waits for the records that are not marked dead yet.
+    rewrites_all_after_marking: bool,
     /// Whether a rewrite was skipped for lack of disk space. Reset when a defragmentation or a
     /// compaction begins.
     has_lacked_room: bool,
@@ -72,6 +74,7 @@ impl Default for Compaction {
             tombstones: VecDeque::new(),
             rewrites: BTreeSet::new(),
             is_only_merging: false,
+            rewrites_all_after_marking: false,
             has_lacked_room: false,
         }
     }
@@ -105,7 +108,8 @@ impl Compaction {
     }
 
     /// Schedules every block with dead records for a rewrite.
-    pub(super) fn rewrite_all(&mut self, log: &RevisionLog) {
+    pub(super) fn rewrite_all(&mut self, log: &RevisionLog, compact_revision: i64) {
+        self.rewrites_all_after_marking = self.must_mark(compact_revision);
         let blocks = log.blocks_from(Revision::ZERO).filter(|entry| entry.dead.is_some());
         self.rewrites.extend(blocks.map(|entry| entry.block.first()));
         self.is_only_merging = false;
@@ -156,6 +160,9 @@ impl Compaction {
     ) -> Result<ScrubProgress, Damage> {
         if self.must_mark(compact_revision) {
             self.mark(log, index, shortcuts, compact_revision, records_max);
+            if self.rewrites_all_after_marking && !self.must_mark(compact_revision) {
+                self.rewrite_all(log, compact_revision);
+            }
         } else {
             self.rewrite(log, records_max, room)?;
         }

@@ -502,7 +502,7 @@ impl Store {
     /// Schedules a rewrite of every block that has dead records. Later calls of [`Store::scrub`] do
     /// the rewriting.
     pub fn defragment(&mut self) {
-        self.compaction.rewrite_all(&self.log);
+        self.compaction.rewrite_all(&self.log, self.compact_revision);
     }
 
     /// Returns the counters of writes, and resets them.
