@@ -64,5 +64,5 @@ pub use peers::PeerError;
 pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
 pub use process::{StopReason, run};
 pub use purge::PurgeSchedule;
-pub(crate) use purge::purge_memory;
+pub(crate) use purge::{purge_memory, release_memory_across_threads};
 pub use tls::TlsError;

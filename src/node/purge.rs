@@ -1,5 +1,6 @@
 //! Returns freed memory to the operating system.
 
+use std::ffi::{c_int, c_long};
 use std::time::Duration;
 
 use crate::memory::limit_bytes;
@@ -11,6 +12,17 @@ use mimalloc as _;
 unsafe extern "C" {
     /// mimalloc's function for returning freed memory to the operating system.
     safe fn mi_collect(force: bool);
+    safe fn mi_option_set(option: c_int, value: c_long);
+}
+
+/// Lets the allocator release memory that one thread has allocated and another has freed, even if
+/// the first thread then stays idle. Otherwise an idle proxy would keep the memory of a fleet that
+/// has left, and would take that memory for used.
+pub(crate) fn release_memory_across_threads() {
+    /// `mi_option_page_reclaim_on_free`, for which mimalloc's Rust crates have no constant.
+    const PAGE_RECLAIM_ON_FREE: c_int = 35;
+    const NEVER: c_long = -1;
+    mi_option_set(PAGE_RECLAIM_ON_FREE, NEVER);
 }
 
 /// Schedules purges, in which the allocator returns freed memory to the operating system.

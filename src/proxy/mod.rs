@@ -117,6 +117,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     let open_files = castd_common::os::raise_open_files_limit();
+    crate::node::release_memory_across_threads();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return cli::finish(Err(Failure::from(error))),
@@ -129,7 +130,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             }
         }
     });
-    runtime.shutdown_background();
+    // A shutdown could drop a stream before its connection. That cancels the stream, and Go's client
+    // does not resume a cancelled watch.
+    std::mem::forget(runtime);
     cli::finish(result)
 }
 

@@ -11,7 +11,9 @@ use prometheus::Registry;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 
+use super::backlogs::{Backlog, Backlogs};
 use super::client_hosts::ClientHosts;
+use super::client_limit::{CHECK_PAUSE_MAX, Overload, process_bytes};
 use super::connection::{self, ConnectionContext, Handler};
 use super::connection_limits::{ConnectionLimiters, ConnectionPermit};
 use super::listeners::{BoundListener, ListenerSocket, Role, Security};
@@ -24,9 +26,6 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long to wait before accepting again after `accept` has failed.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// How often the limit of client connections follows the memory that is in use.
-const MEMORY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A thread that serves connections.
 pub(super) struct Worker<H> {
@@ -42,6 +41,7 @@ pub(super) struct Acceptor<H> {
     accepts_clients: watch::Receiver<bool>,
     limiters: ConnectionLimiters,
     hosts: ClientHosts,
+    backlogs: Backlogs,
     limit: ClientLimit,
     /// Each connection of a client or a metrics scraper holds a clone of this sender. A shutdown
     /// waits until all clones are dropped.
@@ -66,6 +66,7 @@ impl<H: Handler> Acceptor<H> {
         let permits = Arc::clone(&options.client_permits);
         let acceptor = Arc::new(Self {
             hosts,
+            backlogs: Backlogs::default(),
             limit,
             workers,
             phase: phase.subscribe(),
@@ -100,16 +101,29 @@ impl<H: Handler> Acceptor<H> {
     }
 
     /// Lowers the limit of client connections while the memory is short, until the shutdown begins.
+    /// Closes the connections of slow clients before the memory runs out.
     pub(super) async fn follow_memory(self: Arc<Self>) {
         let highest = self.limit.at_start().connections;
         let guaranteed = self.limit.guaranteed();
         let mut withheld = 0;
+        let mut overload = Overload::new(self.limit);
+        let mut pause = CHECK_PAUSE_MAX;
+        let mut warnings = Throttle::new(WARN_INTERVAL);
         while guaranteed < highest && *self.phase.borrow() == Phase::Serving {
-            tokio::time::sleep(MEMORY_INTERVAL).await;
+            tokio::time::sleep(pause).await;
             let open = self.hosts.open();
             // Reading the memory takes time, and a few connections need no such check.
-            let max =
-                if open < guaranteed / 2 { highest } else { self.limit.now(open).connections };
+            let used_bytes = if open < guaranteed / 2 { 0 } else { process_bytes() };
+            pause = self.limit.check_pause(open, used_bytes);
+            let now = Instant::now();
+            let close = |count| self.backlogs.close_slowest(count, now);
+            if overload.relieve(open, used_bytes, close) && warnings.pass(now) {
+                tracing::warn!(
+                    connections = open,
+                    "the memory is nearly full: closing the connections of clients that do not read"
+                );
+            }
+            let max = self.limit.with_usage(open, used_bytes).connections;
             withheld = self.limiters.of(Role::Client).withhold(withheld, highest - max);
         }
     }
@@ -194,22 +208,24 @@ impl<H: Handler> Acceptor<H> {
         let host = remote.map(|address| address.ip());
         // Counts the connection for its client's host until `counted` is dropped.
         let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
+        let backlog = Arc::new(Backlog::default());
+        let registration = role.is_for_clients().then(|| self.backlogs.register(&backlog));
         let start = move || {
             let Ok(socket) = S::attach(socket) else { return };
+            let tracked = Arc::clone(&backlog);
             // `tokio::spawn` runs the connection as a plain tokio task, outside the arbiter's
             // `LocalSet`.
-            tokio::spawn(async move {
+            let task = tokio::spawn(async move {
                 // The future is boxed, so that its memory is freed after the handshake. Unboxed, it
                 // would stay part of this task for as long as the connection is open.
-                let accepted = Box::pin(connection::negotiate(
-                    socket, security, role, remote, &context, &permit,
-                ))
-                .await;
-                if let Some((socket, certificate)) = accepted {
-                    connection::serve(socket, remote, certificate, role, context, permit).await;
-                }
-                drop((shutdown_guard, counted));
+                let negotiating =
+                    connection::negotiate(socket, security, role, remote, &context, &permit);
+                let Some((socket, common_name)) = Box::pin(negotiating).await else { return };
+                connection::serve(socket, remote, common_name, role, context, permit, tracked)
+                    .await;
+                drop((shutdown_guard, counted, registration));
             });
+            backlog.set_task(task.abort_handle());
         };
         match &worker.arbiter {
             Some(arbiter) => _ = arbiter.spawn_fn(start),

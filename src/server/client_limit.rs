@@ -5,6 +5,7 @@
 //! follows the memory that the process uses, and is lower when less is free.
 
 use std::fmt;
+use std::time::Duration;
 
 use super::options::{ConnectionLimits, Endpoint, ServerOptions};
 use crate::memory;
@@ -21,12 +22,20 @@ const PROXY_BYTES: u64 = 6 << 10;
 /// What TLS adds.
 const TLS_BYTES: u64 = 6 << 10;
 /// The kernel's memory for a socket, which a control group counts too.
-const SOCKET_BYTES: u64 = 2 << 10;
+const SOCKET_BYTES: u64 = 4 << 10;
 /// The memory limit divided by this number stays free for requests and events.
-const RESERVE_DIVISOR: u64 = 10;
+const RESERVE_DIVISOR: u64 = 7;
 /// Connections may always take the memory limit divided by this number. So a member whose memory is
 /// full of keys still accepts the client that deletes them.
 const GUARANTEED_DIVISOR: u64 = 8;
+/// When less than the memory limit divided by this number is free, slow clients are disconnected.
+const SLOW_CLIENTS_DIVISOR: u64 = 11;
+
+/// The time between two checks of the memory.
+const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
+pub(super) const CHECK_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// How fast events for clients that do not read can fill the memory.
+const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
 /// What limits the client connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +79,9 @@ pub(crate) struct ClientLimit {
 }
 
 impl ClientLimit {
+    /// The least memory of a connection to the proxy.
+    pub(crate) const PROXY_CONNECTION_BYTES: u64 = CONNECTION_BYTES + PROXY_BYTES + SOCKET_BYTES;
+
     /// `by_files` is the limit that follows from the open files.
     fn new(by_files: usize, is_tls: bool) -> Self {
         let tls_bytes = if is_tls { TLS_BYTES } else { 0 };
@@ -106,7 +118,16 @@ impl ClientLimit {
         (self.memory_bytes / GUARANTEED_DIVISOR / self.connection_bytes) as usize
     }
 
-    fn with_usage(self, open: usize, process_bytes: u64) -> CurrentLimit {
+    /// The time until the memory must be checked again.
+    pub(super) fn check_pause(self, open: usize, process_bytes: u64) -> Duration {
+        if open < self.guaranteed() / 2 {
+            return CHECK_PAUSE_MAX;
+        }
+        let until_full_ms = self.memory_bytes.saturating_sub(process_bytes) / GROWTH_BYTES_PER_MS;
+        Duration::from_millis(until_full_ms).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX)
+    }
+
+    pub(super) fn with_usage(self, open: usize, process_bytes: u64) -> CurrentLimit {
         let open = open as u64;
         // The memory that is used beyond the least memory of the open connections.
         let other_bytes = (process_bytes + open * SOCKET_BYTES)
@@ -126,7 +147,45 @@ impl ClientLimit {
     }
 }
 
-fn process_bytes() -> u64 {
+/// Decides how many slow clients are disconnected. Only growth counts, because freed memory may stay
+/// with the process, and is then used again.
+pub(super) struct Overload {
+    limit: ClientLimit,
+    /// The part of the excess for which connections were closed already.
+    relieved_bytes: u64,
+}
+
+impl Overload {
+    pub(super) fn new(limit: ClientLimit) -> Self {
+        Self { limit, relieved_bytes: 0 }
+    }
+
+    /// `close` gets a number of connections, and returns how many it has closed. Returns whether any
+    /// were closed.
+    pub(super) fn relieve(
+        &mut self,
+        open: usize,
+        process_bytes: u64,
+        close: impl FnOnce(usize) -> usize,
+    ) -> bool {
+        let ClientLimit { memory_bytes, connection_bytes, .. } = self.limit;
+        let free_bytes = memory_bytes.saturating_sub(process_bytes + open as u64 * SOCKET_BYTES);
+        let excess_bytes = (memory_bytes / SLOW_CLIENTS_DIVISOR).saturating_sub(free_bytes);
+        self.relieved_bytes = self.relieved_bytes.min(excess_bytes);
+        // The remaining slow clients go on growing, so a connection counts only for a part.
+        let relief_bytes = connection_bytes / 3;
+        let needed = ((excess_bytes - self.relieved_bytes) / relief_bytes) as usize;
+        let count = needed.min(open.saturating_sub(self.limit.guaranteed()));
+        if count == 0 {
+            return false;
+        }
+        let closed = close(count);
+        self.relieved_bytes += closed as u64 * relief_bytes;
+        closed > 0
+    }
+}
+
+pub(super) fn process_bytes() -> u64 {
     Memory::now().map_or(0, |memory| memory.anonymous)
 }
 
@@ -156,13 +215,25 @@ mod tests {
     #[test]
     fn fleet_that_leaves_a_fifth_of_the_memory_is_accepted() {
         for memory_mib in [64, 256, 1024] {
-            for (keys_share, connection_kib) in [(0.0, 27), (0.0, 52), (0.4, 27), (0.4, 100)] {
+            for (keys_share, connection_kib) in [(0.0, 31), (0.0, 56), (0.4, 31), (0.4, 100)] {
                 let fleet_bytes = ((0.8 - keys_share) * (memory_mib * MIB) as f64) as u64;
                 let fleet = (fleet_bytes - PROGRAM_BYTES) as usize / (connection_kib << 10);
-                let current = limit(60_000, memory_mib).with_usage(fleet, memory_mib * MIB / 5 * 4);
+                let process_bytes = memory_mib * MIB / 5 * 4 - fleet as u64 * SOCKET_BYTES;
+                let current = limit(60_000, memory_mib).with_usage(fleet, process_bytes);
                 assert!(current.connections > fleet, "{fleet} in {memory_mib} MiB: {current}");
             }
         }
+    }
+
+    #[test]
+    fn clients_are_disconnected_only_from_a_crowd_whose_full_memory_grows() {
+        let mut overload = Overload::new(limit(60_000, 256));
+        let mut closes = |open, used_mib| overload.relieve(open, used_mib * MIB, |count| count);
+        assert!(!closes(500, 250), "the keys fill the memory");
+        assert!(!closes(6000, 207), "a fleet above its limit");
+        assert!(closes(6000, 212));
+        assert!(!closes(6000, 212), "the freed memory has stayed with the process");
+        assert!(closes(6000, 213));
     }
 
     #[test]

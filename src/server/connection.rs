@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use castd_actors::peer_transport::http2::{self, SilenceLimits};
 use castd_actors::peer_transport::{ASK_PATH, PeerSettings, SILENCE_TIMEOUT};
-use castd_tls::Certificate;
+use futures::TryFutureExt;
 use http::{Request, Response};
 use http_body_util::Either;
 use hyper::body::Incoming;
@@ -21,6 +21,7 @@ use hyper_util::server::conn::auto;
 use tokio::sync::{Notify, watch};
 use tonic::body::Body;
 
+use super::backlogs::{Backlog, TrackedBody};
 use super::connection_limits::ConnectionPermit;
 use super::listeners::{Role, Security};
 use super::options::ServerOptions;
@@ -250,8 +251,8 @@ fn last_phase(role: Role) -> Phase {
 }
 
 /// Performs the TLS handshake, if the connection uses TLS. On a listener that allows both TLS and
-/// plain text, the client's first bytes decide. Returns the socket and the client's certificate, if
-/// any. Returns `None` if the handshake fails or times out.
+/// plain text, the client's first bytes decide. Returns the socket and the common name of the
+/// client's certificate, if any. Returns `None` if the handshake fails or times out.
 pub(super) async fn negotiate<H: Handler>(
     socket: Socket,
     security: Security,
@@ -259,7 +260,7 @@ pub(super) async fn negotiate<H: Handler>(
     remote: Option<SocketAddr>,
     context: &ConnectionContext<H>,
     permit: &ConnectionPermit,
-) -> Option<(Socket, Option<Certificate>)> {
+) -> Option<(Socket, Option<String>)> {
     let timeout = |limit| setup_timeout(limit, role, context, permit);
     let tls = match security {
         Security::Plain => None,
@@ -273,10 +274,10 @@ pub(super) async fn negotiate<H: Handler>(
             () = timeout(header_timeout(role)) => return None,
         },
     };
-    match tls {
-        Some(tls) => tls.accept(role, socket, remote, || timeout(HANDSHAKE_TIMEOUT)).await,
-        None => Some((socket, None)),
-    }
+    let Some(tls) = tls else { return Some((socket, None)) };
+    let (socket, certificate) =
+        tls.accept(role, socket, remote, || timeout(HANDSHAKE_TIMEOUT)).await?;
+    Some((socket, certificate.map(|certificate| certificate.common_name)))
 }
 
 /// Resolves when the server must stop waiting for a new connection to finish its setup. That is
@@ -313,15 +314,15 @@ enum EndReason {
 pub(super) async fn serve<H: Handler>(
     socket: Socket,
     remote: Option<SocketAddr>,
-    certificate: Option<Certificate>,
+    common_name: Option<String>,
     role: Role,
     shared: Arc<ConnectionContext<H>>,
     permit: ConnectionPermit,
+    backlog: Arc<Backlog>,
 ) {
     let mut phase = shared.phase.clone();
     let mut shutdown_phase = shared.phase.clone();
     let handler = Arc::clone(&shared.handler);
-    let common_name = certificate.map(|certificate| certificate.common_name);
     let websocket = WebSocketTask::default();
     let transport = Transport::new(SendWindow::of(&socket));
     let state = handler.connect(remote, common_name);
@@ -343,7 +344,9 @@ pub(super) async fn serve<H: Handler>(
         {
             lease_request.notify_one();
         }
-        handler.respond(&connection, request)
+        let backlog = Arc::clone(&backlog);
+        let track = |response: HandlerResponse| response.map(|body| TrackedBody { body, backlog });
+        handler.respond(&connection, request).map_ok(track)
     });
     let timeout = preface_timeout(header_timeout(role), permit.wanted());
     let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };

@@ -9,6 +9,7 @@
 
 mod accept;
 mod authority;
+mod backlogs;
 mod client_hosts;
 mod client_limit;
 mod coalescing;

@@ -51,6 +51,13 @@ impl ChunkSize {
         }
     }
 
+    fn zero_copy_bytes_min(self) -> usize {
+        match self {
+            Self::Usual => ZERO_COPY_BYTES_MIN,
+            Self::Small => SMALL_CHUNK_BYTES / 2,
+        }
+    }
+
     /// The size at which a read of events ends with the current revision.
     pub(super) fn read_bytes(self, usual: usize) -> usize {
         match self {
@@ -385,7 +392,7 @@ impl ChunkBuilder {
     /// the chunk. Reserves nothing for large events, because they are not copied into the buffer.
     pub(super) fn reserve(&mut self, events: &EncodedEvents, layout: &Layout, watchers: usize) {
         let bytes_per_watcher = events.size_bytes(layout);
-        if events.bytes.len() < ZERO_COPY_BYTES_MIN {
+        if events.bytes.len() < self.size.zero_copy_bytes_min() {
             let needed_bytes = bytes_per_watcher.saturating_mul(watchers);
             let free_bytes = self.size.bytes().saturating_sub(self.size_bytes);
             // Allow for at least one watcher, even if the chunk is full.
@@ -494,7 +501,7 @@ impl ChunkBuilder {
         if has_more_fragments {
             self.buffer.put_slice(&[FRAGMENT_TAG, 1]);
         }
-        if range.len() < ZERO_COPY_BYTES_MIN {
+        if range.len() < self.size.zero_copy_bytes_min() {
             self.buffer.put_slice(&events[range]);
         } else {
             // Finish the current buffer, and add the events as a separate part without a copy.

@@ -81,6 +81,7 @@ mod login;
 mod messages;
 mod namespace;
 mod options;
+mod postponed;
 mod progress;
 #[doc(hidden)]
 pub mod relay;

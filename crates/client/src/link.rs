@@ -107,9 +107,17 @@ impl Link {
         self.is_replaced.store(true, Ordering::Relaxed);
     }
 
-    /// Another link to the same endpoint, whose streams have a flow control window of this size.
-    pub(crate) fn for_streams(&self, window_bytes: usize) -> Arc<Self> {
-        let settings = (*self.settings).clone().initial_stream_window_size(window_bytes as u32);
+    /// Another link to the same endpoint, with flow control windows of these sizes.
+    pub(crate) fn for_streams(
+        &self,
+        stream_bytes: usize,
+        connection_bytes: Option<usize>,
+    ) -> Arc<Self> {
+        let connection_bytes = connection_bytes.map_or(CONNECTION_WINDOW, |bytes| bytes as u32);
+        let settings = (*self.settings)
+            .clone()
+            .initial_stream_window_size(stream_bytes as u32)
+            .initial_connection_window_size(connection_bytes);
         let endpoint = Arc::clone(&self.endpoint);
         Arc::new(Self {
             // A successor is for calls.

@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 use tower::{ServiceExt, service_fn};
 
 use crate::codec::SmallCodec;
+use crate::postponed::Postponed;
 use crate::relay::{Gate, UNGATED_BYTES_MAX};
 use crate::route::Route;
 use crate::status::{NO_STATUS, UNEXPECTED_END};
@@ -42,6 +43,8 @@ struct Reader {
     max_bytes: usize,
     gate: Option<Arc<dyn Gate>>,
     admission: Option<BoxFuture<'static, Result<(), Status>>>,
+    /// The gate's error, while the start of the refused message is read.
+    refusal: Option<Box<Status>>,
 }
 
 struct Input {
@@ -90,6 +93,7 @@ impl Messages {
             max_bytes: route.link.max_response_bytes,
             gate: route.metadata.gate.clone(),
             admission: None,
+            refusal: None,
         };
         Ok((headers, Self { reader: Mutex::new(Some(reader)) }))
     }
@@ -113,20 +117,40 @@ impl Reader {
             return if self.prefix.is_empty() { Ok(None) } else { Err(truncated()) };
         }
         let size_bytes = self.size_bytes()?;
-        if self.message.capacity() < size_bytes {
-            if let Some(gate) = &self.gate
-                && size_bytes > UNGATED_BYTES_MAX
-            {
-                self.admission.get_or_insert_with(|| Arc::clone(gate).admit(size_bytes)).await?;
-                self.admission = None;
+        if self.refusal.is_none() && self.message.capacity() < size_bytes {
+            match self.admit(size_bytes).await {
+                Ok(()) => self.message.reserve_exact(size_bytes),
+                Err(status) if status.code() == Code::Unavailable => {
+                    self.refusal = Some(Box::new(status))
+                }
+                Err(status) => return Err(status),
             }
-            self.message.reserve_exact(size_bytes);
+        }
+        if let Some(refusal) = &self.refusal {
+            self.input.fill(&mut self.message, UNGATED_BYTES_MAX).await?;
+            let mut status = Status::clone(refusal);
+            status.set_source(Arc::new(Postponed { start: std::mem::take(&mut self.message) }));
+            return Err(status);
         }
         if !self.input.fill(&mut self.message, size_bytes).await? {
             return Err(truncated());
         }
+        if let Some(gate) = &self.gate {
+            gate.check(&self.message)?;
+        }
         self.prefix.clear();
         Ok(Some(std::mem::take(&mut self.message).into()))
+    }
+
+    async fn admit(&mut self, size_bytes: usize) -> Result<(), Status> {
+        let Some(gate) = &self.gate else { return Ok(()) };
+        if size_bytes <= UNGATED_BYTES_MAX {
+            return Ok(());
+        }
+        let admitted =
+            self.admission.get_or_insert_with(|| Arc::clone(gate).admit(size_bytes)).await;
+        self.admission = None;
+        admitted
     }
 
     /// The size in the prefix. The errors are those of tonic.

@@ -23,6 +23,7 @@ use crate::status::{
     NO_API, has_no_leader, is_broken_stream, is_connection_lost, is_for_another_member,
     is_quarantined,
 };
+use crate::stream_links::Purpose;
 use crate::{Rpc, connect_error};
 
 /// A member counts as silent if it sends nothing for this long after a probe.
@@ -77,8 +78,8 @@ impl Route {
 
     pub(crate) async fn unary<R: Rpc>(self, message: R) -> Result<R::Response, Status> {
         let size_bytes = message.encoded_len();
-        let response = if self.metadata.gate.is_some() {
-            self.call_through_gate(message).await
+        let response = if let Some(gate) = &self.metadata.gate {
+            self.call_through_gate(gate.as_ref(), message).await
         } else {
             let codec = SmallCodec::<R, R::Response>::default();
             let path = PathAndQuery::from_static(R::PATH);
@@ -95,8 +96,16 @@ impl Route {
         }
     }
 
-    async fn call_through_gate<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
-        let (_, mut messages) = Messages::open(self, R::PATH, stream::iter([message])).await?;
+    async fn call_through_gate<R: Rpc>(
+        &self,
+        gate: &dyn Gate,
+        message: R,
+    ) -> Result<R::Response, Status> {
+        let apart = gate
+            .needs_small_window()
+            .then(|| self.apart_at_once(Purpose::Call, gate.windows_bytes()));
+        let route = apart.as_ref().map_or(self, |(route, _permit)| route);
+        let (_, mut messages) = Messages::open(route, R::PATH, stream::iter([message])).await?;
         let response = messages.next().await?;
         // The status follows the message.
         messages.next::<()>().await?;

@@ -17,7 +17,7 @@ use crate::progress::{Progress, Server, is_progress};
 use crate::retry::{after, by_deadline};
 use crate::route::Route;
 use crate::rpc::CallKind;
-use crate::stream_links::StreamPermit;
+use crate::stream_links::{Purpose, StreamPermit};
 use crate::{Client, Error, Result, is_connection_lost};
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
@@ -56,7 +56,9 @@ impl WatchStream {
             let Some(gate) = &client.gate else {
                 return Self::open_at(client, route, request.clone()).await;
             };
-            let (route, mut permit) = route.apart(gate.windows_bytes()).await?;
+            let purpose =
+                if gate.needs_small_window() { Purpose::Watch } else { Purpose::PromptWatch };
+            let (route, mut permit) = route.apart(purpose, gate.windows_bytes()).await?;
             if !client.needs_leader {
                 permit.supervise(client, &route);
             }
@@ -82,7 +84,7 @@ impl WatchStream {
                     ..Self::open_at(client, route, request.clone()).await?
                 });
             }
-            let (route, permit) = route.apart(usize::MAX).await?;
+            let (route, permit) = route.apart(Purpose::Watch, usize::MAX).await?;
             Ok(Self {
                 permit: Some(permit),
                 ..Self::open_at(client, route, request.clone()).await?

@@ -11,16 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::unsent::UnsentBytes;
-use castd_client::relay::{self, UNGATED_BYTES_MAX};
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use parking_lot::Mutex;
-use tokio::sync::watch;
-use tonic::{Code, Status};
+use castd_client::relay::{SharedWindow, UNGATED_BYTES_MAX, WINDOW_BYTES_MAX};
+use futures::future::OptionFuture;
+use tokio::sync::{Semaphore, watch};
 
+use crate::server::ClientLimit;
 use crate::services::budget::{MemoryPool, Reservation};
 
 const MIB: u64 = 1 << 20;
+
+/// Large responses up to each of these sizes have a reserve, one for calls and one for watches. So a
+/// response waits only behind responses of its own source, and of a similar size.
+const RESERVE_CLASSES_BYTES: [usize; 2] = [256 << 10, 4 << 20];
 
 /// A client counts as slow when a response has waited this long for it.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
@@ -36,8 +38,39 @@ pub(super) struct Budget {
     pub(super) cache_bytes: u64,
     /// For the requests that the proxy has decompressed.
     pub(super) upload_bytes: u64,
-    /// A response is in memory twice while it is encoded again.
-    response_bytes_max: u64,
+    /// Has a permit for each further write that may wait with a large window.
+    pub(super) write_windows: Arc<Semaphore>,
+    /// The same for watches.
+    pub(super) watch_windows: Semaphore,
+    pub(super) room: Arc<Room>,
+}
+
+/// The memory that the client connections leave.
+#[derive(Debug)]
+pub(super) struct Room {
+    memory_bytes: u64,
+    connections: ConnectionCount,
+}
+
+/// Each client connection holds a clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionCount(Arc<()>);
+
+impl Room {
+    pub(super) fn count_connection(&self) -> ConnectionCount {
+        self.connections.clone()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        let connections = Arc::strong_count(&self.connections.0) as u64 - 1;
+        let used_bytes = connections * ClientLimit::PROXY_CONNECTION_BYTES;
+        self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
+    }
+
+    /// What a response counts in a budget. So a share of the memory limit acts as a share of the room.
+    pub(super) fn weigh(&self, bytes: usize) -> usize {
+        (bytes as f64 * (self.memory_bytes as f64 / self.bytes() as f64)) as usize
+    }
 }
 
 impl Budget {
@@ -45,14 +78,25 @@ impl Budget {
     pub(super) fn new(memory_bytes: Option<u64>) -> Arc<Self> {
         let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
         let share = |divisor: u64, max_mib: u64| (memory_bytes / divisor).min(max_mib * MIB);
+        let room = Arc::new(Room { memory_bytes, connections: ConnectionCount::default() });
+        let mut large = Pool::new(share(6, 1024), &room);
+        for source in [Source::Call, Source::Watch] {
+            for response_bytes_max in RESERVE_CLASSES_BYTES {
+                let memory = MemoryPool::new(share(128, 32));
+                large.reserves.push(Reserve { source, response_bytes_max, memory });
+            }
+        }
+        let windows_bytes = share(8, 1024) as usize;
         Arc::new(Self {
-            small: Pool::new(share(32, 64)),
-            large: Pool::new(share(16, 128)),
+            small: Pool::new(share(16, 256), &room),
+            large,
             unsent: UnsentBytes::new(share(8, 256)),
-            windows_bytes: share(8, 1024) as usize,
+            windows_bytes,
             cache_bytes: share(16, 64),
             upload_bytes: share(8, 128),
-            response_bytes_max: memory_bytes / 3,
+            write_windows: Arc::new(Semaphore::new(windows_bytes / 2 / WINDOW_BYTES_MAX)),
+            watch_windows: Semaphore::new(SharedWindow::new(windows_bytes).waiting_max()),
+            room,
         })
     }
 
@@ -77,26 +121,70 @@ impl Size {
     }
 }
 
+/// What a response answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    Call,
+    Watch,
+}
+
 /// Memory whose holders learn when others wait for it.
 #[derive(Debug)]
 pub(super) struct Pool {
     memory: MemoryPool,
+    reserves: Vec<Reserve>,
+    room: Arc<Room>,
     /// Number of reservations that wait.
     waiting: watch::Sender<usize>,
 }
 
+/// Memory for some responses, while the rest of their pool is used up.
+#[derive(Debug)]
+struct Reserve {
+    source: Source,
+    response_bytes_max: usize,
+    memory: MemoryPool,
+}
+
 impl Pool {
-    fn new(bytes: u64) -> Self {
-        Self { memory: MemoryPool::new(bytes), waiting: watch::Sender::new(0) }
+    fn new(bytes: u64, room: &Arc<Room>) -> Self {
+        Self {
+            memory: MemoryPool::new(bytes),
+            reserves: Vec::new(),
+            room: Arc::clone(room),
+            waiting: watch::Sender::new(0),
+        }
     }
 
-    pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
-        if let Some(reservation) = self.memory.try_reserve(bytes) {
-            return reservation;
+    fn reserve_for(&self, source: Source, bytes: usize) -> Option<&MemoryPool> {
+        let fits =
+            |reserve: &&Reserve| reserve.source == source && bytes <= reserve.response_bytes_max;
+        self.reserves.iter().find(fits).map(|reserve| &reserve.memory)
+    }
+
+    pub(super) fn try_take(&self, source: Source, bytes: usize) -> Option<Reservation> {
+        let weight = self.room.weigh(bytes);
+        let from_reserve = || self.reserve_for(source, bytes)?.try_reserve(weight);
+        self.memory.try_reserve(weight).or_else(from_reserve)
+    }
+
+    pub(super) async fn take(&self, source: Source, bytes: usize) -> Reservation {
+        match self.try_take(source, bytes) {
+            Some(reservation) => reservation,
+            None => Box::pin(self.wait_for(source, bytes)).await,
         }
+    }
+
+    async fn wait_for(&self, source: Source, bytes: usize) -> Reservation {
         self.waiting.send_modify(|waiting| *waiting += 1);
         let _waiting = Waiting(self);
-        Box::pin(self.memory.reserve(bytes)).await
+        let weight = self.room.weigh(bytes);
+        let from_reserve = self.reserve_for(source, bytes).map(|memory| memory.reserve(weight));
+        tokio::select! {
+            biased;
+            reservation = self.memory.reserve(weight) => reservation,
+            Some(reservation) = OptionFuture::from(from_reserve) => reservation,
+        }
     }
 
     /// Resolves when a reservation waits.
@@ -118,93 +206,26 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Reserves the memory for the large responses of one call or one watch, before they are read.
-#[derive(Debug)]
-pub(super) struct Gate {
-    budget: Arc<Budget>,
-    /// Whether the call ends instead of waiting for memory. The member could otherwise fill the
-    /// large flow control window of each waiting call.
-    refuses: bool,
-    state: Mutex<GateState>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-#[derive(Debug, Default)]
-struct GateState {
-    reservation: Option<Reservation>,
-    /// Responses up to this size need no further reservation.
-    covered_bytes: usize,
-    refused_bytes: Option<usize>,
-}
-
-impl Gate {
-    pub(super) fn waiting(budget: &Arc<Budget>) -> Arc<Self> {
-        Arc::new(Self { budget: Arc::clone(budget), refuses: false, state: Mutex::default() })
+    #[test]
+    fn connections_shrink_the_pools_until_they_end() {
+        let budget = Budget::new(Some(256 * MIB));
+        let fits = || budget.pool(Size::Large).try_take(Source::Call, 20 << 20).is_some();
+        let fleet = vec![budget.room.count_connection(); 5000];
+        assert!(!fits());
+        drop(fleet);
+        assert!(fits());
     }
 
-    /// For a request that can be repeated; see [`Self::repeat`].
-    pub(super) fn refusing(budget: &Arc<Budget>) -> Arc<Self> {
-        Arc::new(Self { budget: Arc::clone(budget), refuses: true, state: Mutex::default() })
-    }
-
-    /// Reserves `bytes`, and then admits each response up to `covered_bytes` without waiting.
-    pub(super) async fn prepay(&self, bytes: usize, covered_bytes: usize) {
-        drop(self.take());
-        let reservation = Some(self.budget.large.reserve(bytes).await);
-        *self.state.lock() = GateState { reservation, covered_bytes, refused_bytes: None };
-    }
-
-    /// The memory of the last response, if it was large.
-    pub(super) fn take(&self) -> Option<Reservation> {
-        std::mem::take(&mut *self.state.lock()).reservation
-    }
-
-    /// Runs `call`. If the gate has refused its response, waits for the memory and runs it again.
-    pub(super) async fn repeat<T, F: Future<Output = Result<T, Status>>>(
-        &self,
-        call: impl Fn() -> F,
-    ) -> Result<T, Status> {
-        loop {
-            let result = call().await;
-            let refused_bytes = self.state.lock().refused_bytes.take();
-            match refused_bytes {
-                // The response may grow meanwhile.
-                Some(bytes) if result.is_err() => self.prepay(bytes, bytes + bytes / 4).await,
-                _ => return result,
-            }
-        }
-    }
-
-    async fn admit(self: Arc<Self>, size_bytes: usize) -> Result<(), Status> {
-        if size_bytes as u64 > self.budget.response_bytes_max {
-            let text = format!(
-                "grpc: received message larger than max ({size_bytes} vs. {}), which is a third of the proxy's memory",
-                self.budget.response_bytes_max
-            );
-            return Err(Status::resource_exhausted(text));
-        }
-        if size_bytes <= self.state.lock().covered_bytes {
-            return Ok(());
-        }
-        if !self.refuses {
-            self.prepay(size_bytes, 0).await;
-            return Ok(());
-        }
-        let reservation = self.budget.large.memory.try_reserve(size_bytes);
-        let refused_bytes = reservation.is_none().then_some(size_bytes);
-        *self.state.lock() = GateState { reservation, covered_bytes: 0, refused_bytes };
-        match refused_bytes {
-            None => Ok(()),
-            Some(_) => Err(Status::new(Code::Aborted, "castd: the response waits for memory")),
-        }
-    }
-}
-
-impl relay::Gate for Gate {
-    fn admit(self: Arc<Self>, size_bytes: usize) -> BoxFuture<'static, Result<(), Status>> {
-        Self::admit(self, size_bytes).boxed()
-    }
-
-    fn windows_bytes(&self) -> usize {
-        self.budget.windows_bytes
+    #[test]
+    fn crowd_of_large_events_leaves_room_for_calls_and_for_smaller_events() {
+        let budget = Budget::new(Some(256 * MIB));
+        let take = |source, bytes| budget.pool(Size::Large).try_take(source, bytes);
+        let _crowd = Vec::from_iter(std::iter::from_fn(|| take(Source::Watch, 257 << 10)));
+        assert!(take(Source::Watch, 256 << 10).is_some());
+        assert!(take(Source::Call, 1 << 20).is_some());
     }
 }

@@ -7,7 +7,7 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use tonic::metadata::AsciiMetadataValue;
 
-use super::budget::Gate;
+use super::gate::Gate;
 use crate::api::grpc::requires_leader;
 
 /// A client's auth token, and whether the client requires a leader (etcd's `hasleader` metadata).
@@ -24,6 +24,10 @@ impl Caller {
         let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION));
         let token = token.and_then(|value| value.as_bytes().try_into().ok());
         Self { token, needs_leader: requires_leader(headers) }
+    }
+
+    pub(super) fn has_token(&self) -> bool {
+        self.token.is_some()
     }
 
     /// Returns a copy of the proxy's etcd client that adds this caller's metadata to each request.

@@ -11,12 +11,12 @@ use http::HeaderMap;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use tokio::sync::mpsc::{self, Permit};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::budget::{Budget, SLOW_AFTER, Size};
+use super::budget::{Budget, Size, Source};
 use crate::services::budget::Reservation;
 
 /// Capacity of the channel to a client's connection.
@@ -25,8 +25,8 @@ const CHUNKS_MAX: usize = 2;
 /// The size of what a connection gets at once while there is no room for unsent bytes.
 pub(super) const SMALL_CHUNK_BYTES: usize = 4 << 10;
 
-/// A client that reads steadily keeps a response this long while other responses wait.
-const TURN: Duration = Duration::from_secs(1);
+/// A large response is kept until its client has taken nothing for this long.
+const KEPT_TIME: Duration = Duration::from_secs(1);
 
 /// Carries the bytes of a response body, and then its status.
 pub(super) type Sender = mpsc::Sender<Result<Bytes, Status>>;
@@ -67,7 +67,7 @@ impl Encoded {
         let size = if large.is_some() { Size::Large } else { Size::Small };
         let memory = match large {
             Some(memory) => memory,
-            None => budget.pool(size).reserve(bytes.len() + OVERHEAD_BYTES).await,
+            None => budget.pool(size).take(Source::Watch, bytes.len() + OVERHEAD_BYTES).await,
         };
         Self { bytes, size, unsent: OnceLock::new(), memory: Arc::new(memory) }
     }
@@ -89,7 +89,7 @@ impl Encoded {
     pub(super) fn for_connection(&self, budget: &Budget) -> Option<Bytes> {
         let fits =
             self.size == Size::Small || self.unsent.get().is_some() || budget.unsent.has_room();
-        let count = || budget.unsent.count(self.bytes.len(), self.bytes.clone());
+        let count = || budget.unsent.count(budget.room.weigh(self.bytes.len()), self.bytes.clone());
         fits.then(|| self.unsent.get_or_init(count).clone())
     }
 }
@@ -98,7 +98,7 @@ impl Encoded {
 pub(super) type Refetch =
     Box<dyn Fn() -> BoxFuture<'static, Result<Encoded, Status>> + Send + Sync>;
 
-/// A large message that a connection gets in small copies. While its client is slow and other
+/// A large message that a connection gets in small copies. While its client reads nothing and other
 /// responses wait, the message is dropped. It is fetched again when the client has room.
 pub(super) struct LargeMessage {
     content: Content,
@@ -108,14 +108,14 @@ pub(super) struct LargeMessage {
 }
 
 enum Content {
-    Kept { message: Arc<Encoded>, since: Instant },
+    Kept(Arc<Encoded>),
     Dropped { checksum: u32 },
 }
 
 impl LargeMessage {
     pub(super) fn new(message: Arc<Encoded>, refetch: Option<Refetch>) -> Self {
         let size_bytes = message.bytes.len();
-        Self { content: Content::Kept { message, since: Instant::now() }, size_bytes, refetch }
+        Self { content: Content::Kept(message), size_bytes, refetch }
     }
 
     pub(super) fn size_bytes(&self) -> usize {
@@ -147,13 +147,9 @@ impl LargeMessage {
         sender: &'a Sender,
         budget: &Budget,
     ) -> Result<Permit<'a, Result<Bytes, Status>>, Status> {
-        if let Content::Kept { message, since } = &self.content {
-            let slow_at = match self.refetch {
-                Some(_) => (Instant::now() + SLOW_AFTER).min(*since + TURN),
-                None => Instant::now() + TURN,
-            };
+        if let Content::Kept(message) = &self.content {
             let wanted = async {
-                sleep_until(slow_at).await;
+                sleep(KEPT_TIME).await;
                 budget.pool(Size::Large).wanted().await;
             };
             tokio::select! {
@@ -168,7 +164,7 @@ impl LargeMessage {
 
     async fn restore(&mut self) -> Result<Arc<Encoded>, Status> {
         let checksum = match &self.content {
-            Content::Kept { message, .. } => return Ok(Arc::clone(message)),
+            Content::Kept(message) => return Ok(Arc::clone(message)),
             Content::Dropped { checksum } => *checksum,
         };
         let lost = |reason: &str| {
@@ -185,7 +181,7 @@ impl LargeMessage {
         if message.bytes.len() != self.size_bytes || crc32c::crc32c(&message.bytes) != checksum {
             return Err(lost("a compaction has changed it"));
         }
-        self.content = Content::Kept { message: Arc::clone(&message), since: Instant::now() };
+        self.content = Content::Kept(Arc::clone(&message));
         Ok(message)
     }
 }
@@ -203,4 +199,39 @@ pub(super) async fn send(
     };
     permit.send(Ok(bytes));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    /// Whether a client with this pause after each chunk gets a message whose memory is wanted, and
+    /// that was compacted meanwhile.
+    async fn is_delivered(pause: Duration) -> bool {
+        let budget = Budget::new(Some(48 << 20));
+        let _full = budget.unsent.count(48 << 20, []);
+        let take_all = || budget.pool(Size::Large).take(Source::Call, 8 << 20);
+        let encoded = Encoded::new(&budget, vec![0; 1 << 20].into(), Some(take_all().await)).await;
+        let refetch: Refetch =
+            Box::new(|| async { Err(Status::out_of_range("compacted")) }.boxed());
+        let mut message = LargeMessage::new(Arc::new(encoded), Some(refetch));
+        let (sender, mut chunks) = mpsc::channel(1);
+        let client = async {
+            while chunks.recv().await.is_some() {
+                sleep(pause).await;
+            }
+        };
+        tokio::select! {
+            sent = message.send(&sender, &budget) => sent.is_ok(),
+            _ = async { tokio::join!(client, take_all()) } => unreachable!("the channel is open"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_stops_reading_loses_its_message() {
+        assert!(is_delivered(KEPT_TIME / 2).await);
+        assert!(!is_delivered(KEPT_TIME * 2).await);
+    }
 }

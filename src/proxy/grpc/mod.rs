@@ -10,6 +10,7 @@ mod budget;
 mod caller;
 mod cluster;
 mod delivery;
+mod gate;
 mod keys;
 mod lease;
 mod metrics;

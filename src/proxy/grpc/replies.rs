@@ -15,9 +15,10 @@ use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::Proxy;
-use super::budget::{Budget, Gate, Size};
+use super::budget::{Budget, Size, Source};
 use super::caller::{Call, Caller};
 use super::delivery::{self, Encoded, LargeMessage, Refetch};
+use super::gate::Gate;
 use crate::services::grpc_message_header;
 
 /// An extension of a response. It has the body that replaces the response's empty message.
@@ -33,7 +34,7 @@ impl Proxy {
         request: Request<Body>,
     ) -> HttpResponse {
         self.respond_once(request, move |proxy, request: RangeRequest| async move {
-            let call = Call { caller, gate: Gate::refusing(&proxy.budget) };
+            let call = Call { caller, gate: Gate::for_read(&proxy.budget) };
             let read = || proxy.order.range(&proxy.keys, &call, request.clone());
             let response = call.gate.repeat(read).await?;
             let header = response.header;
@@ -58,7 +59,7 @@ impl Proxy {
         request.serializable = false;
         Box::new(move || {
             let proxy = Arc::clone(&self);
-            let call = Call { caller: caller.clone(), gate: Gate::refusing(&proxy.budget) };
+            let call = Call { caller: caller.clone(), gate: Gate::for_read(&proxy.budget) };
             let request = request.clone();
             async move {
                 let response =
@@ -76,7 +77,7 @@ impl Proxy {
         request: Request<Body>,
     ) -> HttpResponse {
         self.respond_once(request, move |proxy, request: PutRequest| async move {
-            let call = Call { caller, gate: Gate::waiting(&proxy.budget) };
+            let call = Call { caller, gate: Gate::for_write(&proxy.budget, request.prev_kv) };
             let response = proxy.keys.put(&call, request).await?;
             reply(&proxy.budget, &call.gate, Arc::new(response), || None).await
         })
@@ -89,7 +90,7 @@ impl Proxy {
         request: Request<Body>,
     ) -> HttpResponse {
         self.respond_once(request, move |proxy, request: DeleteRangeRequest| async move {
-            let call = Call { caller, gate: Gate::waiting(&proxy.budget) };
+            let call = Call { caller, gate: Gate::for_write(&proxy.budget, request.prev_kv) };
             let response = proxy.keys.delete_range(&call, request).await?;
             reply(&proxy.budget, &call.gate, Arc::new(response), || None).await
         })
@@ -103,12 +104,13 @@ impl Proxy {
     ) -> HttpResponse {
         self.respond_once(request, move |proxy, request: TxnRequest| async move {
             let (call, response) = if is_read_only(&request) {
-                let call = Call { caller, gate: Gate::refusing(&proxy.budget) };
+                let call = Call { caller, gate: Gate::for_read(&proxy.budget) };
                 let read = || proxy.order.txn(&proxy.keys, &call, request.clone());
                 let response = call.gate.repeat(read).await?;
                 (call, response)
             } else {
-                let call = Call { caller, gate: Gate::waiting(&proxy.budget) };
+                let call =
+                    Call { caller, gate: Gate::for_write(&proxy.budget, returns_values(&request)) };
                 let response = proxy.order.txn(&proxy.keys, &call, request).await?;
                 (call, response)
             };
@@ -123,6 +125,16 @@ fn is_read_only(txn: &TxnRequest) -> bool {
         Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) => false,
         Some(Op::RequestTxn(nested)) => is_read_only(nested),
         Some(Op::RequestRange(_)) | None => true,
+    })
+}
+
+fn returns_values(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestRange(_)) => true,
+        Some(Op::RequestPut(put)) => put.prev_kv,
+        Some(Op::RequestDeleteRange(delete)) => delete.prev_kv,
+        Some(Op::RequestTxn(nested)) => returns_values(nested),
+        None => false,
     })
 }
 
@@ -158,7 +170,7 @@ async fn encode(budget: &Budget, gate: &Gate, response: &impl Message) -> Result
     // A response from the cache has not passed the gate.
     let memory = match gate.take() {
         Some(memory) => memory,
-        None => budget.pool(Size::Large).reserve(size_bytes).await,
+        None => budget.pool(Size::Large).take(Source::Call, size_bytes).await,
     };
     let mut bytes = grpc_message_header(size_bytes as u64)?;
     bytes.reserve_exact(size_bytes);

@@ -128,3 +128,37 @@ func TestProxysWatchLeavesAMemberWithoutALeader(t *testing.T) {
 	put(t, healthy.SingleClient(t), "k", "v")
 	harness.Equal(t, "events", len((<-responses).Events), 1)
 }
+
+// Each stream keeps a few events beyond the budget, and together they exceed the memory.
+func TestServerAtItsLimitOutlivesAFleetThatStopsReading(t *testing.T) {
+	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
+		f, s, ctx := fleet{1700, 9, 15_000, "overlapping"}, start(t, 128<<20), harness.Context(t, limit)
+		for client := range f.clients {
+			f.watcher(t, ctx, s.Server, client, 0)
+		}
+		writer, responses := s.voter.SingleClient(t), watch(t, s.SingleClient(t), "bystander")
+		for version := 1; version <= f.versions; version++ {
+			put(t, writer, f.key(0), f.value(version))
+			put(t, writer, "bystander", "v")
+			harness.Equal(t, "events", len((<-responses).Events), 1)
+		}
+		harness.Equal(t, "the server has exited", s.Exited(), false)
+	})
+}
+
+func TestIdleProxyReleasesTheMemoryOfAFleetThatHasLeft(t *testing.T) {
+	s, full := startFront(t, "proxy", nil), int64(0)
+	t.Run("fleet", func(t *testing.T) {
+		ctx := harness.Context(t, limit)
+		for range 3000 {
+			openWatch(t, ctx, s.Server, &pb.WatchCreateRequest{Key: []byte("k")})
+		}
+		full = s.Memory(t)
+	})
+	harness.Eventually(t, time.Minute, "half of the memory is free", func() error {
+		if now := s.Memory(t); now > full/2 {
+			return fmt.Errorf("%d of %d bytes are used", now, full)
+		}
+		return nil
+	})
+}

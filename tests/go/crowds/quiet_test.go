@@ -42,7 +42,8 @@ func watchQuietly(t *testing.T, count int, connect func(testing.TB) *clientv3.Cl
 
 func (q *quietWatchers) waitUntilTold(t *testing.T, revision int64) {
 	t.Helper()
-	harness.Eventually(t, time.Minute, "each watcher knows the compact revision", func() error {
+	// After a minute, the periodic requests of a proxy would have informed all watchers.
+	harness.Eventually(t, 50*time.Second, "each watcher knows the compact revision", func() error {
 		for n := range q.told {
 			if q.told[n].Load() < revision {
 				return fmt.Errorf("watcher %d knows revision %d", n, q.told[n].Load())
@@ -104,4 +105,22 @@ func TestQuietWatchersSurviveARollingRestart(t *testing.T) {
 		s.Restart(t)
 	}
 	q.wantEvents(t, c.Client(t))
+}
+
+func TestQuietWatchersFromAPastRevisionSurviveACompactionOfThatPast(t *testing.T) {
+	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
+		t.Parallel()
+		s := start(t, 0)
+		writer := s.SingleClient(t)
+		for range 20 {
+			put(t, writer, "other", "")
+		}
+		q := watchQuietly(t, 200, s.SingleClient, clientv3.WithProgressNotify(), clientv3.WithRev(3))
+		_, err := writer.Compact(harness.Context(t, limit), 12)
+		harness.Fatal(t, err)
+		q.waitUntilTold(t, 12)
+		s.Kill(t)
+		s.restart()
+		q.wantEvents(t, s.voter.SingleClient(t))
+	})
 }

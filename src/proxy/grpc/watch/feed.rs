@@ -115,11 +115,14 @@ impl Feed {
             };
             if response.kind == Kind::Progress && matches!(self.source, Source::Dedicated { .. }) {
                 // The client has caught up.
-                self.next_revision = self.next_revision.max(response.next_revision);
-                drop(response);
+                let notification = self.accept(response);
                 // If the shared watch cannot be started, the feed keeps using the dedicated watch.
                 let _ = Box::pin(self.try_join_shared_watch()).await;
-                return Ok(Item::Progress(self.next_revision - 1));
+                return Ok(match (&self.source, notification) {
+                    // After a compaction, a member judges by what it has told the shared watch.
+                    (Source::Shared { .. }, Some(item @ Item::Response(_))) => item,
+                    _ => Item::Progress(self.next_revision - 1),
+                });
             }
             if let Some(item) = self.accept(response) {
                 return Ok(item);

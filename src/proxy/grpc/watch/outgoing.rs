@@ -20,6 +20,8 @@ const WATCH_ID_TAG: u8 = 2 << 3;
 /// Smaller responses are copied, because each shared response is sent separately, which ends an
 /// HTTP/2 frame.
 const SHARED_BYTES_MIN: usize = 4 << 10;
+/// The same while there is no room for unsent bytes.
+const SCARCE_SHARED_BYTES_MIN: usize = 1 << 10;
 /// The compression flag of a message that is not compressed.
 const UNCOMPRESSED: u8 = 0;
 
@@ -60,15 +62,20 @@ impl Outgoing {
     pub(super) async fn flush(&mut self, sender: &Sender, budget: &Budget) -> Result<(), Status> {
         let mut chunk = Vec::new();
         self.size_bytes = 0;
+        // A full buffer exceeds the usual size by its last response, which should not need a chunk of its own.
+        let chunk_bytes_max =
+            if budget.unsent.has_room() { 2 * CHUNK_BYTES } else { SMALL_CHUNK_BYTES };
+        let shared_bytes_min =
+            if budget.unsent.has_room() { SHARED_BYTES_MIN } else { SCARCE_SHARED_BYTES_MIN };
         for Entry { ids, response } in mem::take(&mut self.entries) {
             let large_bytes = self.large.as_ref().map_or(0, |large| large.size_bytes());
             let response_bytes = response.as_ref().map_or(large_bytes, Bytes::len);
-            for id in ids {
+            let copied = response.as_ref().filter(|bytes| bytes.len() < shared_bytes_min);
+            for &id in &ids {
                 // protobuf omits a field whose value is 0. Any other id takes a tag and a varint.
                 let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
-                let copied = response.as_ref().filter(|bytes| bytes.len() < SHARED_BYTES_MIN);
                 chunk.reserve(PREFIX_BYTES + copied.map_or(0, Bytes::len) + id_bytes);
-                chunk.put_u8(UNCOMPRESSED);
+                chunk.push(UNCOMPRESSED);
                 chunk.put_u32((response_bytes + id_bytes) as u32);
                 match copied {
                     Some(bytes) => chunk.put_slice(bytes),
@@ -78,10 +85,10 @@ impl Outgoing {
                     }
                 }
                 if id != 0 {
-                    chunk.put_u8(WATCH_ID_TAG);
+                    chunk.push(WATCH_ID_TAG);
                     encode_varint(id as u64, &mut chunk);
                 }
-                if chunk.len() >= chunk_bytes(budget) {
+                if chunk.len() >= chunk_bytes_max {
                     self.send_chunk(&mut chunk, sender, budget).await?;
                 }
             }

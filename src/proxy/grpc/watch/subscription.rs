@@ -243,13 +243,14 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+    use crate::proxy::grpc::budget::Source;
     use crate::proxy::grpc::delivery::Encoded;
 
     const EVENTS: Kind = Kind::Events { first_revision: 7 };
 
     async fn response(budget: &Budget, kind: Kind, size_bytes: usize) -> Arc<SharedResponse> {
         let large = match Size::of(size_bytes) {
-            Size::Large => Some(budget.pool(Size::Large).reserve(size_bytes).await),
+            Size::Large => Some(budget.pool(Size::Large).take(Source::Watch, size_bytes).await),
             Size::Small => None,
         };
         let encoded = Arc::new(Encoded::new(budget, vec![0; size_bytes].into(), large).await);
@@ -290,12 +291,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_the_slowest_clients_are_evicted_and_only_for_a_waiting_response() {
-        const MIB: usize = 1 << 20;
-        let budget = Budget::new(Some(64 << 20));
+        const QUARTER: usize = 5 << 20;
+        let budget = Budget::new(Some(120 << 20));
         let subscriptions = Subscriptions::default();
         let scenario = async {
             let mut clients = Vec::new();
-            for size_bytes in [100, MIB, MIB, MIB, MIB] {
+            for size_bytes in [100, QUARTER, QUARTER, QUARTER, QUARTER] {
                 let (subscriber, subscription) = subscriptions.open();
                 subscriber.offer(&response(&budget, EVENTS, size_bytes).await);
                 clients.push((subscriber, subscription));
@@ -303,7 +304,7 @@ mod tests {
             }
             let evicted = || Vec::from_iter(clients.iter().map(|(it, _)| it.is_closed()));
             assert_eq!(evicted(), [false; 5]);
-            response(&budget, EVENTS, MIB).await;
+            response(&budget, EVENTS, QUARTER).await;
             assert_eq!(evicted(), [false, true, true, true, false]);
         };
         tokio::select! {

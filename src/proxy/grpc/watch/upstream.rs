@@ -12,9 +12,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::hub::WatchHub;
-use crate::proxy::grpc::budget::Gate;
 use crate::proxy::grpc::caller::{Call, Caller};
 use crate::proxy::grpc::delivery::{Encoded, Refetch};
+use crate::proxy::grpc::gate::Gate;
 
 /// What a client watches. Clients with equal targets share a watch.
 #[derive(PartialEq, Eq, Hash)]
@@ -91,7 +91,11 @@ impl Upstream {
     /// The watch begins at `start_revision`, or with 0 at the next revision. It always reports
     /// progress, so that its clients can resume after a compaction.
     pub(super) fn new(hub: &WatchHub, target: &Target, start_revision: i64) -> Self {
-        let call = Call { caller: target.caller.clone(), gate: Gate::waiting(&hub.budget) };
+        // Only a shared watch begins at the next revision, and no client slows it down. To lose a
+        // large window it must be opened again, which fails once its token has expired.
+        let has_small_window = start_revision != 0 || target.caller.has_token();
+        let gate = Gate::for_watch(&hub.budget, has_small_window);
+        let call = Call { caller: target.caller.clone(), gate };
         let request =
             WatchCreateRequest { start_revision, progress_notify: true, ..target.request.clone() };
         Self { watcher: call.client(&hub.client).watch(request), gate: call.gate }
@@ -165,8 +169,9 @@ impl Upstream {
                 return Err(Status::unavailable(response.cancel_reason));
             }
             if response.created {
-                // The events may come in several responses.
-                self.gate.prepay(size_bytes, usize::MAX).await;
+                // The events may come in several responses. etcd may instead send them with many later
+                // events, and such a response must wait for its own memory.
+                self.gate.prepay(size_bytes, size_bytes + size_bytes / 4).await;
             }
             events.extend(response.events.into_iter().filter(|event| event_revision(event) < end));
         }
