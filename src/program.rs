@@ -88,7 +88,7 @@ fn print_and_exit(exit: &Exit) -> ExitCode {
 
 /// Runs a member until it stops.
 fn serve(config: Config) -> ExitCode {
-    let logger = match logging::init(&config.log) {
+    let logger = match logging::init_for_server(&config.log) {
         Ok(logger) => logger,
         Err(error) => {
             eprintln!("{error}");
@@ -107,7 +107,11 @@ fn serve(config: Config) -> ExitCode {
         actix::spawn(node::purge_memory());
         node::run(config).await
     };
-    match actix::System::new().block_on(run) {
+    // The system outlives the exit by a signal, because dropping it waits for blocking tasks.
+    let system = actix::System::new();
+    let stopped = system.block_on(run);
+    logger.flush();
+    match stopped {
         Ok(StopReason::Signal(signal)) => exit_by_signal(signal),
         Ok(StopReason::Removed) => ExitCode::SUCCESS,
         Err(error) => {

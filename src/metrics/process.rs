@@ -1,5 +1,6 @@
 //! Metrics of the process from the kernel: `process_*` and etcd's `os_fd_*`.
 
+use castd_common::logging::dropped_lines;
 use prometheus::core::{Collector, Desc};
 use prometheus::process_collector;
 use prometheus::proto::{Counter, MetricFamily};
@@ -22,6 +23,10 @@ const TRANSMITTED: MetricDesc = MetricDesc::counter(
     "process_network_transmit_bytes_total",
     "Bytes of IP packets sent in the network namespace of the process.",
 );
+const DROPPED_LINES: MetricDesc = MetricDesc::counter(
+    "castd_log_dropped_lines_total",
+    "Log lines that were dropped, because an output was blocked.",
+);
 
 /// Collects the metrics of this process on each scrape.
 pub struct ProcessCollector {
@@ -35,7 +40,7 @@ impl ProcessCollector {
     /// # Errors
     /// Never, as long as the metric names are valid.
     pub fn new() -> prometheus::Result<Self> {
-        let all = [USED, LIMIT, MEMORY_MAX, RECEIVED, TRANSMITTED];
+        let all = [USED, LIMIT, MEMORY_MAX, RECEIVED, TRANSMITTED, DROPPED_LINES];
         let descs = all.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?;
         Ok(Self { process: process_collector::ProcessCollector::for_self(), descs })
     }
@@ -58,6 +63,7 @@ impl Collector for ProcessCollector {
         }
         let memory_max = rustix::process::getrlimit(rustix::process::Resource::As).current;
         families.push(MEMORY_MAX.with_value(memory_max.unwrap_or(u64::MAX) as f64));
+        families.push(DROPPED_LINES.with_value(dropped_lines() as f64));
         let netstat = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
         for (name, desc) in [("InOctets", RECEIVED), ("OutOctets", TRANSMITTED)] {
             if let Some(value) = ip_counter(&netstat, name) {

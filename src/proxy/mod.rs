@@ -109,7 +109,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         _ => Level::Info,
     };
     let log = LogConfig { level, ..LogConfig::early() };
-    let _logger = match logging::init(&log) {
+    let logger = match logging::init_for_server(&log) {
         Ok(logger) => logger,
         Err(error) => {
             eprintln!("{error}");
@@ -133,6 +133,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     // A shutdown could drop a stream before its connection. That cancels the stream, and Go's client
     // does not resume a cancelled watch.
     std::mem::forget(runtime);
+    logger.flush();
     cli::finish(result)
 }
 

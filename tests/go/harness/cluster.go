@@ -371,6 +371,7 @@ func (s *Server) Resume(t testing.TB) {
 // Log returns the server's log.
 func (s *Server) Log(t testing.TB) string {
 	t.Helper()
+	s.waitForLogThreads()
 	text, err := os.ReadFile(s.logPath())
 	Fatal(t, err)
 	return string(text)

@@ -37,6 +37,7 @@ func (s *Server) LoseDisk(t testing.TB) {
 // ClearLog makes WaitForLog ignore earlier lines.
 func (s *Server) ClearLog(t testing.TB) {
 	t.Helper()
+	s.waitForLogThreads()
 	Fatal(t, os.Truncate(s.logPath(), 0))
 }
 

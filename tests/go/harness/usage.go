@@ -3,6 +3,7 @@ package harness
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -48,4 +49,23 @@ func (s *Server) processStatus(t testing.TB, field string) (number int64) {
 	_, err = fmt.Sscan(rest, &number)
 	Fatal(t, err)
 	return number
+}
+
+// waitForLogThreads waits until castd has written the lines that it has queued. Its threads for the
+// log then sleep. A server that is frozen or starved gets five seconds.
+func (s *Server) waitForLogThreads() {
+	if s.cmd == nil || s.cmd.Process == nil {
+		return
+	}
+	deadline := time.Now().Add(5 * time.Second)
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", s.Pid()))
+	for _, thread := range threads {
+		for time.Now().Before(deadline) {
+			stat, _ := os.ReadFile(thread)
+			if !strings.Contains(string(stat), "(log) R") && !strings.Contains(string(stat), "(log) D") {
+				break
+			}
+			time.Sleep(time.Millisecond)
+		}
+	}
 }

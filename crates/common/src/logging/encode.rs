@@ -14,7 +14,7 @@ pub(super) struct Record<'a> {
     pub(super) time: SystemTime,
     /// The component that logs, if it has a name.
     pub(super) logger: Option<&'a str>,
-    pub(super) file: &'a str,
+    pub(super) file: &'static str,
     pub(super) line: u32,
     pub(super) message: &'a str,
     pub(super) fields: &'a [(&'static str, Value)],

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
 use super::Level;
-use super::encode::Record;
+use super::sink::Line;
 
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
@@ -24,12 +24,12 @@ impl Journal {
     }
 
     /// Fails if journald does not run, or if the line does not fit into a datagram.
-    pub(super) fn send(&self, record: &Record<'_>, line: &[u8]) -> io::Result<()> {
-        let package = record.file.rsplit('/').nth(1).unwrap_or_default();
+    pub(super) fn send(&self, line: &Line) -> io::Result<()> {
+        let package = line.file.rsplit('/').nth(1).unwrap_or_default();
         let mut entry = Vec::new();
         for (name, value) in [
-            ("PRIORITY", syslog_priority(record.level).as_bytes()),
-            ("MESSAGE", line),
+            ("PRIORITY", syslog_priority(line.level).as_bytes()),
+            ("MESSAGE", &line.text),
             ("PACKAGE", package.as_bytes()),
             ("SYSLOG_IDENTIFIER", &self.identifier),
         ] {

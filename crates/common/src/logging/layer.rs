@@ -2,8 +2,8 @@
 
 use super::encode::Record;
 use super::json::Json;
-use super::logger::{LogError, Logger};
-use super::{FATAL, Level, LogConfig, Output, PANIC, journal};
+use super::logger::{LogError, Logger, ServerLogError};
+use super::{FATAL, Level, LogConfig, Output, PANIC, journal, panics};
 use serde_json::Value;
 use std::error::Error;
 use std::fmt;
@@ -18,7 +18,18 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 
 /// Opens the outputs and installs the logger for the whole process. Succeeds only once.
 pub fn init(config: &LogConfig) -> Result<Logger, LogError> {
-    let logger = Logger::open(config)?;
+    install(Logger::open(config)?, config)
+}
+
+/// As [`init`], but an event does not wait for the outputs. Call [`Logger::flush`] before the process
+/// exits. A panic and an event of the level `fatal` do that themselves.
+pub fn init_for_server(config: &LogConfig) -> Result<Logger, ServerLogError> {
+    let logger = install(Logger::open_queued(config)?, config)?;
+    panics::install_hook(logger.clone());
+    Ok(logger)
+}
+
+fn install(logger: Logger, config: &LogConfig) -> Result<Logger, LogError> {
     let subscriber = tracing_subscriber::registry().with(LogLayer(logger.clone()));
     tracing::subscriber::set_global_default(subscriber)
         .map_err(|_| LogError::AlreadyInitialized)?;

@@ -1,16 +1,15 @@
 //! Writes log lines to the configured outputs.
 
 use super::encode::Record;
-use super::journal::{self, Journal};
-use super::rotation::RotatedFile;
+use super::queue::{FLUSH_TIMEOUT, LineQueue};
 use super::sampler::Sampler;
-use super::{Format, Level, LogConfig, LogRotation, Notice, Output};
+use super::sink::{Line, Sink};
+use super::{Format, Level, LogConfig, Notice};
 use parking_lot::Mutex;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 use thiserror::Error;
 
 /// Why the logger cannot be opened.
@@ -29,6 +28,18 @@ pub enum LogError {
     AlreadyInitialized,
 }
 
+/// Why the logger of a server cannot be started.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum ServerLogError {
+    /// The logger cannot be opened.
+    #[error(transparent)]
+    Open(#[from] LogError),
+    /// The thread of an output cannot be started.
+    #[error("cannot start a thread for the log: {0}")]
+    Thread(io::Error),
+}
+
 /// Writes log lines. Clones share the outputs.
 #[derive(Clone)]
 pub struct Logger(Arc<Shared>);
@@ -37,65 +48,49 @@ struct Shared {
     level: Level,
     format: Format,
     sampler: Sampler,
+    writers: Vec<Writer>,
+}
+
+enum Writer {
     /// The lock prevents interleaved lines. It is held while writing and while renaming full files.
-    sinks: Mutex<Vec<Sink>>,
-}
-
-enum Sink {
-    Stderr,
-    Stdout,
-    File(File),
-    RotatedFile(RotatedFile),
-    Journal(Journal),
-}
-
-impl Sink {
-    fn open(output: &Output, rotation: Option<LogRotation>) -> Result<Self, LogError> {
-        let path = match output {
-            Output::Stderr => return Ok(Self::Stderr),
-            Output::Stdout => return Ok(Self::Stdout),
-            Output::Journal => {
-                let failed = |source| LogError::Open { path: journal::SOCKET.into(), source };
-                return Journal::open().map(Self::Journal).map_err(failed);
-            }
-            Output::File(path) => path,
-        };
-        let opened = match rotation {
-            Some(rotation) => RotatedFile::open(path, rotation).map(Self::RotatedFile),
-            None => OpenOptions::new().append(true).create(true).open(path).map(Self::File),
-        };
-        opened.map_err(|source| LogError::Open { path: path.clone(), source })
-    }
-
-    fn write(&mut self, record: &Record<'_>, line: &[u8]) {
-        let written = match self {
-            Self::Stderr => io::stderr().lock().write_all(line),
-            Self::Stdout => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(line).and_then(|()| stdout.flush())
-            }
-            Self::File(file) => file.write_all(line),
-            Self::RotatedFile(file) => file.write_line(line),
-            Self::Journal(journal) => {
-                journal.send(record, line).or_else(|_| io::stderr().lock().write_all(line))
-            }
-        };
-        // There is no place to report a failed log write.
-        drop(written);
-    }
+    Direct(Mutex<Sink>),
+    Queued(LineQueue),
 }
 
 impl Logger {
     /// Opens the outputs without installing the logger.
     pub fn open(config: &LogConfig) -> Result<Self, LogError> {
-        let open = |output| Sink::open(output, config.rotation);
-        let sinks = config.outputs.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self(Arc::new(Shared {
-            level: config.level,
-            format: config.format,
-            sampler: Sampler::new(),
-            sinks: Mutex::new(sinks),
-        })))
+        Self::open_with(config, |sink| Ok(Writer::Direct(Mutex::new(sink))))
+    }
+
+    /// Opens the outputs, each with its own thread.
+    pub(super) fn open_queued(config: &LogConfig) -> Result<Self, ServerLogError> {
+        Self::open_with(config, |mut sink| {
+            let queue = LineQueue::start(config.format, move |line| sink.write(line));
+            queue.map(Writer::Queued).map_err(ServerLogError::Thread)
+        })
+    }
+
+    fn open_with<E: From<LogError>>(
+        config: &LogConfig,
+        writer: impl Fn(Sink) -> Result<Writer, E>,
+    ) -> Result<Self, E> {
+        let mut writers = Vec::new();
+        for output in &config.outputs {
+            writers.push(writer(Sink::open(output, config.rotation)?)?);
+        }
+        let LogConfig { level, format, .. } = *config;
+        Ok(Self(Arc::new(Shared { level, format, sampler: Sampler::new(), writers })))
+    }
+
+    /// Waits until the earlier lines are written, but at most for a second.
+    pub fn flush(&self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        for writer in &self.0.writers {
+            if let Writer::Queued(queue) = writer {
+                queue.flush(deadline);
+            }
+        }
     }
 
     /// The minimum level.
@@ -105,15 +100,7 @@ impl Logger {
 
     /// Writes a line that was created outside `tracing`.
     pub fn write(&self, notice: &Notice) {
-        self.record(&Record {
-            level: notice.level,
-            time: SystemTime::now(),
-            logger: None,
-            file: notice.caller.file(),
-            line: notice.caller.line(),
-            message: &notice.message,
-            fields: &notice.fields,
-        });
+        self.record(&notice.to_record());
     }
 
     pub(super) fn record(&self, record: &Record<'_>) {
@@ -124,12 +111,15 @@ impl Logger {
         {
             return;
         }
-        let line = match shared.format {
-            Format::Json => record.json(),
-            Format::Console => record.console(),
-        };
-        for sink in shared.sinks.lock().iter_mut() {
-            sink.write(record, &line);
+        let line = Arc::new(Line::new(record, shared.format));
+        for writer in &shared.writers {
+            match writer {
+                Writer::Direct(sink) => sink.lock().write(&line),
+                Writer::Queued(queue) => queue.push(&line),
+            }
+        }
+        if record.level == Level::Fatal {
+            self.flush();
         }
     }
 }

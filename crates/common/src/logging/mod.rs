@@ -3,8 +3,8 @@
 //!
 //! Owns: the `tracing` subscriber of the process and the log outputs. Receives: events of castd
 //! crates at the configured level; events of other crates from `warn` (from `info` if the level
-//! is `debug`). Sends: whole lines, written to every output before the event returns. Never:
-//! buffers lines, or logs spans.
+//! is `debug`). Sends: whole lines to every output. A tool writes them before the event returns, and
+//! a server through a bounded queue for each output. Never: logs spans.
 //!
 //! Per second, only the first hundred lines with the same level and message are written, and then
 //! every hundredth, so that repeated lines cannot fill a disk. With `--enable-log-rotation`, full
@@ -24,19 +24,23 @@ mod layer;
 mod level;
 mod logger;
 mod notice;
+mod panics;
+mod queue;
 mod rotation;
 mod sampler;
 mod settings;
+mod sink;
 #[cfg(test)]
 mod tests;
 mod timestamp;
 
 pub use json::Json;
-pub use layer::init;
+pub use layer::{init, init_for_server};
 pub use level::Level;
 pub use logger::plain_io_error;
-pub use logger::{LogError, Logger};
+pub use logger::{LogError, Logger, ServerLogError};
 pub use notice::Notice;
+pub use queue::dropped_lines;
 pub use rotation::LogRotation;
 pub use settings::{Format, LogConfig, Output};
 pub use timestamp::format_time;

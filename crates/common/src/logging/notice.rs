@@ -1,8 +1,10 @@
 //! Log lines that are created before the logger is open, while reading the configuration.
 
 use super::Level;
+use super::encode::Record;
 use serde_json::Value;
 use std::panic::Location;
+use std::time::SystemTime;
 
 /// A log line to be written once the logger is open.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,5 +43,17 @@ impl Notice {
     pub fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         self.fields.push((name, value.into()));
         self
+    }
+
+    pub(super) fn to_record(&self) -> Record<'_> {
+        Record {
+            level: self.level,
+            time: SystemTime::now(),
+            logger: None,
+            file: self.caller.file(),
+            line: self.caller.line(),
+            message: &self.message,
+            fields: &self.fields,
+        }
     }
 }
