@@ -28,6 +28,7 @@ mod pieces;
 pub(crate) mod range_stream;
 mod read;
 mod read_threads;
+mod read_time;
 mod reply;
 pub(crate) mod snapshot;
 pub(crate) mod stalls;

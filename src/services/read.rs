@@ -11,6 +11,7 @@ use castd_proto::etcdserverpb::response_op::Response;
 use prost::Message;
 
 use super::read_threads::Cost;
+use super::read_time::run_within_share;
 use super::reply::SMALL_RESPONSE_BYTES;
 use super::{Call, Reply, ServiceError, ServiceResult, Services, pieces};
 use crate::diagnostics::Stage;
@@ -71,7 +72,7 @@ impl Services {
 impl Call {
     /// Runs `request`, and returns its response.
     ///
-    /// If `cost` is `Short` and all values are in memory, the request reads from `view` on the
+    /// If `cost` permits it and all values are in memory, the request reads from `view` on the
     /// current thread. Otherwise it is queued for a read thread, and takes the newest view when it
     /// starts, so that a queued request keeps no old view in memory.
     ///
@@ -86,21 +87,26 @@ impl Call {
         kind: fn(M) -> Response,
         request: impl ViewRead<M>,
     ) -> ServiceResult<M> {
-        if cost == Cost::Short {
-            let mut allowance = allowance(&self.services);
-            match request.read(&self.services, &view, NoWait, &mut allowance) {
-                Ok(response) => {
-                    // The ranges whose pairs did not fit into the response are read afterwards.
-                    let ranges = allowance.into_deferred();
-                    let deferred =
-                        (!ranges.is_empty()).then(|| Box::new(DeferredPairs { ranges, view }));
-                    return self.complete(response, kind, deferred).await;
-                }
-                Err(ReadError::Refused(error)) => return Err(error.into()),
-                // A value has to be read from the disk, so repeat the read on a read thread.
-                Err(ReadError::Value(_)) => {}
+        let mut inline_allowance = allowance(&self.services);
+        let mut read_inline = || request.read(&self.services, &view, NoWait, &mut inline_allowance);
+        let attempt = match cost {
+            Cost::Lookup => Some(read_inline()),
+            Cost::Short => run_within_share(read_inline),
+            _ => None,
+        };
+        let cost = match attempt {
+            Some(Ok(response)) => {
+                // The ranges whose pairs did not fit into the response are read afterwards.
+                let ranges = inline_allowance.into_deferred();
+                let deferred =
+                    (!ranges.is_empty()).then(|| Box::new(DeferredPairs { ranges, view }));
+                return self.complete(response, kind, deferred).await;
             }
-        }
+            Some(Err(ReadError::Refused(error))) => return Err(error.into()),
+            // A value has to be read from the disk.
+            Some(Err(ReadError::Value(_))) => Cost::Page,
+            None => cost,
+        };
         drop(view);
         let services = Arc::clone(&self.services);
         self.on_read_thread(cost, move |wait| {
@@ -134,7 +140,7 @@ impl Call {
         let Some(mut deferred) = deferred else {
             return Reply::counted(response, &self.services.budget);
         };
-        let cost = Cost::of(&deferred.view, deferred.ranges.requests());
+        let cost = Cost::of(&deferred.view, deferred.ranges.requests()).max(Cost::Page);
         let services = Arc::clone(&self.services);
         self.on_read_thread(cost, move |wait| {
             let plan = deferred.view.plan_response(kind(response), &mut deferred.ranges, wait);

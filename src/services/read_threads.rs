@@ -17,8 +17,15 @@ use super::ServiceError;
 use super::validate::has_revision_filter;
 use crate::threads::{Threads, acquire};
 
+/// A read that examines at most this many keys has the cost [`Cost::Lookup`].
+const LOOKUP_KEYS: i64 = 32;
+
 /// A read that examines more keys than this has the cost [`Cost::Scan`].
 const SHORT_READ_KEYS: i64 = 4096;
+
+/// The maximum number of concurrent reads for which a network thread had no time. They do not queue
+/// behind reads that wait for the disk.
+const SHORT_READS_MAX: usize = 2;
 
 /// The maximum number of concurrent reads of cost [`Cost::Page`].
 const PAGES_MAX: usize = 8;
@@ -34,7 +41,10 @@ const REPORTS_MAX: usize = 1;
 /// limit applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cost {
-    /// A read that takes a few milliseconds at most. It runs on the network thread.
+    /// A read that costs less than handing it to another thread. It runs on the network thread.
+    Lookup,
+    /// A read that takes a few milliseconds at most. It runs on the network thread, while that
+    /// thread [has time](super::read_time).
     Short,
     /// A read of few keys that may still be slow, for example because it searches each key's
     /// history for a past revision.
@@ -65,8 +75,10 @@ impl Cost {
             Self::Scan
         } else if reads_past_revision {
             Self::Page
-        } else {
+        } else if keys > LOOKUP_KEYS {
             Self::Short
+        } else {
+            Self::Lookup
         }
     }
 }
@@ -106,6 +118,7 @@ impl Drop for Running {
 /// The read threads, with a limit of concurrent reads for each [`Cost`].
 pub(super) struct ReadThreads {
     threads: Threads,
+    short_reads: Arc<Semaphore>,
     pages: Arc<Semaphore>,
     scans: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
@@ -117,8 +130,12 @@ impl ReadThreads {
     pub(super) fn new(running: IntGauge, snapshots_max: usize) -> Self {
         Self {
             running,
-            // The pool has one thread for each permit of the four semaphores below.
-            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + snapshots_max + REPORTS_MAX),
+            // The pool has one thread for each permit of the semaphores below.
+            threads: Threads::new(
+                "read",
+                SHORT_READS_MAX + PAGES_MAX + SCANS_MAX + snapshots_max + REPORTS_MAX,
+            ),
+            short_reads: Arc::new(Semaphore::new(SHORT_READS_MAX)),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             reports: Arc::new(Semaphore::new(REPORTS_MAX)),
@@ -142,7 +159,8 @@ impl ReadThreads {
     /// Waits until a read of this cost may run.
     pub(super) async fn permit(&self, cost: Cost) -> OwnedSemaphorePermit {
         acquire(match cost {
-            Cost::Short | Cost::Page => &self.pages,
+            Cost::Lookup | Cost::Short => &self.short_reads,
+            Cost::Page => &self.pages,
             Cost::Scan => &self.scans,
             Cost::Snapshot => &self.snapshots,
             Cost::Report => &self.reports,
