@@ -69,6 +69,7 @@ pub(super) fn directories(
 ) -> Result<RealDataDir, StartError> {
     let values = ValueCache::new(plan.cache_bytes, CacheMetrics::register(registry)?)
         .with_unsaved_bytes_max(plan.actors.unsaved_bytes)
+        .with_page_cache_bytes(plan.page_cache_bytes)
         .with_files_max(plan.block_files);
     Ok(RealDataDir {
         disk: disk.clone(),

@@ -116,6 +116,8 @@ pub(super) struct Plan {
     pub(super) handshake_threads: usize,
     pub(super) logins: LoginLimits,
     pub(super) cache_bytes: u64,
+    /// The memory that is usually left for the kernel's page cache, since few budgets are full.
+    pub(super) page_cache_bytes: u64,
     pub(super) actors: Budgets,
     pub(super) services: ServiceBudgets,
     /// The HTTP/2 flow control window of each client stream.
@@ -219,6 +221,7 @@ impl Plan {
             watch_threads,
             has_peer_thread,
             cache_bytes,
+            page_cache_bytes: memory / 2,
             actors,
             services: ServiceBudgets {
                 response_bytes,

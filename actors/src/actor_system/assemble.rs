@@ -353,9 +353,8 @@ impl Assembler<'_> {
         };
         let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
         let policy = self.config.checkpoint_policy;
-        // Start a checkpoint when half of `unsaved_bytes_max` is used, or earlier. The other half
-        // is room for the writes that arrive while the checkpoint is being written.
-        let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);
+        // Writes slow down at half of `unsaved_bytes_max`. A paced checkpoint ends before that.
+        let log_bytes = policy.log_bytes.min(unsaved_bytes_max * 2 / 5);
         let settings = MvccSettings {
             unsaved_bytes_max,
             checkpoint_policy: CheckpointPolicy { log_bytes, ..policy },

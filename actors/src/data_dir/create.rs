@@ -40,9 +40,7 @@ pub fn create(
         values: Arc::clone(&values),
     };
     let ImportedMember { mut store, meta, applied, hard_state, entries } = member;
-    // The member serves no clients yet, so the checkpoint may use the whole bandwidth of the disk.
-    let options = SledStoreOptions { is_paced: false, ..Default::default() };
-    let mut checkpoints = SledStore::open(disk, snap_dir, options, values)?;
+    let mut checkpoints = SledStore::open(disk, snap_dir, SledStoreOptions::default(), values)?;
     write_checkpoint(&mut checkpoints, &mut store, &meta, applied, Reclaim::Paced)?;
     let EntryId { index, term } = applied;
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::TxnRequest;
+use castd_storage::pacer::Hurry;
 use tokio::sync::oneshot;
 
 use super::backpressure::{Backpressure, Hold};
@@ -134,6 +135,8 @@ pub struct Mvcc {
     /// The pause that Mvcc must make before it handles the next message, if any. A pause gives the
     /// running checkpoint time to save values.
     hold: Hold,
+    /// Set while writes, a snapshot or a defragmentation wait for the running checkpoint.
+    hurry: Option<Hurry>,
     /// Messages that have arrived during a pause (see `hold`). The queue stays bounded, because
     /// each sender limits its number of unanswered messages.
     held: VecDeque<MvccMessage>,
@@ -175,6 +178,7 @@ impl Mvcc {
             stalled_since: None,
             backpressure: Backpressure::new(settings.unsaved_bytes_max),
             hold: Hold::None,
+            hurry: None,
             held: VecDeque::new(),
             inbox,
         }
@@ -692,5 +696,7 @@ impl Actor for Mvcc {
         self.inbox.stats().record_busy_time(started);
         let is_writing = self.checkpoints.is_writing();
         self.hold = self.backpressure.hold(self.store.unsaved_bytes(), is_writing, context.now());
+        let is_awaited = self.backpressure.is_slowing() || self.checkpoints.is_awaited();
+        self.hurry = is_awaited.then(|| self.store.pacer().hurry());
     }
 }

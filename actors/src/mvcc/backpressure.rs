@@ -56,6 +56,11 @@ impl Backpressure {
         };
     }
 
+    /// Whether further values would cause a pause.
+    pub(super) fn is_slowing(&self) -> bool {
+        self.current.is_some() && self.unsaved_bytes > self.unsaved_bytes_max / 2
+    }
+
     /// Returns how long Mvcc must pause after a message. `is_writing` tells whether a checkpoint is
     /// being written.
     pub(super) fn hold(&mut self, unsaved_bytes: u64, is_writing: bool, now: Instant) -> Hold {

@@ -159,6 +159,11 @@ impl CheckpointSchedule {
         !matches!(self.state, State::Idle)
     }
 
+    /// Whether a snapshot or a defragmentation waits for the running checkpoint.
+    pub(super) fn is_awaited(&self) -> bool {
+        matches!(self.state, State::WritingBeforeSnapshot(_)) || self.is_freeing_disk_space()
+    }
+
     /// Starts a series of checkpoints that free disk space. The series continues until all files
     /// that contain unused space are rewritten.
     pub(super) fn free_disk_space(&mut self) {
@@ -184,6 +189,7 @@ impl CheckpointSchedule {
     /// It follows an ordinary checkpoint that is being written. Returns whether a checkpoint that
     /// was due is unfinished.
     pub(super) fn stop(&mut self, store: &mut Store, view: &View, is_clean: bool) -> bool {
+        store.pacer().end();
         let is_due = self.is_due(view);
         let is_unfinished = is_due || (self.is_writing() && self.was_due);
         let saves_writes = is_clean && self.has_new_writes && self.policy.save_interval.is_some();

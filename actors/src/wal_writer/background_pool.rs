@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use castd_storage::disk::RealDisk;
+use castd_storage::pacer::Pacer;
 use castd_storage::wal::{
     SegmentAllocator, SegmentPool, SpareSegment, create_on, open_at_snapshot_on, open_on,
 };
@@ -70,6 +71,7 @@ struct BackgroundPool {
     /// request returns this error.
     failures: Receiver<WalError>,
     thread: Option<JoinHandle<()>>,
+    pacer: Pacer,
 }
 
 impl BackgroundPool {
@@ -79,6 +81,7 @@ impl BackgroundPool {
         let (requests, inbox) = bounded(REQUESTS_MAX);
         let (failure_sender, failures) = bounded(1);
         let dir = pool.dir().to_path_buf();
+        let pacer = pool.pacer();
         let thread = thread::Builder::new()
             .name("wal-segments".into())
             .spawn(move || {
@@ -87,7 +90,7 @@ impl BackgroundPool {
                 }
             })
             .map_err(|e| WalError::io("starting the thread that prepares", &dir, e))?;
-        Ok(Box::new(Self { requests: Some(requests), failures, thread: Some(thread) }))
+        Ok(Box::new(Self { requests: Some(requests), failures, thread: Some(thread), pacer }))
     }
 
     /// Sends a request to the background thread. If an earlier request has failed in the
@@ -133,6 +136,7 @@ impl SegmentAllocator for BackgroundPool {
     }
 
     fn allocate(&mut self, bytes: u64) -> Result<SpareSegment, WalError> {
+        let _hurry = self.pacer.hurry();
         let (reply, answer) = bounded(1);
         self.send(Request::Allocate { bytes, reply })?;
         answer.recv().map_err(|_| WalError::PoolStopped)?
@@ -143,7 +147,11 @@ impl SegmentAllocator for BackgroundPool {
     }
 
     fn notify_when_idle(&mut self, notify: Box<dyn FnOnce() + Send>) -> Result<(), WalError> {
-        self.send(Request::Notify(notify))
+        let hurry = self.pacer.hurry();
+        self.send(Request::Notify(Box::new(move || {
+            drop(hurry);
+            notify();
+        })))
     }
 }
 

@@ -16,7 +16,7 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES, ViewSlot};
-use crate::mvcc::{EventFilter, NoWait, Record, Revision, View, WaitPolicy};
+use crate::mvcc::{EventFilter, NoWait, Record, View, WaitPolicy};
 use crate::prefix::KeyPrefix;
 use crate::unsent::UnsentBytes;
 
@@ -150,12 +150,7 @@ pub(super) fn encode_event_with_prev_kv<W: WaitPolicy>(
     view: &View,
     wait: W,
 ) -> Result<Bytes, W::Error> {
-    let previous = match record.previous {
-        Revision::ZERO => None,
-        revision => view.record(revision, wait)?,
-    };
-    // A key that was deleted has no previous key-value pair.
-    let previous = previous.filter(|previous| !previous.is_tombstone());
+    let previous = view.previous_record(record, wait)?;
     Ok(encode_event(record, previous.as_ref()))
 }
 
@@ -548,6 +543,7 @@ fn write_prefix(length: usize, bytes: &mut BytesMut) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mvcc::Revision;
 
     fn record(n: i64, value_bytes: usize) -> Record {
         Record {

@@ -112,9 +112,26 @@ struct EventLog {
     /// The log is complete from this revision on.
     first_revision: i64,
     cached: Option<CachedRead>,
+    /// Number of further events that are logged without an attempt to read `prev_kv`.
+    prev_kv_skips: u8,
 }
 
 impl EventLog {
+    /// Runs `encode`, unless it has just failed. A failed attempt makes the kernel read from the disk,
+    /// and such reads would pile up ahead of the reads that the watchers wait for.
+    fn try_prev_kv(&mut self, encode: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
+        const SKIPS_AFTER_FAILURE: u8 = 128;
+        if self.prev_kv_skips > 0 {
+            self.prev_kv_skips -= 1;
+            return None;
+        }
+        let event = encode();
+        if event.is_none() {
+            self.prev_kv_skips = SKIPS_AFTER_FAILURE;
+        }
+        event
+    }
+
     /// Reads about [`RESPONSE_EVENTS_BYTES`] of events, starting at `next_revision`. Returns `None`
     /// if the caller must read from the store instead; [`WatchedRange::read_log`] lists the cases.
     fn read(
@@ -451,20 +468,24 @@ impl WatchedRanges {
         // Encode the event only in the forms that the range's groups need.
         let needs_plain = range.groups.len() > range.prev_kv_groups as usize;
         let needs_prev_kv = range.prev_kv_groups > 0;
+        let log = range.log.get_or_insert_with(|| {
+            let events = VecDeque::with_capacity(1);
+            Box::new(EventLog { events, first_revision, cached: None, prev_kv_skips: 0 })
+        });
         let event = LoggedEvent {
             sequence: self.next_sequence,
             revision: record.revision.main,
             is_tombstone: record.is_tombstone(),
             plain: if needs_plain { Some(block.plain(index)) } else { None },
-            with_prev_kv: if needs_prev_kv { block.with_prev_kv(index, view) } else { None },
+            with_prev_kv: if needs_prev_kv {
+                log.try_prev_kv(|| block.with_prev_kv(index, view))
+            } else {
+                None
+            },
         };
         self.next_sequence += 1;
         self.log_bytes += event.size_bytes();
         self.log_order.push_back(EventId { range: slot, sequence: event.sequence });
-        let log = range.log.get_or_insert_with(|| {
-            let events = VecDeque::with_capacity(1);
-            Box::new(EventLog { events, first_revision, cached: None })
-        });
         let is_first = log.events.back().is_none_or(|last| last.revision < first_revision);
         log.events.push_back(event);
         is_first

@@ -11,11 +11,11 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use crossbeam_utils::sync::WaitGroup;
 
 use crate::direct_io::DirectWriter;
+use crate::pacer::Pacer;
 use crate::pinned::{DirFault, NeededFile, PinnedDirs, is_path_error};
 use crate::space::Space;
 
@@ -64,6 +64,10 @@ pub trait Disk: Send + Sync {
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
     }
+    /// The pacer of background jobs. By default they run at full speed.
+    fn pacer(&self) -> Pacer {
+        Pacer::default()
+    }
 }
 
 /// One open file.
@@ -80,6 +84,8 @@ pub trait DiskFile: Send + Sync {
     }
     /// Advises the system that this range will be read soon.
     fn read_ahead(&self, _offset: u64, _length: u64) {}
+    /// Advises the system whether it may read more than [`Self::read_at`] asks for.
+    fn allow_read_ahead(&self, _is_allowed: bool) {}
     /// Writes all of `bytes` at `offset`; the file grows if necessary.
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Preallocates disk space for the first `bytes` bytes of the file, so that a full disk is
@@ -103,29 +109,13 @@ pub trait DiskFile: Send + Sync {
     fn sync_data(&mut self) -> io::Result<()>;
 }
 
-/// Upper limit of the pause in [`leave_disk_to_log`]. A write that took longer than this indicates
-/// a disk stall, which should not be followed by an equally long pause.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
-
-/// Pauses a background writer after a write, to leave the disk to the WAL. The pause lasts as long
-/// as the write took, measured from `started`.
-///
-/// The WAL and the background writer thus each get half of the disk's time, so the WAL cannot
-/// outpace the writer. If WAL commits make a background write slower, the pause gets longer too.
-pub(crate) fn leave_disk_to_log(started: Instant) {
-    std::thread::sleep(pause_after(started.elapsed()));
-}
-
-fn pause_after(write_time: Duration) -> Duration {
-    write_time.min(PAUSE_MAX)
-}
-
 /// The [`Disk`] that uses the real file system. It owns the [pinned](crate::pinned) directories of
 /// one member, and its clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct RealDisk {
     unsafe_no_fsync: bool,
     dirs: Arc<PinnedDirs>,
+    pacer: Pacer,
     /// Counts the clones, for [`Self::wait_until_unused`].
     users: WaitGroup,
 }
@@ -259,6 +249,10 @@ impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> Option<u64> {
         Space::of(dir).ok().flatten().map(|space| space.free_bytes)
     }
+
+    fn pacer(&self) -> Pacer {
+        self.pacer.clone()
+    }
 }
 
 /// Turns the error of an optional system call into `Ok` if the error does not indicate a disk
@@ -317,6 +311,13 @@ impl DiskFile for RealFile {
         }
     }
 
+    #[cfg(target_os = "linux")]
+    fn allow_read_ahead(&self, is_allowed: bool) {
+        use rustix::fs::{Advice, fadvise};
+        let advice = if is_allowed { Advice::Normal } else { Advice::Random };
+        let _ = fadvise(&self.file, 0, None, advice);
+    }
+
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         std::os::unix::fs::FileExt::write_all_at(&self.file, bytes, offset)
     }
@@ -373,16 +374,5 @@ impl DiskFile for RealFile {
 
     fn sync_data(&mut self) -> io::Result<()> {
         if self.unsafe_no_fsync { Ok(()) } else { self.file.sync_data() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pause_equals_write_time_up_to_the_maximum() {
-        assert_eq!(pause_after(Duration::from_millis(8)), Duration::from_millis(8));
-        assert_eq!(pause_after(Duration::from_secs(30)), PAUSE_MAX);
     }
 }

@@ -15,6 +15,7 @@
 //! | [`etcd`] | etcd's file formats, for backups and for migrating a member from or to etcd |
 //! | `format1` | the conversion of data in castd's first format |
 //! | [`disk`] | the file operations of the WAL and the checkpoints |
+//! | [`pacer`] | the pace of background writes beside the WAL |
 //! | [`pinned`] | the directories that a member keeps open, to notice when they are replaced or lost |
 //! | [`damage`] | the error of a damaged value, and the advice in errors about damaged data |
 //! | `sim` | an in-memory disk that simulates power loss (feature `sim`) |
@@ -39,6 +40,7 @@ pub mod log_entry;
 mod marks;
 pub mod mixed;
 pub mod mvcc;
+pub mod pacer;
 pub mod pinned;
 mod revision;
 mod rules;

@@ -78,7 +78,7 @@ fn hash(store: &Store) -> HashKv {
 }
 
 fn open(dir: &Path) -> SledStore {
-    let options = SledStoreOptions { file_bytes: 1 << 20, rewrite_bytes: 2 << 20, is_paced: false };
+    let options = SledStoreOptions { file_bytes: 1 << 20, rewrite_bytes: 2 << 20 };
     let values = Arc::new(ValueCache::without_metrics(100_000));
     SledStore::open(&castd_storage::disk::RealDisk::default(), dir, options, values)
         .expect("the store opens after every power failure")

@@ -8,6 +8,8 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buc
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
+use super::prefetch_credit::PrefetchCredit;
+
 /// Memory that a cache entry uses in addition to its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
@@ -49,6 +51,8 @@ pub struct ValueCache {
     parts: Cache<PartId, Bytes, EntryWeighter, BuildHasherDefault<DefaultHasher>>,
     pub(super) unsaved_bytes_max: u64,
     pub(crate) files_max: usize,
+    pub(super) page_cache_bytes: u64,
+    pub(super) prefetch_credit: PrefetchCredit,
     pub(super) metrics: CacheMetrics,
 }
 
@@ -76,7 +80,14 @@ impl ValueCache {
         let hasher = BuildHasherDefault::default();
         let parts =
             Cache::with_options(options, EntryWeighter, hasher, DefaultLifecycle::default());
-        Self { parts, unsaved_bytes_max: UNSAVED_BYTES_MAX, files_max: usize::MAX, metrics }
+        Self {
+            parts,
+            unsaved_bytes_max: UNSAVED_BYTES_MAX,
+            files_max: usize::MAX,
+            page_cache_bytes: 0,
+            prefetch_credit: PrefetchCredit::default(),
+            metrics,
+        }
     }
 
     /// Sets the limit for the total size of values that must stay in memory because no checkpoint
@@ -90,6 +101,12 @@ impl ValueCache {
     #[must_use]
     pub fn with_files_max(self, files_max: usize) -> Self {
         Self { files_max, ..self }
+    }
+
+    /// Sets how much of the block files the kernel's page cache can be expected to hold.
+    #[must_use]
+    pub fn with_page_cache_bytes(self, page_cache_bytes: u64) -> Self {
+        Self { page_cache_bytes, ..self }
     }
 
     /// Creates a cache for tests and tools, which exports no metrics.

@@ -7,12 +7,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::WaitPolicy;
 use super::cache::{PartId, ValueCache};
+use super::{MayWait, WaitPolicy};
 use crate::damage::{Damage, DamagedRange};
 use crate::disk::{Disk, DiskFile, RealDisk};
 
@@ -30,22 +31,12 @@ const IMPORT_FILE_BYTES: u64 = 64 << 20;
 /// limit the number of I/O operations per second.
 const WINDOW_BYTES: u64 = 1 << 20;
 
-/// Options of [`BlockFiles`].
-#[derive(Clone, Copy, Debug)]
-pub struct BlockFilesOptions {
-    /// A file is full when it has this many bytes.
-    pub file_bytes: u64,
-    /// Whether a writer pauses after each write for as long as the write took, to leave disk time
-    /// to the WAL. Urgent writers never pause.
-    pub is_paced: bool,
-}
-
 /// The block files in a directory. Only one process may use the directory.
 pub struct BlockFiles {
     pub(super) disk: Arc<dyn Disk>,
     dir: PathBuf,
     pub(super) cache: Arc<ValueCache>,
-    pub(super) options: BlockFilesOptions,
+    file_bytes: u64,
     /// Number of the next file. Numbers are never reused while the process runs.
     next_number: AtomicU64,
     /// The files that are being written or read.
@@ -71,13 +62,13 @@ impl BlockFiles {
     /// When the directory cannot be used.
     pub fn for_import(disk: &RealDisk, dir: &Path) -> io::Result<Arc<Self>> {
         disk.create_dir(dir)?;
-        let options = BlockFilesOptions { file_bytes: IMPORT_FILE_BYTES, is_paced: false };
         let cache_budget_bytes = 0;
         let cache = Arc::new(ValueCache::without_metrics(cache_budget_bytes));
-        Self::new(Arc::new(disk.clone()), dir, cache, options).map(Arc::new)
+        Self::new(Arc::new(disk.clone()), dir, cache, IMPORT_FILE_BYTES).map(Arc::new)
     }
 
-    /// Creates a handle for the block files in `dir`. The directory must exist.
+    /// Creates a handle for the block files in `dir`. The directory must exist. A file is full when
+    /// it has `file_bytes`.
     ///
     /// # Errors
     /// When the directory cannot be read.
@@ -85,13 +76,13 @@ impl BlockFiles {
         disk: Arc<dyn Disk>,
         dir: &Path,
         cache: Arc<ValueCache>,
-        options: BlockFilesOptions,
+        file_bytes: u64,
     ) -> io::Result<Self> {
         let files = Self {
             disk,
             dir: dir.to_path_buf(),
             cache,
-            options,
+            file_bytes,
             next_number: AtomicU64::new(0),
             in_use: Mutex::default(),
         };
@@ -164,7 +155,7 @@ impl BlockFiles {
 
     /// Size of a full file.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.options.file_bytes
+        self.file_bytes
     }
 
     /// Lists the numbers of all block files in the directory, in ascending order.
@@ -319,7 +310,9 @@ impl Place {
 
     /// Starts to prefetch each window of [`WINDOW_BYTES`] that overlaps the block's values, unless
     /// the window was prefetched before. `bytes` is the total size of the values.
-    pub(crate) fn read_surroundings(&self, bytes: usize) {
+    /// Returns the offset of the last byte that this call has requested.
+    pub(crate) fn read_surroundings(&self, bytes: usize) -> Option<u64> {
+        let mut last_offset = None;
         let BlockFile { file, windows, .. } = &*self.file;
         let start = self.at.values_offset;
         let end = start + bytes as u64;
@@ -330,8 +323,37 @@ impl Place {
             let was_prefetched = is_prefetched.swap(true, Ordering::Relaxed);
             if !was_prefetched {
                 file.read_ahead(window * WINDOW_BYTES, WINDOW_BYTES);
+                last_offset = Some(self.file.bytes.min((window + 1) * WINDOW_BYTES) - 1);
             }
         }
+        last_offset
+    }
+
+    /// Runs `read`, and then prefetches the surroundings of the block's values, if that
+    /// [pays off](super::prefetch_credit). `bytes` is the total size of the values.
+    pub(crate) fn read_and_prefetch<T>(
+        &self,
+        read: impl FnOnce() -> T,
+        bytes: usize,
+        _: MayWait,
+    ) -> T {
+        let credit = &self.file.cache.prefetch_credit;
+        let started = Instant::now();
+        let result = read();
+        let read_at = Instant::now();
+        if credit.earn(read_at - started)
+            && let Some(last_offset) = self.read_surroundings(bytes)
+        {
+            // Waits for the prefetch. An error concerns only a later read of that byte.
+            let _ = self.file.file.read_at(&mut [0], last_offset);
+            credit.spend(read_at.elapsed());
+        }
+        result
+    }
+
+    /// Whether the page cache has room for values of this size.
+    pub(crate) fn fits_page_cache(&self, bytes: u64) -> bool {
+        bytes <= self.file.cache.page_cache_bytes
     }
 
     /// The cache key for the single value that starts `offset` bytes into the block's values.

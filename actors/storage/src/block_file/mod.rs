@@ -14,6 +14,7 @@
 
 mod cache;
 mod file;
+mod prefetch_credit;
 mod received;
 mod writer;
 
@@ -24,8 +25,8 @@ use std::io;
 use std::path::PathBuf;
 
 pub use cache::{CacheMetrics, ValueCache};
+pub use file::BlockFiles;
 pub(crate) use file::{BlockFile, Place, PlaceInFile};
-pub use file::{BlockFiles, BlockFilesOptions};
 pub(crate) use received::ReceivedFiles;
 pub(crate) use writer::BlockFileWriter;
 

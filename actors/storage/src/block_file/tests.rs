@@ -12,9 +12,8 @@ const WAIT: MayWait = MayWait::writer();
 
 fn files(disk: &SimDisk, budget_bytes: u64) -> Arc<BlockFiles> {
     disk.create_dir(Path::new(DIR)).unwrap();
-    let options = BlockFilesOptions { file_bytes: 1000, is_paced: false };
     let cache = Arc::new(ValueCache::without_metrics(budget_bytes));
-    Arc::new(BlockFiles::new(Arc::new(disk.clone()), Path::new(DIR), cache, options).unwrap())
+    Arc::new(BlockFiles::new(Arc::new(disk.clone()), Path::new(DIR), cache, 1000).unwrap())
 }
 
 fn write(files: &Arc<BlockFiles>, blocks: &[(&'static str, &str)]) -> Vec<Place> {

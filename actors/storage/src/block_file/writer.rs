@@ -2,17 +2,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::file::{BlockFiles, FileUse, Place, PlaceInFile};
 use crate::direct_io::AlignedBuffer;
-use crate::disk::{DiskFile, leave_disk_to_log};
-
-/// Size of each write to the disk. The size is limited because a WAL sync may have to wait for one
-/// such write.
-const WINDOW_BYTES: usize = 1 << 20;
+use crate::disk::DiskFile;
+use crate::pacer::{PIECE_BYTES_MAX, PacedJob, Pacer};
 
 /// A file that is being written.
 pub(crate) struct BlockFileWriter {
@@ -31,15 +27,16 @@ pub(crate) struct BlockFileWriter {
     /// Total size of the added blocks without their values. `finish` writes these key parts at the
     /// end of the file.
     keys_bytes: u64,
-    is_paced: bool,
+    pace: PacedJob,
 }
 
 impl BlockFileWriter {
-    /// Creates a file. With `is_urgent`, the writer does not pause between writes.
+    /// Creates a file. With `is_urgent`, the writer is not paced.
     pub(crate) fn create(files: &Arc<BlockFiles>, is_urgent: bool) -> io::Result<Self> {
         let (number, _in_use) = files.take_number();
         let mut buffer = AlignedBuffer::default();
-        buffer.reset(WINDOW_BYTES);
+        buffer.reset(PIECE_BYTES_MAX);
+        let pacer = if is_urgent { Pacer::default() } else { files.disk.pacer() };
         Ok(Self {
             number,
             _in_use,
@@ -49,7 +46,7 @@ impl BlockFileWriter {
             crc: 0,
             values_offsets: Vec::new(),
             keys_bytes: 0,
-            is_paced: files.options.is_paced && !is_urgent,
+            pace: pacer.begin_job(),
             files: Arc::clone(files),
         })
     }
@@ -64,7 +61,7 @@ impl BlockFileWriter {
         self.values_offsets.push(self.offset());
         self.keys_bytes += keys_bytes as u64;
         self.write(values)?;
-        Ok(self.offset() + self.keys_bytes >= self.files.options.file_bytes)
+        Ok(self.offset() + self.keys_bytes >= self.files.file_bytes())
     }
 
     /// Completes the file, syncs it, and reads it back to verify it. Returns the location of each
@@ -90,9 +87,9 @@ impl BlockFileWriter {
         self.file.sync_data()?;
         // Drop the file from the page cache, so that the verification below reads from the disk.
         self.file.forget_cache();
-        let Self { files, number, crc, written, .. } = self;
+        let Self { files, number, crc, written, mut pace, .. } = self;
         let file = files.open(number)?;
-        let crc_on_disk = crc_of(&*files.disk.open_to_read(&file.path)?, written)?;
+        let crc_on_disk = crc_of(&*files.disk.open_to_read(&file.path)?, written, &mut pace)?;
         if file.bytes != written || crc_on_disk != crc {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -110,17 +107,12 @@ impl BlockFileWriter {
     /// Appends `bytes` to the buffer, and writes the buffer to the file whenever it is full.
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = WINDOW_BYTES - self.buffer.len();
+            let room = self.pace.piece_bytes() - self.buffer.len();
             let (fitting, rest) = bytes.split_at(bytes.len().min(room));
             self.buffer.extend_from_slice(fitting);
             bytes = rest;
-            if self.buffer.len() == WINDOW_BYTES {
-                let started = Instant::now();
+            if fitting.len() == room {
                 self.flush()?;
-                if self.is_paced {
-                    // Sleep, so that the WAL gets its share of the disk's time.
-                    leave_disk_to_log(started);
-                }
             }
         }
         Ok(())
@@ -129,22 +121,24 @@ impl BlockFileWriter {
     /// Writes the buffer to the file, and empties the buffer.
     fn flush(&mut self) -> io::Result<()> {
         self.crc = crc32c::crc32c_append(self.crc, &self.buffer);
-        self.file.write_through(&self.buffer, self.written)?;
+        self.pace.run(|| self.file.write_through(&self.buffer, self.written))?;
         self.written += self.buffer.len() as u64;
-        self.buffer.reset(WINDOW_BYTES);
+        self.buffer.reset(PIECE_BYTES_MAX);
         Ok(())
     }
 }
 
 /// Computes the CRC32C of the first `length` bytes of a file.
-fn crc_of(file: &dyn DiskFile, length: u64) -> io::Result<u32> {
+fn crc_of(file: &dyn DiskFile, length: u64, pace: &mut PacedJob) -> io::Result<u32> {
     let mut offset = 0;
     let mut crc = 0;
-    let mut buffer = vec![0; WINDOW_BYTES];
+    let mut buffer = vec![0; PIECE_BYTES_MAX];
     while offset < length {
         let remaining_bytes = usize::try_from(length - offset).unwrap_or(usize::MAX);
-        let read_bytes = buffer.len().min(remaining_bytes);
-        file.read_at(&mut buffer[..read_bytes], offset)?;
+        let read_bytes = pace.piece_bytes().min(remaining_bytes);
+        // The read-ahead of the kernel saves CPU time, but would enlarge a small piece.
+        file.allow_read_ahead(read_bytes == PIECE_BYTES_MAX);
+        pace.run(|| file.read_at(&mut buffer[..read_bytes], offset))?;
         crc = crc32c::crc32c_append(crc, &buffer[..read_bytes]);
         offset += read_bytes as u64;
     }

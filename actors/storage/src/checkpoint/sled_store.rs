@@ -11,7 +11,7 @@ use super::store::{
     CheckpointInfo, CheckpointJob, CheckpointStore, CheckpointWritten, LoadVisitor,
 };
 use super::volume_store::VolumeStore;
-use crate::block_file::{BlockFiles, BlockFilesOptions, ValueCache};
+use crate::block_file::{BlockFiles, ValueCache};
 use crate::disk::{Disk, RealDisk};
 use crate::pinned::DirFault;
 
@@ -24,14 +24,11 @@ pub struct SledStoreOptions {
     /// [`Reclaim::Paced`](super::Reclaim::Paced) or
     /// [`Reclaim::Stepwise`](super::Reclaim::Stepwise).
     pub rewrite_bytes: u64,
-    /// Whether checkpoints pause between writes, to leave half of the disk's time to the WAL.
-    /// Urgent checkpoints never pause.
-    pub is_paced: bool,
 }
 
 impl Default for SledStoreOptions {
     fn default() -> Self {
-        Self { file_bytes: 64 << 20, rewrite_bytes: 64 << 20, is_paced: true }
+        Self { file_bytes: 64 << 20, rewrite_bytes: 64 << 20 }
     }
 }
 
@@ -90,7 +87,7 @@ impl SledStore {
         cache: Arc<ValueCache>,
         read_only: Option<ReadOnly>,
     ) -> Result<Self, StoreError> {
-        let SledStoreOptions { file_bytes, rewrite_bytes, is_paced } = options;
+        let SledStoreOptions { file_bytes, rewrite_bytes } = options;
         let is_read_only = read_only.is_some();
         let volumes = Box::new(SledVolumes { disk: disk.clone(), root: dir.to_owned(), read_only });
         let disk: Arc<dyn Disk> = Arc::new(disk);
@@ -102,9 +99,8 @@ impl SledStore {
             VolumeStore::open
         };
         let limits = Limits { file_bytes, rewrite_bytes, files_max: cache.files_max };
-        let file_options = BlockFilesOptions { file_bytes, is_paced };
         let files =
-            BlockFiles::new(disk, dir, cache, file_options).map_err(StoreError::io("list", dir))?;
+            BlockFiles::new(disk, dir, cache, file_bytes).map_err(StoreError::io("list", dir))?;
         open(checkpoints, volumes, Arc::new(files), limits).map(Self)
     }
 }

@@ -79,7 +79,7 @@ fn job(applied_index: u64, store: &mut Store) -> CheckpointJob {
 }
 
 fn small_options() -> SledStoreOptions {
-    SledStoreOptions { file_bytes: 64_000, rewrite_bytes: 64_000, ..SledStoreOptions::default() }
+    SledStoreOptions { file_bytes: 64_000, rewrite_bytes: 64_000 }
 }
 
 fn try_open(dir: &Path) -> Result<SledStore, StoreError> {
@@ -159,6 +159,25 @@ fn empty_directory_has_no_checkpoint() {
     let mut checkpoints = open(&dir.path().join("member/snap"));
     assert!(load(&mut checkpoints).unwrap().is_none());
     assert_eq!(checkpoints.disk_bytes(), 0);
+}
+
+#[test]
+fn previous_values_are_prefetched_once_and_only_if_the_store_fits_into_the_page_cache() {
+    for (keys, prefetches) in [(100, 1), (1000, 0)] {
+        let disk = crate::sim::SimDisk::new();
+        let mut checkpoints = crate::sim::open_checkpoints(&disk, Path::new("/snap")).unwrap();
+        let mut store = filled(keys, 100);
+        let written = checkpoints.write(&job(1, &mut store)).unwrap();
+        store.blocks_saved(&written.saved);
+        let first_change = crate::Revision::start_of(store.revision() + 1);
+        put(&mut store, 0..50, 1);
+        let view = job(2, &mut store).view;
+        for (record, number) in view.keys_from(first_change).zip(0..) {
+            let previous = view.previous_record(&record, MayWait::writer()).unwrap().unwrap();
+            assert_eq!(previous.value, value(number, 100));
+        }
+        assert_eq!(disk.prefetches(), prefetches);
+    }
 }
 
 #[test]

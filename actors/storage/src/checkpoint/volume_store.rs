@@ -27,11 +27,6 @@ use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
 use crate::pinned::{DirFault, NeededFile};
 use crate::{LogIndex, Revision, Term};
 
-/// If the values that are not on disk yet exceed this size, a checkpoint is written at full speed
-/// instead of pausing between writes. The reason is that these values occupy memory until the
-/// checkpoint is done.
-const UNSAVED_BYTES_MAX: u64 = 40 << 20;
-
 /// A checkpoint with [`Reclaim::Brief`] copies at most the usual limit divided by this number.
 const BRIEF_REWRITE_DIVISOR: u64 = 8;
 
@@ -274,7 +269,6 @@ impl VolumeStore {
         job: &CheckpointJob,
         rewrite: &BTreeSet<u64>,
     ) -> Result<SavedBlocks, StoreError> {
-        let is_urgent = job.is_urgent || job.view.unsaved_bytes() > UNSAVED_BYTES_MAX;
         let to_write = job.view.blocks().filter(|entry| {
             let place = entry.block.place();
             if entry.live_bytes() == 0 {
@@ -283,7 +277,7 @@ impl VolumeStore {
             // A block without a place is not on disk yet.
             place.is_none_or(|place| rewrite.contains(&place.file.number))
         });
-        let saved = SavedBlocks::write(&self.files, to_write, is_urgent)?;
+        let saved = SavedBlocks::write(&self.files, to_write, job.is_urgent)?;
         self.crash_point()?;
         Ok(saved)
     }

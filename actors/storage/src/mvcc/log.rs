@@ -188,6 +188,24 @@ impl RevisionLog {
         found.block.record(slot, wait).map(Some)
     }
 
+    /// Reads the previous record of a changed key for a watcher. In time the watcher needs most values,
+    /// so their file may be prefetched. A store that exceeds the page cache is left out, because the
+    /// prefetch would evict other values.
+    pub(super) fn read_previous<W: WaitPolicy>(
+        &self,
+        block: &Block,
+        slot: usize,
+        wait: W,
+    ) -> Result<Record, W::Error> {
+        let read = || block.record(slot, wait);
+        match (block.place(), wait.permission()) {
+            (Some(place), Ok(wait)) if place.fits_page_cache(self.saved_bytes) => {
+                place.read_and_prefetch(read, block.saved_bytes(), wait)
+            }
+            _ => read(),
+        }
+    }
+
     /// The record at `revision`, with an empty value. Never reads from the disk.
     pub fn get_keys(&self, revision: Revision) -> Option<Record> {
         self.find(revision).map(|(found, slot)| found.block.record_keys(slot))

@@ -22,6 +22,7 @@ use super::log::{DbSizes, RevisionLog};
 use super::operation::ApplyError;
 use super::reader::{ReadError, Reader};
 use crate::damage::Damage;
+use crate::pacer::Pacer;
 
 use super::record::Record;
 use super::shared_key::SharedKey;
@@ -538,6 +539,11 @@ impl Store {
     /// applied index, the term and the cluster state are taken from the `last` view.
     pub fn view_after_scrub(&self, last: &View) -> View {
         self.view(last.applied_index, last.applied_term, Arc::clone(&last.cluster))
+    }
+
+    /// The pacer of this store's checkpoints.
+    pub fn pacer(&self) -> Pacer {
+        self.batch.files.as_ref().map(|files| files.disk().pacer()).unwrap_or_default()
     }
 
     /// Reads the pairs that a write is about to replace or delete. Returns no pairs if `is_wanted`

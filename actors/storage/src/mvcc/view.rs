@@ -167,16 +167,19 @@ impl View {
         self.index.live()
     }
 
-    /// The record at `revision`, unless compaction has freed it.
+    /// The record that `record` has replaced. `None` if the key did not exist, or a compaction has
+    /// freed that record.
     ///
     /// # Errors
     /// When the value is damaged, or on the disk and `wait` does not permit a read.
-    pub fn record<W: WaitPolicy>(
+    pub fn previous_record<W: WaitPolicy>(
         &self,
-        revision: Revision,
+        record: &Record,
         wait: W,
     ) -> Result<Option<Record>, W::Error> {
-        self.log.get(revision, wait)
+        let Some((found, slot)) = self.log.find(record.previous) else { return Ok(None) };
+        let previous = self.log.read_previous(&found.block, slot, wait)?;
+        Ok((!previous.is_tombstone()).then_some(previous))
     }
 
     /// All records at or after revision `from`, in revision order.

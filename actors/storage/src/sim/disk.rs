@@ -79,6 +79,7 @@ struct State {
     /// Upper limit of `used`.
     capacity: Option<u64>,
     syncs: u64,
+    prefetches: u64,
     writes: u64,
     loss: Option<DirLoss>,
     /// The directories that the running process watches.
@@ -224,6 +225,11 @@ impl SimDisk {
     /// part of its data.
     pub fn fail_after(&self, operations: u64) {
         self.state.lock().operations_left = Some(operations);
+    }
+
+    /// Number of calls of [`DiskFile::read_ahead`].
+    pub fn prefetches(&self) -> u64 {
+        self.state.lock().prefetches
     }
 
     /// Whether [`fail_after`](Self::fail_after) has scheduled a failure, which may already have
@@ -464,6 +470,10 @@ impl DiskFile for SimFile {
         let bytes = content.get(start..start + buffer.len()).ok_or(ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(bytes);
         Ok(())
+    }
+
+    fn read_ahead(&self, _offset: u64, _length: u64) {
+        self.disk.state.lock().prefetches += 1;
     }
 
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::SimDisk;
-use crate::block_file::{BlockFiles, BlockFilesOptions, ValueCache};
+use crate::block_file::{BlockFiles, ValueCache};
 use crate::checkpoint::dir::CheckpointDir;
 use crate::checkpoint::plan::Limits;
 use crate::checkpoint::volume::{
@@ -24,6 +24,7 @@ const LIMITS: Limits = Limits { file_bytes: 16 << 10, rewrite_bytes: 64 << 10, f
 
 /// Size of the value cache. It holds only a few blocks, so that most reads go to the disk.
 const VALUES_BYTES_MAX: u64 = 16 << 10;
+const PAGE_CACHE_BYTES: u64 = 64 << 10;
 
 /// Size of the `u32` length prefix that precedes each piece of data in a file.
 const LENGTH_BYTES: usize = 4;
@@ -38,11 +39,13 @@ pub fn open_checkpoints(
     dir: &Path,
 ) -> Result<Box<dyn CheckpointStore>, StoreError> {
     let disk = Arc::new(disk.clone());
-    let options = BlockFilesOptions { file_bytes: LIMITS.file_bytes, is_paced: false };
-    let cache = Arc::new(ValueCache::without_metrics(VALUES_BYTES_MAX));
+    let cache = Arc::new(
+        ValueCache::without_metrics(VALUES_BYTES_MAX).with_page_cache_bytes(PAGE_CACHE_BYTES),
+    );
     let checkpoint_dir = CheckpointDir::new(Arc::clone(&disk) as Arc<_>, dir);
     checkpoint_dir.create()?;
-    let files = BlockFiles::new(disk, dir, cache, options).map_err(StoreError::io("list", dir))?;
+    let files = BlockFiles::new(disk, dir, cache, LIMITS.file_bytes)
+        .map_err(StoreError::io("list", dir))?;
     let volumes = Box::new(PlainVolumes { dir: checkpoint_dir.clone() });
     let store = VolumeStore::open(checkpoint_dir, volumes, Arc::new(files), LIMITS)?;
     Ok(Box::new(store))

@@ -317,6 +317,7 @@ impl Wal {
             self.put_hard_state(HardState { commit, ..self.state.hard_state })?;
         }
         let bytes = self.writer.write()?;
+        self.disk.pacer().add_logged(bytes);
         let prepare_after = PREPARE_AFTER_BYTES.min(self.writer.capacity / 2);
         if !self.is_next_prepared && self.writer.position() > prepare_after {
             self.allocator.prepare()?;

@@ -3,17 +3,15 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::WalError;
 use super::segment::{SPARE_SUFFIX, TEMPORARY_SUFFIX};
-use crate::disk::{Disk, DiskFile, leave_disk_to_log};
+use crate::disk::{Disk, DiskFile};
+use crate::pacer::{PIECE_BYTES_MAX, Pacer};
 
-/// Size of each write that fills a new segment with zeros.
-const FILL_BYTES: usize = 1 << 20;
-/// Number of writes between two syncs while a new segment is filled with zeros. Syncing more data
-/// at once would delay the log's own syncs on the same device.
-const FILLS_PER_SYNC: u64 = 8;
+/// A new segment is synced after this many zeros. Syncing more data at once would delay the log's
+/// own syncs on the same device.
+const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
 /// A file that is ready to become a segment: all its blocks are already written and synced.
 pub struct SpareSegment {
@@ -106,6 +104,11 @@ impl SegmentPool {
         &self.dir
     }
 
+    /// Paces the filling of new segments.
+    pub fn pacer(&self) -> Pacer {
+        self.disk.pacer()
+    }
+
     fn error(&self, action: &'static str, source: std::io::Error) -> WalError {
         WalError::io(action, &self.dir, source)
     }
@@ -149,11 +152,10 @@ impl SegmentPool {
     }
 
     /// Creates a spare segment, and returns its path. The file has a temporary name until it is
-    /// filled with zeros and synced. If `is_paced` is set, pauses between writes, so that the log
-    /// gets half of the disk's time.
-    fn create(&mut self, bytes: u64, is_paced: bool) -> Result<PathBuf, WalError> {
+    /// filled with zeros and synced.
+    fn create(&mut self, bytes: u64) -> Result<PathBuf, WalError> {
         let temporary = self.next_path(TEMPORARY_SUFFIX);
-        if let Err(error) = self.fill(&temporary, bytes, is_paced) {
+        if let Err(error) = self.fill(&temporary, bytes) {
             // A failed removal is ignored, because `SegmentPool::new` removes temporary files at
             // the next start.
             let _ = self.disk.remove(&temporary);
@@ -165,27 +167,24 @@ impl SegmentPool {
         Ok(path)
     }
 
-    /// Creates a file of `bytes` zeros, and syncs it. If `is_paced` is set, pauses between writes,
-    /// so that the log can use the disk.
-    fn fill(&self, path: &Path, bytes: u64, is_paced: bool) -> Result<(), WalError> {
+    /// Creates a file of `bytes` zeros, and syncs it.
+    fn fill(&self, path: &Path, bytes: u64) -> Result<(), WalError> {
         // `failed(action)` returns a function that adds the action and the path to an I/O error.
         let failed = |action| move |e| WalError::io(action, path, e);
         let mut file = self.disk.create(path).map_err(failed("creating"))?;
         file.reserve(bytes).map_err(failed("reserving space for"))?;
-        let zeros = vec![0u8; FILL_BYTES.min(bytes as usize)];
+        let zeros = vec![0u8; PIECE_BYTES_MAX.min(bytes as usize)];
+        let mut pace = self.pacer().begin_job();
         let mut offset = 0;
+        let mut synced = 0;
         while offset < bytes {
-            let length = (bytes - offset).min(zeros.len() as u64);
-            let started = Instant::now();
-            file.write_through(&zeros[..length as usize], offset)
+            let length = (bytes - offset).min(pace.piece_bytes() as u64);
+            pace.run(|| file.write_through(&zeros[..length as usize], offset))
                 .map_err(failed("filling with zeros"))?;
             offset += length;
-            let sync_interval_bytes = FILL_BYTES as u64 * FILLS_PER_SYNC;
-            if offset % sync_interval_bytes == 0 || offset == bytes {
+            if offset - synced >= SYNC_INTERVAL_BYTES || offset == bytes {
                 file.sync_data().map_err(failed("syncing"))?;
-            }
-            if is_paced && offset < bytes {
-                leave_disk_to_log(started);
+                synced = offset;
             }
         }
         // Drop the zeros from the page cache. If the writes above did not bypass the cache, Linux
@@ -199,8 +198,7 @@ impl SegmentPool {
 impl SegmentAllocator for SegmentPool {
     fn prepare(&mut self) -> Result<(), WalError> {
         if self.ready.is_empty() {
-            let is_paced = true;
-            let path = self.create(self.segment_bytes, is_paced)?;
+            let path = self.create(self.segment_bytes)?;
             self.ready.push(path);
         }
         Ok(())
@@ -210,10 +208,9 @@ impl SegmentAllocator for SegmentPool {
         let fits_in_spare = bytes <= self.segment_bytes;
         let bytes = bytes.max(self.segment_bytes);
         let spare = if fits_in_spare { self.ready.pop() } else { None };
-        let is_paced = false;
         let path = match spare {
             Some(path) => path,
-            None => self.create(bytes, is_paced)?,
+            None => self.create(bytes)?,
         };
         let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;
         Ok(SpareSegment { path, file, bytes })

@@ -144,7 +144,9 @@ impl Events {
         while piece.len() < PIECE_BYTES && at.done < self.count {
             let found = events.next().expect("the view has all events of the plan");
             let kv = Some(read_pair(found.location)?);
-            let prev_kv = found.previous.map(read_pair).transpose()?;
+            let previous =
+                found.previous.map(|(block, slot)| view.log.read_previous(block, slot, wait));
+            let prev_kv = previous.transpose()?.map(Record::into_key_value);
             let event = Event { r#type: found.kind.into(), kv, prev_kv };
             prost::encoding::message::encode(EVENTS, &event, piece);
             at.next_revision = Some(found.revision.successor());
