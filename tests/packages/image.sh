@@ -4,19 +4,16 @@
 
 . tests/packages/build-image.sh
 
-# The build stage needs a registry. At least Cargo must find all members of the workspace in its context.
+# Cargo must find all members of the workspace in the context of the build stage, which only dockerfile.sh runs.
 context=$(buildah from scratch)
 buildah copy --quiet --contextdir "$PWD" --ignorefile .dockerignore "$context" "$PWD" /src
 cargo metadata --offline --no-deps --format-version 1 --manifest-path "$(buildah mount "$context")/src/Cargo.toml" >/dev/null
 buildah rm "$context" >/dev/null
 
-# Containers share the test's network, and this directory as /files.
+# Containers have this directory as /files.
 files=$SCRATCH/files
 mkdir "$files"
-run() {
-    podman run --network host --cgroup-parent "/$GROUP" --ulimit nofile=4096:4096 --ulimit nproc=4096:4096 \
-        --log-driver k8s-file --read-only --read-only-tmpfs=false --cap-drop all --memory 256m --volume "$files:/files" "$@"
-}
+run() { run_container --volume "$files:/files" "$@"; }
 start() { run --detach --name member "$@"; }
 trap 'podman logs --tail 20 member' EXIT
 
