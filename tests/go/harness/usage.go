@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -51,18 +52,22 @@ func (s *Server) processStatus(t testing.TB, field string) (number int64) {
 	return number
 }
 
-// waitForLogThreads waits until castd has written the lines that it has queued. Its threads for the
-// log then sleep. A server that is frozen or starved gets five seconds.
+// waitForLogThreads waits until castd has written the lines that it has queued.
 func (s *Server) waitForLogThreads() {
-	if s.cmd == nil || s.cmd.Process == nil {
-		return
+	if s.cmd != nil && s.cmd.Process != nil {
+		WaitForIdleThreads(s.Pid(), "log")
 	}
+}
+
+// WaitForIdleThreads waits until each thread whose name matches the pattern has slept once.
+// A process that is frozen or starved gets five seconds.
+func WaitForIdleThreads(pid int, pattern string) {
+	busy := regexp.MustCompile(`\(` + pattern + `\) [RD]`)
 	deadline := time.Now().Add(5 * time.Second)
-	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", s.Pid()))
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", pid))
 	for _, thread := range threads {
 		for time.Now().Before(deadline) {
-			stat, _ := os.ReadFile(thread)
-			if !strings.Contains(string(stat), "(log) R") && !strings.Contains(string(stat), "(log) D") {
+			if stat, _ := os.ReadFile(thread); !busy.Match(stat) {
 				break
 			}
 			time.Sleep(time.Millisecond)

@@ -22,8 +22,8 @@ func startWithFullPipe(t *testing.T) (*harness.Server, *os.File) {
 	t.Cleanup(func() { pipe.Close() })
 	s := harness.StartAlone(t, "--log-outputs=stderr,"+path)
 	client, ctx := s.SingleClient(t), harness.Context(t, time.Minute)
-	for n := range 40 {
-		_, err := client.RoleAdd(ctx, fmt.Sprint(strings.Repeat("r", 100_000), n))
+	for n := range 110 {
+		_, err := client.RoleAdd(ctx, fmt.Sprint(strings.Repeat("r", 30_000), n))
 		harness.Fatal(t, err)
 		s.WaitForLog(t, fmt.Sprintf(`rrr%d"`, n))
 	}

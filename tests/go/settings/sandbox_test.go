@@ -107,6 +107,10 @@ func (s sandbox) start(binary string, args ...string) (isReady bool, log string)
 	notified := make(chan error)
 	go func() {
 		err := awaitReady(notifications)
+		if binary == castd {
+			// The kill would lose the queued log lines. Their thread may not have its name yet.
+			harness.WaitForIdleThreads(cmd.Process.Pid, ".*")
+		}
 		_ = cmd.Process.Kill()
 		notified <- err
 	}()
