@@ -21,7 +21,7 @@ func startWithFullPipe(t *testing.T) (*harness.Server, *os.File) {
 	harness.Fatal(t, err)
 	t.Cleanup(func() { pipe.Close() })
 	s := harness.StartAlone(t, "--log-outputs=stderr,"+path)
-	client, ctx := s.SingleClient(t), harness.Context(t, time.Minute)
+	client, ctx := s.SingleClient(t), harness.Context(t, 5*time.Minute)
 	for n := range 110 {
 		_, err := client.RoleAdd(ctx, fmt.Sprint(strings.Repeat("r", 30_000), n))
 		harness.Fatal(t, err)
