@@ -19,8 +19,9 @@
 //! | [`metrics`] | the metrics of the services and of the process, under etcd's names |
 //! | [`config`] | flags, environment variables, configuration file |
 //! | [`auth`] | passwords and tokens |
-//! | `methods`, `error`, `threads`, `memory`, `control_groups` | the table of methods, errors of requests, pools of threads, the limits of the process |
+//! | `methods`, `error`, `threads`, `memory`, `control_groups`, `allocator` | the table of methods, errors of requests, pools of threads, the limits and the allocator of the process |
 
+mod allocator;
 pub mod api;
 pub mod auth;
 pub mod config;

@@ -1,8 +1,8 @@
 //! The proxy's memory for responses.
 //!
 //! A response takes its memory from a [`Pool`] before the proxy reads it, and waits if the pool is
-//! used up. No client can keep that memory: whoever holds it for a slow client gives it up when
-//! another response waits, and fetches the response again later.
+//! used up. A response whose client has stopped reading gives its memory up when another response
+//! waits, and is fetched again later. A client that reads slowly but steadily keeps the memory.
 //!
 //! What was passed to a connection cannot be taken back. It counts as [`UnsentBytes`], and while
 //! these have no room, connections get only small copies.
