@@ -527,3 +527,22 @@ impl WatchedRanges {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prev_kv_attempts_pause_after_a_failure_and_then_resume() {
+        let mut log =
+            EventLog { events: VecDeque::new(), first_revision: 1, cached: None, prev_kv_skips: 0 };
+        let mut attempts = Vec::new();
+        for event in 0..132 {
+            log.try_prev_kv(|| {
+                attempts.push(event);
+                (event != 1).then(Bytes::new)
+            });
+        }
+        assert_eq!(attempts, [0, 1, 130, 131]);
+    }
+}
