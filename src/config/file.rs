@@ -86,6 +86,30 @@ fn find_key(object: &str, key: &str) -> KeyTarget {
     KeyTarget::Unknown
 }
 
+/// Says how to set what an unknown `key` in `object` probably means.
+fn hint_for(object: &str, key: &str) -> Option<String> {
+    let suggest = |path: &str| format!("did you mean {path}?");
+    let name = key.trim_start_matches('-').to_lowercase();
+    // In `peer-transport-security`, a key has its flag's name without `peer-`.
+    let side = object.trim_end_matches("transport-security");
+    let Some(flag) = table::find(&format!("{side}{name}")).or_else(|| table::find(&name)) else {
+        return similar_key(object, key).as_deref().map(suggest);
+    };
+    Some(match flag.file {
+        FileKey::SameName if object.is_empty() => suggest(flag.name),
+        FileKey::SameName => suggest(&format!("{} at the top level", flag.name)),
+        FileKey::Inside(parent, inner) | FileKey::OnlyInside(parent, inner) => {
+            suggest(format!("{parent}.{inner}").trim_start_matches('.'))
+        }
+        FileKey::None => format!(
+            "a file cannot set this, and turns off all flags and variables: move all settings out \
+             of the file, drop --config-file, and set --{} or {}",
+            flag.name,
+            flag.env_variable()
+        ),
+    })
+}
+
 /// The setting that an unknown `key` in `object` resembles, by its key or by its flag's name.
 fn similar_key(object: &str, key: &str) -> Option<String> {
     let mut paths = HashMap::new();
@@ -155,8 +179,8 @@ fn apply_object(
             (KeyTarget::Unknown, _) => {
                 let notice = Notice::warn("unknown key in the configuration file, ignored");
                 let mut notice = notice.with("key", path);
-                if let Some(similar) = similar_key(name, key) {
-                    notice = notice.with("hint", format!("did you mean {similar}?"));
+                if let Some(hint) = hint_for(name, key) {
+                    notice = notice.with("hint", hint);
                 }
                 notices.push(notice);
             }

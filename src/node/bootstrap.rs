@@ -308,6 +308,19 @@ pub(super) async fn check_versions(
     }
 }
 
+/// Warns if the only member of `cluster` is configured as one of several. Machines that have each
+/// run alone once stay separate stores, and all of them look healthy.
+pub(super) fn warn_if_alone(config: &Config, cluster: &ClusterState) {
+    if cluster.members.len() == 1 && config.initial_cluster.members().len() > 1 {
+        tracing::warn!(
+            { "initial-cluster" = %config.initial_cluster,
+              "data-dir" = %config.data_dir.display(),
+              hint = "the data decides who the members are; if the others run, they are separate stores" },
+            "this member is alone in its cluster, although --initial-cluster names others"
+        );
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use castd_actors::ClusterId;

@@ -12,6 +12,7 @@ mod check;
 mod check_advice;
 mod check_hashes;
 mod check_memory;
+mod clocks;
 mod data_dir;
 mod descriptors;
 mod discovery;

@@ -1,12 +1,13 @@
-//! Sends HTTP requests to the peer URLs of other members. Used before this member has joined their
-//! cluster.
+//! Sends HTTP requests to the peer URLs of other members. These work even before this member has
+//! joined their cluster.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use bytes::Bytes;
 use castd_actors::peer_transport::Dialer;
+use castd_actors::v2::parse_time;
 use castd_actors::{ClusterId, MemberId, MemberInfo};
 use http::{HeaderMap, Request, Response, StatusCode};
 use serde::Deserialize;
@@ -135,6 +136,14 @@ pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<R
         }
     }
     None
+}
+
+/// Reads the clock of the member at `url`.
+pub(super) async fn time(url: &Url, options: Requests<'_>) -> io::Result<SystemTime> {
+    let (_, body) = get(url, "/raft/probing", options).await?;
+    let probe: serde_json::Value = serde_json::from_slice(&body)?;
+    let nanos = probe["Now"].as_str().and_then(parse_time).ok_or(io::ErrorKind::InvalidData)?;
+    Ok(UNIX_EPOCH + Duration::from_nanos(nanos.try_into().unwrap_or_default()))
 }
 
 /// Sends a GET request, and returns the headers and body of the response. Any status other than 200

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::actor_settings::{actor_system_config, directories, monitor_settings, peer_config};
-use super::bootstrap::{bootstrap_or_join, check_supported};
+use super::bootstrap::{bootstrap_or_join, check_supported, warn_if_alone};
 use super::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use super::disk_space::DiskSpace;
 use super::exchange::failed;
@@ -30,7 +30,7 @@ use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
 use super::vitals::{Sampler, Vitals};
-use super::{RunError, join, tls, v2_expiry};
+use super::{RunError, clocks, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
@@ -163,7 +163,7 @@ async fn run_member(
 
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
-    let peers = peer_config(config, dialer, &plan, &options);
+    let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
     let mut actors_config = actor_system_config(config, &plan, &registry, peers, monitor);
     if is_temporary {
@@ -224,6 +224,7 @@ async fn run_member(
         () = control.stop.cancelled() => Ending::Requested,
         () = wait_until_removed(&actors, config) => Ending::Removed,
         Err(error) = serve_clients(&actors, config, &server, duties, on_ready) => return Err(error),
+        never = clocks::compare_periodically(&actors, &dialer) => match never {},
         exit = running.storage_exit() => return Err(exit.into()),
     };
 
@@ -389,6 +390,7 @@ async fn serve_clients(
         actors.begin_checks(check_hashes).await
     };
     try_join(catching_up.clone().map(Ok), corruption_check).await?;
+    warn_if_alone(config, actors.view().cluster());
     // After `castd join`, wait for the promotion to a voter before accepting clients, but for at
     // most one request timeout. A learner would refuse the requests of clients that have already
     // connected, and end their watches.

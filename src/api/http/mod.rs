@@ -8,6 +8,7 @@ mod client;
 mod debug;
 mod health;
 mod members;
+mod metrics;
 mod probe;
 mod profile;
 mod version;
@@ -15,16 +16,14 @@ mod version;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{any, get, post};
-use http::header::{ALLOW, CONTENT_TYPE};
+use http::header::ALLOW;
 use http::{HeaderValue, Method, StatusCode, Uri};
 use prometheus::Registry;
 
 use super::plain::{TEXT, go_error};
 use super::v2::unknown_path;
-use crate::metrics::gather_text;
 use crate::services::Services;
 
 pub use super::plain::CLUSTER_ID_HEADER;
@@ -36,7 +35,6 @@ pub(crate) use members::MAX_LEARNERS_HEADER;
 pub(crate) use profile::routes as profile_routes;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Whether a request may last for as long as its client is connected, such as a watch, a profile or
 /// a stream of raft messages.
@@ -97,20 +95,10 @@ impl HttpServices {
     /// The routes for monitoring: `/metrics`, `/health`, `/livez` and `/readyz`.
     fn probes(&self) -> Router<Self> {
         let routes = Router::new()
-            .route("/metrics", any(metrics))
+            .route("/metrics", any(metrics::metrics))
             .route("/health", any(health::health))
             .fallback(unknown_path);
         probe::routes(routes)
-    }
-}
-
-async fn metrics(State(http): State<HttpServices>) -> Response {
-    // Gather the metrics on a blocking thread, because this reads files in /proc.
-    let gathering = tokio::task::spawn_blocking(move || gather_text(&http.registry));
-    match gathering.await {
-        Ok(Ok(text)) => ([(CONTENT_TYPE, METRICS)], text).into_response(),
-        Ok(Err(error)) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
-        Err(error) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 

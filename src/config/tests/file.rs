@@ -3,7 +3,7 @@
 use castd_common::logging::{Level, Output};
 
 use super::{Outcome, expect_config, expect_error, expect_exit, field, load, messages, notice};
-use crate::config::{AutoCompaction, Discovery};
+use crate::config::{AutoCompaction, Discovery, FileKey, all_flags};
 use castd_client::Credentials;
 use std::time::Duration;
 
@@ -212,6 +212,26 @@ fn unknown_key_gets_a_hint() {
         let line = notice(&config.notices, "unknown key in the configuration file, ignored");
         assert_eq!(field(line, "hint"), format!("did you mean {similar}?"));
     }
+}
+
+#[test]
+fn each_flag_that_the_file_ignores_gets_a_hint_how_to_set_it() {
+    let hint = |file: &str| {
+        let config = expect_config(load_file(file));
+        field(notice(&config.notices, "unknown key in the configuration file, ignored"), "hint")
+    };
+    for flag in all_flags().filter(|flag| flag.is_on_command_line()) {
+        let expected = match flag.file {
+            FileKey::None => flag.env_variable(),
+            FileKey::Inside(parent, key) if !parent.is_empty() => format!("{parent}.{key}?"),
+            _ => continue,
+        };
+        let found = hint(&format!("{}: x", flag.name));
+        assert!(found.ends_with(&expected), "{}: {found}", flag.name);
+    }
+    assert!(hint("peer-transport-security: {crl-file: x}").ends_with("ETCD_PEER_CRL_FILE"));
+    assert!(hint("--client-crl-file: x").ends_with("ETCD_CLIENT_CRL_FILE"));
+    assert_eq!(hint("socket-options: {name: x}"), "did you mean name at the top level?");
 }
 
 #[test]

@@ -120,3 +120,15 @@ func TestAutomaticDefragmentationKeepsTheQuota(t *testing.T) {
 	fillQuota(t, s.Client(t))
 	harness.Equal(t, "size", s.Metric(t, "etcd_mvcc_db_total_size_in_bytes") < 1_200_000, true)
 }
+
+func TestMetricsAreCompressedAsInEtcd(t *testing.T) {
+	t.Parallel()
+	ours, theirs, shell := harness.StartAlone(t), harness.StartReference(t), harness.NewShell(t)
+	for _, accepted := range []string{"", "gzip", "identity", "br", "*", "deflate, gzip", "gzip;q=0", "gzip; q=0.5", "gzip;q=0.0, br", "x-gzip"} {
+		encoding := func(s *harness.Server) string {
+			return shell.Run(t, fmt.Sprintf(`curl -fsS -H 'Accept-Encoding: %s' -D head -o page %s/metrics &&
+				gzip -cdf page | grep -c ^etcd_server_has_leader && sed -n 's/^content-encoding: gzip/gzip/Ip' head`, accepted, s.MetricsAddr)).Stdout
+		}
+		harness.Equal(t, "encoding for "+accepted, encoding(ours), encoding(theirs))
+	}
+}

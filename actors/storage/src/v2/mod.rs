@@ -20,8 +20,7 @@ pub use event::{Action, Event};
 use node::{Children, Content};
 pub use node::{Node, NodeInfo};
 use shared_map::SharedMap;
-pub use time::format_time;
-pub(crate) use time::parse_time;
+pub use time::{format_time, parse_time};
 
 /// The top-level directory that holds the keys of clients.
 pub const KEYS: &str = "/1";

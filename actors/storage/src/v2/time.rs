@@ -12,7 +12,7 @@ pub fn format_time(nanos: i64) -> String {
 }
 
 /// The inverse of [`format_time`]. A time outside the range of `i64` is clamped.
-pub(crate) fn parse_time(text: &str) -> Option<i64> {
+pub fn parse_time(text: &str) -> Option<i64> {
     let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
     let nearest = nanos.clamp(i64::MIN.into(), i64::MAX.into());
     Some(i64::try_from(nearest).expect("it was limited"))

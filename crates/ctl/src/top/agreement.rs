@@ -20,6 +20,7 @@ pub(super) fn findings(samples: &Samples<'_>) -> Vec<String> {
         let disagreement = QUESTIONS.iter().find_map(|it| disagreement(sample, samples.now, it));
         let found = [
             other_member(sample),
+            separate_store(sample, samples.now),
             disagreement,
             not_ready(sample),
             lag(sample, &samples.before),
@@ -39,6 +40,16 @@ fn other_member(sample: &Sample) -> Option<String> {
     let id = status(sample)?.header?.member_id;
     (sample.id != 0 && id != sample.id)
         .then(|| format!("another member, {id:x}, answers at its client URL {}", sample.endpoint))
+}
+
+fn separate_store(sample: &Sample, all: &[Sample]) -> Option<String> {
+    let first = all.iter().find(|other| other.id == sample.id)?;
+    (sample.id != 0 && first.endpoint != sample.endpoint).then(|| {
+        format!(
+            "is a separate store, with the same id as {}: each is a cluster of its own",
+            first.endpoint
+        )
+    })
 }
 
 fn disagreement(sample: &Sample, all: &[Sample], (subject, ask): &Question) -> Option<String> {

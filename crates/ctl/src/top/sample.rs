@@ -68,7 +68,8 @@ pub(super) struct Sampler {
     context: Context,
     interval: Duration,
     members: Vec<Member>,
-    /// The endpoints of the command line that lead to none of these members.
+    /// The endpoints of the command line that lead to none of these members. Their id is 0, unless a
+    /// separate store has the id of a member.
     strangers: Vec<Member>,
     /// By endpoint. Kept, because a new one logs in again.
     connections: HashMap<String, Connection>,
@@ -114,7 +115,10 @@ impl Sampler {
         }
         let listing = self.context.connection.request(MemberListRequest::default());
         // Without a new list, the members stay the same.
-        if let (Ok(list), ()) = tokio::join!(listing, tokio::time::sleep(self.interval)) {
+        let (list, ()) = tokio::join!(listing, tokio::time::sleep(self.interval));
+        // With separate stores, each list could come from another store.
+        let is_one_store = self.strangers.iter().all(|stranger| stranger.id == 0);
+        if is_one_store && let Ok(list) = list {
             self.members = list.members;
         }
         let now = self.sample_all().await;
@@ -230,9 +234,18 @@ async fn find_strangers(context: &Context, members: &[Member]) -> Vec<Member> {
     };
     let unlisted = endpoints.iter().filter(|it| endpoints.len() > 1 && !is_listed(it));
     let strangers = unlisted.map(async |endpoint| {
-        let status = ask(&context.servers.connect_to(endpoint).ok()?, StatusRequest {}).await;
+        let connection = context.servers.connect_to(endpoint).ok()?;
+        let status = ask(&connection, StatusRequest {}).await;
         let id = status.ok().and_then(|status| Some(status.header?.member_id));
-        members.iter().all(|member| Some(member.id) != id).then(|| unnamed_member(endpoint.clone()))
+        let stranger = unnamed_member(endpoint.clone());
+        let Some(listed) = members.iter().find(|member| Some(member.id) == id) else {
+            return Some(stranger);
+        };
+        // Ids follow from the peer URLs, so members that began alone with the default URL have the
+        // same id. Their names or client URLs tell them from another address of the listed member.
+        let list = ask(&connection, MemberListRequest::default()).await.ok()?;
+        let [own] = &list.members[..] else { return None };
+        (own.id == listed.id && own != listed).then_some(Member { id: own.id, ..stranger })
     });
     join_all(strangers).await.into_iter().flatten().collect()
 }
