@@ -8,6 +8,30 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.instance }} does not respond.'
+      - alert: CastdPeerUnreachable
+        expr: etcd_network_active_peers == 0 and etcd_network_known_peers == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.instance }} has no link to member {{ $labels.Remote }}.'
+      - alert: CastdMemberNotScraped
+        expr: count by (job, Remote) (etcd_network_active_peers == 1) unless on (Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.+)")
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Member {{ $labels.Remote }} of {{ $labels.job }} runs, but Prometheus has none of its metrics.'
+      - alert: CastdNoTargets
+        expr: count by (job) (last_over_time(etcd_server_has_leader[1d])) unless count by (job) (up) or on () absent(up{job=~".*(castd|etcd).*"} or etcd_server_has_leader)
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Prometheus has no target for {{ or $labels.job "castd" }}. The whole cluster may be down.'
+      - alert: CastdPeerMessagesLost
+        expr: rate(etcd_network_peer_sent_failures_total[5m]) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} keeps losing messages to member {{ $labels.To }}.'
       - alert: CastdNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
@@ -26,12 +50,36 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Writes to {{ $labels.instance }} time out, or their clients give up.'
+      - alert: CastdCallsFailing
+        expr: sum without (grpc_code) (rate(grpc_server_handled_total{grpc_code=~"DataLoss|DeadlineExceeded|FailedPrecondition|Internal|ResourceExhausted|Unavailable|Unknown"}[5m])) / sum without (grpc_code) (rate(grpc_server_handled_total[5m])) > 0.01 and on (job, instance) castd_build_info
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the {{ $labels.grpc_method }} calls to {{ $labels.instance }} fail.'
+      - alert: CastdSlowCalls
+        expr: histogram_quantile(0.99, rate(grpc_server_handling_seconds_bucket{grpc_type="unary", grpc_method!~"Campaign|Defragment|Lock"}[5m])) > 0.15 and on (job, instance) etcd_server_has_leader
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'One in a hundred {{ $labels.grpc_method }} calls to {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer.'
+      - alert: CastdSlowCheckpoints
+        expr: histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Writes to {{ $labels.instance }} wait for the disk of its data directory.'
       - alert: CastdSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: 'One in a hundred fsyncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer.'
+      - alert: CastdSlowDiskStallsWrites
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Fsyncs of {{ $labels.instance }} take up to {{ $value | humanizeDuration }}.'
       - alert: CastdSlowRequests
         expr: increase(castd_slow_requests_total[5m]) > 5
         for: 10m
@@ -44,6 +92,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The store of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its quota. castctl top --view prefixes shows what takes the space.'
+      - alert: CastdStoreFull
+        expr: etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The store of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its quota. Beyond it, puts are refused.'
+      - alert: CastdStoreGrowsFast
+        expr: predict_linear(etcd_mvcc_db_total_size_in_bytes[4h], 4 * 3600) > (etcd_server_quota_backend_bytes > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'At its recent growth, the store of {{ $labels.instance }} reaches its quota within four hours.'
+      - alert: CastdStoreMostlyUnused
+        expr: etcd_mvcc_db_total_size_in_bytes > 2 * (etcd_mvcc_db_total_size_in_use_in_bytes > 100 * 2^20)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Over half of the store of {{ $labels.instance }} is unused, but counts against its quota.'
       - alert: CastdAlarm
         expr: etcd_debugging_server_alarms == 1
         for: 0m
@@ -74,6 +140,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A round trip from {{ $labels.instance }} to member {{ $labels.To }} takes {{ $value | humanizeDuration }}.'
+      - alert: CastdSlowRoundTrips
+        expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[5m])) > 0.15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Some round trips from {{ $labels.instance }} to member {{ $labels.To }} take up to {{ $value | humanizeDuration }}.'
       - alert: CastdClientHoldsManyWatchers
         expr: castd_client_watchers_max >= 2000
         for: 10m

@@ -91,7 +91,7 @@ func (p prometheus) waitForAlert(t *testing.T, name string, s *harness.Server) {
 
 func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	t.Parallel()
-	c := harness.StartCluster(t, 3, "--quota-backend-bytes=8000000")
+	c := harness.StartCluster(t, 3, "--quota-backend-bytes=8000000", "--metrics=extensive")
 	p, s := startPrometheus(t, c.Members...), c.Members[0]
 	client := s.SingleClient(t)
 	stopLoad := repeat(t, 50*time.Millisecond, func(ctx context.Context) { _, _ = client.Put(ctx, "/app/state", "fine") })
@@ -106,12 +106,14 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 			p.waitFor(t, strings.NewReplacer("$job", "castd", "$__rate_interval", "1m").Replace(target.Expr))
 		}
 	}
-	// A busy machine may cause the others.
-	firing, err := p.query(`ALERTS{alertname!~"CastdSlow.*|CastdMemberDown|CastdNoLeader|CastdMemberLags|CastdCPUThrottled"}`)
+	// A busy machine may cause the others, and so may the start and the small quota.
+	firing, err := p.query(`ALERTS{alertname!~"CastdSlow.*|CastdMemberDown|CastdNoLeader|CastdMemberLags|CastdCPUThrottled|CastdMemberNotScraped|CastdNoTargets|CastdPeerMessagesLost|CastdStoreGrowsFast"}`)
 	harness.Fatal(t, err)
 	harness.Equal(t, "alerts of a healthy cluster", firing, "[]")
+	p.waitFor(t, `absent(ALERTS{alertname=~"CastdMemberNotScraped|CastdNoTargets"})`)
 
-	tested := []string{"CastdDataDiverged", "CastdMemberLags", "CastdReplicaLags"}
+	tested := []string{"CastdDataDiverged", "CastdMemberLags", "CastdReplicaLags",
+		"CastdMemberNotScraped", "CastdNoTargets", "CastdSlowCheckpoints", "CastdSlowRoundTrips", "CastdSlowDiskStallsWrites", "CastdStoreMostlyUnused"}
 	fires := func(names ...string) {
 		t.Helper()
 		for _, name := range names {
@@ -121,7 +123,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	}
 	stallWatcher(t, s)
 	stops := []func(){slowDownDisk(t, s), slowDownDisk(t, c.Members[1])}
-	fires("CastdSlowDisk", "CastdSlowRequests", "CastdWatcherLags")
+	fires("CastdSlowDisk", "CastdSlowRequests", "CastdSlowCalls", "CastdWatcherLags")
 	for _, stop := range append(stops, stopLoad) {
 		stop()
 	}
@@ -139,16 +141,30 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	p.waitFor(t, "process_open_fds > 100")
 	few := unix.Rlimit{Cur: uint64(s.Metric(t, "process_open_fds") * 1.15), Max: files.Max}
 	harness.Fatal(t, unix.Prlimit(s.Pid(), unix.RLIMIT_NOFILE, &few, nil))
-	fires("CastdFrequentLeaderChanges", "CastdStoreAlmostFull", "CastdAlarm", "CastdFewFileDescriptors")
+	fires("CastdFrequentLeaderChanges", "CastdStoreAlmostFull", "CastdStoreFull", "CastdStoreGrowsFast", "CastdAlarm", "CastdFewFileDescriptors")
 	harness.Fatal(t, unix.Prlimit(s.Pid(), unix.RLIMIT_NOFILE, &files, nil))
 
+	stopLoad = repeat(t, 20*time.Millisecond, func(ctx context.Context) { _, _ = client.Put(ctx, "/app/state", "refused") })
+	fires("CastdCallsFailing")
+	stopLoad()
+
 	c.Members[1].Kill(t)
+	fires("CastdPeerUnreachable")
 	c.Members[2].Kill(t)
 	abandon(t, 10, putCall(pb.NewKVClient(s.Conn(t))))
-	fires("CastdNoLeader", "CastdProposalsFailing")
+	fires("CastdNoLeader", "CastdProposalsFailing", "CastdPeerMessagesLost")
 	s.Kill(t)
 	fires("CastdMemberDown")
 	harness.Equal(t, "alerts", len(tested)+len(slowIncidents), strings.Count(packaged(t, "castd-alerts.yml"), "- alert:"))
+}
+
+// These situations need hours, large stores, or targets that vanish.
+func TestRulesJudgeWrittenSeries(t *testing.T) {
+	t.Parallel()
+	series, err := filepath.Abs("testdata/series.yml")
+	harness.Fatal(t, err)
+	promtool := filepath.Join(filepath.Dir(os.Getenv("CASTD_PROMETHEUS")), "promtool")
+	harness.Fatal(t, harness.NewShell(t).Exec(t, promtool, "test", "rules", series).Err())
 }
 
 func TestAlertFiresForDivergedData(t *testing.T) {
