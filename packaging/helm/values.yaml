@@ -19,6 +19,10 @@ voters:
   nodeSelector: {}
   tolerations: []
 
+# While this is true, a change reaches only the last voter and the last replica. All other pods keep their image and
+# settings, even if they are recreated.
+canary: false
+
 # Members that serve clients, but do not vote. At most 8.
 replicas:
   count: 0
@@ -31,6 +35,10 @@ replicas:
 
 # Further flags of all members, each as one word: --auto-compaction-retention=1h
 extraArgs: []
+# Further variables and volumes of all members, as in a pod: [{name: TZ, value: UTC}]
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 # The volume of each member. Fixed at the installation.
 storage:
@@ -60,6 +68,9 @@ archiver:
   # A Secret whose key `key` encrypts the archive.
   keySecret: ""
   extraArgs: [--expire-ended-chains]
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
   resources:
     requests: {cpu: 50m, memory: 128Mi}
   nodeSelector: {}
@@ -73,9 +84,24 @@ monitoring:
   # The labels by which your Prometheus selects both objects.
   labels: {}
 
+# Lets only the members reach the peer port. It needs a network plugin that enforces policies.
+networkPolicy:
+  enabled: false
+  # Who may reach the client port, and who the metrics, as in a policy's `from`. An empty list allows everybody.
+  clients: []
+  metrics: []
+
+# The account of all pods. castd does not call Kubernetes, so no token is mounted.
+serviceAccount:
+  create: false
+  # Empty for the name of the StatefulSet, or without `create` for the namespace's default account.
+  name: ""
+  annotations: {}
+
 # For all pods. Set an id to null if the platform assigns it.
 podSecurityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
 podAnnotations: {}
+podLabels: {}
 priorityClassName: ""
 
 # The DNS domain of Kubernetes. Fixed at the installation.

@@ -5,12 +5,17 @@ start_node 1
 NODE=$SCRATCH/node1
 mkdir "$NODE"/root/{.kube,packaging,scripts}
 cp -a packaging/{helm,monitoring} "$NODE/root/packaging"
+mkdir -p "$NODE"/root/{old,merge/templates}
+git archive 8392b664 packaging/{helm,monitoring} | tar -x -C "$NODE/root/old"
+# This chart prints its values, and so merges files of values.
+echo '{apiVersion: v2, name: merge, version: 1.0.0}' >"$NODE/root/merge/Chart.yaml"
+echo '{{ toYaml .Values }}' >"$NODE/root/merge/templates/values.yaml"
 cp scripts/certificates "$NODE/root/scripts"
 cp target/reference/coredns/bin/coredns "$NODE/opt/node"
 
 # The chart and its guide use programs that the stand-in for the base image lacks.
 container=$(buildah from --pull-never castd)
-buildah copy --quiet "$container" /usr/bin/{cat,mkdir,mv,sleep} /usr/bin/
+buildah copy --quiet "$container" /usr/bin/{cat,cmp,mkdir,mv,rm,sleep} /usr/bin/
 buildah commit --quiet --rm "$container" "docker-archive:$SCRATCH/member.tar:localhost/member:latest"
 load_image 1 member registry.example.com/castd:{1,2}
 

@@ -14,10 +14,12 @@ trap 'print_node_logs >target/helm/node.log; kubectl_on 1 get pods,pvc' EXIT
 
 kubectl() { kubectl_on 1 "$@"; }
 
-# guide HEADING [STEP]: runs the commands, and checks their output.
+# guide HEADING [STEP]: adds the values to castd.yaml, runs the commands, and checks their output.
 guide() {
     local commands
     echo "==== $SECONDS s: $*"
+    manual_block yaml HELM "$@" >"$NODE/root/step.yaml"
+    [ ! -s "$NODE/root/step.yaml" ] || on 1 bash -ec 'helm template merge -f castd.yaml -f step.yaml >merged.yaml; mv merged.yaml castd.yaml'
     commands=$(manual_block sh HELM "$@")
     on 1 bash -ec "${commands:?}" 2>&1 | tee "$SCRATCH/output" || return
     has_output HELM "$@"
@@ -74,6 +76,8 @@ for step in 1 2; do guide 'Use TLS' $step; done
 on 1 helm install castd packaging/helm -f castd.yaml --set founders=3,image=registry.example.com/mistyped:1
 kubectl wait --for create pvc/data-castd-2
 guide 'Begin again' 1
+# The release begins with the chart of castd 0.5.
+EDIT='s,packaging/helm,old/&,'
 guide Install 4
 touch "$SCRATCH/acknowledged"
 write castd &
@@ -88,6 +92,25 @@ eventually has_logged castd-2 '"castd","join"'
 for step in 1 3; do guide 'Add users' $step; done
 for step in 1 2; do guide 'Run the archiver' $step; done
 eventually guide 'Run the archiver' 3
+expect_members 3 0
+
+EDIT=
+images() { kubectl get pods -l castd-member -o 'jsonpath={..containers[0].image}' | sed 's,registry.example.com/,,g'; }
+rm "$NODE/root/castd.yaml"
+guide Upgrade 1
+guide 'Back up'
+on 1 castutl snapshot status backup.db
+# A rollout is stuck, and another pod is lost.
+on 1 helm upgrade castd packaging/helm -f castd.yaml --set canary=true,image=registry.example.com/mistyped:1
+has_images() { [ "$(images)" = "$*" ]; }
+eventually has_images castd:1 castd:1 mistyped:1
+kubectl delete pod castd-1
+eventually has_images castd:1 castd:1 mistyped:1
+guide Upgrade 3
+has_images castd:1 castd:1 castd:2
+guide Upgrade 4
+has_images castd:2 castd:2 castd:2
+guide 'Limit the network'
 expect_members 3 0
 
 old_id=$(member_id castd-1)
@@ -107,11 +130,8 @@ eventually grep -q replica "$SCRATCH/acknowledged"
 expect_members 5 1
 kubectl wait pdb/castd --for 'jsonpath={.status.expectedPods}=5'
 
-guide Upgrade 2
-expect_members 5 1
-[ "$(kubectl get pods -l castd-member -o 'jsonpath={..containers[0].image}' | xargs -n1 | uniq)" = registry.example.com/castd:2 ]
-
-for step in 1 2; do guide Shrink $step; done
+eventually guide Shrink 1
+guide Shrink 2
 touch "$SCRATCH/stop"
 wait "${writers[@]}"
 expect_members 4 1
@@ -120,16 +140,23 @@ eventually is_archived "key/$(tail -1 "$SCRATCH/acknowledged")"
 # Only castd-0 survives, and it has no quorum.
 kubectl delete {pvc/data-,pod/}castd-{1..3}
 guide 'Restore a lost cluster' 1
+on 1 mv backup.db survivor.db
+kubectl delete pod -l app.kubernetes.io/component=archiver
+guide 'Restore from the archiver' 1
 guide 'Restore a lost cluster' 2
 for pod in castd-{0..2}; do eventually has_logged "$pod" 'waiting to join the cluster'; done
 for step in 3 4; do guide 'Restore a lost cluster' $step; done
 expect_members 3 0
 client castd auth status | grep -F 'Authentication Status: true'
+guide 'Restore a lost cluster' 5
+expect_members 4 1
+EDIT=s/main/restored/ eventually guide 'Run the archiver' 3
 
-# The same guide for a single voter.
-single=(-e 's/voters.count=3/voters.count=1/' -e 's/castd-{0,1,2}/castd-0/')
-on 1 bash -ec "$(manual_block sh HELM 'Restore a lost cluster' 2 | sed "${single[@]}")"
+# The same guide for a single voter, with the survivor's data.
+on 1 mv survivor.db backup.db
+EDIT='s/voters.count=3/voters.count=1/; s/castd-\{0,1,2\}/castd-0/; /castd-[12] is/d'
+guide 'Restore a lost cluster' 2
 eventually has_logged castd-0 'waiting for a restore'
-for step in 3 4; do on 1 bash -ec "$(manual_block sh HELM 'Restore a lost cluster' $step | sed "${single[@]}")"; done
+for step in 3 4; do guide 'Restore a lost cluster' $step; done
 expect_members 1 0
 echo "==== passed in $SECONDS s, with $(wc -l <"$SCRATCH/acknowledged") acknowledged writes"

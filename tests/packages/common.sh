@@ -59,6 +59,7 @@ inside() {
 }
 
 # manual_block LANGUAGE PAGE HEADING [STEP]: prints the first code block below a heading of the manual, or in a numbered step there.
+# The sed script in EDIT adapts it.
 manual_block() {
     awk -v language="$1" -v heading="$3" -v wanted="${4:-}" '
         /^ *```/ {
@@ -70,7 +71,7 @@ manual_block() {
         }
         taking { print substr($0, margin) }
         !in_block && /^#+ / { found = $0 ~ "^#+ " heading "$"; step = 0 }
-        !in_block && /^[0-9]+\. / { step = $1 + 0 }' "docs/$2.md"
+        !in_block && /^[0-9]+\. / { step = $1 + 0 }' "docs/$2.md" | sed -E "${EDIT:-}"
 }
 
 # has_output PAGE HEADING [STEP]: each line of output that the page shows is in $SCRATCH/output. There, `...` stands for any text.

@@ -37,12 +37,21 @@ http{{ if .Values.tls.serverSecret }}s{{ end }}
 {{- end }}
 {{- end }}
 
+{{/* With --reuse-values, an older release lacks the newer values. */}}
+{{- define "castd.serviceAccount" -}}
+{{- $account := default dict .Values.serviceAccount -}}
+{{ if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ include "castd.name" . }}{{ end }}
+{{- end }}
+
 {{/* Takes the root context and the values of the voters, the replicas or the archiver. */}}
 {{- define "castd.podSettings" -}}
 {{- $values := (first .).Values -}}
 # A Service named etcd-something would add ETCD_ variables, which castd reads as flags.
 enableServiceLinks: false
 automountServiceAccountToken: false
+{{- with include "castd.serviceAccount" (first .) }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
   seccompProfile: {type: RuntimeDefault}
@@ -86,7 +95,24 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* The way out of a first installation that has failed. */}}
+{{/* The way out of a first installation that has failed. A subchart must not uninstall its application. */}}
 {{- define "castd.beginAgain" -}}
-helm -n {{ .Release.Namespace }} uninstall {{ .Release.Name }} && kubectl -n {{ .Release.Namespace }} delete pvc -l app.kubernetes.io/name=castd,app.kubernetes.io/instance={{ .Release.Name }}
+{{- if contains "/charts/" .Template.BasePath -}}
+turn the subchart {{ .Chart.Name }} off with helm upgrade, and run:
+{{- else -}}
+helm -n {{ .Release.Namespace }} uninstall {{ .Release.Name }} &&
+{{- end }} kubectl -n {{ .Release.Namespace }} delete pvc -l app.kubernetes.io/name=castd,app.kubernetes.io/instance={{ .Release.Name }}
+{{- end }}
+
+{{/* The pods of voters beyond voters.count that still have a claim. They are probably still members. */}}
+{{- define "castd.surplusVoters" -}}
+{{- $name := include "castd.name" . }}
+{{- $pods := list }}
+{{- range untilStep (int .Values.voters.count) 9 1 }}
+  {{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
+  {{- if and $claim (not (dig "metadata" "deletionTimestamp" "" $claim)) }}
+    {{- $pods = append $pods (printf "%s-%d" $name .) }}
+  {{- end }}
+{{- end }}
+{{- join ", " $pods }}
 {{- end }}

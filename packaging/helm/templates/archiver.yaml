@@ -17,6 +17,9 @@ spec:
       labels:
         {{- include "castd.labels" . | nindent 8 }}
         app.kubernetes.io/component: archiver
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -41,6 +44,9 @@ spec:
             {{- if $archiver.keySecret }}
             - {name: ETCDCTL_ARCHIVE_KEY_FILE, value: /archive-key/key}
             {{- end }}
+            {{- range $archiver.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - {name: archive-metrics, containerPort: 2389}
           resources: {{ toJson $archiver.resources }}
@@ -55,8 +61,14 @@ spec:
             {{- if .Values.tls.serverSecret }}
             - {name: server-tls, mountPath: /tls/server}
             {{- end }}
+            {{- range $archiver.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        {{- range $archiver.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
         {{- with $archiver.claim }}
         - {name: archive, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}

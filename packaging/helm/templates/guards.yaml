@@ -1,6 +1,8 @@
 {{- /* Refuses what the schema cannot express or explain. Under `helm template`, lookup finds nothing. */}}
 {{- $name := include "castd.name" . }}
 {{- $voters := int .Values.voters.count }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $configMap := lookup "v1" "ConfigMap" .Release.Namespace $name }}
 
 {{- /* The name of a StatefulSet, with "-replica", may have 52 characters. */}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,43}$" $name) }}
@@ -8,10 +10,12 @@
 {{- end }}
 
 {{- if .Values.founders }}
-  {{- if .Release.IsUpgrade }}
-    {{- $ready := "If the pods have become ready, add --set founders=0" }}
-    {{- $failed := "If they never have, as with a mistyped image, begin again. This deletes all data of the release" }}
-    {{- fail (printf "founding is still on.\n%s\n%s:\n  %s\nThen repeat helm install." $ready $failed (include "castd.beginAgain" .)) }}
+  {{- /* An upgrade of an application may add this chart for the first time. */}}
+  {{- if and .Release.IsUpgrade (or $statefulSet $configMap) }}
+    {{- $path := ternary (printf "%s.founders" .Chart.Name) "founders" (contains "/charts/" .Template.BasePath) }}
+    {{- $ready := printf "If the pods have become ready, add --set %s=0" $path }}
+    {{- $failed := "If they never have, as with a mistyped image, begin again. This deletes all data of castd" }}
+    {{- fail (printf "founding is still on.\n%s\n%s:\n  %s\nThen found the cluster again." $ready $failed (include "castd.beginAgain" .)) }}
   {{- end }}
   {{- if gt (int .Values.founders) $voters }}
     {{- fail "founders must not exceed voters.count" }}
@@ -33,20 +37,51 @@
   {{- fail "an archive in a directory needs archiver.claim" }}
 {{- end }}
 
+{{- $controlled := "^--(name|(data|wal)-dir|config-file|endpoints|initial-cluster(-state)?|force-new-cluster|discovery[a-z-]*|(experimental-)?max-learners|serve-as-learner|(listen|advertise|initial-advertise)-(client|peer|metrics)-urls)(=|$)" }}
 {{- range .Values.extraArgs }}
-  {{- if regexMatch "^--(name|(data|wal)-dir|config-file|endpoints|initial-cluster(-state)?|force-new-cluster|discovery[a-z-]*|(experimental-)?max-learners|serve-as-learner|(listen|advertise|initial-advertise)-(client|peer|metrics)-urls)(=|$)" . }}
+  {{- if regexMatch $controlled . }}
     {{- fail (printf "extraArgs must not have %s: the chart controls this setting" .) }}
   {{- end }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- $current := int .spec.replicas }}
-  {{- if and (lt $voters $current) (lt $voters (max 3 (sub $current 1))) }}
-    {{- fail (printf "voters.count is %d now: lower it by one at a time, and not below 3" $current) }}
+{{- $flags := .Values.extraArgs | join " " }}
+{{- range .Values.extraEnv }}
+  {{- $flag := regexReplaceAll "^ETCD_" .name "--" | replace "_" "-" | lower }}
+  {{- $isOfTLS := and $.Values.tls.serverSecret (regexMatch "^--(peer-)?((cert|key|trusted-ca)-file|client-cert-auth|skip-client-san-verification)$" $flag) }}
+  {{- if or (regexMatch $controlled $flag) $isOfTLS (has .name (list "POD_NAME" "FOUNDERS" "VOTERS" "ETCDCTL_ENDPOINTS")) }}
+    {{- fail (printf "extraEnv must not have %s: the chart controls this setting" .name) }}
+  {{- end }}
+  {{- if regexMatch (printf "(^| )%s(=| |$)" (regexQuoteMeta $flag)) $flags }}
+    {{- fail (printf "extraEnv has %s, and extraArgs has %s: a member refuses to start with both" .name $flag) }}
   {{- end }}
 {{- end }}
 
-{{- with lookup "v1" "ConfigMap" .Release.Namespace $name }}
+{{- range .Values.extraVolumeMounts }}
+  {{- if regexMatch "^/var/lib/etcd(/|$)" (clean (toString .mountPath)) }}
+    {{- fail (printf "extraVolumeMounts must not have %s: it would hide the member's data" .mountPath) }}
+  {{- end }}
+{{- end }}
+
+{{- range $label, $_ := .Values.podLabels }}
+  {{- if regexMatch "^(app.kubernetes.io/(name|instance|component)|castd-member)$" $label }}
+    {{- fail (printf "podLabels must not have %s: the chart controls this label" $label) }}
+  {{- end }}
+{{- end }}
+
+{{- $shrink := "Remove each voter's member and claim before the next voter: see \"Shrink\" in docs/HELM.md" }}
+{{- $current := int (dig "spec" "replicas" 0 $statefulSet) }}
+{{- if and (lt $voters $current) (lt $voters (max 3 (sub $current 1))) }}
+  {{- fail (printf "voters.count is %d now: lower it by one at a time, and not below 3. %s" $current $shrink) }}
+{{- end }}
+{{- $surplus := include "castd.surplusVoters" . }}
+{{- if and (lt $voters $current) (contains "," $surplus) }}
+  {{- fail (printf "%s would have no pods, but still have claims. %s" $surplus $shrink) }}
+{{- end }}
+{{- if and (not $statefulSet) $surplus }}
+  {{- fail (printf "the earlier cluster has more voters: raise voters.count to include %s. Delete a claim only if its member was removed" $surplus) }}
+{{- end }}
+
+{{- with $configMap }}
   {{- if and $.Release.IsUpgrade (not (hasPrefix (include "castd.peers" (list $ 1)) .data.voters)) }}
     {{- fail "the peer URLs would change: clusterDomain and the use of TLS are fixed at the installation" }}
   {{- end }}

@@ -46,11 +46,23 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- $metadata | nindent 2 }}
+  annotations: {castd-chart: {{ quote $.Chart.Version }}}
 spec:
   replicas: {{ $group.count }}
   serviceName: {{ $name }}-members
   # No member is ready before a majority runs.
   podManagementPolicy: Parallel
+  # Without a type, Kubernetes sets the partition to 0. Each pod that is lost during a stuck rollout then returns with the
+  # new image. Without a partition, that can still happen to the next pod of the rollout.
+  updateStrategy:
+    type: RollingUpdate
+    {{- $live := lookup "apps/v1" "StatefulSet" $.Release.Namespace (fromYaml $metadata).name }}
+    {{- if $.Values.canary }}
+    rollingUpdate: {partition: {{ sub $group.count 1 }}}
+    {{- else if and $live (not (dig "metadata" "annotations" "castd-chart" "" $live)) }}
+    # The chart of castd 0.5 left that default. Helm must set it once, so that the next upgrade can remove it.
+    rollingUpdate: {partition: 0}
+    {{- end }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
     matchLabels:
@@ -60,6 +72,9 @@ spec:
       labels:
         {{- toYaml $labels | nindent 8 }}
         castd-member: "true"
+        {{- with $.Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- with $.Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -132,6 +147,9 @@ spec:
             - name: VOTERS
               valueFrom: {configMapKeyRef: {name: {{ $name }}, key: voters}}
             {{- include "castd.clientEnv" $ | nindent 12 }}
+            {{- range $.Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -152,8 +170,14 @@ spec:
             - {name: server-tls, mountPath: /tls/server}
             - {name: peer-tls, mountPath: /tls/peer}
             {{- end }}
+            {{- range $.Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        {{- range $.Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
         {{- if $tls.serverSecret }}
         - {name: server-tls, secret: {secretName: {{ quote $tls.serverSecret }}}}
         - {name: peer-tls, secret: {secretName: {{ quote $tls.peerSecret }}}}

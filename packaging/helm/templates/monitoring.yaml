@@ -30,4 +30,15 @@ spec:
     {{- if .Values.archiver.url }}
     {{- (.Files.Get "alerts/castd-archive-alerts.yml" | fromYaml).groups | required $missing | toYaml | nindent 4 }}
     {{- end }}
+    {{- if .Values.monitoring.podMonitor }}
+    # The general rule cannot miss a job that never had a target.
+    - name: castd-release
+      rules:
+        - alert: CastdNoTargets
+          expr: absent(up{job="{{ .Release.Namespace }}/{{ $metadata.name }}"})
+          for: 3m
+          labels: {severity: critical, release: {{ quote .Release.Name }}}
+          annotations:
+            summary: Prometheus scrapes no pod of {{ $metadata.name }}. Check the pods, and monitoring.labels.
+    {{- end }}
 {{- end }}
