@@ -82,7 +82,7 @@ manual OPERATIONS 'Back up'
 inside systemctl disable --now etcd dependent
 inside systemctl enable castd
 rm -r "$data"
-manual OPERATIONS 'Restore a lost cluster'
+EDIT='1i token=first' manual OPERATIONS 'Restore a lost cluster'
 shut_down
 printf '%s\n' '[Manager]' DefaultTimeoutStartSec=10s >"$ROOT/etc/systemd/system.conf"
 boot

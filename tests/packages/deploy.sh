@@ -1,43 +1,84 @@
 # shellcheck shell=bash
-# docs/DEPLOY.md on three machines with systemd. Afterwards one member is replaced, and a fourth is added.
+# docs/DEPLOY.md on machines with systemd and host names: from a failed first start to the restore of a scheduled backup.
 : "${SCRATCH:?start this test with tests/packages/run}"
 . tests/packages/machines.sh
-trap 'ssh 10.0.0.3 journalctl --no-pager --lines 12 --unit castd' EXIT
+EDIT='s/10\.0\.0\.([1-4])/db\1.test/g'
 
-for step in {1..7}; do
-    commands=$(manual_block sh DEPLOY 'Create the cluster' "$step")
-    [ -n "$commands" ]
-    eval "$commands" &>"$SCRATCH/output" || true
-    cat "$SCRATCH/output"
-    has_output DEPLOY 'Create the cluster' "$step"
-done
-"$PROGRAMS/castutl" snapshot status backup.db -w json | grep '"revision":2,'
-fails ssh 10.0.0.1 'cd /etc/castd && curl --cacert peers/ca.pem --cert clients/client.pem --key clients/client-key.pem https://10.0.0.2:2380/version'
+query() { curl -fsS 127.0.0.1:9090/api/v1/query --data-urlencode "query=$1" | grep -F '"value"'; }
 
-# The renewals of docs/SECURITY.md. The replaced member below starts with the new files.
-cp certs/peers/server.pem old.pem
-eval "$(grep -o 'rm certs/.* &&' docs/SECURITY.md) $(manual_block sh DEPLOY 'Create the cluster' 2)"
-ssh 10.0.0.3 cat /etc/castd/peers/server.pem | fails cmp - old.pem
+# One machine has run alone before.
+guide 'Create the cluster' 1 2
+ssh db3.test systemctl start castd
+guide 'Create the cluster' 3 4
+guide 'Begin again' 2
+guide 'Create the cluster' {3..9}
+ssh db1.test journalctl --unit castd >journal
+grep -q "ready to serve" journal
+fails grep "unrecognized environment" journal
+fails ssh db1.test 'setpriv --reuid nobody --regid nogroup --clear-groups find /etc/default/etcd /etc/castd/*/*key.pem /var/backups/castd -readable | grep .'
+fails curl --cacert certs/peers/ca.pem --cert certs/clients/root.pem --key certs/clients/root-key.pem https://db2.test:2380/version
+
+echo 'global: {scrape_interval: 2s, evaluation_interval: 1s}' >>prometheus.yml
+sed -Ei 's/for: [0-9]+m/for: 0s/' castd-alerts.yml
+"${CASTD_PROMETHEUS:?}" --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:9090 &>prometheus.log &
+prometheus=$!
+
+guide 'Add an application' 1 2
+EDIT="$EDIT; s/shop/mail/g" guide 'Add an application' 1 2
+fails as certs/clients/shop get /mail/greeting
+cp -a certs old
 for dir in certs/*; do mv "$dir"/ca{,-old}.pem; done
-eval "$(manual_block sh DEPLOY 'Create the cluster' 2)"
-ssh 10.0.0.3 cat /etc/castd/peers/ca.pem | fails cmp - certs/peers/ca-old.pem
-
-joins() {
-    echo 'DAEMON_ARGS=join --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379' | ssh "$1" tee -a /etc/default/etcd
-    ssh "$1" systemctl enable --now castd
-    eventually ssh "$1" curl -fsS http://127.0.0.1:2381/readyz
-    [ "$(ctl --endpoints "https://$1:2379" get greeting --print-value-only)" = again ]
-}
-
-ssh 10.0.0.3 systemctl stop castd
-ctl put greeting again
-manual_block sh OPERATIONS 'Replace a member' 1 | ssh 10.0.0.3 bash -e
-joins 10.0.0.3
-
-m4=10.0.0.4
-rm certs/*/server.pem
-for step in 1 2 3 6; do
-    eval "$(manual_block sh DEPLOY 'Create the cluster' "$step" | sed "s/m1 .*m3; do/m4; do/; s/m3 &&/m3 $m4 \&\&/")"
+guide 'Renew the certificates' 1 2
+for file in ca server; do ssh db3.test cat /etc/castd/peers/$file.pem | fails cmp - old/peers/$file.pem; done
+for number in 1 2 3; do connects old/clients/shop "db$number.test"; done
+guide 'Revoke an application' 1 2
+for number in 1 2 3; do
+    fails connects old/clients/shop "db$number.test"
+    connects old/clients/mail "db$number.test"
 done
-joins $m4
-[ "$(ctl member list | grep -c 'started.*false$')" = 4 ]
+
+echo ETCD_QUOTA_BACKEND_BYTES=4000000000 >>settings
+echo ETCD_MISTYPED=1 >settings-m3
+guide 'Change a setting' 2
+grep ETCD_MISTYPED "$SCRATCH/output"
+eventually query 'count(etcd_server_quota_backend_bytes == 4e9) == 3'
+manual_block sh ARCHIVE 'Run it as a service' | sed 's/sudo //' | ssh db2.test bash -e
+eventually ssh db2.test castctl archive verify file:///var/lib/castd-archive/main
+ssh db2.test systemctl disable --now castd-archive
+
+# The timer takes the backup that is restored below, and deletes the old one.
+ssh db1.test 'touch -d "8 days ago" /var/backups/castd/* &&
+    sed -i "s/^Randomized.*/OnActiveSec=0\nAccuracySec=1ms/" /etc/systemd/system/castd-backup.timer &&
+    systemctl daemon-reload && systemctl restart castd-backup.timer'
+eventually ssh db1.test '! find /var/backups/castd -type f -mtime +1 | grep .'
+as certs/clients/mail put /mail/greeting later
+
+ssh db3.test systemctl stop castd
+manual_block sh OPERATIONS 'Replace a member' 1 | ssh db3.test bash -e
+EDIT='s/10.0.0.4/db3.test/' new=db3.test guide 'Add or replace a machine' 4
+EDIT='s/10.0.0.4/db3.test/' new=db3.test eventually guide 'Add or replace a machine' 5
+
+# A machine is lost, together with its target.
+eventually query 'absent(ALERTS{severity="critical", alertname!~"CastdSlow.*"}) and on () sum(up) == 3'
+sed -i 's/"db3.test:2381",//' prometheus.yml
+kill -HUP $prometheus
+eventually query 'count(up) == 2'
+ip link set m3 down
+eventually query 'ALERTS{alertname="CastdPeerUnreachable", alertstate="firing"}'
+sed -i '1,2s/3/4/g' cluster.sh
+# shellcheck disable=SC1091
+. ./cluster.sh
+eventually guide 'Add or replace a machine' 2
+guide 'Add or replace a machine' 3 4
+eventually guide 'Add or replace a machine' 5
+eventually query 'absent(ALERTS{alertname="CastdPeerUnreachable"})'
+[ "$(ctl member list | grep -c 'started.*false$')" = 3 ]
+
+cluster_id=$(ctl endpoint status -w fields | grep ClusterID)
+for host in db{2,4}.test; do ssh "$host" 'systemctl stop castd && rm -r /var/lib/etcd/default'; done
+# A repeated last step does no harm.
+guide 'Restore from a backup' 1 2 3 3
+[ "$(as certs/clients/mail get /mail/greeting --print-value-only)" = hello ]
+[ "$(ctl endpoint status -w fields | grep ClusterID)" != "$cluster_id" ]
+fails as certs/clients/mail get /shop/greeting
+fails connects old/clients/shop db4.test

@@ -1,7 +1,9 @@
 package manual
 
 import (
+	"fmt"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -48,6 +50,13 @@ func TestCertificateScriptNamesTheCauseAndChangesNothingWhenItFails(t *testing.T
 		{"host with a user", "rm certs/server.pem", "root@a", "root@a"},
 		{"host with a port", "rm certs/server.pem", "10.0.0.1:2379", "10.0.0.1:2379"},
 		{"hosts with a comma", "rm certs/server.pem", "a,b", "a,b"},
+		{"user without a name", ":", "--user", "needs a name"},
+		{"user with a path", ":", "--user ../a", "needs a name"},
+		{"user with the name of a key", ":", "--user ca-key", "reserved"},
+		{"user with the name of the members", ":", "--user server", "taken"},
+		{"revocation of a mistyped name", ":", "--revoke shpo", "no certificate with the name shpo"},
+		{"revocation of the members without hosts", ":", "--revoke server", "name all hosts"},
+		{"client becomes a user", `"$SCRIPT" certs --client web`, "--user web", "delete it to change that"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			shell := certificateShell(t)
@@ -122,4 +131,34 @@ func TestRenewedCAKeepsItsModeItsLinkAndTheOtherCAsOfItsFile(t *testing.T) {
 func TestCertificateScriptReplacesTheEmptyFilesOfAFullDisk(t *testing.T) {
 	t.Parallel()
 	certificateShell(t).Run(t, `"$SCRIPT" . && mv ca.pem ca-old.pem && : >ca.pem >client.pem && "$SCRIPT" . && openssl verify -CAfile ca.pem {server,client}.pem`)
+}
+
+func TestRevocationCoversRenewedCertificatesInCastdAndEtcd(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{castd(), harness.Etcd(t, "3.7")} {
+		shell, address, peer := certificateShell(t), harness.FreeAddr(), harness.FreeAddr()
+		shell.Run(t, `"$SCRIPT" certs `+strings.Split(address, ":")[0]+` --user shop --user mail --client web && cp -a certs first &&
+			rm certs/shop.pem && "$SCRIPT" certs --user shop && cp -a certs second`)
+		shell.Start(t, fmt.Sprintf(`exec %s --{listen,advertise}-client-urls=https://%s --listen-peer-urls=http://%s --client-cert-auth \
+			--cert-file certs/server.pem --key-file certs/server-key.pem --trusted-ca-file certs/ca.pem --client-crl-file certs/crl.der`, program, address, peer))
+		connect := func(name string) string {
+			return fmt.Sprintf("curl -fsS --cacert certs/ca.pem --cert %[1]s.pem --key %[1]s-key.pem https://%s/version", name, address)
+		}
+		shell.WaitFor(t, connect("first/shop"))
+		shell.Run(t, `"$SCRIPT" certs --revoke shop && cp first/crl.der certs &&
+			"$SCRIPT" certs --revoke root --revoke web && "$SCRIPT" certs --user shop`)
+		for _, name := range []string{"first/shop", "second/shop", "first/root", "first/web"} {
+			shell.Run(t, "! "+connect(name))
+		}
+		for _, name := range []string{"first/mail", "certs/shop", "certs/root"} {
+			shell.Run(t, connect(name))
+		}
+	}
+}
+
+func TestRevocationWarnsOnlyIfEarlierCertificatesAreUnknown(t *testing.T) {
+	t.Parallel()
+	shell := certificateShell(t)
+	shell.Run(t, `"$SCRIPT" . && "$SCRIPT" . --revoke client 2>log && ! grep warning log && rm issued && mv root.pem old.pem`)
+	harness.Matches(t, shell.Run(t, `"$SCRIPT" . --revoke old`).Stderr, "revoked old.*no record of certificates")
 }

@@ -71,7 +71,7 @@ func (s *site) restore(arguments string) {
 	for _, member := range s.Members {
 		steps = s.guide(operations, "Restore a lost cluster", member, "restore backup.db", "restore "+arguments,
 			"backup.db", strings.Fields(arguments)[0], "--name m1", "--name "+member.Name,
-			"-urls http://10.0.0.1:2380", "-urls "+member.PeerURL(), "chown -R etcd:", "ls")
+			"-urls http://10.0.0.1:2380", "-urls "+member.PeerURL(), "chown -R etcd:", "ls", "${token:?}", "first")
 		s.shell.Follow(s.t, steps[0])
 	}
 	s.StartAll(s.t)
