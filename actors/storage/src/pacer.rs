@@ -7,7 +7,7 @@
 //! | situation | a piece | pause |
 //! |---|---|---|
 //! | the member waits for a job, or the log is idle | 1 MiB | none |
-//! | the job is not far ahead of the log | [`BRISK_PIECE_TIME`] | none |
+//! | the job is not far ahead of the log, or has run for [`GENTLE_TIME_MAX`] | [`BRISK_PIECE_TIME`] | none |
 //! | otherwise | [`GENTLE_PIECE_TIME`] | [`PAUSE_FACTOR`] times the piece's time |
 
 use std::io;
@@ -22,6 +22,9 @@ pub(crate) const PIECE_BYTES_MAX: usize = 1 << 20;
 
 const GENTLE_PIECE_TIME: Duration = Duration::from_micros(100);
 const BRISK_PIECE_TIME: Duration = Duration::from_millis(20);
+
+/// On a disk with a high latency, small pieces would delay a checkpoint by minutes.
+const GENTLE_TIME_MAX: Duration = Duration::from_secs(15);
 
 const PAUSE_FACTOR: u32 = 30;
 /// With longer pauses, a job would take minutes on a disk with a high latency.
@@ -77,6 +80,7 @@ impl Pacer {
         PacedJob {
             shared: self.0,
             piece_bytes: if has_logged { PIECE_BYTES_MIN } else { PIECE_BYTES_MAX },
+            started: Instant::now(),
             moved_bytes: 0,
             shortest_piece: Duration::MAX,
             logged_bytes_at_start: logged_bytes,
@@ -90,6 +94,7 @@ impl Pacer {
 pub(crate) struct PacedJob {
     shared: Arc<Shared>,
     piece_bytes: usize,
+    started: Instant,
     moved_bytes: u64,
     /// An estimate of the disk's latency.
     shortest_piece: Duration,
@@ -128,7 +133,8 @@ impl PacedJob {
             self.piece_bytes = PIECE_BYTES_MAX;
             return Duration::ZERO;
         }
-        if self.moved_bytes < LEAD_FACTOR * (self.logged_bytes - self.logged_bytes_at_start) {
+        let lead_bytes = LEAD_FACTOR * (self.logged_bytes - self.logged_bytes_at_start);
+        if self.moved_bytes < lead_bytes || now - self.started > GENTLE_TIME_MAX {
             // Smaller pieces gain nothing where the disk's latency takes most of the time.
             self.resize(took, BRISK_PIECE_TIME.max(3 * self.shortest_piece));
             return Duration::ZERO;
@@ -199,6 +205,14 @@ mod tests {
         for (latency_ms, log_rate) in [(0, 20.0 * MB), (2, 10.0 * MB), (50, MB)] {
             let run = simulate(&Pacer::default(), latency_ms, 500.0 * MB, log_rate);
             assert!(run.took.as_secs_f64() * log_rate < JOB_BYTES as f64 / 10.0, "{run:?}");
+        }
+    }
+
+    #[test]
+    fn job_beside_a_light_log_ends_soon_at_any_latency() {
+        for latency_ms in [0, 10, 50, 100] {
+            let run = simulate(&Pacer::default(), latency_ms, 100.0 * MB, 1000.0);
+            assert!(run.took < Duration::from_secs(25), "{latency_ms}: {run:?}");
         }
     }
 
