@@ -11,6 +11,7 @@ guide 'Create the cluster' 1 2
 ssh db3.test systemctl start castd
 guide 'Create the cluster' 3 4
 guide 'Begin again' 2
+echo ETCD_DATA_DIR=/var/lib/etcd/other >settings-m1
 guide 'Create the cluster' {3..9}
 ssh db1.test journalctl --unit castd >journal
 grep -q "ready to serve" journal
@@ -32,6 +33,9 @@ guide 'Renew the certificates' 1 2
 for file in ca server; do ssh db3.test cat /etc/castd/peers/$file.pem | fails cmp - old/peers/$file.pem; done
 for number in 1 2 3; do connects old/clients/shop "db$number.test"; done
 guide 'Revoke an application' 1 2
+# An older copy of the directory does not undo the revocation.
+cp -aT old certs
+guide 'Renew the certificates' 1
 for number in 1 2 3; do
     fails connects old/clients/shop "db$number.test"
     connects old/clients/mail "db$number.test"

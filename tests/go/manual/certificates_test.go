@@ -56,6 +56,7 @@ func TestCertificateScriptNamesTheCauseAndChangesNothingWhenItFails(t *testing.T
 		{"user with the name of the members", ":", "--user server", "taken"},
 		{"revocation of a mistyped name", ":", "--revoke shpo", "no certificate with the name shpo"},
 		{"revocation of the members without hosts", ":", "--revoke server", "name all hosts"},
+		{"revoked certificate is back", `cp certs/root*.pem .; "$SCRIPT" certs --revoke root; cp root*.pem certs`, "a", "root.pem is revoked"},
 		{"client becomes a user", `"$SCRIPT" certs --client web`, "--user web", "delete it to change that"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
