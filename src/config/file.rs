@@ -89,7 +89,8 @@ fn find_key(object: &str, key: &str) -> KeyTarget {
 /// Says how to set what an unknown `key` in `object` probably means.
 fn hint_for(object: &str, key: &str) -> Option<String> {
     let suggest = |path: &str| format!("did you mean {path}?");
-    let name = key.trim_start_matches('-').to_lowercase();
+    let name = key.trim_start_matches('-').trim_start_matches("ETCD_");
+    let name = name.to_lowercase().replace('_', "-");
     // In `peer-transport-security`, a key has its flag's name without `peer-`.
     let side = object.trim_end_matches("transport-security");
     let Some(flag) = table::find(&format!("{side}{name}")).or_else(|| table::find(&name)) else {
@@ -132,9 +133,12 @@ fn similar_key(object: &str, key: &str) -> Option<String> {
 
 /// The nested objects that a file may contain. Each entry is (path of the parent, key within the
 /// parent, full path). The settings table refers to an object by its full path.
-const OBJECTS: [(&str, &str, &str); 7] = [
+const OBJECTS: [(&str, &str, &str); 9] = [
     ("", "client-transport-security", "client-transport-security"),
     ("", "peer-transport-security", "peer-transport-security"),
+    // etcd does not document these two objects, but reads their revocation lists.
+    ("", "ClientTLSInfo", "ClientTLSInfo"),
+    ("", "PeerTLSInfo", "PeerTLSInfo"),
     ("", "socket-options", "socket-options"),
     ("", "discovery-config", "discovery-config"),
     ("discovery-config", "client", "discovery-config.client"),

@@ -85,7 +85,7 @@ pub(super) const FLAGS: &[Flag] = &[
         SINCE_3_4,
         "A file with the revocation list for client certificates.",
     )
-    .file(FileKey::None),
+    .file(FileKey::Inside("ClientTLSInfo", "CRLFile")),
     client(
         "client-cert-allowed-hostname",
         Kind::List,
@@ -204,7 +204,7 @@ pub(super) const FLAGS: &[Flag] = &[
         SINCE_3_4,
         "A file with the revocation list for peer certificates.",
     )
-    .file(FileKey::None),
+    .file(FileKey::Inside("PeerTLSInfo", "CRLFile")),
     peer(
         "peer-skip-client-san-verification",
         Kind::Bool,

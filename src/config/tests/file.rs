@@ -229,9 +229,22 @@ fn each_flag_that_the_file_ignores_gets_a_hint_how_to_set_it() {
         let found = hint(&format!("{}: x", flag.name));
         assert!(found.ends_with(&expected), "{}: {found}", flag.name);
     }
-    assert!(hint("peer-transport-security: {crl-file: x}").ends_with("ETCD_PEER_CRL_FILE"));
-    assert!(hint("--client-crl-file: x").ends_with("ETCD_CLIENT_CRL_FILE"));
+    assert!(hint("peer-transport-security: {crl-file: x}").ends_with(" PeerTLSInfo.CRLFile?"));
+    assert!(hint("--client-crl-file: x").ends_with(" ClientTLSInfo.CRLFile?"));
+    assert_eq!(hint("ETCD_QUOTA_BACKEND_BYTES: 1"), "did you mean quota-backend-bytes?");
     assert_eq!(hint("socket-options: {name: x}"), "did you mean name at the top level?");
+}
+
+#[test]
+fn file_names_revocation_lists_by_the_fields_of_etcd() {
+    let config = expect_config(load_file(
+        "client-transport-security: &tls {cert-file: a, key-file: b, trusted-ca-file: c}\n\
+         peer-transport-security: *tls\n\
+         ClientTLSInfo: {CRLFile: clients}\n\
+         peertlsinfo: {crlfile: peers}",
+    ));
+    assert_eq!(config.tls.client.revocation_list.as_deref(), Some("clients".as_ref()));
+    assert_eq!(config.tls.peer.revocation_list.as_deref(), Some("peers".as_ref()));
 }
 
 #[test]
