@@ -32,6 +32,7 @@ pub use castd_actors::peer_transport::CASTD_VERSION_HEADER;
 pub(crate) use client::ClientHttp;
 pub use client::HttpOptions;
 pub(crate) use members::MAX_LEARNERS_HEADER;
+pub(crate) use metrics::metrics_page;
 pub(crate) use profile::routes as profile_routes;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");

@@ -4,14 +4,14 @@
 use castd_common::fetch::fetch;
 use castd_proto::etcdserverpb::RangeRequest;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use prometheus::TextEncoder;
 use tonic::Code;
 use tonic::body::Body;
 use tower::ServiceExt;
 
 use super::Proxy;
-use crate::api::http::not_found;
+use crate::api::http::{metrics_page, not_found};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
@@ -27,8 +27,8 @@ pub(super) async fn respond(proxy: &Proxy, request: Request<()>) -> Response<Bod
     }
     match path {
         "/health" | "/proxy/health" => health(proxy).await,
-        "/metrics" => cluster_metrics(proxy).await,
-        "/proxy/metrics" => own_metrics(proxy),
+        "/metrics" => cluster_metrics(proxy, request.headers()).await,
+        "/proxy/metrics" => own_metrics(proxy, request.headers()),
         _ => not_found().map(Body::new),
     }
 }
@@ -58,11 +58,14 @@ async fn health(proxy: &Proxy) -> Response<Body> {
 }
 
 /// Serves `/metrics` by fetching that page from the first member that responds.
-async fn cluster_metrics(proxy: &Proxy) -> Response<Body> {
+async fn cluster_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
     for endpoint in &proxy.upstream.endpoints {
         match fetch(endpoint, "/metrics", proxy.upstream.tls.as_deref()).await {
             Ok(found) => {
-                return page(found.status(), String::from_utf8_lossy(found.body()).into_owned());
+                let text = String::from_utf8_lossy(found.body()).into_owned();
+                let mut response = metrics_page(text, request).map(Body::new);
+                *response.status_mut() = found.status();
+                return response;
             }
             Err(error) => tracing::warn!(endpoint, %error, "cannot read the metrics"),
         }
@@ -71,11 +74,11 @@ async fn cluster_metrics(proxy: &Proxy) -> Response<Body> {
 }
 
 /// Serves `/proxy/metrics`, the metrics of the proxy itself.
-fn own_metrics(proxy: &Proxy) -> Response<Body> {
+fn own_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
     let cached_responses = proxy.keys.cached();
     proxy.metrics.cache_keys.set(cached_responses as i64);
     match TextEncoder::new().encode_to_string(&proxy.metrics.registry.gather()) {
-        Ok(text) => page(StatusCode::OK, text),
+        Ok(text) => metrics_page(text, request).map(Body::new),
         Err(error) => page(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
 }

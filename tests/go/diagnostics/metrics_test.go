@@ -131,4 +131,8 @@ func TestMetricsAreCompressedAsInEtcd(t *testing.T) {
 		}
 		harness.Equal(t, "encoding for "+accepted, encoding(ours), encoding(theirs))
 	}
+	proxy := ours.StartOwnProxy(t)
+	for _, path := range []string{"/metrics", "/proxy/metrics"} {
+		shell.Run(t, fmt.Sprintf(`curl -fsS -H 'Accept-Encoding: gzip' -o page %s%s && gzip -cd page | grep '^# TYPE'`, proxy.Addr, path))
+	}
 }
