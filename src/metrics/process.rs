@@ -25,7 +25,7 @@ const TRANSMITTED: MetricDesc = MetricDesc::counter(
 );
 const DROPPED_LINES: MetricDesc = MetricDesc::counter(
     "castd_log_dropped_lines_total",
-    "Log lines that were dropped, because an output was blocked.",
+    "Log lines that were dropped, because an output was blocked or has failed.",
 );
 
 /// Collects the metrics of this process on each scrape.

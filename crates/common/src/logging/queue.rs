@@ -28,6 +28,10 @@ pub fn dropped_lines() -> u64 {
     DROPPED_LINES.load(Relaxed)
 }
 
+pub(super) fn count_dropped_line() {
+    DROPPED_LINES.fetch_add(1, Relaxed);
+}
+
 enum Message {
     Line(Arc<Line>),
     /// The thread drops this sender once it has written the earlier lines.
@@ -66,7 +70,7 @@ impl LineQueue {
         if !has_room || self.messages.try_send(Message::Line(Arc::clone(line))).is_err() {
             self.counts.queued_bytes.fetch_sub(line.text.len(), Relaxed);
             self.counts.unreported_lines.fetch_add(1, Relaxed);
-            DROPPED_LINES.fetch_add(1, Relaxed);
+            count_dropped_line();
         }
     }
 

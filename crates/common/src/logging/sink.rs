@@ -2,11 +2,18 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use rustix::io::Errno;
 
 use super::encode::Record;
 use super::journal::{self, Journal};
+use super::queue::count_dropped_line;
 use super::rotation::RotatedFile;
 use super::{Format, Level, LogError, LogRotation, Output};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// An encoded line, with what the journal needs beside its text.
 pub(super) struct Line {
@@ -53,18 +60,59 @@ impl Sink {
 
     pub(super) fn write(&mut self, line: &Line) {
         let written = match self {
-            Self::Stderr => io::stderr().lock().write_all(&line.text),
-            Self::Stdout => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(&line.text).and_then(|()| stdout.flush())
-            }
+            Self::Stderr => write_waiting(io::stderr().lock(), &line.text),
+            Self::Stdout => write_waiting(io::stdout().lock(), &line.text),
             Self::File(file) => file.write_all(&line.text),
             Self::RotatedFile(file) => file.write_line(&line.text),
             Self::Journal(journal) => {
-                journal.send(line).or_else(|_| io::stderr().lock().write_all(&line.text))
+                journal.send(line).or_else(|_| write_waiting(io::stderr().lock(), &line.text))
             }
         };
-        // There is no place to report a failed log write.
-        drop(written);
+        if written.is_err() {
+            count_dropped_line();
+        }
+    }
+}
+
+/// Writes all bytes, even to a full pipe that another program has made non-blocking.
+fn write_waiting(output: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match rustix::io::write(&output, bytes) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written_bytes) => bytes = &bytes[written_bytes..],
+            Err(Errno::AGAIN | Errno::INTR) => std::thread::sleep(RETRY_PAUSE),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn full_non_blocking_output_gets_the_whole_line() {
+        let (mut reader, mut writer) = UnixStream::pair().unwrap();
+        writer.set_nonblocking(true).unwrap();
+        while writer.write(&[0; 4096]).is_ok() {}
+        let line = vec![7; 2 << 20];
+        let mut received = Vec::new();
+        std::thread::scope(|scope| {
+            scope.spawn(|| write_waiting(writer, &line).unwrap());
+            reader.read_to_end(&mut received).unwrap();
+        });
+        assert!(received.ends_with(&line));
+    }
+
+    #[test]
+    fn line_for_a_full_disk_counts_as_dropped() {
+        let before = crate::logging::dropped_lines();
+        let mut sink = Sink::open(&Output::File("/dev/full".into()), None).unwrap();
+        sink.write(&Line { level: Level::Info, file: "", text: Box::new(*b"line") });
+        assert!(crate::logging::dropped_lines() > before);
     }
 }
