@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use castd_actors::block_file::{MayWait, NoWait, WaitPolicy};
+use castd_actors::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
 use castd_actors::damage::Damage;
 use castd_actors::mvcc::{Allowance, DeferredPairs, MessagePlan, ReadError};
 use castd_actors::{Code, View};
@@ -23,7 +23,7 @@ const WHOLE_RESPONSE_BYTES: usize = 1 << 20;
 /// Responses with more keys than this are encoded on a read thread.
 const SMALL_RESPONSE_KEYS: usize = 4096;
 
-/// A request that reads from a view. It may run twice: first with [`NoWait`] on the network thread,
+/// A request that reads from a view. It may run twice: first with [`NoWait`],
 /// and, if a value is not in memory, again with [`MayWait`] on a read thread. This is a trait
 /// because a closure cannot be generic over the two wait policies.
 pub(super) trait ViewRead<M>: Send + 'static {
@@ -85,29 +85,32 @@ impl Call {
         cost: Cost,
         view: Arc<View>,
         kind: fn(M) -> Response,
-        request: impl ViewRead<M>,
+        mut request: impl ViewRead<M>,
     ) -> ServiceResult<M> {
-        let mut inline_allowance = allowance(&self.services);
-        let mut read_inline = || request.read(&self.services, &view, NoWait, &mut inline_allowance);
-        let attempt = match cost {
-            Cost::Lookup => Some(read_inline()),
-            Cost::Short => run_within_share(read_inline),
-            _ => None,
-        };
-        let cost = match attempt {
-            Some(Ok(response)) => {
-                // The ranges whose pairs did not fit into the response are read afterwards.
-                let ranges = inline_allowance.into_deferred();
-                let deferred =
-                    (!ranges.is_empty()).then(|| Box::new(DeferredPairs { ranges, view }));
-                return self.complete(response, kind, deferred).await;
+        let mut attempt = match cost {
+            Cost::Lookup => Some(read_from_memory(&self.services, view, &request)),
+            Cost::Short => run_within_share(|| read_from_memory(&self.services, view, &request)),
+            _ => {
+                drop(view);
+                None
             }
+        };
+        if attempt.is_none() && cost == Cost::Short {
+            // This read must not wait for the disk either, or other short reads would queue behind it.
+            let services = Arc::clone(&self.services);
+            let read = move |_: MayWait| {
+                let result = read_from_memory(&services, services.actors.view(), &request);
+                (request, Some(result))
+            };
+            self.record.enter(Stage::Read);
+            (request, attempt) = Box::pin(self.services.read_threads.run(cost, read)).await?;
+        }
+        let cost = match attempt {
+            Some(Ok((response, deferred))) => return self.complete(response, kind, deferred).await,
             Some(Err(ReadError::Refused(error))) => return Err(error.into()),
-            // A value has to be read from the disk.
-            Some(Err(ReadError::Value(_))) => Cost::Page,
+            Some(Err(ReadError::Value(NotInMemory))) => Cost::Page,
             None => cost,
         };
-        drop(view);
         let services = Arc::clone(&self.services);
         self.on_read_thread(cost, move |wait| {
             let view = services.actors.view();
@@ -184,6 +187,20 @@ impl Call {
             }
         })
     }
+}
+
+/// Runs `request` without waiting for the disk. Also returns the ranges whose pairs did not fit into
+/// the response.
+fn read_from_memory<M>(
+    services: &Services,
+    view: Arc<View>,
+    request: &impl ViewRead<M>,
+) -> Result<(M, Option<Box<DeferredPairs>>), ReadError<NotInMemory>> {
+    let mut allowance = allowance(services);
+    let response = request.read(services, &view, NoWait, &mut allowance)?;
+    let ranges = allowance.into_deferred();
+    let deferred = (!ranges.is_empty()).then(|| Box::new(DeferredPairs { ranges, view }));
+    Ok((response, deferred))
 }
 
 /// Returns the size limit for the key-value pairs of a response that is built as a whole. The limit

@@ -181,6 +181,19 @@ fn previous_values_are_prefetched_once_and_only_if_the_store_fits_into_the_page_
 }
 
 #[test]
+fn write_with_prev_kv_prefetches_old_values() {
+    let disk = crate::sim::SimDisk::new();
+    let mut checkpoints = crate::sim::open_checkpoints(&disk, Path::new("/snap")).unwrap();
+    let mut store = filled(100, 100);
+    let written = checkpoints.write(&job(1, &mut store)).unwrap();
+    store.blocks_saved(&written.saved);
+    let request = PutRequest { key: "key/0".into(), prev_kv: true, ..PutRequest::default() };
+    let response = store.put(request, &Access::unrestricted()).unwrap();
+    assert_eq!(response.prev_kv.unwrap().value, value(0, 100));
+    assert_eq!(disk.prefetches(), 1);
+}
+
+#[test]
 fn checkpoint_is_loaded_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = filled(2000, 100);

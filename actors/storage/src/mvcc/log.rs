@@ -188,10 +188,10 @@ impl RevisionLog {
         found.block.record(slot, wait).map(Some)
     }
 
-    /// Reads the previous record of a changed key for a watcher. In time the watcher needs most values,
-    /// so their file may be prefetched. A store that exceeds the page cache is left out, because the
-    /// prefetch would evict other values.
-    pub(super) fn read_previous<W: WaitPolicy>(
+    /// Reads a record for a watcher or a write. Both need one old value after the other, so the file
+    /// may be prefetched. A store that exceeds the page cache is left out, because the prefetch would
+    /// evict other values.
+    pub(super) fn read_with_prefetch<W: WaitPolicy>(
         &self,
         block: &Block,
         slot: usize,

@@ -67,6 +67,8 @@ pub(super) struct Reader<'a> {
     /// The last change that a read of the newest revision sees.
     pub(super) last_change: Revision,
     pub(super) compact_revision: i64,
+    /// Whether an entry is being applied. All later entries then wait for the disk too.
+    pub(super) is_for_write: bool,
 }
 
 /// A record that a read has found. For a record from the log, `at` is its block and slot, and its
@@ -104,8 +106,17 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<Record>, W::Error> {
         let Some(found) = self.find(revision) else { return Ok(None) };
         match found.at {
-            Some((block, slot)) => block.record(slot, wait).map(Some),
+            Some(at) => self.read_record(at, wait).map(Some),
             None => Ok(Some(found.record)),
+        }
+    }
+
+    fn read_record<W: WaitPolicy>(&self, at: Slot<'_>, wait: W) -> Result<Record, W::Error> {
+        let (block, slot) = at;
+        if self.is_for_write {
+            self.log.read_with_prefetch(block, slot, wait)
+        } else {
+            block.record(slot, wait)
         }
     }
 
@@ -275,6 +286,10 @@ impl<'a> Reader<'a> {
             for found in &mut found {
                 found.record.value = Bytes::new();
             }
+        } else if let [Found { record, at: Some(at) }] = &mut found[..]
+            && self.is_for_write
+        {
+            *record = self.read_record(*at, wait).map_err(ReadError::Value)?;
         } else if !sorts_by_value {
             read_values(&mut found, wait).map_err(ReadError::Value)?;
         }

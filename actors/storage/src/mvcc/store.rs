@@ -209,6 +209,7 @@ impl Store {
             revision: last_change.main,
             last_change,
             compact_revision: self.compact_revision,
+            is_for_write: true,
         }
     }
 

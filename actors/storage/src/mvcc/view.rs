@@ -178,7 +178,7 @@ impl View {
         wait: W,
     ) -> Result<Option<Record>, W::Error> {
         let Some((found, slot)) = self.log.find(record.previous) else { return Ok(None) };
-        let previous = self.log.read_previous(&found.block, slot, wait)?;
+        let previous = self.log.read_with_prefetch(&found.block, slot, wait)?;
         Ok((!previous.is_tombstone()).then_some(previous))
     }
 
@@ -220,6 +220,7 @@ impl View {
             revision: self.revision,
             last_change: Revision::end_of(self.revision),
             compact_revision: self.compact_revision,
+            is_for_write: false,
         }
     }
 }

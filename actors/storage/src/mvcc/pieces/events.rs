@@ -145,7 +145,7 @@ impl Events {
             let found = events.next().expect("the view has all events of the plan");
             let kv = Some(read_pair(found.location)?);
             let previous =
-                found.previous.map(|(block, slot)| view.log.read_previous(block, slot, wait));
+                found.previous.map(|(block, slot)| view.log.read_with_prefetch(block, slot, wait));
             let prev_kv = previous.transpose()?.map(Record::into_key_value);
             let event = Event { r#type: found.kind.into(), kv, prev_kv };
             prost::encoding::message::encode(EVENTS, &event, piece);
