@@ -9,11 +9,11 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} does not respond.'
       - alert: CastdPeerUnreachable
-        expr: etcd_network_active_peers == 0 and etcd_network_known_peers == 1
+        expr: count by (job, Remote) (etcd_network_active_peers == 0 and etcd_network_known_peers == 1)
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.instance }} has no link to member {{ $labels.Remote }}.'
+          summary: 'Member {{ $labels.Remote }} of {{ $labels.job }} has no link to {{ $value }} of its peers.'
       - alert: CastdMemberNotScraped
         expr: count by (job, Remote) (etcd_network_active_peers == 1) unless on (Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.+)")
         for: 10m
@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: 'Member {{ $labels.Remote }} of {{ $labels.job }} runs, but Prometheus has none of its metrics.'
       - alert: CastdNoTargets
-        expr: count by (job) (last_over_time(etcd_server_has_leader[1d])) unless count by (job) (up) or on () absent(up{job=~".*(castd|etcd).*"} or etcd_server_has_leader)
+        expr: count by (job) (last_over_time(castd_cluster_info[1d]) unless on (cluster_id) castd_cluster_info) unless on (job) (up{job=~".*(castd|etcd).*"} or etcd_server_has_leader) or on () absent(up{job=~".*(castd|etcd).*"} or etcd_server_has_leader)
         for: 3m
         labels: {severity: critical}
         annotations:

@@ -113,7 +113,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	p.waitFor(t, `absent(ALERTS{alertname=~"CastdMemberNotScraped|CastdNoTargets"})`)
 
 	tested := []string{"CastdDataDiverged", "CastdMemberLags", "CastdReplicaLags",
-		"CastdMemberNotScraped", "CastdNoTargets", "CastdSlowCheckpoints", "CastdSlowRoundTrips", "CastdSlowDiskStallsWrites", "CastdStoreMostlyUnused"}
+		"CastdMemberNotScraped", "CastdNoTargets", "CastdPeerUnreachable", "CastdSlowCheckpoints", "CastdSlowRoundTrips", "CastdSlowDiskStallsWrites", "CastdStoreMostlyUnused"}
 	fires := func(names ...string) {
 		t.Helper()
 		for _, name := range names {
@@ -149,7 +149,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	stopLoad()
 
 	c.Members[1].Kill(t)
-	fires("CastdPeerUnreachable")
+	p.waitFor(t, `ALERTS{alertname="CastdPeerUnreachable", alertstate="firing"}`)
 	c.Members[2].Kill(t)
 	abandon(t, 10, putCall(pb.NewKVClient(s.Conn(t))))
 	fires("CastdNoLeader", "CastdProposalsFailing", "CastdPeerMessagesLost")

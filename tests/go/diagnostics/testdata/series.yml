@@ -11,13 +11,24 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="a/castd", instance="1"}', values: 1+0x5 stale}
-      - {series: 'etcd_server_has_leader{job="a/castd", instance="1"}', values: 1+0x5 stale}
+      - {series: 'castd_cluster_info{job="a/castd", instance="1", cluster_id="a"}', values: 1+0x5 stale}
       - {series: 'up{job="b/castd", instance="2"}', values: 1+0x5 stale}
-      - {series: 'etcd_server_has_leader{job="b/castd", instance="2"}', values: 1+0x5 stale}
+      - {series: 'castd_cluster_info{job="b/castd", instance="2", cluster_id="b"}', values: 1+0x5 stale}
       - {series: 'up{job="b/castd", instance="3"}', values: _x7 1+0x60}
     promql_expr_test:
       - {expr: *firing, eval_time: 7m}
       - {expr: *firing, eval_time: 1h, exp_samples: [{labels: '{alertname="CastdNoTargets", job="a/castd"}', value: 1}]}
+  - name: one cluster leaves a job that other programs share, and the job of another is renamed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", instance="shop"}', values: 1+0x60}
+      - {series: 'castd_cluster_info{job="pods", cluster_id="a"}', values: 1+0x5 stale}
+      - {series: 'up{job="etcd"}', values: 1+0x5 stale}
+      - {series: 'castd_cluster_info{job="etcd", cluster_id="b"}', values: 1+0x5 stale}
+      - {series: 'up{job="castd"}', values: _x6 1+0x60}
+      - {series: 'castd_cluster_info{job="castd", cluster_id="b"}', values: _x6 1+0x60}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1h, exp_samples: [{labels: '{alertname="CastdNoTargets", job="pods"}', value: 1}]}
   - name: a member loses its target, then stops, and is then removed
     interval: 1m
     input_series:
@@ -25,6 +36,8 @@ tests:
       - {series: 'etcd_server_id{job="castd", instance="2", server_id="b"}', values: 1+0x15 stale}
       - {series: 'etcd_network_active_peers{job="castd", instance="1", Remote="b"}', values: 1+0x30 0+0x30}
       - {series: 'etcd_network_known_peers{job="castd", instance="1", Remote="b"}', values: 1+0x45 0+0x15}
+      - {series: 'etcd_network_active_peers{job="castd", instance="3", Remote="b"}', values: 1+0x30 0+0x30}
+      - {series: 'etcd_network_known_peers{job="castd", instance="3", Remote="b"}', values: 1+0x45 0+0x15}
     promql_expr_test:
       - {expr: *firing, eval_time: 15m}
       - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="CastdMemberNotScraped", job="castd"}', value: 1}]}
