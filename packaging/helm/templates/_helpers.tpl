@@ -51,6 +51,8 @@ enableServiceLinks: false
 automountServiceAccountToken: false
 {{- with include "castd.serviceAccount" (first .) }}
 serviceAccountName: {{ quote . }}
+# Kubernetes copies the name into this older field. Unless Helm owns it too, the name could never be removed.
+serviceAccount: {{ quote . }}
 {{- end }}
 securityContext:
   runAsNonRoot: true

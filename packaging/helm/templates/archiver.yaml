@@ -6,6 +6,9 @@ metadata:
   {{- include "castd.metadata" (list . "-archiver") | nindent 2 }}
 spec:
   replicas: 1
+  {{- if .Values.canary }}
+  paused: true
+  {{- end }}
   # The volume may attach to only one node.
   strategy: {type: Recreate}
   selector:

@@ -37,6 +37,12 @@
   {{- fail "an archive in a directory needs archiver.claim" }}
 {{- end }}
 
+{{- with .Values.networkPolicy }}
+  {{- if and (or .clients .metrics) (not .enabled) }}
+    {{- fail "networkPolicy.clients and networkPolicy.metrics limit nothing without networkPolicy.enabled" }}
+  {{- end }}
+{{- end }}
+
 {{- $controlled := "^--(name|(data|wal)-dir|config-file|endpoints|initial-cluster(-state)?|force-new-cluster|discovery[a-z-]*|(experimental-)?max-learners|serve-as-learner|(listen|advertise|initial-advertise)-(client|peer|metrics)-urls)(=|$)" }}
 {{- range .Values.extraArgs }}
   {{- if regexMatch $controlled . }}
@@ -68,14 +74,15 @@
   {{- end }}
 {{- end }}
 
-{{- $shrink := "Remove each voter's member and claim before the next voter: see \"Shrink\" in docs/HELM.md" }}
+{{- $shrink := "First remove the voter's member, and then delete its claim: see \"Shrink\" in docs/HELM.md" }}
 {{- $current := int (dig "spec" "replicas" 0 $statefulSet) }}
 {{- if and (lt $voters $current) (lt $voters (max 3 (sub $current 1))) }}
   {{- fail (printf "voters.count is %d now: lower it by one at a time, and not below 3. %s" $current $shrink) }}
 {{- end }}
 {{- $surplus := include "castd.surplusVoters" . }}
-{{- if and (lt $voters $current) (contains "," $surplus) }}
-  {{- fail (printf "%s would have no pods, but still have claims. %s" $surplus $shrink) }}
+{{- /* Three pods for four voters would tolerate no fault. */}}
+{{- if and (lt $voters $current) $surplus (or (eq $voters 3) (contains "," $surplus)) }}
+  {{- fail (printf "these voters would lose their pods, but still have claims: %s. %s" $surplus $shrink) }}
 {{- end }}
 {{- if and (not $statefulSet) $surplus }}
   {{- fail (printf "the earlier cluster has more voters: raise voters.count to include %s. Delete a claim only if its member was removed" $surplus) }}
