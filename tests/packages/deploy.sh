@@ -19,6 +19,12 @@ fails grep "unrecognized environment" journal
 fails ssh db1.test 'setpriv --reuid nobody --regid nogroup --clear-groups find /etc/default/etcd /etc/castd/*/*key.pem /var/backups/castd -readable | grep .'
 fails curl --cacert certs/peers/ca.pem --cert certs/clients/root.pem --key certs/clients/root-key.pem https://db2.test:2380/version
 
+# A second directory with the same addresses does not take the machines over.
+mkdir ../second
+cp -a cluster.sh scripts settings docs ../second
+(cd ../second && fails guide 'Create the cluster' 3 && fails copy_settings && fails ctl member list && fails in_data db1.test true)
+grep 'of another cluster' "$SCRATCH/output"
+
 echo 'global: {scrape_interval: 2s, evaluation_interval: 1s}' >>prometheus.yml
 sed -Ei 's/for: [0-9]+m/for: 0s/' castd-alerts.yml
 "${CASTD_PROMETHEUS:?}" --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:9090 &>prometheus.log &
@@ -43,6 +49,11 @@ done
 
 echo ETCD_QUOTA_BACKEND_BYTES=4000000000 >>settings
 echo ETCD_MISTYPED=1 >settings-m3
+manual_block sh OPERATIONS 'Move the WAL to another disk' 1 | ssh db3.test bash -e
+echo ETCD_WAL_DIR=/srv/wal/castd >>settings-m3
+copy_settings
+ssh db3.test systemctl start castd
+eventually ctl endpoint health --cluster
 guide 'Change a setting' 2
 grep ETCD_MISTYPED "$SCRATCH/output"
 eventually query 'count(etcd_server_quota_backend_bytes == 4e9) == 3'
@@ -57,7 +68,7 @@ ssh db1.test 'touch -d "8 days ago" /var/backups/castd/* &&
 eventually ssh db1.test '! find /var/backups/castd -type f -mtime +1 | grep .'
 as certs/clients/mail put /mail/greeting later
 
-ssh db3.test systemctl stop castd
+ssh db3.test 'systemctl stop castd && mv /srv/wal/castd/* /var/lib/etcd/default/member'
 manual_block sh OPERATIONS 'Replace a member' 1 | ssh db3.test bash -e
 EDIT='s/10.0.0.4/db3.test/' new=db3.test guide 'Add or replace a machine' 4
 EDIT='s/10.0.0.4/db3.test/' new=db3.test eventually guide 'Add or replace a machine' 5
