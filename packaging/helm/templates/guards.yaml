@@ -80,9 +80,17 @@
   {{- fail (printf "voters.count is %d now: lower it by one at a time, and not below 3. %s" $current $shrink) }}
 {{- end }}
 {{- $surplus := include "castd.surplusVoters" . }}
+{{- $dropped := list }}
+{{- range compact (splitList ", " $surplus) }}
+  {{- /* A pod without a node serves nothing, and Kubernetes recreates its claim at once. */}}
+  {{- $pod := lookup "v1" "Pod" $.Release.Namespace . }}
+  {{- if or (not $pod) (dig "spec" "nodeName" "" $pod) }}
+    {{- $dropped = append $dropped . }}
+  {{- end }}
+{{- end }}
 {{- /* Three pods for four voters would tolerate no fault. */}}
-{{- if and (lt $voters $current) $surplus (or (eq $voters 3) (contains "," $surplus)) }}
-  {{- fail (printf "these voters would lose their pods, but still have claims: %s. %s" $surplus $shrink) }}
+{{- if and (lt $voters $current) $dropped (or (eq $voters 3) (gt (len $dropped) 1)) }}
+  {{- fail (printf "these voters would lose their pods, but still have claims: %s. %s" (join ", " $dropped) $shrink) }}
 {{- end }}
 {{- if and (not $statefulSet) $surplus }}
   {{- fail (printf "the earlier cluster has more voters: raise voters.count to include %s. Delete a claim only if its member was removed" $surplus) }}

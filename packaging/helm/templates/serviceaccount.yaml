@@ -7,7 +7,10 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels:
     {{- include "castd.labels" . | nindent 4 }}
-  {{- with $account.annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  annotations:
+    # Pods of an earlier revision may still need the account.
+    helm.sh/resource-policy: keep
+    {{- with $account.annotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end }}
