@@ -9,19 +9,19 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} does not respond.'
       - alert: CastdPeerUnreachable
-        expr: count by (job, Remote) (etcd_network_active_peers == 0 and etcd_network_known_peers == 1)
+        expr: count without (instance, pod, Local) (etcd_network_active_peers == 0 and etcd_network_known_peers == 1)
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: 'Member {{ $labels.Remote }} of {{ $labels.job }} has no link to {{ $value }} of its peers.'
       - alert: CastdMemberNotScraped
-        expr: count by (job, Remote) (etcd_network_active_peers == 1) unless on (Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.+)")
+        expr: count without (instance, pod, Local) (etcd_network_active_peers == 1) unless on (Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.+)")
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: 'Member {{ $labels.Remote }} of {{ $labels.job }} runs, but Prometheus has none of its metrics.'
       - alert: CastdNoTargets
-        expr: count by (job) (last_over_time(castd_cluster_info[1d]) unless on (cluster_id) castd_cluster_info) unless on (job) (up{job=~".*(castd|etcd).*"} or etcd_server_has_leader) or on () absent(up{job=~".*(castd|etcd).*"} or etcd_server_has_leader)
+        expr: count without (instance, pod, cluster_id) (last_over_time(castd_cluster_info[1d]) unless on (cluster_id, instance) castd_cluster_info) unless on (job) (up{job=~".*(castd|etcd).*"} or etcd_server_has_leader) or on () absent(up{job=~".*(castd|etcd).*"} or etcd_server_has_leader)
         for: 3m
         labels: {severity: critical}
         annotations:

@@ -43,6 +43,16 @@ tests:
       - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="CastdMemberNotScraped", job="castd"}', value: 1}]}
       - {expr: *firing, eval_time: 45m, exp_samples: [{labels: '{alertname="CastdPeerUnreachable", job="castd"}', value: 1}]}
       - {expr: *firing, eval_time: 1h}
+  - name: alerts keep the labels by which they are routed, also beside another cluster with the same id
+    interval: 1m
+    input_series:
+      - {series: 'up{job="castd", instance="1"}', values: 1+0x60}
+      - {series: 'castd_cluster_info{job="castd", instance="1", cluster_id="a"}', values: 1+0x60}
+      - {series: 'castd_cluster_info{job="other", instance="2", cluster_id="a", team="db"}', values: 1+0x5 stale}
+      - {series: 'etcd_network_active_peers{job="castd", instance="1", Remote="b", team="db"}', values: 0+0x60}
+      - {series: 'etcd_network_known_peers{job="castd", instance="1", Remote="b", team="db"}', values: 1+0x60}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertstate="firing", team="db"})', eval_time: 1h, exp_samples: [{labels: '{}', value: 2}]}
   - name: a healthy member becomes slow and fragmented, beside another program whose calls fail
     interval: 1m
     input_series:
