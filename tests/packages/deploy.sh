@@ -23,6 +23,7 @@ fails curl --cacert certs/peers/ca.pem --cert certs/clients/root.pem --key certs
 mkdir ../second
 cp -a cluster.sh scripts settings docs ../second
 (cd ../second && fails guide 'Create the cluster' 3 && fails copy_settings && fails ctl member list && fails in_data db1.test true)
+(cd ../second && fails guide 'Begin again' 2 && ls settings)
 grep 'of another cluster' "$SCRATCH/output"
 
 echo 'global: {scrape_interval: 2s, evaluation_interval: 1s}' >>prometheus.yml
@@ -39,9 +40,13 @@ guide 'Renew the certificates' 1 2
 for file in ca server; do ssh db3.test cat /etc/castd/peers/$file.pem | fails cmp - old/peers/$file.pem; done
 for number in 1 2 3; do connects old/clients/shop "db$number.test"; done
 guide 'Revoke an application' 1 2
-# An older copy of the directory does not undo the revocation.
+# An older copy of the directory does not undo the revocation, and can revoke a newer certificate.
+cp -a certs/clients newer
 cp -aT old certs
-guide 'Renew the certificates' 1
+fails copy_certificates
+scripts/certificates certs/clients --revoke root
+copy_certificates
+fails connects newer/root db1.test
 for number in 1 2 3; do
     fails connects old/clients/shop "db$number.test"
     connects old/clients/mail "db$number.test"
@@ -91,6 +96,10 @@ eventually query 'absent(ALERTS{alertname="CastdPeerUnreachable"})'
 
 cluster_id=$(ctl endpoint status -w fields | grep ClusterID)
 for host in db{2,4}.test; do ssh "$host" 'systemctl stop castd && rm -r /var/lib/etcd/default'; done
+echo ETCD_SERVE_AS_LEARNER=true >settings-m4
+guide 'Restore from a backup' 1 2
+fails guide 'Restore from a backup' 3
+rm settings-m4
 # A repeated last step does no harm.
 guide 'Restore from a backup' 1 2 3 3
 [ "$(as certs/clients/mail get /mail/greeting --print-value-only)" = hello ]
