@@ -38,6 +38,8 @@ pub(crate) enum ValueError {
     Text(String),
     #[error("the key differs only in case from {0}")]
     Ambiguous(String),
+    #[error("castd does not read this undocumented key: use {0}")]
+    Undocumented(String),
 }
 
 /// Parses `bytes` as a configuration file, and stores its values in `settings`.
@@ -84,6 +86,18 @@ fn find_key(object: &str, key: &str) -> KeyTarget {
         }
     }
     KeyTarget::Unknown
+}
+
+/// For an undocumented key with which etcd restricts access, returns the documented key. Ignoring
+/// such a key would let more clients in.
+fn documented_restriction(object: &str, lowercase_key: &str) -> Option<String> {
+    let side = object.strip_suffix("TLSInfo")?.to_lowercase();
+    match lowercase_key {
+        "allowedcn" => Some(format!("{side}-transport-security.allowed-cn")),
+        "allowedhostname" => Some(format!("{side}-transport-security.allowed-hostname")),
+        "ciphersuites" => Some("cipher-suites".to_owned()),
+        _ => None,
+    }
 }
 
 /// Says how to set what an unknown `key` in `object` probably means.
@@ -177,6 +191,11 @@ fn apply_object(
             |error| FileError::Value { key: path.clone(), error, position: value.position };
         // Ignore case as Go's JSON decoder does. It also treats the letter U+017F (long s) as `s`.
         let folded = key.to_lowercase().replace('\u{17f}', "s");
+        if let Some(documented) = documented_restriction(name, &folded)
+            && !value.is_null()
+        {
+            return Err(refuse(ValueError::Undocumented(documented)));
+        }
         let target = find_key(name, &folded);
         let other_spelling = spellings.insert(folded, key);
         match (target, other_spelling) {

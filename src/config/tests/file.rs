@@ -248,6 +248,20 @@ fn file_names_revocation_lists_by_the_fields_of_etcd() {
 }
 
 #[test]
+fn undocumented_restriction_is_refused_with_its_documented_key() {
+    for (file, documented) in [
+        ("PeerTLSInfo: {AllowedCN: a}", "use peer-transport-security.allowed-cn"),
+        ("clienttlsinfo: {allowedHostname: a}", "use client-transport-security.allowed-hostname"),
+        ("ClientTLSInfo: {CipherSuites: [49195]}", "use cipher-suites"),
+    ] {
+        let error = expect_error(load_file(file));
+        assert!(error.contains(documented), "{error}");
+    }
+    // etcd overwrites the plural key.
+    expect_config(load_file("PeerTLSInfo: {AllowedCN: , AllowedCNs: [a]}"));
+}
+
+#[test]
 fn deprecated_keys_are_accepted_with_default_values() {
     let config = expect_config(load_file(
         "discovery:\ndiscovery-proxy:\ndiscovery-fallback: 'proxy'\nproxy: 'off'\n\
