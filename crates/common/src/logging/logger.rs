@@ -1,7 +1,7 @@
 //! Writes log lines to the configured outputs.
 
 use super::encode::Record;
-use super::queue::{FLUSH_TIMEOUT, LineQueue};
+use super::queue::{FLUSH_TIMEOUT, LineQueue, count_dropped_line};
 use super::sampler::Sampler;
 use super::sink::{Line, Sink};
 use super::{Format, Level, LogConfig, Notice};
@@ -114,7 +114,11 @@ impl Logger {
         let line = Arc::new(Line::new(record, shared.format));
         for writer in &shared.writers {
             match writer {
-                Writer::Direct(sink) => sink.lock().write(&line),
+                Writer::Direct(sink) => {
+                    if sink.lock().write(&line).is_err() {
+                        count_dropped_line();
+                    }
+                }
                 Writer::Queued(queue) => queue.push(&line),
             }
         }

@@ -54,7 +54,7 @@ impl LineQueue {
     /// Starts the thread that calls `write`.
     pub(super) fn start(
         format: Format,
-        write: impl FnMut(&Line) + Send + 'static,
+        write: impl FnMut(&Line) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         let (messages, inbox) = bounded(LINES_MAX);
         let counts = Arc::new(Counts::default());
@@ -86,19 +86,34 @@ fn write_lines(
     inbox: &Receiver<Message>,
     counts: &Counts,
     format: Format,
-    mut write: impl FnMut(&Line),
+    mut write: impl FnMut(&Line) -> io::Result<()>,
 ) {
+    let report = |cause: &str, lines: u64| {
+        let notice = Notice::warn(format!("dropped log lines, because this output {cause}"));
+        Line::new(&notice.with("lines", lines).to_record(), format)
+    };
+    let mut failed_lines = 0;
     for (number, message) in inbox.iter().enumerate() {
         if let Message::Line(line) = &message {
-            write(line);
+            if failed_lines > 0 {
+                let mut notice = report("has failed", failed_lines);
+                // A full disk may have taken the first part of a line.
+                notice.text = [b"\n", &notice.text[..]].concat().into();
+                if write(&notice).is_ok() {
+                    failed_lines = 0;
+                }
+            }
+            if failed_lines > 0 || write(line).is_err() {
+                failed_lines += 1;
+                count_dropped_line();
+            }
             counts.queued_bytes.fetch_sub(line.text.len(), Relaxed);
         }
         // The queue of a slow reader may never be empty.
         if inbox.is_empty() || (number + 1).is_multiple_of(LINES_MAX) {
             let lines = counts.unreported_lines.swap(0, Relaxed);
-            if lines > 0 {
-                let notice = Notice::warn("dropped log lines, because this output was blocked");
-                write(&Line::new(&notice.with("lines", lines).to_record(), format));
+            if lines > 0 && write(&report("was blocked", lines)).is_err() {
+                failed_lines += lines;
             }
         }
         if let Message::Flush(flushed) = message {
@@ -117,8 +132,10 @@ mod tests {
     fn start() -> (LineQueue, Arc<Mutex<Vec<String>>>) {
         let written = Arc::new(Mutex::new(Vec::new()));
         let output = Arc::clone(&written);
-        let write =
-            move |line: &Line| output.lock().push(String::from_utf8_lossy(&line.text).into());
+        let write = move |line: &Line| {
+            output.lock().push(String::from_utf8_lossy(&line.text).into());
+            Ok(())
+        };
         (LineQueue::start(Format::Json, write).unwrap(), written)
     }
 
@@ -142,6 +159,32 @@ mod tests {
             flush(&queue);
         }
         assert!(*written.lock() == lines);
+    }
+
+    #[test]
+    fn output_that_was_full_gets_a_new_line_with_the_number_of_lost_lines() {
+        // The text, and the bytes that still fit.
+        let disk = Arc::new(Mutex::new((Vec::new(), 8)));
+        let output = Arc::clone(&disk);
+        let write = move |line: &Line| {
+            let (text, room) = &mut *output.lock();
+            let length = line.text.len().min(*room);
+            text.extend_from_slice(&line.text[..length]);
+            *room -= length;
+            if length < line.text.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        };
+        let queue = LineQueue::start(Format::Json, write).unwrap();
+        let dropped_before = dropped_lines();
+        for text in ["whole\n", "torn\n", "lost\n"] {
+            queue.push(&line(text));
+        }
+        flush(&queue);
+        disk.lock().1 = usize::MAX;
+        queue.push(&line("next\n"));
+        flush(&queue);
+        let text = String::from_utf8(disk.lock().0.clone()).unwrap();
+        assert!(text.starts_with("whole\nto\n{") && text.ends_with(":2}\nnext\n"), "{text}");
+        assert!(dropped_lines() >= dropped_before + 2);
     }
 
     #[test]

@@ -9,7 +9,6 @@ use rustix::io::Errno;
 
 use super::encode::Record;
 use super::journal::{self, Journal};
-use super::queue::count_dropped_line;
 use super::rotation::RotatedFile;
 use super::{Format, Level, LogError, LogRotation, Output};
 
@@ -58,8 +57,8 @@ impl Sink {
         opened.map_err(|source| LogError::Open { path: path.clone(), source })
     }
 
-    pub(super) fn write(&mut self, line: &Line) {
-        let written = match self {
+    pub(super) fn write(&mut self, line: &Line) -> io::Result<()> {
+        match self {
             Self::Stderr => write_waiting(io::stderr().lock(), &line.text),
             Self::Stdout => write_waiting(io::stdout().lock(), &line.text),
             Self::File(file) => file.write_all(&line.text),
@@ -67,9 +66,6 @@ impl Sink {
             Self::Journal(journal) => {
                 journal.send(line).or_else(|_| write_waiting(io::stderr().lock(), &line.text))
             }
-        };
-        if written.is_err() {
-            count_dropped_line();
         }
     }
 }
@@ -106,13 +102,5 @@ mod tests {
             reader.read_to_end(&mut received).unwrap();
         });
         assert!(received.ends_with(&line));
-    }
-
-    #[test]
-    fn line_for_a_full_disk_counts_as_dropped() {
-        let before = crate::logging::dropped_lines();
-        let mut sink = Sink::open(&Output::File("/dev/full".into()), None).unwrap();
-        sink.write(&Line { level: Level::Info, file: "", text: Box::new(*b"line") });
-        assert!(crate::logging::dropped_lines() > before);
     }
 }
