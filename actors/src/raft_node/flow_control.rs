@@ -260,7 +260,7 @@ pub(super) fn compact_log(
         applied_in_memory > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
     let index = if is_alone && is_log_large {
         applied
-    } else if applied_in_memory > settings.snapshot_count + settings.catchup_entries {
+    } else if applied_in_memory > settings.snapshot_count.saturating_add(settings.catchup_entries) {
         applied.saturating_sub(settings.catchup_entries)
     } else if store.bytes() > settings.budgets.applied_log_bytes {
         // The log is over its memory budget, so drop the older half of the applied entries.
