@@ -17,20 +17,16 @@ use super::settings::Settings;
 use super::table::{self, Support};
 use super::tls;
 use super::value::Value;
-use super::{checks, gates};
+use super::{checks, fields, gates};
 use castd_client::Credentials;
 use castd_tls::TlsOptions;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// A `--max-request-bytes` above this size causes a warning, as in etcd.
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
-/// The minimum of `--watch-progress-notify-interval`, as in etcd.
-const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Builds the [`Config`] from validated settings, and appends warnings to `notices`. `has_data`
-/// tells whether the member already has a WAL.
+/// tells whether the member already has a WAL. [`Config::validate`] has to follow.
 pub(crate) fn assemble(
     settings: &mut Settings,
     has_data: bool,
@@ -40,11 +36,6 @@ pub(crate) fn assemble(
 ) -> Result<Config, String> {
     fill_derived_defaults(settings, system, notices)?;
     replace_negative_values(settings, notices);
-    let data_dir = data_dir(settings);
-    if settings.text("data-dir").is_empty() {
-        let notice = Notice::warn("'data-dir' was empty; using default");
-        notices.push(notice.with("data-dir", data_dir.to_string_lossy()));
-    }
     let (discovery, initial_cluster) = match bootstrap(settings) {
         // A member with data does not bootstrap, so invalid bootstrap flags are ignored.
         Err(_) if has_data => (Discovery::Static, InitialCluster::default()),
@@ -52,23 +43,26 @@ pub(crate) fn assemble(
     };
     let gates = gates::parse(settings.text("feature-gates"))?;
     let is_enabled = |name| gates.get(name).is_some_and(|value| *value);
+    let duration = |name| settings.duration(name).to_std();
     let config = Config {
         name: settings.text("name").to_owned(),
-        data_dir,
+        data_dir: settings.text("data-dir").into(),
         dedicated_wal_dir: dedicated_wal_dir(settings),
-        snapshot_count: uint_or_default(settings, "snapshot-count"),
+        snapshot_count: settings.uint("snapshot-count"),
         snapshot_catchup_entries: settings.uint("snapshot-catchup-entries"),
         heartbeat_ms: settings.uint("heartbeat-interval"),
         election_ms: settings.uint("election-timeout"),
         initial_election_tick_advance: settings.bool("initial-election-tick-advance"),
         listen: listen(settings),
         max_wals: settings.uint("max-wals"),
-        quota_backend_bytes: quota_bytes(settings),
-        auto_defrag_threshold_bytes: uint_unless_zero(settings, "auto-defrag-threshold-megabytes")
-            .map(|megabytes| megabytes.saturating_mul(1 << 20)),
-        memory_budget: uint_unless_zero(settings, "memory-budget"),
+        // A negative value disables the quota.
+        quota_backend_bytes: u64::try_from(settings.int("quota-backend-bytes")).ok(),
+        auto_defrag_threshold_bytes: Some(
+            settings.uint("auto-defrag-threshold-megabytes").saturating_mul(1 << 20),
+        ),
+        memory_budget: Some(settings.uint("memory-budget")),
         memory_limit_bytes: None,
-        cores: cores(settings)?,
+        cores: Some(usize::try_from(settings.uint("cores")).unwrap_or(usize::MAX)),
         max_txn_ops: settings.uint("max-txn-ops"),
         max_request_bytes: max_request_bytes(settings, notices),
         max_concurrent_streams: max_concurrent_streams(settings),
@@ -109,28 +103,13 @@ pub(crate) fn assemble(
         lease_checkpoint: is_enabled(gates::LEASE_CHECKPOINT),
         features: features(settings)?,
         warning_apply_duration: settings.duration("warning-apply-duration").to_std(),
-        warning_unary_request_duration: duration_or_default(
-            settings,
-            "warning-unary-request-duration",
-        ),
-        compaction_batch_limit: batch_limit(settings),
-        compaction_sleep_interval: duration_or_default(settings, "compaction-sleep-interval"),
-        watch_progress_notify_interval: progress_interval(settings, notices),
+        warning_unary_request_duration: duration("warning-unary-request-duration"),
+        compaction_batch_limit: settings.int("compaction-batch-limit").unsigned_abs(),
+        compaction_sleep_interval: duration("compaction-sleep-interval"),
+        watch_progress_notify_interval: duration("watch-progress-notify-interval"),
         notices: Vec::new(),
     };
     Ok(config)
-}
-
-/// Returns `--watch-progress-notify-interval`. A value below the minimum is replaced by the
-/// minimum, with a warning.
-fn progress_interval(settings: &Settings, notices: &mut Vec<Notice>) -> Duration {
-    let interval = duration_or_default(settings, "watch-progress-notify-interval");
-    if interval < PROGRESS_INTERVAL_MIN {
-        let notice = Notice::warn("adjusting watch progress notify interval to minimum period");
-        let minimum = format!("{PROGRESS_INTERVAL_MIN:?}");
-        notices.push(notice.with("min-watch-progress-notify-interval", minimum));
-    }
-    interval.max(PROGRESS_INTERVAL_MIN)
 }
 
 /// Returns the options for exporting traces, or `None` if distributed tracing is disabled.
@@ -138,21 +117,26 @@ fn traces(settings: &Settings) -> Result<Option<TraceOptions>, String> {
     if !settings.bool("enable-distributed-tracing") {
         return Ok(None);
     }
-    let rate = settings.int("distributed-tracing-sampling-rate");
-    let Ok(samples_per_million @ 0..=1_000_000) = u32::try_from(rate) else {
-        return Err(format!(
-            "--distributed-tracing-sampling-rate[{rate}] should be from 0 to 1000000"
-        ));
-    };
     Ok(Some(TraceOptions {
         address: settings.text("distributed-tracing-address").to_owned(),
         service_name: settings.text("distributed-tracing-service-name").to_owned(),
         instance_id: settings.text("distributed-tracing-instance-id").to_owned(),
-        samples_per_million,
+        samples_per_million: samples_per_million(
+            settings.int("distributed-tracing-sampling-rate"),
+        )?,
     }))
 }
 
-fn listen(settings: &Settings) -> Listen {
+pub(super) fn samples_per_million(rate: i64) -> Result<u32, String> {
+    match u32::try_from(rate) {
+        Ok(samples @ 0..=1_000_000) => Ok(samples),
+        _ => {
+            Err(format!("--distributed-tracing-sampling-rate[{rate}] should be from 0 to 1000000"))
+        }
+    }
+}
+
+pub(super) fn listen(settings: &Settings) -> Listen {
     let urls = |name| settings.urls(name).to_vec();
     Listen {
         peer_urls: urls("listen-peer-urls"),
@@ -174,16 +158,6 @@ fn keepalive(settings: &Settings) -> KeepAlive {
 
 fn max_concurrent_streams(settings: &Settings) -> u32 {
     u32::try_from(settings.uint("max-concurrent-streams")).unwrap_or(u32::MAX)
-}
-
-/// Returns the value of `--cores`. The value 0 becomes `None`, which means all available cores.
-fn cores(settings: &Settings) -> Result<Option<usize>, String> {
-    const CORES_MAX: u64 = 1024;
-    match settings.uint("cores") {
-        0 => Ok(None),
-        cores @ 1..=CORES_MAX => Ok(Some(cores as usize)),
-        cores => Err(format!("--cores[{cores}] should be at most {CORES_MAX}")),
-    }
 }
 
 fn dedicated_wal_dir(settings: &Settings) -> Option<PathBuf> {
@@ -220,10 +194,10 @@ fn discovery(settings: &Settings) -> Result<Discovery, String> {
         return Ok(Discovery::V3(Box::new(DiscoveryService {
             token: settings.text("discovery-token").to_owned(),
             endpoints: endpoints.iter().map(|endpoint| endpoint.trim().to_owned()).collect(),
-            dial_timeout: duration_or_default(settings, "discovery-dial-timeout"),
-            request_timeout: duration_or_default(settings, "discovery-request-timeout"),
-            keepalive_time: duration_or_default(settings, "discovery-keepalive-time"),
-            keepalive_timeout: duration_or_default(settings, "discovery-keepalive-timeout"),
+            dial_timeout: settings.duration("discovery-dial-timeout").to_std(),
+            request_timeout: settings.duration("discovery-request-timeout").to_std(),
+            keepalive_time: settings.duration("discovery-keepalive-time").to_std(),
+            keepalive_timeout: settings.duration("discovery-keepalive-timeout").to_std(),
             credentials: credentials(settings)?,
             tls: discovery_tls(settings)?,
         })));
@@ -352,7 +326,7 @@ fn wants_default_host(settings: &Settings, listen: &str, advertise: &str) -> boo
 
 fn data_dir(settings: &Settings) -> PathBuf {
     match settings.text("data-dir") {
-        "" => format!("{}.etcd", settings.text("name")).into(),
+        "" => fields::default_data_dir(settings.text("name")),
         dir => dir.into(),
     }
 }
@@ -367,14 +341,6 @@ pub(crate) fn has_wal(dir: &Path) -> bool {
     let Ok(entries) = dir.read_dir() else { return false };
     let mut files = entries.flatten();
     files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
-}
-
-fn quota_bytes(settings: &Settings) -> Option<u64> {
-    match settings.int("quota-backend-bytes") {
-        0 => Some(DEFAULT_QUOTA_BYTES),
-        // A negative value disables the quota, and becomes `None`.
-        bytes => u64::try_from(bytes).ok(),
-    }
 }
 
 fn max_request_bytes(settings: &Settings, notices: &mut Vec<Notice>) -> u64 {
@@ -402,29 +368,6 @@ fn metrics(settings: &Settings, notices: &mut Vec<Notice>) -> MetricsDetail {
     }
 }
 
-/// Returns the value of the setting `name`, or `None` if the value is 0.
-fn uint_unless_zero(settings: &Settings, name: &str) -> Option<u64> {
-    let value = settings.uint(name);
-    (value != 0).then_some(value)
-}
-
-/// Returns the value of the setting `name`, or the setting's default if the value is 0.
-fn uint_or_default(settings: &Settings, name: &str) -> u64 {
-    let value = settings.uint(name);
-    let flag = settings.get(name).flag;
-    match flag.kind.default_value(flag.default) {
-        Value::Uint(default) if value == 0 => default,
-        _ => value,
-    }
-}
-
-/// Returns `--compaction-batch-limit`, or the default if the value is not positive.
-fn batch_limit(settings: &Settings) -> u64 {
-    const DEFAULT_BATCH_LIMIT: u64 = 1000;
-    let limit = settings.int("compaction-batch-limit");
-    if limit > 0 { limit.unsigned_abs() } else { DEFAULT_BATCH_LIMIT }
-}
-
 /// Replaces negative durations and a negative `--compaction-batch-limit` by 0, with a warning.
 /// These values make no sense, but they are not rejected, because etcd accepts them.
 fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
@@ -438,16 +381,6 @@ fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
         };
         settings.replace(flag.name, zero);
         notices.push(Notice::warn("negative value is read as 0").with("flag-name", flag.name));
-    }
-}
-
-/// Returns the duration of the setting `name`, or the setting's default if the duration is 0.
-fn duration_or_default(settings: &Settings, name: &str) -> Duration {
-    let value = settings.duration(name).to_std();
-    let flag = settings.get(name).flag;
-    match flag.kind.default_value(flag.default) {
-        Value::Duration(default) if value.is_zero() => default.to_std(),
-        _ => value,
     }
 }
 

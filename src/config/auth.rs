@@ -11,17 +11,12 @@ use super::model::{AuthConfig, TokenKind};
 use super::settings::Settings;
 use crate::auth::JwtOptions;
 
-const DEFAULT_SIMPLE_TTL_S: u64 = 300;
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
 pub(super) fn auth(settings: &Settings, notices: &mut Vec<Notice>) -> Result<AuthConfig, String> {
-    let ttl_s = match settings.uint("auth-token-ttl") {
-        0 => DEFAULT_SIMPLE_TTL_S,
-        ttl_s => ttl_s,
-    };
     Ok(AuthConfig {
         tokens: token_kind(settings.text("auth-token"), notices)?,
-        simple_token_ttl: Duration::from_secs(ttl_s),
+        simple_token_ttl: Duration::from_secs(settings.uint("auth-token-ttl")),
         bcrypt_cost: u32::try_from(settings.uint("bcrypt-cost")).unwrap_or(u32::MAX),
     })
 }

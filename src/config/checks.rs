@@ -6,10 +6,10 @@
 use castd_common::go::{GoDuration, parse_duration, parse_int, quote};
 use castd_common::logging::{Format, Level, LogConfig, LogRotation, Notice, Output};
 
-use super::gates;
-use super::model::AutoCompaction;
+use super::model::{AutoCompaction, Listen};
 use super::settings::Settings;
-use super::url;
+use super::url::{self, Url};
+use super::{assemble, gates};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(crate) fn check(
     if !has_data {
         check_bootstrap_flags(settings)?;
     }
-    check_timing(settings)?;
+    check_timing(settings.uint("heartbeat-interval"), settings.uint("election-timeout"))?;
     if settings.urls("advertise-client-urls").is_empty() {
         return Err(ADVERTISE_UNSET.to_owned());
     }
@@ -39,10 +39,7 @@ pub(crate) fn check(
         other => return Err(format!("unknown auto-compaction-mode {}", quote(other))),
     }
     check_gates(settings)?;
-    let hash_check = settings.duration("compact-hash-check-time");
-    if hash_check <= GoDuration(0) {
-        return Err(format!("--compact-hash-check-time must be >0 (set to {hash_check})"));
-    }
+    check_hash_interval(settings.duration("compact-hash-check-time"))?;
     let name = settings.text("name");
     if name == "default" {
         let text = "it isn't recommended to use default name, please set a value for --name. \
@@ -66,23 +63,38 @@ fn check_gates(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the listen URLs can be bound, and that the advertised URLs have a host.
-fn check_urls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<(), String> {
-    for name in ["listen-peer-urls", "listen-client-urls", "listen-client-http-urls"] {
-        url::check_bind(settings.urls(name))?;
+pub(super) fn check_hash_interval(interval: GoDuration) -> Result<(), String> {
+    if interval <= GoDuration(0) {
+        return Err(format!("--compact-hash-check-time must be >0 (set to {interval})"));
     }
+    Ok(())
+}
+
+fn check_urls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<(), String> {
+    check_listen_urls(&assemble::listen(settings))?;
     if settings.urls("listen-client-http-urls").is_empty() {
         let text = "Running http and grpc server on single port. This is not recommended for \
                     production.";
         notices.push(Notice::warn(text));
     }
-    url::check_bind(settings.urls("listen-metrics-urls"))?;
     let peers = settings.urls("initial-advertise-peer-urls");
+    check_advertised_urls(peers, settings.urls("advertise-client-urls"))
+}
+
+/// Checks that the URLs can be bound.
+pub(super) fn check_listen_urls(listen: &Listen) -> Result<(), String> {
+    url::check_bind(&listen.peer_urls)?;
+    url::check_bind(&listen.client_urls)?;
+    url::check_bind(&listen.client_http_urls)?;
+    url::check_bind(&listen.metrics_urls)
+}
+
+/// Checks that the URLs have a host.
+pub(super) fn check_advertised_urls(peers: &[Url], clients: &[Url]) -> Result<(), String> {
     url::check_host(peers).map_err(|e| {
         let shown = quote(&url::join(peers));
         format!("--initial-advertise-peer-urls {shown} must be \"host:port\" ({e})")
     })?;
-    let clients = settings.urls("advertise-client-urls");
     url::check_host(clients).map_err(|e| {
         let shown = quote(&url::join(clients));
         format!(
@@ -108,7 +120,11 @@ fn check_bootstrap_flags(settings: &Settings) -> Result<(), String> {
                     \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
         return Err(text.to_owned());
     }
-    let has_token = !settings.text("discovery-token").is_empty();
+    check_discovery_service(settings.text("discovery-token"), endpoints)
+}
+
+pub(super) fn check_discovery_service(token: &str, endpoints: &[String]) -> Result<(), String> {
+    let has_token = !token.is_empty();
     let has_endpoints = !endpoints.is_empty();
     if has_token != has_endpoints {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
@@ -119,9 +135,7 @@ fn check_bootstrap_flags(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
-fn check_timing(settings: &Settings) -> Result<(), String> {
-    let heartbeat_ms = settings.uint("heartbeat-interval");
-    let election_ms = settings.uint("election-timeout");
+pub(super) fn check_timing(heartbeat_ms: u64, election_ms: u64) -> Result<(), String> {
     if heartbeat_ms == 0 {
         return Err(format!("--heartbeat-interval must be >0 (set to {heartbeat_ms}ms)"));
     }

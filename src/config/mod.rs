@@ -1,16 +1,16 @@
-//! Configuration: every server flag of etcd 3.4 to 3.7, from the command line, from
-//! `ETCD_` variables, or from a file.
-//!
-//! Owns: the table of settings and etcd's validation rules; rejects settings that castd does
-//! not support yet. Receives: arguments, environment variables, the file's bytes. Sends: a
-//! typed [`Config`], or the output to print before exiting. Never: exits, prints, or reads
-//! the process environment.
+//! The types of the fields of [`Config`], which has every server flag of etcd 3.4 to 3.7.
+
+// Owns: the table of settings and etcd's validation rules; rejects settings that castd does
+// not support yet. Receives: arguments, environment variables, the file's bytes. Sends: a
+// typed `Config`, or the output to print before exiting. Never: exits, prints, or reads
+// the process environment.
 
 mod assemble;
 mod auth;
 mod bootstrap;
 mod checks;
 mod environment;
+mod fields;
 mod file;
 mod gates;
 mod help;
@@ -33,19 +33,27 @@ mod yaml;
 
 pub(crate) use assemble::has_wal;
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use castd_common::ETCD_VERSION;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use castd_common::go::{GoDuration, parse_duration};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use gates::{GATES, Gate};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use help::{CASTD_VERSION, GIT_SHA, SECTIONS};
 pub use initial_cluster::InitialCluster;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use join::JoinOptions;
 pub use model::{
     AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DiscoveryService, Feature,
     KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
 };
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use redact::redact_arguments;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use table::{FileKey, Flag, Section, Support, Versions, all as all_flags, find as find_flag};
 pub use url::{Scheme, Url};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use value::{Kind, Value};
 
 use castd_common::cli::nearest;
@@ -60,6 +68,7 @@ use syntax::Parsed;
 
 /// The result of reading the configuration.
 #[derive(Debug)]
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub enum Outcome {
     /// Run a member with this configuration.
     Run(Box<Config>),
@@ -69,6 +78,7 @@ pub enum Outcome {
 
 /// Output and exit code of a process that does not start a member.
 #[derive(Debug, Clone, PartialEq)]
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub struct Exit {
     /// The process exit code.
     pub code: u8,
@@ -84,6 +94,7 @@ pub struct Exit {
 }
 
 /// The operating system calls that loading a configuration needs. Tests replace them with fakes.
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub struct System<'a> {
     /// Reads the configuration file.
     pub read_file: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
@@ -100,7 +111,7 @@ const REAL_SYSTEM: System<'static> = System {
     has_wal: &has_wal,
 };
 
-/// Why [`Config::from_args`] refuses its arguments.
+/// Why [`Config::from_args`] refuses its arguments, or [`Member::start`](crate::Member::start) a field.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -136,6 +147,7 @@ impl Config {
 }
 
 /// Reads the configuration. `args` begins with the program name.
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -145,6 +157,7 @@ pub fn load(
 
 /// Reads the configuration, and uses `system` for all that it needs to know about the host.
 /// [`load`] calls this function with the real operating system.
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub fn load_with(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -290,13 +303,13 @@ impl<'a> Loader<'a> {
         self.notices.extend(settings.resolve_aliases()?);
         let has_data = (self.system.has_wal)(&assemble::wal_dir(&settings));
         clear_unwanted_defaults(&mut settings);
-        self.raise_raft_timeouts(&mut settings);
         self.log = checks::logging(&settings)?;
         checks::check(&settings, has_data, &mut self.notices)?;
         self.notices.extend(support::check(&settings, has_data)?);
         let log = self.log.clone();
         let mut config =
             assemble::assemble(&mut settings, has_data, log, self.system, &mut self.notices)?;
+        config.validate(has_data)?;
         if join.is_some() {
             config.join = join;
             config.initial_cluster_state = ClusterState::Existing;
@@ -316,18 +329,6 @@ impl<'a> Loader<'a> {
                     environment variables will be ignored if provided";
         self.notices.push(Notice::info(text).with("path", path));
         Ok(settings)
-    }
-
-    /// Raises the Raft read and write timeouts to etcd's minimum of 5 seconds, if they are shorter.
-    fn raise_raft_timeouts(&mut self, settings: &mut Settings) {
-        const MIN: GoDuration = GoDuration(5_000_000_000);
-        for name in ["raft-read-timeout", "raft-write-timeout"] {
-            if settings.duration(name) < MIN {
-                settings.replace(name, Value::Duration(MIN));
-                let text = format!("{name} increased to minimum value: {MIN}");
-                self.notices.push(Notice::info(text));
-            }
-        }
     }
 }
 

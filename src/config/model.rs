@@ -10,8 +10,8 @@ use castd_tls::TlsOptions;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The configuration of a member. [`Config::from_args`] and [`load`](super::load) create it, after
-/// every check that needs neither disk nor network.
+/// The configuration of a member. [`Config::from_args`] creates it, after every check that needs
+/// neither disk nor network. `Member::start` treats a changed field as it would treat the field's flag.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The name of the member (`--name`).

@@ -6,9 +6,8 @@ use castd_common::go::quote;
 use castd_common::logging::Notice;
 use castd_tls::{AllowedNames, CipherSuites, KeyPairFiles, TlsOptions, Version};
 
-use super::model::TlsConfig;
+use super::model::{Listen, TlsConfig};
 use super::settings::Settings;
-use super::url::Url;
 
 /// The names of the TLS flags, either for client connections or for peer connections.
 struct Flags {
@@ -47,27 +46,21 @@ const PEER: Flags = Flags {
     allowed_hostname: "peer-cert-allowed-hostname",
 };
 
-/// Builds the TLS configuration for clients and peers, and checks that every TLS listener has a
-/// certificate.
+/// Builds the TLS configuration for clients and peers.
 pub(super) fn tls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<TlsConfig, String> {
     let suites = cipher_suites(settings, notices)?;
     let validity_years = settings.uint("self-signed-cert-validity");
     let client = options(settings, &CLIENT, suites.clone())?;
     let peer = options(settings, &PEER, suites)?;
-    let client_auto = uses_auto_tls(settings, "auto-tls", &client, notices);
-    let peer_auto = uses_auto_tls(settings, "peer-auto-tls", &peer, notices);
-    if (client_auto || peer_auto) && validity_years == 0 {
-        return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
+    let client_auto = settings.bool("auto-tls");
+    let peer_auto = settings.bool("peer-auto-tls");
+    // Metrics are often served without TLS on purpose.
+    if client.server.is_some() || client_auto {
+        warn_of_plain_urls(settings, "listen-client-urls", notices);
+        warn_of_plain_urls(settings, "listen-client-http-urls", notices);
     }
-    let client_listeners_have_certificate = client.server.is_some() || client_auto;
-    let peer_listeners_have_certificate = peer.server.is_some() || peer_auto;
-    for (name, has_certificate) in [
-        ("listen-client-urls", client_listeners_have_certificate),
-        ("listen-client-http-urls", client_listeners_have_certificate),
-        ("listen-metrics-urls", client_listeners_have_certificate),
-        ("listen-peer-urls", peer_listeners_have_certificate),
-    ] {
-        check_listeners(settings, name, has_certificate, notices)?;
+    if peer.server.is_some() || peer_auto {
+        warn_of_plain_urls(settings, "listen-peer-urls", notices);
     }
     Ok(TlsConfig {
         client,
@@ -148,49 +141,45 @@ fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<Ciphe
     Ok(suites)
 }
 
-/// Whether to generate a self-signed certificate. `flag` is `auto-tls` or `peer-auto-tls`. If a
-/// certificate is already configured, the flag is ignored with a warning.
-fn uses_auto_tls(
-    settings: &Settings,
-    flag: &str,
-    options: &TlsOptions,
-    notices: &mut Vec<Notice>,
-) -> bool {
-    let is_set = settings.bool(flag);
-    if is_set && options.server.is_some() {
-        let kind = if flag == "auto-tls" { "client" } else { "peer" };
-        notices.push(Notice::warn(format!("ignoring {kind} auto TLS since certs given")));
+/// Turns off `--auto-tls` and `--peer-auto-tls` where a certificate is configured.
+pub(super) fn prefer_given_certificates(tls: &mut TlsConfig, notices: &mut Vec<Notice>) {
+    for (is_auto, options, kind) in
+        [(&mut tls.client_auto, &tls.client, "client"), (&mut tls.peer_auto, &tls.peer, "peer")]
+    {
+        if *is_auto && options.server.is_some() {
+            *is_auto = false;
+            notices.push(Notice::warn(format!("ignoring {kind} auto TLS since certs given")));
+        }
     }
-    is_set && options.server.is_none()
 }
 
-/// Checks the listen URLs in the setting `name`. A TLS URL without a certificate is an error. A
-/// non-TLS URL causes a warning if a certificate is configured.
-fn check_listeners(
-    settings: &Settings,
-    name: &str,
-    has_certificate: bool,
-    notices: &mut Vec<Notice>,
-) -> Result<(), String> {
-    let (cert, key) = match name {
-        "listen-peer-urls" => (PEER.cert, PEER.key),
-        _ => (CLIENT.cert, CLIENT.key),
-    };
-    let is_tls = |url: &&Url| url.scheme().is_tls();
-    let urls = settings.urls(name);
-    if !has_certificate && let Some(url) = urls.iter().find(is_tls) {
-        return Err(format!(
-            "TLS key/cert (--{cert}, --{key}) must be provided for --{name} {} with HTTPS scheme",
-            quote(url.as_str())
-        ));
+/// Checks that every TLS listener has a certificate.
+pub(super) fn check(tls: &TlsConfig, listen: &Listen) -> Result<(), String> {
+    if (tls.client_auto || tls.peer_auto) && tls.self_signed_years == 0 {
+        return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
-    // Metrics are often served without TLS on purpose.
-    if has_certificate && name != "listen-metrics-urls" {
-        for url in urls.iter().filter(|url| !is_tls(url)) {
-            let text = "scheme is http or unix while key and cert files are present; ignoring key \
-                        and cert files";
-            notices.push(Notice::warn(text).with("url", url.as_str()));
+    let has_client_certificate = tls.client.server.is_some() || tls.client_auto;
+    let has_peer_certificate = tls.peer.server.is_some() || tls.peer_auto;
+    for (name, urls, Flags { cert, key, .. }, has_certificate) in [
+        ("listen-client-urls", &listen.client_urls, CLIENT, has_client_certificate),
+        ("listen-client-http-urls", &listen.client_http_urls, CLIENT, has_client_certificate),
+        ("listen-metrics-urls", &listen.metrics_urls, CLIENT, has_client_certificate),
+        ("listen-peer-urls", &listen.peer_urls, PEER, has_peer_certificate),
+    ] {
+        if !has_certificate && let Some(url) = urls.iter().find(|url| url.scheme().is_tls()) {
+            return Err(format!(
+                "TLS key/cert (--{cert}, --{key}) must be provided for --{name} {} with HTTPS scheme",
+                quote(url.as_str())
+            ));
         }
     }
     Ok(())
+}
+
+fn warn_of_plain_urls(settings: &Settings, name: &str, notices: &mut Vec<Notice>) {
+    for url in settings.urls(name).iter().filter(|url| !url.scheme().is_tls()) {
+        let text = "scheme is http or unix while key and cert files are present; ignoring key \
+                    and cert files";
+        notices.push(Notice::warn(text).with("url", url.as_str()));
+    }
 }

@@ -1,7 +1,6 @@
 //! Translates the configuration and the resource plan ([`Plan`]) into the settings of the actors
 //! and their storage.
 
-use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,18 +10,15 @@ use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::data_dir::RealDataDir;
 use castd_actors::disk::RealDisk;
-use castd_actors::failure::Failure;
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
 use castd_actors::storage_monitor::StorageSettings;
 use castd_actors::wal_writer::WalOptions;
-use castd_common::logging::FATAL;
 use prometheus::Registry;
 
 use super::descriptors;
-use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
 use crate::config::{self, Config, ETCD_VERSION};
@@ -85,6 +81,7 @@ pub(super) fn actor_system_config(
     registry: &Registry,
     peers: PeerConfig,
     monitor: MonitorSettings,
+    fatal: FatalReport,
 ) -> ActorSystemConfig {
     let fragment_bytes = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
     let compaction_batch = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
@@ -122,7 +119,7 @@ pub(super) fn actor_system_config(
         version: ETCD_VERSION.to_owned(),
         registry: registry.clone(),
         storage: storage_settings(config),
-        fatal: fatal(config),
+        fatal,
     }
 }
 
@@ -187,19 +184,4 @@ fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
             AutoCompaction::Revision { retention: i64::try_from(retention).unwrap_or(i64::MAX) }
         }
     }
-}
-
-/// Returns the callback that runs when a stateful actor fails. The callback logs the failure and
-/// exits the process. The next start rebuilds the state from disk.
-pub(super) fn fatal(config: &Config) -> FatalReport {
-    let disk = DiskSpace::new(config);
-    Arc::new(move |actor, Failure { reason, is_disk_full }| {
-        let advice = is_disk_full.then(|| disk.advice());
-        tracing::error!(target: FATAL, actor, error = reason, advice, "actor failed; exiting");
-        if !tracing::event_enabled!(target: FATAL, tracing::Level::ERROR) {
-            // Not `eprintln!`: a test harness captures its output, which the exit would lose.
-            let _ = writeln!(std::io::stderr(), "castd: {actor} failed; exiting: {reason}");
-        }
-        std::process::exit(1);
-    })
 }

@@ -1,9 +1,6 @@
 //! A member that runs on threads of its own, inside any program.
 
-use std::fs::Permissions;
-use std::io;
-use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
+use std::ffi::OsStr;
 use std::thread::{self, JoinHandle};
 
 use castd_actors::actor_system::StartError;
@@ -16,22 +13,20 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::RunError;
-use super::actor_settings::fatal;
+use super::fatal::fatal_report;
 use super::run::{Control, Ending, Launch, Status, run};
 use super::shutdown::Held;
-use crate::config::{Config, ConfigError};
-use crate::server::{Listeners, Role, bind_tcp};
+use super::temporary::Temporary;
+use crate::config::{Config, ConfigError, has_wal};
 
 /// As large as the usual stack of a main thread.
 const STACK_BYTES: usize = 8 << 20;
 
-/// The queues and caches do not fit into less memory.
-const MEMORY_BYTES_MIN: u64 = 64 << 20;
-
 /// A cluster member inside this process.
 ///
 /// **A failed file operation, a write that needs a damaged value, or a broken invariant ends the
-/// whole process**, as in etcd. So can a lack of threads. Other errors are returned.
+/// whole process**, as in etcd. The cause then goes to the log and to stderr. A lack of threads can
+/// end the process too. Other errors are returned.
 ///
 /// The member leaves the signals, the umask and the limits of the process alone, and logs to the
 /// global subscriber of `tracing`. Dropping it stops it, and blocks until its threads have ended.
@@ -63,7 +58,8 @@ impl Member {
     /// conversion of etcd's data.
     ///
     /// # Errors
-    /// When, for example, a port or the directory is in use, or the data is damaged.
+    /// When, for example, a port or the directory is in use, or the data is damaged. A field that its
+    /// flag would refuse gives [`ConfigError::Invalid`].
     pub async fn start(config: Config) -> Result<Self, RunError> {
         Self::start_with(config, Launch::default(), None).await
     }
@@ -74,31 +70,25 @@ impl Member {
     /// # Errors
     /// When the system refuses a port or a file.
     pub async fn temporary() -> Result<Self, RunError> {
-        let dir = tempfile::Builder::new()
-            .prefix("castd-")
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir()
-            .map_err(RunError::system("create a temporary directory"))?;
-        let mut listeners = Listeners::default();
-        let failed = RunError::system("listen on a free port");
-        let client_url = listen_on_free_port(&mut listeners, Role::Client).map_err(&failed)?;
-        let peer_url = listen_on_free_port(&mut listeners, Role::Peer).map_err(&failed)?;
-        let mut config = Config::from_args([
-            "--name=temporary",
-            &format!("--data-dir={}", dir.path().display()),
-            &format!("--listen-client-urls={client_url}"),
-            &format!("--advertise-client-urls={client_url}"),
-            &format!("--listen-peer-urls={peer_url}"),
-            &format!("--initial-advertise-peer-urls={peer_url}"),
-            &format!("--initial-cluster=temporary={peer_url}"),
-            "--unsafe-no-fsync",
-            "--cores=1",
-        ])?;
-        // A flag cannot hold a path that is not UTF-8.
-        config.data_dir = dir.path().to_owned();
-        // The caller has not chosen these settings, and cannot act on warnings about them.
-        config.notices.clear();
-        let launch = Launch { listeners: Some(listeners), is_temporary: true, ..Launch::default() };
+        Self::temporary_with(std::iter::empty::<&str>()).await
+    }
+
+    /// As [`Self::temporary`], with further flags of etcd. They override the member's own flags.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), castd::RunError> {
+    /// let member = castd::Member::temporary_with(["--max-request-bytes=4096"]).await?;
+    /// # member.stop().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Also when a flag is refused. `--data-dir`, `--wal-dir` and `--config-file` need [`Self::start`].
+    pub async fn temporary_with(
+        flags: impl IntoIterator<Item = impl AsRef<OsStr>>,
+    ) -> Result<Self, RunError> {
+        let Temporary { config, dir, reserved_ports } = Temporary::new(flags)?;
+        let launch = Launch { reserved_ports, is_temporary: true, ..Launch::default() };
         let member = Self::start_with(config, launch, Some(dir)).await?;
         member.ready().await?;
         Ok(member)
@@ -154,10 +144,7 @@ impl Member {
         launch: Launch,
         temporary: Option<TempDir>,
     ) -> Result<Self, RunError> {
-        if config.memory_limit_bytes.is_some_and(|bytes| bytes < MEMORY_BYTES_MIN) {
-            let error = format!("memory_limit_bytes must be at least {MEMORY_BYTES_MIN}, or None");
-            return Err(ConfigError::Invalid(error).into());
-        }
+        config.validate(has_wal(&config.wal_dir())).map_err(ConfigError::Invalid)?;
         // The program may change its working directory later.
         for dir in std::iter::once(&mut config.data_dir).chain(&mut config.dedicated_wal_dir) {
             *dir = std::path::absolute(&dir).map_err(RunError::system("resolve a directory"))?;
@@ -197,9 +184,9 @@ impl Member {
             };
             let mut held = Held::default();
             // A panic must be reported before the channels close, or the program would exit first.
+            let fatal = fatal_report(&config, launch.owns_process);
             let running = run(&config, launch, &control, &mut held);
-            let _ = ending_sender
-                .send(fail_stop("member", &fatal(&config), || system.block_on(running)));
+            let _ = ending_sender.send(fail_stop("member", &fatal, || system.block_on(running)));
             drop(control);
             held.release(system);
             drop(temporary);
@@ -258,15 +245,6 @@ impl Drop for Member {
             let _ = thread.join();
         }
     }
-}
-
-/// Adds a loopback socket to `listeners`, and returns its URL.
-fn listen_on_free_port(listeners: &mut Listeners, role: Role) -> io::Result<String> {
-    let reuse_port = false;
-    let socket = bind_tcp((Ipv4Addr::LOCALHOST, 0).into(), reuse_port)?;
-    let url = format!("http://{}", socket.local_addr()?);
-    listeners.add(role, socket, None);
-    Ok(url)
 }
 
 fn log(notice: &Notice) {

@@ -1,9 +1,9 @@
-//! Runs a member: starts it, lets it serve, and shuts it down.
-//!
-//! Owns: the lock on the data directory, and the order of the startup and shutdown steps. The actor
-//! system starts first, then the network services. [`Member`] is the one way to start a member, and
-//! [`run()`] adds what belongs to a process.
-//! Never: makes decisions about the stored data.
+//! [`Member`], and the errors inside [`RunError`].
+
+// Owns: the lock on the data directory, and the order of the startup and shutdown steps. The actor
+// system starts first, then the network services. `Member` is the one way to start a member, and
+// `run` adds what belongs to a process.
+// Never: makes decisions about the stored data.
 
 mod actor_settings;
 mod bootstrap;
@@ -20,6 +20,7 @@ mod discovery_v2;
 mod disk_space;
 mod error;
 mod exchange;
+mod fatal;
 mod history;
 mod in_place_export;
 mod join;
@@ -40,30 +41,41 @@ mod run;
 mod shutdown;
 mod srv;
 mod startup;
+mod temporary;
 mod tls;
 mod v2_expiry;
 mod vitals;
 
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use bootstrap::restored_cluster;
 pub(crate) use both_data::describe_both;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use check::{CheckReport, check};
+#[cfg_attr(not(all_docs), doc(hidden))]
+pub use data_dir::DataDir;
+pub use data_dir::DataDirError;
 pub(crate) use data_dir::RESTORING;
-pub use data_dir::{DataDir, DataDirError};
 pub use descriptors::TooFewDescriptors;
 pub(crate) use descriptors::max_proxy_connections;
 pub use error::RunError;
 pub use exchange::FileError;
 pub(crate) use exchange::{existing, exists, failed};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use in_place_export::ExportError;
 pub(crate) use in_place_export::InPlaceExport;
 pub use join::JoinError;
 pub use member::Member;
-pub use migration::{MigrationError, migrate};
+pub use migration::MigrationError;
+#[cfg_attr(not(all_docs), doc(hidden))]
+pub use migration::migrate;
 pub(crate) use migration::{has_etcd_data, log_program_to_start};
 pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use process::{StopReason, run};
+#[cfg_attr(not(all_docs), doc(hidden))]
 pub use purge::PurgeSchedule;
 pub(crate) use purge::{purge_memory, release_memory_across_threads};
 pub use tls::TlsError;

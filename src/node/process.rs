@@ -35,7 +35,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     if config.memory_mlock {
         lock_memory()?;
     }
-    let launch = Launch { startup, waits_for_lock: true, ..Launch::default() };
+    let launch = Launch { startup, owns_process: true, ..Launch::default() };
     let mut member = Member::spawn(config, launch, None)?;
     // The exit must not wait for a migration or a slow checkpoint. Both may be interrupted.
     member.detach();

@@ -21,6 +21,7 @@ use super::bootstrap::{bootstrap_or_join, check_supported, warn_if_alone};
 use super::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use super::disk_space::DiskSpace;
 use super::exchange::failed;
+use super::fatal::fatal_report;
 use super::migration::{has_etcd_data, log_program_to_start, migrate_on};
 use super::options::server_options;
 use super::owner::AsOwner;
@@ -34,7 +35,7 @@ use super::{RunError, clocks, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
-use crate::server::{ClientLimit, Listeners, Role, ServerHandle, serve};
+use crate::server::{ClientLimit, Listeners, Port, Role, ServerHandle, serve};
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -45,10 +46,11 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Launch {
     pub(super) startup: Startup,
-    /// Whether to wait for a locked data directory, instead of failing.
-    pub(super) waits_for_lock: bool,
-    /// Sockets that are already bound to the configured addresses.
-    pub(super) listeners: Option<Listeners>,
+    /// Whether the member has its process to itself. It then waits for a locked data directory,
+    /// instead of failing, and its log is not the host's.
+    pub(super) owns_process: bool,
+    /// Sockets that are already bound to configured addresses.
+    pub(super) reserved_ports: Vec<Port>,
     /// Whether the data is removed when the member stops.
     pub(super) is_temporary: bool,
 }
@@ -112,7 +114,7 @@ async fn run_member(
     held: &mut Held,
     needs_migration: bool,
 ) -> Result<Ending, RunError> {
-    let Launch { startup, waits_for_lock, listeners, is_temporary } = launch;
+    let Launch { startup, owns_process, reserved_ports, is_temporary } = launch;
     join::check_flags(config)?;
     let plan = Plan::new(Resources::of_process(config));
     plan.log();
@@ -130,14 +132,12 @@ async fn run_member(
     // Bind the ports before opening the data directory. That way, a port that is in use fails the
     // start before anything is written. Also, connections from other members wait in the listen
     // backlog until this member has read its data.
-    let listeners = match listeners {
-        Some(bound) => bound,
-        None => Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?,
-    };
+    let listeners = Listeners::bind_with(&options, reserved_ports)
+        .map_err(|e| RunError::Listen(e.to_string()))?;
     let endpoints =
         listeners.local_client_urls().map_err(RunError::system("inspect a listener"))?;
 
-    let data_dir = if waits_for_lock {
+    let data_dir = if owns_process {
         tokio::select! {
             opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
             () = control.stop.cancelled() => return Ok(Ending::Requested),
@@ -165,7 +165,8 @@ async fn run_member(
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
-    let mut actors_config = actor_system_config(config, &plan, &registry, peers, monitor);
+    let fatal = fatal_report(config, owns_process);
+    let mut actors_config = actor_system_config(config, &plan, &registry, peers, monitor, fatal);
     if is_temporary {
         actors_config.checkpoint_policy.save_interval = None;
     }

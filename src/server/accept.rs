@@ -136,8 +136,8 @@ impl<H: Handler> Acceptor<H> {
         security: Security,
     ) -> io::Result<()> {
         match socket {
-            ListenerSocket::Tcp(listener) => {
-                self.accept_all(role, TcpListener::from_std(listener)?, security).await
+            ListenerSocket::Tcp(port) => {
+                self.accept_all(role, TcpListener::from_std(port.0.try_clone()?)?, security).await
             }
             ListenerSocket::Unix(listener, _file) => {
                 self.accept_all(role, UnixListener::from_std(listener)?, security).await

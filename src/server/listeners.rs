@@ -5,13 +5,13 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::options::{Endpoint, ServerOptions};
 use super::{ACCEPT_BACKOFF, Listener, Tls};
@@ -51,8 +51,32 @@ impl Role {
 }
 
 pub(super) enum ListenerSocket {
-    Tcp(TcpListener),
+    Tcp(Port),
     Unix(UnixListener, SocketFile),
+}
+
+/// A listening TCP socket, whose port is free once it is dropped.
+pub(crate) struct Port(pub(super) TcpListener);
+
+impl Port {
+    /// Listens on any free port of the loopback address. Also returns the socket's address.
+    pub(crate) fn on_loopback() -> io::Result<(Self, SocketAddr)> {
+        let reuse_port = false;
+        let port = Self(bind_exactly((Ipv4Addr::LOCALHOST, 0).into(), reuse_port)?);
+        let address = port.0.local_addr()?;
+        Ok((port, address))
+    }
+
+    fn serves(&self, endpoint: &Endpoint) -> bool {
+        self.0.local_addr().is_ok_and(|own| endpoint.has_same_address(&Endpoint::Tcp(own)))
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        // Closing the socket is not enough while a child process that is being started has a copy of it.
+        let _ = SockRef::from(&self.0).shutdown(Shutdown::Read);
+    }
 }
 
 /// The file of a Unix socket, removed when dropped.
@@ -77,7 +101,7 @@ impl BoundListener {
         let suffix = if matches!(self.security, Security::Tls(_)) { "s" } else { "" };
         match &self.socket {
             ListenerSocket::Unix(_, file) => Ok(format!("unix{suffix}://{}", file.0.display())),
-            ListenerSocket::Tcp(socket) => {
+            ListenerSocket::Tcp(Port(socket)) => {
                 let mut address = socket.local_addr()?;
                 if address.ip().is_unspecified() {
                     address.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -128,7 +152,7 @@ impl Listeners {
     /// Adds a socket that is already bound.
     pub(crate) fn add(&mut self, role: Role, socket: TcpListener, tls: Option<Tls>) {
         let security = tls.map_or(Security::Plain, Security::Tls);
-        self.0.push(BoundListener { role, socket: ListenerSocket::Tcp(socket), security });
+        self.0.push(BoundListener { role, socket: ListenerSocket::Tcp(Port(socket)), security });
     }
 
     /// Binds every endpoint of `options`.
@@ -136,6 +160,11 @@ impl Listeners {
     /// # Errors
     /// When an endpoint cannot be bound. The message includes the endpoint's address.
     pub fn bind(options: &ServerOptions) -> io::Result<Self> {
+        Self::bind_with(options, Vec::new())
+    }
+
+    /// As [`Self::bind`], but an endpoint takes the socket of `reserved` that has its address.
+    pub(crate) fn bind_with(options: &ServerOptions, mut reserved: Vec<Port>) -> io::Result<Self> {
         let client_role =
             if options.client_http.is_empty() { Role::Client } else { Role::GrpcOnly };
         let groups = [
@@ -150,11 +179,18 @@ impl Listeners {
         for (role, endpoints, tls) in groups {
             for socket_endpoints in group_by_socket(role, endpoints) {
                 let endpoint = socket_endpoints[0];
-                let socket =
-                    bind(endpoint, &all_endpoints, options.reuse_port).map_err(|error| {
-                        let reason = etcd_text(&error);
-                        io::Error::new(error.kind(), format!("listen {endpoint}: bind: {reason}"))
-                    })?;
+                let socket = match reserved.iter().position(|port| port.serves(endpoint)) {
+                    Some(index) => ListenerSocket::Tcp(reserved.remove(index)),
+                    None => {
+                        bind(endpoint, &all_endpoints, options.reuse_port).map_err(|error| {
+                            let reason = etcd_text(&error);
+                            io::Error::new(
+                                error.kind(),
+                                format!("listen {endpoint}: bind: {reason}"),
+                            )
+                        })?
+                    }
+                };
                 let security = Security::of(role, &socket_endpoints, tls.as_ref());
                 listeners.push(BoundListener { role, socket, security });
             }
@@ -187,7 +223,7 @@ impl Listeners {
     pub fn addresses(&self) -> Vec<(Role, SocketAddr)> {
         let mut addresses = Vec::new();
         for listener in &self.0 {
-            if let ListenerSocket::Tcp(socket) = &listener.socket
+            if let ListenerSocket::Tcp(Port(socket)) = &listener.socket
                 && let Ok(address) = socket.local_addr()
             {
                 addresses.push((listener.role, address));
@@ -210,7 +246,7 @@ fn etcd_text(error: &io::Error) -> String {
 /// Accepts each new connection on `socket` and closes it at once. Returns only on an error.
 async fn reject_connections(socket: &ListenerSocket) -> io::Result<Infallible> {
     match socket {
-        ListenerSocket::Tcp(listener) => {
+        ListenerSocket::Tcp(Port(listener)) => {
             reject_all(tokio::net::TcpListener::from_std(listener.try_clone()?)?).await
         }
         ListenerSocket::Unix(listener, _) => {
@@ -258,9 +294,9 @@ fn bind(
     };
     match endpoint {
         Endpoint::Tcp(address) if address.is_ipv4() && has_ipv6_on_port(address.port()) => {
-            bind_exactly(*address, reuse_port).map(ListenerSocket::Tcp)
+            bind_exactly(*address, reuse_port).map(Port).map(ListenerSocket::Tcp)
         }
-        Endpoint::Tcp(address) => bind_tcp(*address, reuse_port).map(ListenerSocket::Tcp),
+        Endpoint::Tcp(address) => bind_tcp(*address, reuse_port).map(Port).map(ListenerSocket::Tcp),
         Endpoint::Unix(path) => bind_unix(path),
         Endpoint::Tls(endpoint) => bind(endpoint, all_endpoints, reuse_port),
     }
@@ -341,6 +377,14 @@ mod tests {
             error.to_string(),
             format!("listen tcp {address}: bind: address already in use")
         );
+    }
+
+    #[test]
+    fn port_is_free_while_a_child_process_has_a_copy_of_its_socket() {
+        let (port, address) = Port::on_loopback().unwrap();
+        let _copy = port.0.try_clone().unwrap();
+        drop(port);
+        bind_tcp(address, false).unwrap();
     }
 
     #[tokio::test(flavor = "current_thread")]

@@ -35,8 +35,8 @@ pub(crate) use accept::ACCEPT_BACKOFF;
 pub(crate) use client_limit::ClientLimit;
 pub(crate) use connection::{Connection, Handler, HandlerResponse};
 pub use handshake::Tls;
-pub(crate) use listeners::bind_tcp;
 pub use listeners::{Listeners, Role};
+pub(crate) use listeners::{Port, bind_tcp};
 pub use options::{ConnectionLimits, Endpoint, ServerOptions};
 pub(crate) use transport::set_tcp_options;
 
@@ -194,7 +194,7 @@ pub(crate) fn serve_with(
 
 /// Logs a warning if a client listener accepts connections without TLS from other hosts.
 fn warn_if_insecure(listener: &BoundListener) {
-    let ListenerSocket::Tcp(socket) = &listener.socket else { return };
+    let ListenerSocket::Tcp(Port(socket)) = &listener.socket else { return };
     let Ok(address) = socket.local_addr() else { return };
     let serves_plain = !matches!(listener.security, Security::Tls(_));
     if serves_plain && listener.role.is_for_clients() && !address.ip().is_loopback() {

@@ -6,11 +6,15 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use castd::config::{AutoCompaction, KeepAlive};
 use castd::node::DataDirError;
 use castd::{Config, ConfigError, Member, RunError};
-use castd_client::proto::etcdserverpb::{MemberListRequest, MemberRemoveRequest};
+use castd_client::proto::etcdserverpb::{
+    CompactionRequest, MemberListRequest, MemberRemoveRequest,
+};
 use castd_launcher::{MemberConfig, initial_cluster};
 use futures::future::join_all;
+use tracing_subscriber::layer::SubscriberExt;
 
 /// The settings of a single member on free ports.
 pub fn single(dir: &Path, flags: &[&str]) -> Config {
@@ -95,10 +99,6 @@ async fn temporary_members_have_their_own_data() {
 
 #[tokio::test]
 async fn one_task_starts_restarts_and_removes_members_of_a_cluster() {
-    // While another test starts a child process, that child has copies of the listening sockets.
-    if let Some(output) = run_alone("true") {
-        return assert_passed(&output);
-    }
     let dir = tempfile::tempdir().unwrap();
     let addresses = ["m1", "m2", "m3"].map(MemberConfig::new);
     let start = async |index: usize| {
@@ -162,10 +162,73 @@ async fn used_port_used_directory_and_damage_are_returned() {
 }
 
 #[tokio::test]
-async fn tiny_memory_limit_is_refused() {
+async fn refused_fields_are_returned() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { memory_limit_bytes: Some(512), ..single(dir.path(), &[]) };
-    assert!(matches!(Member::start(config).await, Err(RunError::Config(_))));
+    let usual = || single(dir.path(), &[]);
+    for config in [
+        Config { memory_limit_bytes: Some(512), ..usual() },
+        Config { heartbeat_ms: 0, ..usual() },
+        Config { election_ms: 50, ..usual() },
+    ] {
+        let result = Member::start(config).await;
+        assert!(matches!(result, Err(RunError::Config(ConfigError::Invalid(_)))), "{result:?}");
+    }
+    assert_eq!(count_entries(dir.path()), 0);
+}
+
+#[tokio::test]
+async fn member_with_the_smallest_or_the_largest_values_serves() {
+    for (number, time) in [(0, Duration::ZERO), (u64::MAX, Duration::MAX)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config {
+            snapshot_count: number,
+            snapshot_catchup_entries: number,
+            max_wals: number,
+            quota_backend_bytes: Some(number),
+            auto_defrag_threshold_bytes: Some(number),
+            memory_budget: Some(number),
+            memory_limit_bytes: Some(number.max(64 << 20)),
+            max_txn_ops: number,
+            max_request_bytes: number.max(1000),
+            compaction_batch_limit: number,
+            cores: Some(0),
+            keepalive: KeepAlive { min_time: time, interval: time, timeout: time },
+            auto_compaction: AutoCompaction::Periodic(time),
+            raft_read_timeout: time,
+            raft_write_timeout: time,
+            corrupt_check_time: time,
+            downgrade_check_time: time,
+            warning_apply_duration: time,
+            warning_unary_request_duration: time,
+            compaction_sleep_interval: time,
+            watch_progress_notify_interval: time,
+            ..single(dir.path(), &[])
+        };
+        config.auth.simple_token_ttl = time;
+        let member = Member::start(config).await.unwrap();
+        put(&member, "extreme").await;
+        let client = member.client().await.unwrap();
+        assert_eq!(client.cache("k").await.unwrap().snapshot().len(), 1);
+        client.call(CompactionRequest { revision: 2, physical: true }).await.unwrap();
+        member.stop().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn temporary_member_obeys_further_flags() {
+    let flags = ["--name=default", "--max-request-bytes=4096"];
+    let member = Member::temporary_with(flags).await.unwrap();
+    let error = member.client().await.unwrap().put("k", vec![0; 5000]).await.unwrap_err();
+    assert!(error.to_string().contains("too large"), "{error}");
+
+    let flags = ["listen", "advertise"].map(|it| format!("--{it}-client-urls=https://127.0.0.1:0"));
+    let member = Member::temporary_with([&flags[0], &flags[1], "--auto-tls"]).await.unwrap();
+    assert!(member.endpoints()[0].starts_with("https://"));
+
+    for flag in ["--data-dir=mine", "--wal-dir=mine", "--listen-client-urls=http://[::]:0", "-x"] {
+        let result = Member::temporary_with([flag]).await;
+        assert!(matches!(result, Err(RunError::Config(_))), "{flag}");
+    }
 }
 
 #[tokio::test]
@@ -223,16 +286,59 @@ async fn member_leaves_the_process_alone_and_keeps_its_files_private() {
     assert_private(&dir);
 }
 
-#[tokio::test]
-async fn failed_write_ends_the_process_with_its_cause() {
-    if let Some(output) = run_alone("trap '' XFSZ") {
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
-        return assert!(String::from_utf8_lossy(&output.stderr).contains("File too large"));
+/// Stands for a subscriber of the host that buffers its lines, or that blocks.
+struct Log {
+    blocks: bool,
+}
+
+impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Log {
+    fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+        while self.blocks && event.metadata().target() == castd::logging::FATAL {
+            std::thread::park();
+        }
     }
+}
+
+async fn fail_a_write(log: Log, before: impl FnOnce()) {
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(log)).unwrap();
     let member = Member::temporary().await.unwrap();
+    let client = member.client().await.unwrap();
+    before();
     let limit = rustix::process::Rlimit { current: Some(0), maximum: Some(0) };
     rustix::process::setrlimit(rustix::process::Resource::Fsize, limit).unwrap();
-    put(&member, "unwritten").await;
+    let _ = client.put("k", "unwritten").await;
+    std::process::exit(2);
+}
+
+fn assert_ended_with_cause(output: &Output) {
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("File too large"), "{output:?}");
+}
+
+#[tokio::test]
+async fn failed_write_ends_the_process_with_its_cause() {
+    match run_alone("trap '' XFSZ") {
+        Some(output) => assert_ended_with_cause(&output),
+        None => fail_a_write(Log { blocks: false }, || ()).await,
+    }
+}
+
+#[tokio::test]
+async fn failed_write_ends_the_process_whose_log_blocks() {
+    match run_alone("trap '' XFSZ") {
+        Some(output) => assert_ended_with_cause(&output),
+        None => fail_a_write(Log { blocks: true }, || ()).await,
+    }
+}
+
+#[tokio::test]
+async fn failed_write_ends_the_process_whose_stderr_blocks() {
+    match run_alone("trap '' XFSZ") {
+        Some(output) => assert_eq!(output.status.code(), Some(1), "{output:?}"),
+        None => {
+            fail_a_write(Log { blocks: false }, || std::mem::forget(std::io::stderr().lock())).await
+        }
+    }
 }
 
 #[tokio::test]

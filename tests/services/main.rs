@@ -7,6 +7,7 @@ mod embedded;
 mod examples;
 mod leaderless;
 mod node;
+mod released_errors;
 mod unread;
 
 use std::time::Duration;

@@ -4,6 +4,7 @@
 mod bootstrap;
 mod command_line;
 mod environment;
+mod fields;
 mod file;
 mod names;
 mod random_input;
