@@ -18,6 +18,12 @@ pub(crate) enum Violation {
     /// No write of this run explains an event.
     #[error("events unexpected")]
     EventUnexpected,
+    /// An event differs from the response to its write.
+    #[error("events with a wrong key or revision")]
+    EventFalsified,
+    /// A progress notification has already covered the event's revision.
+    #[error("events behind a progress notification")]
+    EventBehindProgress,
     #[error("responses that lack an acknowledged write")]
     WriteLost,
     #[error("leases lost before their TTL")]

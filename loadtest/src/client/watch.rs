@@ -27,6 +27,8 @@ pub(crate) struct WatchStream {
     pub(crate) renews_compacted: bool,
     /// The watchers that were requested again on the open stream. Their ids follow all other ids.
     renewed: Vec<usize>,
+    /// The number of watchers that the server has created on the open stream.
+    confirmed: usize,
     requests: WatchRequests,
     /// `None` while the stream is closed.
     responses: Option<(ResponseChunks, MessageReader)>,
@@ -67,6 +69,7 @@ impl WatchStream {
             requests: WatchRequests::default(),
             renews_compacted: false,
             renewed: Vec::new(),
+            confirmed: 0,
             responses: None,
             has_watchers: false,
             is_broken: false,
@@ -121,6 +124,7 @@ impl WatchStream {
         self.responses = Some((responses, MessageReader::default()));
         self.has_watchers = false;
         self.renewed.clear();
+        self.confirmed = 0;
         Ok(())
     }
 
@@ -150,6 +154,13 @@ impl WatchStream {
                 response.watch_id = index as i64;
             }
             check_watcher(&response, self.next_revisions.len())?;
+            self.confirmed += usize::from(response.created);
+            // The progress of the stream does not hold for a watcher that the server has yet to create.
+            if response.watcher().is_none()
+                && self.confirmed < self.watchers.len() + self.renewed.len()
+            {
+                return Ok(());
+            }
             // A server may cancel only a watcher that needs a revision before the compaction.
             if self.renews_compacted
                 && let Some(index) = response.watcher()

@@ -89,6 +89,7 @@ fn add_workload(sum: &mut WorkloadReport, other: WorkloadReport) {
     sum.unsent += other.unsent;
     sum.undelivered += other.undelivered;
     sum.compacted += other.compacted;
+    sum.compacted_events += other.compacted_events;
     sum.conflicts = sum.conflicts.zip(other.conflicts).map(|(one, other)| one + other);
     for (phase, other) in sum.phases.iter_mut().zip(&other.phases) {
         phase.errors += other.errors;

@@ -92,13 +92,14 @@ impl KeySpace {
         let key_bytes = self.key_bytes();
         let mut keys = Vec::with_capacity(key_bytes * self.count as usize);
         (0..self.count).for_each(|index| keys.extend_from_slice(&self.key(index)));
-        KeyTable { keys: keys.into(), key_bytes }
+        KeyTable { space: self.clone(), keys: keys.into(), key_bytes }
     }
 }
 
 /// All keys of a space in one buffer.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyTable {
+    space: KeySpace,
     keys: Bytes,
     key_bytes: usize,
 }
@@ -107,6 +108,10 @@ impl KeyTable {
     pub(crate) fn key(&self, index: u64) -> Bytes {
         let start = index as usize * self.key_bytes;
         self.keys.slice(start..start + self.key_bytes)
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.space.index(key).is_some_and(|index| self.is_at(index, key))
     }
 
     /// Whether `key` is the key at `index`.

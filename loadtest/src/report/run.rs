@@ -69,6 +69,8 @@ impl QuotaUse {
 pub(crate) struct Thresholds {
     pub(crate) min_rate: Option<f64>,
     pub(crate) p50_ms: Option<f64>,
+    pub(crate) p90_ms: Option<f64>,
+    pub(crate) p95_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
     pub(crate) p999_ms: Option<f64>,
     pub(crate) max_ms: Option<f64>,
@@ -160,9 +162,13 @@ pub(crate) struct WorkloadReport {
     pub(crate) errors: BTreeMap<String, u64>,
     /// Broken guarantees, which no threshold allows.
     pub(crate) violations: BTreeMap<String, u64>,
-    /// Events that were still on their way when the wait for them ended. No threshold allows them.
+    /// Events that were still on their way when the wait for them ended, or that a compaction had
+    /// removed. No threshold allows them.
     #[serde(default)]
     pub(crate) undelivered: u64,
+    /// The undelivered events that a compaction had removed.
+    #[serde(default)]
+    pub(crate) compacted_events: u64,
     /// Watchers that were cancelled because their revision was compacted, and that watched again.
     #[serde(default)]
     pub(crate) compacted: u64,
@@ -183,6 +189,8 @@ pub(crate) struct WorkloadReport {
     /// Part of the verdict.
     #[serde(default)]
     pub(crate) result: RowResult,
+    /// For an undecided row: the length of a run that has enough calls.
+    pub(crate) needed_seconds: Option<u64>,
     #[serde(skip)]
     pub(crate) missed_columns: Vec<&'static str>,
     pub(crate) histogram: Latencies,
@@ -195,6 +203,8 @@ pub(crate) enum RowResult {
     #[default]
     Ok,
     Failed,
+    /// A percentile is above its threshold, but there are too few calls to judge it.
+    Undecided,
     /// No call or event was due in the window, so nothing was measured.
     Idle,
 }
@@ -388,6 +398,10 @@ fn union(mut times: Vec<Range<f64>>) -> Vec<Range<f64>> {
 }
 
 impl WorkloadReport {
+    pub(crate) fn p95_ms(&self) -> f64 {
+        self.histogram.quantile_ms(0.95)
+    }
+
     /// Ends the recording of `meter`.
     pub(crate) fn new(
         name: &str,

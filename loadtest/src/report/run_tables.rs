@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use time::OffsetDateTime;
 
-use super::{MemberSample, Report, RowResult, RunReport, Thresholds, load_charts, verdict_word};
+use super::{
+    MemberSample, Report, RowResult, RunReport, Thresholds, WorkloadReport, load_charts,
+    verdict_word,
+};
 use crate::format::{Table, count, megabytes, milliseconds, number, percent};
 use crate::load::latency::LatencySummary;
 
@@ -62,35 +65,26 @@ impl RunReport {
     }
 
     fn workload_table(&self) -> Table {
-        let headings = [
-            "workload",
-            "result",
-            "due/s",
-            "rate/s",
-            "p50",
-            "p99",
-            "p99.9",
-            "max",
-            "unsent",
-            "errors",
-            "calls",
-            "conflicts",
-        ];
+        // These columns are rare, and the table is wide.
+        let has_p90 = self.workloads.iter().any(|it| it.thresholds.p90_ms.is_some());
+        let has_p95 = self.workloads.iter().any(|it| it.thresholds.p95_ms.is_some());
+        let mut headings = vec!["workload", "result", "due/s", "rate/s", "p50"];
+        headings.extend(has_p90.then_some("p90"));
+        headings.extend(has_p95.then_some("p95"));
+        headings.extend(["p99", "p99.9", "max", "unsent", "errors", "calls", "conflicts"]);
         let mut table = Table::new(2, &headings);
         for workload in &self.workloads {
-            let result = match workload.result {
-                RowResult::Ok => "ok",
-                RowResult::Failed => "FAIL",
-                RowResult::Idle if workload.is_watch => "no events",
-                RowResult::Idle => "no calls",
-            };
-            let rates = [cell(workload.target_rate, number), number(workload.rate)];
-            let counts = [workload.unsent, workload.error_count, workload.calls].map(count);
-            let conflicts = workload.conflicts.map_or("-".into(), count);
-            let cells = [workload.name.clone(), result.to_owned()].into_iter().chain(rates);
-            table.push(
-                cells.chain(latency_cells(&workload.latency)).chain(counts).chain([conflicts]),
-            );
+            let latency = &workload.latency;
+            let time = |ms: f64| cell((latency.count > 0).then_some(ms), milliseconds);
+            let mut cells = vec![workload.name.clone(), result_cell(workload)];
+            cells.extend([cell(workload.target_rate, number), number(workload.rate)]);
+            cells.push(time(latency.p50_ms));
+            cells.extend(has_p90.then(|| time(latency.p90_ms)));
+            cells.extend(has_p95.then(|| time(workload.p95_ms())));
+            cells.extend([latency.p99_ms, latency.p999_ms, latency.max_ms].map(time));
+            cells.extend([workload.unsent, workload.error_count, workload.calls].map(count));
+            cells.push(workload.conflicts.map_or("-".into(), count));
+            table.push(cells);
             add_thresholds(&mut table, workload.thresholds);
             workload.missed_columns.iter().for_each(|heading| table.mark_last(heading));
         }
@@ -125,11 +119,21 @@ impl RunReport {
         let mut table = Table::new(3, &["workload", "settings", "thresholds"]);
         for workload in &self.workloads {
             let settings = workload.settings.iter().map(|(key, value)| format!("{key} = {value}"));
-            let Thresholds { min_rate, p50_ms, p99_ms, p999_ms, max_ms, error_share } =
-                workload.thresholds;
+            let Thresholds {
+                min_rate,
+                p50_ms,
+                p90_ms,
+                p95_ms,
+                p99_ms,
+                p999_ms,
+                max_ms,
+                error_share,
+            } = workload.thresholds;
             let thresholds = [
                 ("min_rate", min_rate.map(number)),
                 ("p50", p50_ms.map(milliseconds)),
+                ("p90", p90_ms.map(milliseconds)),
+                ("p95", p95_ms.map(milliseconds)),
                 ("p99", p99_ms.map(milliseconds)),
                 ("p999", p999_ms.map(milliseconds)),
                 ("max", max_ms.map(milliseconds)),
@@ -238,11 +242,25 @@ impl RunReport {
     }
 }
 
+fn result_cell(workload: &WorkloadReport) -> String {
+    match workload.result {
+        RowResult::Ok => "ok".into(),
+        RowResult::Failed => "FAIL".into(),
+        RowResult::Undecided => {
+            format!("undecided, needs {} s", count(workload.needed_seconds.unwrap_or(0)))
+        }
+        RowResult::Idle if workload.is_watch => "no events".into(),
+        RowResult::Idle => "no calls".into(),
+    }
+}
+
 /// Writes each threshold beside its value in the last row.
 fn add_thresholds(table: &mut Table, thresholds: Thresholds) {
     let limits = [
         ("rate/s", '≥', thresholds.min_rate.map(number)),
         ("p50", '≤', thresholds.p50_ms.map(milliseconds)),
+        ("p90", '≤', thresholds.p90_ms.map(milliseconds)),
+        ("p95", '≤', thresholds.p95_ms.map(milliseconds)),
         ("p99", '≤', thresholds.p99_ms.map(milliseconds)),
         ("p99.9", '≤', thresholds.p999_ms.map(milliseconds)),
         ("max", '≤', thresholds.max_ms.map(milliseconds)),

@@ -178,8 +178,10 @@ impl SingleReport {
 
     /// Violations, and events that have not arrived.
     pub(crate) fn broken_guarantees(&self) -> u64 {
-        let of_events =
-            self.watch.as_ref().map(|it| it.violations().values().sum::<u64>() + it.undelivered());
+        let of_events = self
+            .watch
+            .as_ref()
+            .map(|it| it.violations().values().sum::<u64>() + it.overdue() + it.compacted_events);
         self.violations.values().sum::<u64>() + of_events.unwrap_or(0)
     }
 }

@@ -19,6 +19,7 @@ import (
 )
 
 // An eventFault replaces event number n of a watch stream, counted from 0. before is the event before it.
+// It gets a nil event for a progress notification, which it drops by returning nil.
 type eventFault func(n int, before, event *mvccpb.Event) []*mvccpb.Event
 
 // withFault returns an address at which each watch stream has a fault.
@@ -64,6 +65,74 @@ func swap(before, event *mvccpb.Event) []*mvccpb.Event {
 	return []*mvccpb.Event{event, before}
 }
 
+// falsify changes a copy of the event.
+func falsify(change func(*mvccpb.KeyValue)) func(_, event *mvccpb.Event) []*mvccpb.Event {
+	return func(_, event *mvccpb.Event) []*mvccpb.Event {
+		event = proto.CloneOf(event)
+		change(event.Kv)
+		return []*mvccpb.Event{event}
+	}
+}
+
+// The puts of other keys leave gaps between the revisions, so a false revision keeps the events in order.
+// With one client, the even events of the kinds delete and leases are deletions.
+func TestFalsifiedEventsFailTheRun(t *testing.T) {
+	t.Parallel()
+	type changes = map[int]func(before, event *mvccpb.Event) []*mvccpb.Event
+	nextRevision := falsify(func(kv *mvccpb.KeyValue) { kv.ModRevision++ })
+	foreignKey := falsify(func(kv *mvccpb.KeyValue) { kv.Key = append(kv.Key, 'x') })
+	// The keys end with 0 or 1.
+	otherKey := falsify(func(kv *mvccpb.KeyValue) { kv.Key[len(kv.Key)-1] ^= 1 })
+	const falsified, unexpected = "events with a wrong key or revision", "events unexpected"
+	s := harness.StartAlone(t, "--unsafe-no-fsync")
+	var runs []*process
+	faults := []struct {
+		kind, violation string
+		changes         changes
+	}{
+		{"put", falsified, changes{2: nextRevision}},
+		{"watch", falsified, changes{2: nextRevision}},
+		{"delete", falsified, changes{2: nextRevision}},
+		{"put", unexpected, changes{2: otherKey}},
+		{"delete", falsified, changes{2: otherKey}},
+		{"leases, churn = 1", falsified, changes{2: otherKey}},
+		{"delete", unexpected, changes{2: foreignKey}},
+	}
+	for i, it := range faults {
+		watched := profile(t, workloads("rate = 2, keys = 2, clients = 1, watchers = 1", it.kind))
+		runs = append(runs, start(t, nil, fmt.Sprintf("run --duration 6s --json --prefix %d/ --endpoints", i),
+			withFault(t, s, onlyAt(it.changes)), watched))
+	}
+	for i, it := range faults {
+		violations := decode[report](runs[i], 1).Workloads[1].Violations
+		harness.Equal(t, fmt.Sprint("count among ", violations, " for fault ", i), violations[it.violation], 1)
+	}
+}
+
+// The relay answers a request for progress ahead of an event that it holds, as etcd did in its bug #15220.
+func TestProgressAheadOfEventsFailsTheRun(t *testing.T) {
+	t.Parallel()
+	front := startStreamRelay(t, harness.StartAlone(t), func(method string) filter {
+		var held []proto.Message
+		return func(response proto.Message) []proto.Message {
+			watch := new(pb.WatchResponse)
+			if method != pb.Watch_Watch_FullMethodName || !convert(response, watch) || watch.Created {
+				return []proto.Message{response}
+			}
+			if len(watch.Events) > 0 {
+				held = append(held, watch)
+				return nil
+			}
+			all := append([]proto.Message{watch}, held...)
+			held = nil
+			return all
+		}
+	})
+	watched := profile(t, workloads("rate = 5, watchers = 1", "put"))
+	result := decode[report](start(t, nil, "run --duration 3s --json --endpoints", front, watched), 1)
+	harness.Equal(t, "violations", result.events(), "events behind a progress notification")
+}
+
 // With one client, the even events of the kinds delete and leases are deletions.
 func TestEachFaultOfEventsFailsEachCommandWithItsName(t *testing.T) {
 	t.Parallel()
@@ -74,6 +143,13 @@ func TestEachFaultOfEventsFailsEachCommandWithItsName(t *testing.T) {
 		}
 		return []*mvccpb.Event{event}
 	}
+	reorder := func(n int, before, event *mvccpb.Event) []*mvccpb.Event {
+		// A progress notification ahead of the held event would be a second violation.
+		if n == 3 && event == nil {
+			return nil
+		}
+		return onlyAt(changes{2: drop, 3: swap})(n, before, event)
+	}
 	faults := []struct {
 		violation, field string
 		fault            eventFault
@@ -82,7 +158,7 @@ func TestEachFaultOfEventsFailsEachCommandWithItsName(t *testing.T) {
 		{"events missing", `"missing":2`, onlyAt(changes{3: drop})},
 		{"events duplicated", `"duplicated":2`, onlyAt(changes{2: repeat})},
 		{"events duplicated", `"duplicated":2`, onlyAt(changes{3: repeat})},
-		{"events out of order", `"out_of_order":2`, onlyAt(changes{2: drop, 3: swap})},
+		{"events out of order", `"out_of_order":2`, reorder},
 		{"events missing", "events not received in time", silence},
 	}
 	// The last fault begins at the fifth event, so each client must finish five writes within the run.
@@ -147,7 +223,7 @@ func TestFiguresAndDiffShowTheDelayOfEvents(t *testing.T) {
 	t.Parallel()
 	s, dir := harness.StartAlone(t), t.TempDir()
 	front := withFault(t, s, func(_ int, _, event *mvccpb.Event) []*mvccpb.Event {
-		if event.GetType() == mvccpb.PUT {
+		if event != nil && event.Type == mvccpb.PUT {
 			time.Sleep(delay)
 		}
 		return []*mvccpb.Event{event}
@@ -232,7 +308,7 @@ func TestLateEventsBesideExpiredLeasesAreAwaited(t *testing.T) {
 	t.Parallel()
 	s := harness.StartAlone(t)
 	front := withFault(t, s, func(_ int, _, event *mvccpb.Event) []*mvccpb.Event {
-		if event.GetType() == mvccpb.PUT {
+		if event != nil && event.Type == mvccpb.PUT {
 			time.Sleep(delay / 4)
 		}
 		return []*mvccpb.Event{event}

@@ -1,10 +1,14 @@
 package loadtest
 
 import (
+	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
 
 	"castd.test/conformance/harness"
 )
@@ -47,6 +51,42 @@ func TestCompactedWatchersAreCountedAndWatchAgain(t *testing.T) {
 		events := decode[report](run, 0).Workloads[1]
 		harness.Equal(t, "watchers were compacted", events.Compacted > 0, true)
 		harness.Equal(t, "their events arrive", events.Latency.Count > 50, true)
+	})
+}
+
+// The relay withholds events, and its stream ends once a compaction has removed them.
+func TestEventsThatACompactionTookAreUndelivered(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		var withheld atomic.Int64
+		var isOver atomic.Bool
+		link := harness.StartProxyTo(t, startStreamRelay(t, s, func(method string) filter {
+			withholds := method == pb.Watch_Watch_FullMethodName && !isOver.Load()
+			return func(response proto.Message) []proto.Message {
+				if watch := new(pb.WatchResponse); withholds && convert(response, watch) && !watch.Created {
+					withheld.Add(int64(len(watch.Events)))
+					return nil
+				}
+				return []proto.Message{response}
+			}
+		}))
+		watched := profile(t, workloads("rate = 10, watchers = 1, thresholds = { errors = 1 }", "put"))
+		run := start(t, nil, "run --failover --duration 8s --json --endpoints", link.Addr, watched)
+		harness.Eventually(t, patience, "withheld events", func() error {
+			if count := withheld.Load(); count < 5 {
+				return fmt.Errorf("only %d", count)
+			}
+			return nil
+		})
+		client, ctx := s.Client(t), harness.Context(t, patience)
+		now, err := client.Get(ctx, "a")
+		harness.Fatal(t, err)
+		_, err = client.Compact(ctx, now.Header.Revision, clientv3.WithCompactPhysical())
+		harness.Fatal(t, err)
+		isOver.Store(true)
+		link.CloseConnections()
+		result := decode[report](run, 1)
+		contains(t, fmt.Sprint(result.Verdict.Reasons), "events compacted before their delivery")
+		harness.Equal(t, "violations", len(result.Workloads[1].Violations), 0)
 	})
 }
 

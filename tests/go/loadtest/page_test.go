@@ -14,10 +14,10 @@ import (
 // Tags that run or load something, and the one that the tests put into names.
 var foreignMarkup = regexp.MustCompile(`<(script|img|link|iframe|mark)\b|(src|href)=|url\(`)
 
-// open returns the document that Chromium makes of a report, after checking what all reports share.
-func open(t *testing.T, path string) string {
+// render returns the document that Chromium makes of a file.
+func render(t *testing.T, path string) string {
 	t.Helper()
-	flags := strings.Fields(`--headless --disable-gpu --disable-quic --no-first-run --disable-sync
+	flags := strings.Fields(`--headless --window-size=1280,800 --disable-gpu --disable-quic --no-first-run --disable-sync
 		--disable-background-networking --disable-component-update --dump-dom`)
 	if os.Geteuid() == 0 {
 		flags = append(flags, "--no-sandbox")
@@ -25,7 +25,13 @@ func open(t *testing.T, path string) string {
 	flags = append(flags, "--host-resolver-rules=MAP * ~NOTFOUND", "--user-data-dir="+t.TempDir(), "file://"+path)
 	output, err := exec.CommandContext(harness.Context(t, patience), "chromium", flags...).Output()
 	harness.Fatal(t, err)
-	document := string(output)
+	return string(output)
+}
+
+// open renders a report, and checks what all reports share.
+func open(t *testing.T, path string) string {
+	t.Helper()
+	document := render(t, path)
 	harness.Equal(t, "foreign markup", foreignMarkup.FindString(document), "")
 	beforeCharts, _, _ := strings.Cut(document, "<svg")
 	contains(t, beforeCharts, "<h1><b>PASS</b>")
@@ -40,6 +46,23 @@ func TestPageOfRunShowsNamesAsText(t *testing.T) {
 	output := start(t, variables(harness.StartAlone(t)), "run --duration 3s --html", page, puts).exit(0)
 	harness.Equal(t, "escape sequence in the output", strings.Contains(output, "\x1b"), false)
 	contains(t, open(t, page), "&lt;mark&gt;", "Resident memory", "Mean fsync time", "Elections")
+}
+
+func TestTableOfMembersFitsASmallScreen(t *testing.T) {
+	t.Parallel()
+	page := filepath.Join(t.TempDir(), "report.html")
+	s := harness.StartAlone(t)
+	start(t, variables(s), "run --duration 3s --html", page, profile(t, `name = "a", kind = "put", rate = 20`)).exit(0)
+	text, err := os.ReadFile(page)
+	harness.Fatal(t, err)
+	// A report forbids scripts.
+	measured := strings.Replace(string(text), "Content-Security-Policy", "none", 1) + `<script>
+		const table = [...document.querySelectorAll("h2")].find(it => it.textContent == "Members").nextElementSibling;
+		table.querySelector("td").textContent = "https://member0.cluster.production.svc.cluster.local:2379";
+		document.title = "hidden pixels: " + (table.scrollWidth - table.clientWidth);
+	</script>`
+	harness.Fatal(t, os.WriteFile(page, []byte(measured), 0o600))
+	harness.Equal(t, "title", regexp.MustCompile(`<title>[^<]*`).FindString(render(t, page)), "<title>hidden pixels: 0")
 }
 
 func TestPageOfComparisonHasBothServers(t *testing.T) {

@@ -137,7 +137,15 @@ fn single_workloads(report: &Value) -> Vec<Value> {
         workloads.push(json!({ "name": format!("{work} ({kind})"), "latency": calls["latency"] }));
     }
     if let Some(watch) = report.get("watch") {
-        let kinds = ["missing", "duplicated", "out_of_order", "split", "unexpected"];
+        let kinds = [
+            "missing",
+            "duplicated",
+            "out_of_order",
+            "split",
+            "unexpected",
+            "falsified",
+            "behind_progress",
+        ];
         let violations: Value =
             kinds.into_iter().map(|kind| (kind, watch[kind].as_u64().unwrap_or(0))).collect();
         let errors = watch["errors"].as_object().into_iter().flat_map(|errors| errors.values());

@@ -16,7 +16,7 @@ use crate::load::work::kv::{CONFLICT, KEYS_PER_LEASE, KvOptions, KvWorkload, Ope
 use crate::load::work::leases::Leases;
 use crate::load::work::lock::LockWorkload;
 use crate::load::work::renewals::RenewalWorkload;
-use crate::load::work::watch::{LATE, Scenario, WatchOptions, WatchReport, Watchers};
+use crate::load::work::watch::{COMPACTED, LATE, Scenario, WatchOptions, WatchReport, Watchers};
 use crate::load::work::{Outcome, Values};
 use crate::parse::RATE_MAX;
 use crate::report::{Thresholds, WorkloadReport};
@@ -282,18 +282,21 @@ impl Job {
     ) -> WorkloadReport {
         let mut errors = watch.as_ref().map(|it| it.errors.clone()).unwrap_or_default();
         errors.remove(LATE);
+        errors.remove(COMPACTED);
         let mut row = WorkloadReport::new(&self.events_name(), &self.events, errors, seconds);
         row.is_watch = true;
         row.thresholds = self.watch_thresholds;
         let Some(watch) = watch else { return row };
         row.compacted = watch.compacted;
+        row.compacted_events = watch.compacted_events;
+        row.undelivered = watch.compacted_events;
         row.violations = watch.violations();
         // Watchers that still receive events are only slow.
-        if watch.undelivered() > 0 && watch.is_silent && !has_outage {
+        if watch.overdue() > 0 && watch.is_silent && !has_outage {
             *row.violations.entry(Violation::EventMissing.to_string()).or_default() +=
-                watch.undelivered();
+                watch.overdue();
         } else {
-            row.undelivered = watch.undelivered();
+            row.undelivered += watch.overdue();
         }
         row
     }
@@ -379,6 +382,8 @@ fn thresholds(spec: ThresholdSpec, scale: u64, settings: &Settings) -> Threshold
     Thresholds {
         min_rate: spec.min_rate.map(|rate| rate.at(scale)),
         p50_ms: spec.p50.map(ms),
+        p90_ms: spec.p90.map(ms),
+        p95_ms: spec.p95.map(ms),
         p99_ms: settings.p99_max.map(Time).or(spec.p99).map(ms),
         p999_ms: spec.p999.map(ms),
         max_ms: spec.max.map(ms),

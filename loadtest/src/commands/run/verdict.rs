@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::format::{count, milliseconds, number, percent, printable};
-use crate::load::work::watch::LATE;
+use crate::load::work::watch::{COMPACTED, LATE};
 use crate::report::{
     Bottleneck, Limit, Outage, OutageKind, RowResult, RunReport, Stop, Verdict, WorkloadReport,
 };
@@ -22,6 +22,8 @@ const STALLED_CALL_MS_MIN: f64 = 250.0;
 /// A percentile needs this many calls above it. With fewer, it is the latency of some single calls.
 const SLOW_CALLS_MIN: f64 = 10.0;
 const OUTLIER_SHARE_MAX: f64 = 0.1;
+/// A run that is this much longer has enough calls, although its rate varies.
+const DURATION_MARGIN: f64 = 1.1;
 const MAXIMUM: &str = "the maximum";
 
 /// A latency above its threshold.
@@ -34,6 +36,8 @@ pub(super) struct MissedLatency {
     pub(super) lag_ms: f64,
     /// The number of calls above the threshold. Set only if they are too few for a verdict.
     few_calls: Option<f64>,
+    /// The number of calls that a verdict needs in any case.
+    calls_min: f64,
 }
 
 impl fmt::Display for MissedLatency {
@@ -137,6 +141,8 @@ impl WorkloadReport {
         let calls = latency.count as f64;
         [
             ("p50", latency.p50_ms, thresholds.p50_ms, lag.p90_ms, 2.0),
+            ("p90", latency.p90_ms, thresholds.p90_ms, lag.p99_ms, 10.0),
+            ("p95", self.p95_ms(), thresholds.p95_ms, lag.p99_ms, 20.0),
             ("p99", latency.p99_ms, thresholds.p99_ms, lag.p999_ms, 100.0),
             ("p99.9", latency.p999_ms, thresholds.p999_ms, lag.max_ms, 1000.0),
             (MAXIMUM, latency.max_ms, thresholds.max_ms, lag.max_ms, 0.0),
@@ -145,15 +151,27 @@ impl WorkloadReport {
         .filter_map(move |(name, value_ms, max_ms, lag_ms, one_in)| {
             let max_ms = max_ms.filter(|max| value_ms > *max)?;
             let slow_calls = (self.histogram.share_above(max_ms) * calls).round();
-            let are_few = calls < SLOW_CALLS_MIN * one_in && are_outliers(slow_calls, calls);
+            let calls_min = SLOW_CALLS_MIN * one_in;
+            let are_few = calls < calls_min && are_outliers(slow_calls, calls);
             Some(MissedLatency {
                 name,
                 value_ms,
                 max_ms,
                 lag_ms,
                 few_calls: are_few.then_some(slow_calls),
+                calls_min,
             })
         })
+    }
+
+    /// The length of a run that decides all percentiles without a verdict. `None` if there are none.
+    fn seconds_to_decide(&self) -> Option<u64> {
+        let undecided = self.high_latencies().filter(|it| it.few_calls.is_some());
+        undecided.map(|it| self.seconds_for(it.calls_min)).max()
+    }
+
+    fn seconds_for(&self, calls: f64) -> u64 {
+        (DURATION_MARGIN * calls / self.rate).round().max(1.0) as u64
     }
 
     /// A line for each percentile that is above its threshold, and gets no verdict.
@@ -161,9 +179,10 @@ impl WorkloadReport {
         self.high_latencies().filter_map(|it| {
             let slow = it.few_calls?;
             Some(format!(
-                "{}: {it}, but {slow} slow calls of {} are too few to judge",
+                "{}: {it}, but {slow} slow calls of {} are too few to judge: undecided below --duration {}s",
                 printable(&self.name),
-                count(self.latency.count)
+                count(self.latency.count),
+                self.seconds_for(it.calls_min)
             ))
         })
     }
@@ -178,8 +197,11 @@ impl WorkloadReport {
             let longest = milliseconds(self.latency.max_ms);
             format!("calls stalled for {} of the time, one for {longest}", percent(share))
         });
-        let undelivered =
-            (self.undelivered > 0).then(|| format!("{} {LATE}", count(self.undelivered)));
+        let late = self.undelivered.saturating_sub(self.compacted_events);
+        let undelivered = [(late, LATE), (self.compacted_events, COMPACTED)]
+            .into_iter()
+            .filter(|(events, _)| *events > 0)
+            .map(|(events, text)| format!("{} {text}", count(events)));
         let latencies = self.missed_latencies().map(|it| it.to_string());
         unsent.into_iter().chain(undelivered).chain(rate).chain(stalled).chain(latencies).collect()
     }
@@ -229,8 +251,12 @@ impl RunReport {
     pub(crate) fn judged(mut self) -> Self {
         for workload in &mut self.workloads {
             workload.missed_columns = workload.missed_columns();
-            workload.result = if !workload.failures().is_empty() {
+            let has_failed = !workload.failures().is_empty();
+            workload.needed_seconds = workload.seconds_to_decide().filter(|_| !has_failed);
+            workload.result = if has_failed {
                 RowResult::Failed
+            } else if workload.needed_seconds.is_some() {
+                RowResult::Undecided
             } else if workload.latency.count == 0 {
                 RowResult::Idle
             } else {
@@ -275,7 +301,7 @@ impl RunReport {
                 ));
             }
             match workload.result {
-                RowResult::Ok => {}
+                RowResult::Ok | RowResult::Undecided => {}
                 RowResult::Failed => {
                     reasons.push(format!("{name}: {}", workload.failures().join("; ")))
                 }
@@ -319,9 +345,6 @@ impl RunReport {
         let load = self.load(self.scale);
         let seconds = number(self.seconds);
         let violated = self.workloads.iter().find(|it| !it.violations.is_empty());
-        let lacks_events = |it: &WorkloadReport| it.is_watch && it.result == RowResult::Idle;
-        let has_doubts =
-            self.workloads.iter().any(|it| it.doubts().next().is_some() || lacks_events(it));
         match (self.stopped, outage, limit) {
             (Some(Stop::Interrupted), ..) => format!("interrupted after {seconds} s"),
             (Some(Stop::Quota), ..) => format!("stopped after {seconds} s to stay below the quota"),
@@ -331,10 +354,12 @@ impl RunReport {
             (Some(Stop::Unreachable), ..) => {
                 format!("stopped after {seconds} s: no member answers")
             }
-            _ if has_passed && has_doubts => {
-                format!("no threshold fails with {load}, but some need a longer run")
-            }
-            _ if has_passed => format!("all thresholds hold with {load}"),
+            _ if has_passed => match self.needed_run() {
+                Some(run) => format!(
+                    "no threshold fails with {load}, but some are undecided, and need {run}"
+                ),
+                None => format!("all thresholds hold with {load}"),
+            },
             _ if violated.is_some_and(|it| it.is_watch) => {
                 format!("watch guarantees are violated with {load}")
             }
@@ -353,6 +378,17 @@ impl RunReport {
         }
     }
 
+    /// The run that would decide all thresholds, in words. `None` if all are decided.
+    fn needed_run(&self) -> Option<String> {
+        let seconds = self.workloads.iter().filter_map(|it| it.needed_seconds).max();
+        let lacks_events =
+            self.workloads.iter().any(|it| it.is_watch && it.result == RowResult::Idle);
+        match seconds {
+            Some(seconds) => Some(format!("a run of {} s", count(seconds))),
+            None => lacks_events.then(|| "a longer run".to_owned()),
+        }
+    }
+
     /// The verdict of a search in which this run is the largest that passed.
     fn limit_verdict(&self, limit: &Limit) -> Verdict {
         let failed = limit.failed_step();
@@ -366,7 +402,10 @@ impl RunReport {
             findings.extend(step.verdict.findings.iter().map(with_load));
         }
         let end = limit.ended_early.as_ref().map(|why| format!("The search ended early: {why}"));
-        let summary = format!("this cluster carries {at_least}{}", self.load(self.scale));
+        let mut summary = format!("this cluster carries {at_least}{}", self.load(self.scale));
+        if let Some(run) = self.needed_run() {
+            summary += &format!(", but some thresholds are undecided, and need {run}");
+        }
         Verdict {
             passed: true,
             summary,
@@ -449,6 +488,40 @@ pub(super) mod tests {
             assert_eq!(report.verdict.passed, has_passed, "{slow_calls} of {calls}");
             assert_eq!(report.verdict.findings[0].contains("too few to judge"), has_passed);
         }
+    }
+
+    #[test]
+    fn row_with_too_few_calls_is_undecided_and_names_a_duration() {
+        let report = run(|report| {
+            let workload = &mut report.workloads[0];
+            workload.rate = 10.0;
+            workload.thresholds.p99_ms = Some(250.0);
+            workload.histogram.record_ns(1_000_000, 98);
+            workload.histogram.record_ns(303_000_000, 2);
+            workload.latency = workload.histogram.summary();
+        });
+        assert!(report.verdict.passed);
+        let text = report.report().to_string();
+        assert!(text.contains("undecided, needs 110 s"), "{text}");
+        assert!(text.contains("some are undecided, and need a run of 110 s"), "{text}");
+    }
+
+    #[test]
+    fn p90_and_p95_have_thresholds_and_then_columns() {
+        for (slow_calls, reasons) in [(50, ""), (51, "p95"), (100, "p95"), (101, "p90 p95")] {
+            let report = run(|report| {
+                let workload = &mut report.workloads[0];
+                workload.thresholds.p90_ms = Some(50.0);
+                workload.thresholds.p95_ms = Some(60.0);
+                workload.histogram.record_ns(1_000_000, 1000 - slow_calls);
+                workload.histogram.record_ns(90_000_000, slow_calls);
+                workload.latency = workload.histogram.summary();
+            });
+            assert_eq!(report.workloads[0].missed_columns.join(" "), reasons);
+            let text = report.report().to_string();
+            assert!(text.contains("(≤ 50 ms)") && text.contains("(≤ 60 ms)"), "{text}");
+        }
+        assert!(!run(|_| ()).report().to_string().contains("p95"));
     }
 
     #[test]

@@ -82,6 +82,10 @@ pub(crate) struct ThresholdSpec {
     #[serde(default, deserialize_with = "values::latency")]
     pub(crate) p50: Option<Time>,
     #[serde(default, deserialize_with = "values::latency")]
+    pub(crate) p90: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
+    pub(crate) p95: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
     pub(crate) p99: Option<Time>,
     #[serde(default, deserialize_with = "values::latency")]
     pub(crate) p999: Option<Time>,
@@ -96,6 +100,8 @@ impl ThresholdSpec {
         Self {
             min_rate: self.min_rate.or(other.min_rate),
             p50: self.p50.or(other.p50),
+            p90: self.p90.or(other.p90),
+            p95: self.p95.or(other.p95),
             p99: self.p99.or(other.p99),
             p999: self.p999.or(other.p999),
             max: self.max.or(other.max),

@@ -111,7 +111,7 @@ impl RenewalClient {
         if leases.is_granted(index) {
             values.announce_delete();
             if let Some(header) = leases.revoke(&self.channel, index).await? {
-                values.record_delete(Some(header));
+                values.record_delete(&keys.key(index as u64), Some(header));
             }
         }
         leases.grant(&self.channel, index).await?;

@@ -62,9 +62,9 @@ impl Values {
     }
 
     /// After a call that has deleted one key.
-    pub(super) fn record_delete(&self, header: Option<ResponseHeader>) {
+    pub(super) fn record_delete(&self, key: &[u8], header: Option<ResponseHeader>) {
         if let Some(journal) = &self.journal {
-            journal.record_delete(header.unwrap_or_default().revision);
+            journal.record_delete(key, header.unwrap_or_default().revision);
         }
     }
 }

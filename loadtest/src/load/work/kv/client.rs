@@ -146,7 +146,7 @@ impl KvClient {
         self.deleted = Some(key);
         // Another client may have deleted the key just before.
         if response.deleted > 0 {
-            self.workload().values.record_delete(response.header);
+            self.workload().values.record_delete(&request.key, response.header);
         }
         self.check_revision(response.header)?;
         Ok(Done::keys(response.deleted as u64))

@@ -6,6 +6,8 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 
+use super::revisions::Deletions;
+use super::tracker::WatcherKind;
 use crate::client::Event;
 use crate::load::keys::KeyTable;
 
@@ -131,7 +133,7 @@ pub(super) struct WriteLog {
     /// The most puts that were sent while one put waited for its response. Only those can overtake it.
     overlap_max: u32,
     pub(super) puts: NumberSet,
-    pub(super) deletes: u64,
+    pub(super) deletes: Deletions,
     /// Also those without a response.
     pub(super) deletes_sent: u64,
     pub(super) last_revision: i64,
@@ -164,6 +166,8 @@ pub(crate) struct Violations {
     pub(super) out_of_order: u64,
     pub(super) split: u64,
     pub(super) unexpected: u64,
+    pub(super) falsified: u64,
+    pub(super) behind_progress: u64,
 }
 
 impl std::ops::AddAssign for Violations {
@@ -173,7 +177,18 @@ impl std::ops::AddAssign for Violations {
         self.out_of_order += other.out_of_order;
         self.split += other.split;
         self.unexpected += other.unexpected;
+        self.falsified += other.falsified;
+        self.behind_progress += other.behind_progress;
     }
+}
+
+/// The acknowledged writes whose events a watcher lacks through no violation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Undelivered {
+    /// The events may still be on their way.
+    pub(super) late: u64,
+    /// A compaction has removed the events.
+    pub(super) compacted: u64,
 }
 
 /// What an event was to its watcher.
@@ -191,9 +206,10 @@ pub(super) struct EventLog {
     /// Indexes of the watched keys.
     keys: Range<u32>,
     numbering: Numbering,
+    pub(super) kind: WatcherKind,
     /// The puts of each [`WriteLog`] of these keys.
     puts: Box<[NumberSet]>,
-    deletes: u64,
+    deletes: Deletions,
     /// For each compaction that has cancelled the watcher, and each log: the numbers from the last
     /// put that had arrived to the last put that was sent.
     compacted_puts: Vec<Box<[Range<u32>]>>,
@@ -202,7 +218,7 @@ pub(super) struct EventLog {
     /// The key of the latest deletion.
     last_deleted: Vec<u8>,
     last_revision: i64,
-    /// Revision of the latest progress notification.
+    /// The highest revision of a progress notification.
     pub(super) progress_revision: i64,
     /// The last response was a fragment: its revision continues in the next one.
     pub(super) in_fragment: bool,
@@ -210,12 +226,13 @@ pub(super) struct EventLog {
 }
 
 impl EventLog {
-    pub(super) fn new(keys: Range<u32>, numbering: Numbering) -> Self {
+    pub(super) fn new(keys: Range<u32>, numbering: Numbering, kind: WatcherKind) -> Self {
         Self {
             puts: vec![NumberSet::default(); numbering.logs_of(&keys).len()].into(),
             keys,
             numbering,
-            deletes: 0,
+            kind,
+            deletes: Deletions::default(),
             compacted_puts: Vec::new(),
             excused_deletes: 0,
             last_deleted: Vec::new(),
@@ -240,13 +257,14 @@ impl EventLog {
         let is_split = is_first && event.mod_revision == self.last_revision && !self.in_fragment;
         self.violations.split += u64::from(is_split);
         self.violations.out_of_order += u64::from(event.mod_revision < self.last_revision);
+        self.violations.behind_progress += u64::from(event.mod_revision <= self.progress_revision);
         self.last_revision = self.last_revision.max(event.mod_revision);
         recorded
     }
 
     fn identify(&mut self, event: &Event<'_>, table: &KeyTable) -> Recorded {
         if !event.is_put && self.numbering == Numbering::Overall {
-            return self.identify_delete(event);
+            return self.identify_delete(event, table);
         }
         let stamp = Stamp::from_value(event.value).filter(|stamp| {
             let is_watched = self.keys.contains(&stamp.key);
@@ -266,13 +284,17 @@ impl EventLog {
 
     /// A deletion has no [`Stamp`], so a duplicate is recognized by its revision and key. The
     /// revision alone is not enough: an expired lease deletes all its keys in one revision.
-    fn identify_delete(&mut self, event: &Event<'_>) -> Recorded {
+    fn identify_delete(&mut self, event: &Event<'_>, table: &KeyTable) -> Recorded {
+        if !table.contains(event.key) {
+            self.violations.unexpected += 1;
+            return Recorded::Rejected;
+        }
         if event.mod_revision == self.last_revision && event.key == self.last_deleted {
             self.violations.duplicated += 1;
             return Recorded::Rejected;
         }
         event.key.clone_into(&mut self.last_deleted);
-        self.deletes += 1;
+        self.deletes.add(event.key, event.mod_revision);
         Recorded::Delete
     }
 
@@ -281,33 +303,41 @@ impl EventLog {
         let logs = &logs[self.numbering.logs_of(&self.keys)];
         let gaps = self.puts.iter().zip(logs).map(|(received, log)| received.largest()..log.sent);
         self.compacted_puts.push(gaps.collect());
-        self.excused_deletes = logs[0].deletes_sent.saturating_sub(self.deletes);
+        self.excused_deletes = logs[0].deletes_sent.saturating_sub(self.deletes.count);
     }
 
     /// Counts the deletions that the run has not asked for.
     pub(super) fn reject_surplus(&mut self, deletes_sent: u64) {
-        self.violations.unexpected += self.deletes.saturating_sub(deletes_sent);
+        self.violations.unexpected += self.deletes.count.saturating_sub(deletes_sent);
     }
 
     /// Counts the acknowledged writes without an event. They are missing if the server has skipped
-    /// them. Returns the number of the others, which may still be on their way.
-    pub(super) fn finish(&mut self, logs: &[WriteLog]) -> u64 {
+    /// them. Returns the others.
+    pub(super) fn finish(&mut self, logs: &[WriteLog]) -> Undelivered {
         let reached = self.last_revision.max(self.progress_revision);
-        let mut late = 0;
+        let mut undelivered = Undelivered::default();
         for (index, log) in logs[self.numbering.logs_of(&self.keys)].iter().enumerate() {
-            let is_due = |number: &u32| {
+            let mut lacking = log.deletes.count.saturating_sub(self.deletes.count);
+            let mut compacted = lacking.min(self.excused_deletes);
+            for number in log.puts.difference(&self.puts[index]) {
                 let mut gaps = self.compacted_puts.iter().map(|gaps| &gaps[index]);
-                gaps.all(|gap| number + log.overlap_max < gap.start || *number >= gap.end)
-            };
-            let lacking = log.puts.difference(&self.puts[index]).filter(is_due).count() as u64
-                + log.deletes.saturating_sub(self.deletes + self.excused_deletes);
-            if reached >= log.last_revision {
-                self.violations.missing += lacking;
-            } else {
-                late += lacking;
+                let is_in_gap =
+                    gaps.any(|gap| number + log.overlap_max >= gap.start && number < gap.end);
+                lacking += 1;
+                compacted += u64::from(is_in_gap);
             }
+            undelivered.compacted += compacted;
+            if reached < log.last_revision {
+                undelivered.late += lacking - compacted;
+                continue;
+            }
+            self.violations.missing += lacking - compacted;
+            // The watcher must have all acknowledged deletions by now. If it has no more, the sets are equal.
+            let is_comparable =
+                self.compacted_puts.is_empty() && self.deletes.count == log.deletes.count;
+            self.violations.falsified += u64::from(is_comparable && self.deletes != log.deletes);
         }
-        late
+        undelivered
     }
 }
 
@@ -355,7 +385,7 @@ mod tests {
 
     #[test]
     fn log_distinguishes_the_violations() {
-        let mut log = EventLog::new(3..4, Numbering::ByKey);
+        let mut log = EventLog::new(3..4, Numbering::ByKey, WatcherKind::Steady);
         assert!(record(&mut log, 3, Some(0), 10));
         assert!(record(&mut log, 3, Some(2), 12));
         assert!(record(&mut log, 3, Some(1), 11), "out of order, but new");
@@ -365,8 +395,17 @@ mod tests {
         assert!(record(&mut log, 3, Some(6), 12), "not split");
         assert!(!record(&mut log, 4, Some(0), 16), "not a watched key");
         assert!(!record(&mut log, 3, None, 17), "nothing is deleted");
-        let expected =
-            Violations { missing: 0, duplicated: 1, out_of_order: 1, split: 1, unexpected: 2 };
+        log.progress_revision = 18;
+        assert!(record(&mut log, 3, Some(7), 18), "behind the progress");
+        assert!(record(&mut log, 3, Some(8), 19));
+        let expected = Violations {
+            duplicated: 1,
+            out_of_order: 1,
+            split: 1,
+            unexpected: 2,
+            behind_progress: 1,
+            ..Violations::default()
+        };
         assert_eq!(log.violations, expected);
     }
 
@@ -377,30 +416,33 @@ mod tests {
             let number = written[0].next_number();
             written[0].acknowledge(number, revision);
         }
-        let mut log = EventLog::new(0..100, Numbering::Overall);
+        let mut log = EventLog::new(0..100, Numbering::Overall, WatcherKind::Steady);
         assert!(record(&mut log, 7, Some(0), 10) && record(&mut log, 7, Some(3), 13));
         log.excuse_sent_writes(&written);
         log.progress_revision = 19;
-        assert_eq!((log.finish(&written), log.violations.missing), (0, 2));
+        assert_eq!((log.finish(&written).compacted, log.violations.missing), (6, 2));
     }
 
     #[test]
     fn event_is_missing_only_if_the_watcher_is_past_its_revision() {
         let puts = NumberSet { complete_below: 3, ..NumberSet::default() };
+        let mut deletes = Deletions::default();
+        deletes.add(b"a", 11);
+        deletes.add(b"b", 16);
         let written = [WriteLog {
             sent: 4,
             overlap_max: 0,
             puts,
-            deletes: 2,
+            deletes,
             deletes_sent: 2,
             last_revision: 16,
         }];
-        let mut log = EventLog::new(0..100, Numbering::Overall);
+        let mut log = EventLog::new(0..100, Numbering::Overall, WatcherKind::Steady);
         assert!(record(&mut log, 7, Some(1), 10) && record(&mut log, 7, None, 11));
         assert!(!record(&mut log, 7, None, 11), "duplicated");
         assert!(record(&mut log, 8, Some(3), 12), "not acknowledged, but stored");
-        assert_eq!((log.finish(&written), log.violations.missing), (3, 0));
+        assert_eq!((log.finish(&written).late, log.violations.missing), (3, 0));
         log.progress_revision = 16;
-        assert_eq!((log.finish(&written), log.violations.missing), (0, 3));
+        assert_eq!((log.finish(&written).late, log.violations.missing), (0, 3));
     }
 }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::events::{Numbering, Stamp, WriteLog};
 use super::phases::Phases;
+use super::revisions::PutRevisions;
 use crate::client::CallError;
 
 /// How often a waiting writer checks the watchers' lag.
@@ -47,6 +48,7 @@ pub(crate) struct Journal {
     pub(super) progress: Progress,
     pub(super) numbering: Numbering,
     pub(super) logs: Mutex<Vec<WriteLog>>,
+    pub(super) put_revisions: PutRevisions,
     /// Puts that the watchers may lag behind before the writers wait.
     pub(super) lag_max: Option<u64>,
 }
@@ -61,6 +63,7 @@ impl Journal {
 
     pub(crate) fn record_put(&self, value: &[u8], revision: i64) {
         let stamp = Stamp::from_value(value).expect("the journal has stamped the value");
+        self.put_revisions.record(stamp, revision);
         let log = &mut self.logs.lock()[self.numbering.log_of(stamp.key)];
         log.acknowledge(stamp.number, revision);
         self.progress.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -72,9 +75,9 @@ impl Journal {
     }
 
     /// Only for [`Numbering::Overall`].
-    pub(crate) fn record_delete(&self, revision: i64) {
+    pub(crate) fn record_delete(&self, key: &[u8], revision: i64) {
         let log = &mut self.logs.lock()[0];
-        log.deletes += 1;
+        log.deletes.add(key, revision);
         log.last_revision = log.last_revision.max(revision);
     }
 

@@ -11,6 +11,7 @@
 //! | [`journal`] | the acknowledged writes, and what else writers and watchers share |
 //! | [`stream`] | the watch streams of a thread: opened, read, stopped, cut |
 //! | [`tracker`], [`events`] | what the watchers of a thread received, and the log of each |
+//! | [`revisions`] | whether writes and their events name the same revisions |
 //! | [`phases`] | the common clock |
 //! | [`report`] | the result |
 
@@ -18,12 +19,13 @@ mod events;
 mod journal;
 mod phases;
 mod report;
+mod revisions;
 mod run;
 mod scenario;
 mod stream;
 mod tracker;
 
 pub(crate) use journal::Journal;
-pub(crate) use report::{LATE, WatchReport};
+pub(crate) use report::{COMPACTED, LATE, WatchReport};
 pub(crate) use run::{Watchers, measure_watched};
 pub(crate) use scenario::{Scenario, WatchOptions};

@@ -13,6 +13,8 @@ use crate::load::usage::Memory;
 
 /// The name of [`WatchReport::late`] among the errors.
 pub(crate) const LATE: &str = "events not received in time";
+/// The name of [`WatchReport::compacted_events`] among the errors.
+pub(crate) const COMPACTED: &str = "events compacted before their delivery";
 
 #[derive(Debug, Serialize)]
 pub(crate) struct WatchReport {
@@ -40,6 +42,8 @@ pub(crate) struct WatchReport {
     pub(crate) cuts: u64,
     /// Watchers that a compaction has cancelled, and that watched again.
     pub(crate) compacted: u64,
+    /// The events that these watchers never got, without those of the watchers that the scenario stops.
+    pub(crate) compacted_events: u64,
     /// Over the whole run.
     #[serde(flatten)]
     pub(super) violations: Violations,
@@ -117,13 +121,23 @@ pub(crate) struct SlowMemory {
 impl WatchReport {
     /// Violations of the watch guarantees that occurred, by kind.
     pub(crate) fn violations(&self) -> BTreeMap<String, u64> {
-        let Violations { missing, duplicated, out_of_order, split, unexpected } = self.violations;
+        let Violations {
+            missing,
+            duplicated,
+            out_of_order,
+            split,
+            unexpected,
+            falsified,
+            behind_progress,
+        } = self.violations;
         let all = [
             (Violation::EventMissing, missing),
             (Violation::EventDuplicated, duplicated),
             (Violation::EventOutOfOrder, out_of_order),
             (Violation::RevisionSplit, split),
             (Violation::EventUnexpected, unexpected),
+            (Violation::EventFalsified, falsified),
+            (Violation::EventBehindProgress, behind_progress),
         ];
         all.into_iter()
             .filter(|(_, count)| *count > 0)
@@ -132,7 +146,7 @@ impl WatchReport {
     }
 
     /// Late events, and events of the history that had not arrived.
-    pub(crate) fn undelivered(&self) -> u64 {
+    pub(crate) fn overdue(&self) -> u64 {
         self.late + self.history.as_ref().map_or(0, |history| history.pending)
     }
 }

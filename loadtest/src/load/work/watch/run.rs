@@ -12,8 +12,9 @@ use super::events::{Numbering, Violations, WriteLog};
 use super::journal::{Journal, Progress};
 use super::phases::{AFTER, BEFORE, Phases, STOPPED};
 use super::report::{
-    CreateReport, HistoryReport, LATE, SlowMemory, SlowReport, WatchMemory, WatchReport,
+    COMPACTED, CreateReport, HistoryReport, LATE, SlowMemory, SlowReport, WatchMemory, WatchReport,
 };
+use super::revisions::PutRevisions;
 use super::scenario::{Scenario, WatchOptions};
 use super::stream::{StreamThread, WatcherGroup};
 use super::tracker::{Results, WatcherKind};
@@ -87,6 +88,7 @@ impl Watchers {
             progress: Progress::default(),
             numbering,
             logs: Mutex::new(logs.collect()),
+            put_revisions: PutRevisions::default(),
             lag_max: options.lag_max,
         };
         let journal = Arc::new(journal);
@@ -193,14 +195,20 @@ impl Watchers {
         history: Option<HistoryReport>,
     ) -> WatchReport {
         let writes = self.journal.logs.lock();
-        let mut violations = Violations::default();
+        let falsified = self.journal.put_revisions.disputed();
+        let mut violations = Violations { falsified, ..Violations::default() };
         let mut late = 0;
+        let mut compacted_events = 0;
         let may_have_expired = self.leases.as_ref().is_some_and(Leases::may_have_expired);
         for log in &mut results.logs {
             if !may_have_expired {
                 log.reject_surplus(writes[0].deletes_sent);
             }
-            late += log.finish(&writes);
+            let undelivered = log.finish(&writes);
+            late += undelivered.late;
+            if log.kind == WatcherKind::Steady {
+                compacted_events += undelivered.compacted;
+            }
             violations += log.violations;
         }
         if self.plan.is_stopped() || history.as_ref().is_some_and(|history| history.pending > 0) {
@@ -208,6 +216,9 @@ impl Watchers {
         }
         if late > 0 {
             results.errors.insert(LATE.to_owned(), late);
+        }
+        if compacted_events > 0 {
+            results.errors.insert(COMPACTED.to_owned(), compacted_events);
         }
         let last_received = self.journal.progress.last_received.load(Ordering::Relaxed);
         let mut latencies = Latencies::default();
@@ -229,6 +240,7 @@ impl Watchers {
             slow: None,
             cuts: results.cuts,
             compacted: results.compacted,
+            compacted_events,
             violations,
             late,
             is_silent: self.journal.phases.instant(last_received).elapsed() >= FINISH_TIMEOUT,
@@ -355,7 +367,7 @@ impl Watchers {
     fn wait_for_events(&self, has_all_succeeded: bool) {
         let progress = &self.journal.progress;
         let expected = self.expected_events();
-        let deletions = self.journal.logs.lock()[0].deletes * self.watchers();
+        let deletions = self.journal.logs.lock()[0].deletes.count * self.watchers();
         let has_all = || {
             progress.received.load(Ordering::Acquire) >= expected
                 && progress.deletions.load(Ordering::Acquire) >= deletions

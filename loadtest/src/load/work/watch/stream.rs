@@ -24,6 +24,9 @@ use crate::load::keys::KeySpace;
 /// One cut in so many closes the whole connection.
 const CONNECTION_CUTS: u32 = 4;
 
+/// A thread asks one of its streams for its progress this often, which adds no load worth measuring.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Watchers of one kind.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WatcherGroup {
@@ -101,6 +104,8 @@ impl StreamThread<'_> {
         let progress = &journal.progress;
         progress.first_request.get_or_init(|| journal.phases.now());
         let mut unfinished: Vec<(WatchRequests, Rc<Cell<i64>>)> = Vec::new();
+        let steady = streams.iter().filter(|stream| stream.kind == WatcherKind::Steady);
+        tokio::task::spawn_local(request_progress(steady.map(|it| it.watch.requests()).collect()));
         for stream in streams {
             unfinished.push((stream.watch.requests(), Rc::clone(&stream.progress_revision)));
             tokio::task::spawn_local(stream.run());
@@ -187,6 +192,14 @@ impl StreamThread<'_> {
             progress_revision: Rc::default(),
             random: SmallRng::seed_from_u64(number as u64),
         })
+    }
+}
+
+/// Gives the server the chance to report its progress ahead of events.
+async fn request_progress(streams: Vec<WatchRequests>) {
+    for requests in streams.iter().cycle() {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        requests.request_progress();
     }
 }
 

@@ -75,11 +75,18 @@ impl WatcherStats {
 #[derive(Debug)]
 struct Watcher {
     log: EventLog,
-    kind: WatcherKind,
     is_confirmed: bool,
     is_cancelled: bool,
     /// It has received an event that was sent after the stop.
     has_recovered: bool,
+}
+
+impl Watcher {
+    fn record_progress(&mut self, revision: i64) {
+        if !self.is_cancelled {
+            self.log.progress_revision = self.log.progress_revision.max(revision);
+        }
+    }
 }
 
 /// What the watchers of one thread or, merged, of all threads received.
@@ -150,8 +157,7 @@ impl Tracker {
     pub(super) fn add(&self, keys: Range<u32>, kind: WatcherKind) -> usize {
         let mut watchers = self.watchers.borrow_mut();
         watchers.push(Watcher {
-            log: EventLog::new(keys, self.journal.numbering),
-            kind,
+            log: EventLog::new(keys, self.journal.numbering, kind),
             is_confirmed: false,
             is_cancelled: false,
             has_recovered: false,
@@ -170,8 +176,8 @@ impl Tracker {
         let watchers = &mut self.watchers.borrow_mut()[of_stream];
         let Some(index) = response.watcher() else {
             chunk.progress_revision = response.revision()?;
-            for watcher in watchers.iter_mut().filter(|watcher| !watcher.is_cancelled) {
-                watcher.log.progress_revision = chunk.progress_revision;
+            for watcher in watchers {
+                watcher.record_progress(chunk.progress_revision);
             }
             return Ok(());
         };
@@ -184,6 +190,9 @@ impl Tracker {
         }
         if response.created && !std::mem::replace(&mut watcher.is_confirmed, true) {
             chunk.created += 1;
+        }
+        if response.is_progress() {
+            watcher.record_progress(response.revision()?);
         }
         if response.has_events() {
             self.record_events(response, watcher, chunk, now)
@@ -220,7 +229,7 @@ impl Tracker {
         now: u64,
     ) -> Result<(), CallError> {
         let results = &mut *self.results.borrow_mut();
-        let stats = match watcher.kind {
+        let stats = match watcher.log.kind {
             WatcherKind::Steady => &mut results.steady,
             WatcherKind::Stopping => &mut results.stopping,
         };
@@ -232,9 +241,10 @@ impl Tracker {
             let recorded = watcher.log.record(&event, &self.table, std::mem::take(&mut is_first));
             chunk.deletions += u64::from(recorded == Recorded::Delete);
             let Recorded::Put(stamp) = recorded else { continue };
+            self.journal.put_revisions.record(stamp, event.mod_revision);
             chunk.puts += 1;
             stats.record(stamp.sent_ns, now, &self.journal.phases);
-            if watcher.kind == WatcherKind::Stopping && !watcher.has_recovered {
+            if watcher.log.kind == WatcherKind::Stopping && !watcher.has_recovered {
                 // Events arrive in order: with this one the watcher has all that it missed.
                 let stop_end = self.journal.phases.begin(AFTER);
                 watcher.has_recovered = stamp.sent_ns >= stop_end;
@@ -294,6 +304,7 @@ mod tests {
                 progress: Default::default(),
                 numbering: Numbering::ByKey,
                 logs: Default::default(),
+                put_revisions: Default::default(),
                 lag_max: None,
             };
             let tracker = Tracker::new(Arc::new(journal), keys.table(), 0, Meter::default());
