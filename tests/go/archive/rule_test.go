@@ -110,6 +110,40 @@ func TestPlanNamesWhatItsMomentMisses(t *testing.T) {
 	f.fails("castctl undelete --kubernetes pvc/sealed -n other", "the start of its deletion is unknown")
 }
 
+func TestChangedContentSplitsBurstsAndIsNamed(t *testing.T) {
+	t.Parallel()
+	const key = "/registry/secrets/shop/login"
+	withFields := func(fields string) string { return `{"metadata": {"uid": "login"}, ` + fields + `}` }
+	for name, it := range map[string]struct {
+		old, last string
+		isChange  bool
+	}{
+		"data":      {withFields(`"data": 1`), withFields(`"data": 2`), true},
+		"label":     {object("login", ""), object("login", `, "labels": {"a": "b"}`), true},
+		"encrypted": {"k8s:enc:aescbc:v1:one:old", "k8s:enc:aescbc:v1:one:new", true},
+		"status":    {withFields(`"status": 1`), withFields(`"status": 2`), false},
+		"finalizer": {object("login", ""), object("login", `, "finalizers": ["a"]`), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := single(t, "castd")
+			f.put("/registry/secrets/other/readable", it.old)
+			f.put(key, it.old)
+			// The history has no event with the old value.
+			f.run("castctl compaction %d", f.create("namespaces/shop", "configmaps/shop/unused"))
+			first := f.delete("/registry/configmaps/") - 1
+			second := f.put(key, it.last)
+			f.delete(key)
+			listing := f.shell.Try(t, undeleteShop).Stderr
+			harness.Equal(t, "a second burst in "+listing, strings.Contains(listing, fmt.Sprintf("--at %d ", second)), it.isChange)
+			plan := f.run("castctl undelete --kubernetes ns/shop --at %d", first)
+			hint := fmt.Sprintf("secrets/login --namespace shop --at %d'", second)
+			harness.Equal(t, "a warning in "+plan, strings.Contains(plan, hint), it.isChange)
+			harness.Equal(t, "a warning", strings.Contains(f.run(undeleteShop+"--at %d", second), "older content"), false)
+			harness.Equal(t, "value", f.valuesAt(key, 0)[key], it.last)
+		})
+	}
+}
+
 func TestBurstsOfALivingNamespaceBeginBeforeHelmsMark(t *testing.T) {
 	t.Parallel()
 	const release = "/registry/secrets/shop/sh.helm.release.v1.web.v1"

@@ -6,12 +6,13 @@ use std::fmt;
 
 use castd_proto::mvccpb::KeyValue;
 
+use super::content::Content;
 use super::history::Times;
-use super::object::Meta;
-use super::registry::{PODS, SECRETS};
+use super::object::{Meta, is_terminating};
+use super::registry::{PODS, REMOVED_AT_ONCE, SECRETS};
 use super::warnings::name_list;
 use super::{Registry, Subject};
-use crate::Timestamp;
+use crate::{Error, State, Timestamp};
 
 /// Deletions with more revisions between them do not count as one burst.
 const GAP_REVISIONS_MAX: i64 = 500;
@@ -78,6 +79,8 @@ pub(super) struct DeletionLog {
     /// The keys of a namespace that were seen with a controller. Controllers delete old Jobs and ReplicaSets, and
     /// a mistake begins with the deletion of the owner.
     controlled: HashSet<Key>,
+    /// The living values of each object, by revision.
+    contents: HashMap<Key, BTreeMap<i64, Content>>,
     pub(super) times: Times,
 }
 
@@ -95,6 +98,10 @@ impl DeletionLog {
         {
             self.controlled.insert(change.key[..].into());
         }
+        // A write of any other encrypted object may be a status, or the mark of its deletion.
+        if meta.is_some() || REMOVED_AT_ONCE.contains(&path.resource) {
+            self.record_content(registry, change);
+        }
         let is_release = is_release(registry, &change.key);
         let event = match meta {
             _ if SHORT_LIVED.contains(&path.resource) => return,
@@ -111,23 +118,73 @@ impl DeletionLog {
         self.events.insert((change.mod_revision, change.key[..].into()), event);
     }
 
+    fn record_content(&mut self, registry: &Registry, pair: &KeyValue) {
+        if let Some(content) = living_content(registry, pair) {
+            self.contents
+                .entry(pair.key[..].into())
+                .or_default()
+                .insert(pair.mod_revision, content);
+        }
+    }
+
+    /// Records the values that the changed objects had in `state`. Without them, the first write of
+    /// an object counts as a change of its content.
+    pub(super) fn record_state(&mut self, registry: &Registry, state: &State) -> Result<(), Error> {
+        for key in Vec::from_iter(self.contents.keys().cloned()) {
+            if let Some(pair) = state.get(&key)? {
+                self.record_content(registry, &pair);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an object had another content at `moment` than before its deletion.
+    fn has_changed(&self, key: &[u8], moment: i64, deleted_at: i64) -> bool {
+        let content_at = |revision: i64| {
+            self.contents.get(key)?.range(..=revision).next_back().map(|(_, content)| *content)
+        };
+        content_at(moment) != content_at(deleted_at)
+    }
+
     /// The bursts among the deletions for which `counts` holds. It gets the revision and the key.
+    /// The moment before a burst has the last content of each of its objects.
     pub(super) fn bursts(
         &self,
         registry: &Registry,
         counts: impl Fn(i64, &[u8]) -> bool,
     ) -> Bursts {
+        self.group(registry, counts, |key, moment, at| self.has_changed(key, moment, at))
+    }
+
+    /// As [`Self::bursts`], but a burst goes on even if its objects are changed meanwhile.
+    pub(super) fn whole_bursts(
+        &self,
+        registry: &Registry,
+        counts: impl Fn(i64, &[u8]) -> bool,
+    ) -> Bursts {
+        self.group(registry, counts, |_, _, _| false)
+    }
+
+    fn group(
+        &self,
+        registry: &Registry,
+        counts: impl Fn(i64, &[u8]) -> bool,
+        has_changed: impl Fn(&[u8], i64, i64) -> bool,
+    ) -> Bursts {
         let uninstalls = self.hidden_uninstalls(registry);
         let mut bursts: Vec<Burst> = Vec::new();
         let mut created: HashMap<&[u8], i64> = HashMap::new();
         let mut is_uninstalling = false;
+        let mut hooks: HashSet<&[u8]> = HashSet::new();
         let mut named: HashSet<&[u8]> = HashSet::new();
         for (&(revision, ref key), &event) in &self.events {
             if is_release(registry, key) {
                 is_uninstalling = event == Event::Marked || uninstalls.contains(&revision);
             }
             // Helm's hooks create and delete objects in the middle of a burst.
-            if event == Event::Created && !is_uninstalling {
+            if event == Event::Created && is_uninstalling {
+                hooks.insert(key);
+            } else if event == Event::Created {
                 created.insert(key, revision);
             }
             let is_deletion =
@@ -136,8 +193,14 @@ impl DeletionLog {
                 continue;
             }
             // An object that did not exist before a burst cannot come back from there, so it begins the next one.
+            // So does an object that would come back with an older content.
             let created_at = created.get(&key[..]).copied().unwrap_or(0);
-            let joins = |burst: &mut Burst| burst.reaches(revision) && created_at <= burst.before;
+            let joins = |burst: &mut Burst| {
+                let is_recent = created_at > burst.before;
+                let is_changed =
+                    !hooks.contains(&key[..]) && has_changed(key, burst.before, revision);
+                burst.reaches(revision) && !is_recent && !is_changed
+            };
             let mut burst = bursts.pop_if(joins).unwrap_or_else(|| {
                 named.clear();
                 let time = self.times.range(..=revision).next_back().and_then(|(_, time)| *time);
@@ -182,6 +245,16 @@ impl DeletionLog {
         }
         uninstalls
     }
+}
+
+/// `None` for a deletion, its mark, and an object that Kubernetes or Helm rewrites while others are deleted.
+pub(super) fn living_content(registry: &Registry, pair: &KeyValue) -> Option<Content> {
+    let resource = registry.path(&pair.key).resource;
+    let is_rewritten = SHORT_LIVED.contains(&resource)
+        || resource == "endpointslices"
+        || is_release(registry, &pair.key);
+    let is_living = pair.version > 0 && !is_terminating(pair);
+    (is_living && !is_rewritten).then(|| Content::of(&pair.value))
 }
 
 fn is_release(registry: &Registry, key: &[u8]) -> bool {

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use castd_proto::mvccpb::KeyValue;
 
-use super::bursts::DeletionLog;
+use super::bursts::{DeletionLog, living_content};
+use super::content::Content;
 use super::history::{Changes, History, LOOK_BACK_REVISIONS};
 use super::object::{Meta, is_same_object, is_terminating};
-use super::registry::SECRETS;
+use super::registry::REMOVED_AT_ONCE;
 use super::retain::retain_volumes;
 use super::{Bursts, Registry, Subject, Warning};
 use crate::{Archive, Cluster, Error, Observer, State};
@@ -86,6 +87,8 @@ pub struct Incident {
     pub(super) subjects: Vec<Subject>,
     /// The last revision at which each object of `past` was brought back, or was deleted after the subjects were.
     pub(super) restored_at: HashMap<Box<[u8]>, i64>,
+    /// The objects of `past` whose last living value has another content, with the revision of that value.
+    pub(super) changed_at: HashMap<Box<[u8]>, i64>,
     /// The end of the subjects' last deletion. A missing object that was brought back later was deleted again.
     pub(super) end: i64,
     pub(super) warnings: Vec<Warning>,
@@ -114,7 +117,7 @@ impl Incident {
             current,
             end: 0,
             own_moments: Vec::new(),
-            bursts: HashMap::new(),
+            logs: HashMap::new(),
             warnings: Vec::new(),
         };
         let is_chosen = !matches!(moment, Moment::BeforeDeletion);
@@ -145,7 +148,7 @@ struct Search<'a, 'b> {
     /// The revision before each subject's own deletion. Empty if the user has chosen the moment.
     own_moments: Vec<(Subject, i64)>,
     /// The recent deletions in each subject that is alive, by the subject's key.
-    bursts: HashMap<Vec<u8>, Bursts>,
+    logs: HashMap<Vec<u8>, DeletionLog>,
     warnings: Vec<Warning>,
 }
 
@@ -192,7 +195,7 @@ impl Search<'_, '_> {
         let last = match (deletions.pop(), &live) {
             (Some(last), None) => last,
             (Some(last), Some(live)) if last.is_incident_of(live) => last,
-            (_, Some(_)) => return Err(self.list_bursts(subject)),
+            (_, Some(_)) => return Err(self.list_bursts(subject).await?),
             _ if self.history.has_archive() => {
                 return Err(refuse(subject, Refusal::NotInArchive { key: text_of(&key) }));
             }
@@ -232,18 +235,24 @@ impl Search<'_, '_> {
             Ok(())
         });
         log.times = reading.await?;
-        self.bursts.insert(key, log.bursts(&self.registry, |_, _| true));
+        self.logs.insert(key, log);
         Ok(changes)
     }
 
     /// The error for a subject that exists, and whose moment the user has to choose.
-    fn list_bursts(&mut self, subject: &Subject) -> Error {
-        let refusal = match self.bursts.remove(&subject.key(&self.registry)) {
-            Some(bursts) if bursts.0.is_empty() => Refusal::NotDeleted,
-            Some(bursts) => Refusal::Exists(bursts),
-            None => Refusal::TerminatingCopy,
+    async fn list_bursts(&mut self, subject: &Subject) -> Result<Error, Error> {
+        let Some(mut log) = self.logs.remove(&subject.key(&self.registry)) else {
+            return Ok(refuse(subject, Refusal::TerminatingCopy));
         };
-        refuse(subject, refusal)
+        let whole = log.whole_bursts(&self.registry, |_, _| true);
+        let Some(first) = whole.0.first() else { return Ok(refuse(subject, Refusal::NotDeleted)) };
+        // The older values can only join bursts, so the listing does without them if they cannot be read.
+        if log.bursts(&self.registry, |_, _| true) != whole
+            && let Ok(state) = self.history.state(&self.registry.range(), first.before).await
+        {
+            log.record_state(&self.registry, &state)?;
+        }
+        Ok(refuse(subject, Refusal::Exists(log.bursts(&self.registry, |_, _| true))))
     }
 
     /// Reads the changes since the moment, and shortly before it unless the user has chosen it.
@@ -266,6 +275,7 @@ impl Search<'_, '_> {
         }
         let mut restored_at: HashMap<Box<[u8]>, i64> = HashMap::new();
         let mut first_deleted_at: HashMap<Box<[u8]>, i64> = HashMap::new();
+        let mut last_contents: HashMap<Box<[u8]>, (i64, Content)> = HashMap::new();
         let mut log = DeletionLog::default();
         let range = self.registry.range();
         let reading = self.history.visit(&range, first, |change| {
@@ -273,6 +283,12 @@ impl Search<'_, '_> {
             let revision = change.mod_revision;
             if revision <= past.revision {
                 return Ok(());
+            }
+            if past.slot(&change.key).is_some()
+                && last_contents.get(&change.key[..]).is_none_or(|(last, _)| *last < revision)
+                && let Some(content) = living_content(&self.registry, change)
+            {
+                last_contents.insert(change.key[..].into(), (revision, content));
             }
             let is_deletion = change.version == 0 || is_terminating(change);
             // A creation follows a deletion, even if that lies in a gap.
@@ -303,11 +319,31 @@ impl Search<'_, '_> {
         if !is_complete && !live_subjects.is_empty() {
             self.warnings.push(Warning::Gap);
         }
+        let mut changed_at: HashMap<Box<[u8]>, i64> = HashMap::new();
+        for (key, (revision, content)) in last_contents {
+            // `past` no longer has the real content of these volumes.
+            if !old_policies.contains_key(&key[..])
+                && past.get(&key)?.is_some_and(|old| Content::of(&old.value) != content)
+            {
+                changed_at.insert(key, revision);
+            }
+        }
         if !is_chosen {
+            log.record_state(&self.registry, &past)?;
             self.suggest_other_moments(&log, &past);
         }
         let Self { registry, subjects, current, end, warnings, .. } = self;
-        Ok(Incident { past, current, old_policies, registry, subjects, restored_at, end, warnings })
+        Ok(Incident {
+            past,
+            current,
+            old_policies,
+            registry,
+            subjects,
+            restored_at,
+            changed_at,
+            end,
+            warnings,
+        })
     }
 
     /// Returns the subject as it was at the moment, and records the end of its last deletion.
@@ -329,7 +365,7 @@ impl Search<'_, '_> {
         let is_copy =
             Meta::of(&old.value).zip(live_meta).is_some_and(|(old, live)| old.uid != live.uid);
         if is_copy && !is_chosen {
-            return Err(self.list_bursts(subject));
+            return Err(self.list_bursts(subject).await?);
         }
         let changes = self.history.changes_of(&key, Some(past.revision)).await?;
         let unknown_end = if live.is_none() { self.history.oldest } else { 0 };
@@ -337,16 +373,14 @@ impl Search<'_, '_> {
         if is_chosen {
             return Ok(old);
         }
-        // These rarely have a finalizer, so their last value is a living one.
-        let is_removed_at_once =
-            [SECRETS, "configmaps"].contains(&self.registry.path(&key).resource);
+        let is_removed_at_once = REMOVED_AT_ONCE.contains(&self.registry.path(&key).resource);
         if Meta::of(&old.value).is_none() && !is_removed_at_once {
             return Err(refuse(subject, Refusal::Unreadable(key.escape_ascii().to_string())));
         }
         if let Some(live) = live {
             let created = changes.get(&live.create_revision).unwrap_or(&live);
             if !is_same_object(&old, created) {
-                return Err(self.list_bursts(subject));
+                return Err(self.list_bursts(subject).await?);
             }
         }
         Ok(old)
@@ -360,7 +394,7 @@ impl Search<'_, '_> {
                 .is_ok_and(|old| old.is_some_and(|old| old.create_revision > revision));
             revision <= past.revision && !is_back
         };
-        let mut earlier = log.bursts(&self.registry, is_earlier).0;
+        let mut earlier = log.whole_bursts(&self.registry, is_earlier).0;
         if let Some(burst) = earlier.pop_if(|burst| burst.reaches(past.revision)) {
             let kinds = Vec::from_iter(burst.kinds);
             self.warnings.push(Warning::EarlierStart { kinds, revision: burst.before });

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `registry`, `subject` | the layout of keys, and the names that users give |
 //! | `object` | the few fields of values that matter here |
+//! | `content` | whether a write has changed more than a status |
 //! | `history` | reads the past from the cluster and the archive |
 //! | `incident` | finds the moment, and reads the keys of that moment |
 //! | `bursts` | groups deletions, to suggest a moment |
@@ -21,6 +22,7 @@
 mod bursts;
 mod checks;
 mod confirmation;
+mod content;
 mod contents;
 mod history;
 mod incident;

@@ -12,18 +12,27 @@ pub(super) const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 
 #[derive(Message)]
-struct Envelope {
+pub(super) struct Envelope {
     #[prost(message, required, tag = "1")]
-    type_meta: TypeMeta,
+    pub(super) type_meta: TypeMeta,
     #[prost(bytes = "bytes", tag = "2")]
-    raw: Bytes,
+    pub(super) raw: Bytes,
+}
+
+impl Envelope {
+    /// `None` for a value that is not protobuf.
+    pub(super) fn of(value: &Bytes) -> Option<Self> {
+        Self::decode(value.slice_ref(value.strip_prefix(PROTOBUF_MAGIC)?)).ok()
+    }
 }
 
 #[derive(Deserialize, Message)]
 #[serde(default, rename_all = "camelCase")]
-struct TypeMeta {
+pub(super) struct TypeMeta {
     #[prost(string, tag = "1")]
     api_version: String,
+    #[prost(string, tag = "2")]
+    pub(super) kind: String,
 }
 
 /// What follows the prefix of a value that KMS v2 has encrypted.
@@ -237,8 +246,8 @@ impl ServiceSpec {
 }
 
 pub(super) fn decode<T: Default + DeserializeOwned + Message>(value: &Bytes) -> Option<T> {
-    match value.strip_prefix(PROTOBUF_MAGIC) {
-        Some(rest) => T::decode(Envelope::decode(value.slice_ref(rest)).ok()?.raw).ok(),
+    match Envelope::of(value) {
+        Some(envelope) => T::decode(envelope.raw).ok(),
         None => serde_json::from_slice(value).ok(),
     }
 }
@@ -282,12 +291,12 @@ impl Encoding {
         if value.starts_with(CBOR_MAGIC) {
             return Self::Cbor;
         }
-        let type_meta = match value.strip_prefix(PROTOBUF_MAGIC) {
-            Some(rest) => Envelope::decode(value.slice_ref(rest)).ok().map(|it| it.type_meta),
+        let type_meta = match Envelope::of(value) {
+            Some(envelope) => Some(envelope.type_meta),
             None => serde_json::from_slice::<TypeMeta>(value).ok(),
         };
         match type_meta {
-            Some(TypeMeta { api_version }) if decode::<Object>(value).is_some() => {
+            Some(TypeMeta { api_version, .. }) if decode::<Object>(value).is_some() => {
                 Self::Plain(api_version.rsplit('/').next().unwrap_or_default().to_owned())
             }
             _ => Self::Unknown,

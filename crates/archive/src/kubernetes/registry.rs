@@ -13,6 +13,8 @@ pub(super) const PODS: &str = "pods";
 pub(super) const JOBS: &str = "jobs";
 pub(super) const CRON_JOBS: &str = "cronjobs";
 pub(super) const SECRETS: &str = "secrets";
+/// Resources that have no status and rarely a finalizer. So their last value is a living one.
+pub(super) const REMOVED_AT_ONCE: [&str; 2] = [SECRETS, "configmaps"];
 
 /// The keys below an API server's `--etcd-prefix`.
 #[derive(Clone, Debug, PartialEq, Eq)]

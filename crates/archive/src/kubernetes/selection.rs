@@ -90,6 +90,12 @@ impl Incident {
         let mut steps: Vec<Step<'a>> = Vec::new();
         for (position, outcome) in outcomes {
             let Object { key, slot, .. } = objects[position];
+            if let (Outcome::Planned, Some(&revision)) = (&outcome, self.changed_at.get(key)) {
+                warnings.insert(Warning::OlderContent {
+                    object: self.registry.object_name(key),
+                    revision,
+                });
+            }
             let live = self.current.slot(key);
             let is_marked = live.is_some() && !matches!(outcome, Outcome::LeftAlone);
             let action = if is_marked { Action::Overwrite } else { Action::Recreate };

@@ -76,6 +76,10 @@ pub enum Warning {
         "{subject} was deleted later, and has changed since this moment: an undelete of it alone goes back only to revision {revision}"
     )]
     LaterMoment { subject: String, revision: i64 },
+    #[error(
+        "{object} was changed after this moment, and comes back with its older content. Its last content is that of 'undelete --kubernetes {flags} --at {revision}', which replaces no living object", flags = .object.flags
+    )]
+    OlderContent { object: ObjectName, revision: i64 },
     #[error("objects were deleted later too:{0}")]
     LaterDeletions(Bursts),
     #[error(
