@@ -238,6 +238,25 @@ func TestCompactedStartRevisionIsCanceled(t *testing.T) {
 	harness.Equal(t, "the stream continues", f.events(id, 1), "PUT a=5 c2 m7 v6")
 }
 
+// A client would take the progress as proof that the canceled watch has missed nothing.
+func TestProgressDoesNotOvertakeTheEndOfAWatch(t *testing.T) {
+	t.Parallel()
+	f := startServer(t)
+	for i := range 5 {
+		f.put("a", fmt.Sprint(i)) // 2 to 6
+	}
+	f.compact(5)
+	for range 20 {
+		f := newFixture(t, f.server)
+		f.mustCreate(keyRequest("b"))
+		f.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+			CreateRequest: &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: 3}}})
+		f.progress()
+		harness.Equal(t, "created", f.next().Created, true)
+		harness.Equal(t, "compact revision", f.next().CompactRevision, 5)
+	}
+}
+
 // Some clients wait for the answer before they release a watcher.
 func TestCancelOfWatchThatCompactionEndedIsAnswered(t *testing.T) {
 	t.Parallel()

@@ -469,12 +469,17 @@ impl Session {
             }
             Kind::End => {
                 self.send_to_group(group_number, END_OF_WATCH, response);
+                // Until the client has this response, it takes any progress as that of this watch.
+                self.flush_held_responses_if(|_| true);
                 if let Some(group) = self.groups.remove(&group_number) {
                     for id in group.ids {
                         self.group_of_id.remove(&id);
                         self.ended_ids.insert(id);
                         self.hub.metrics.merged_watchers.dec();
                     }
+                }
+                if self.progress.is_some() {
+                    self.ask_for_progress();
                 }
             }
         }
