@@ -184,11 +184,16 @@ fn client_silence(options: &ServerOptions) -> SilenceLimits {
 /// The HTTP settings for client connections. The socket of each such connection must be wrapped by
 /// a [`Transport`].
 fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
+    // As in etcd, 0 stands for no limit.
+    let streams_max = match options.max_concurrent_streams {
+        0 => u32::MAX,
+        streams => streams,
+    };
     let mut builder = builder(Role::Client);
     builder
         .http2()
         .initial_stream_window_size(options.stream_window_bytes)
-        .max_concurrent_streams(options.max_concurrent_streams)
+        .max_concurrent_streams(streams_max)
         .keep_alive_interval(client_ping_interval(options))
         .keep_alive_timeout(options.keepalive_timeout);
     builder
