@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -54,6 +55,10 @@ pub struct DataDir {
     disk: RealDisk,
     lock: LockFile,
 }
+
+// Releases have had these traits. A panic leaves the pinned directories and the lock intact.
+impl UnwindSafe for DataDir {}
+impl RefUnwindSafe for DataDir {}
 
 /// A locked file. The operating system releases the lock when the process ends, even after a crash.
 #[derive(Debug)]

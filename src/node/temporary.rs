@@ -43,7 +43,7 @@ impl Temporary {
         let mut config = Config::from_args(&args)?;
         check_changes(&config, &usual).map_err(|error| ConfigError::Invalid(error.to_owned()))?;
         // The default of `--initial-cluster` has another URL if the name is `default`.
-        if config.initial_cluster.members().len() == 1 {
+        if config.name == "default" && config.initial_cluster.members().len() == 1 {
             config.initial_cluster =
                 InitialCluster::single(&config.name, &config.advertise_peer_urls);
         }

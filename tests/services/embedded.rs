@@ -189,6 +189,7 @@ async fn member_with_the_smallest_or_the_largest_values_serves() {
             memory_budget: Some(number),
             memory_limit_bytes: Some(number.max(64 << 20)),
             max_txn_ops: number,
+            max_concurrent_streams: number as u32,
             max_request_bytes: number.max(1000),
             compaction_batch_limit: number,
             cores: Some(0),
@@ -224,6 +225,9 @@ async fn temporary_member_obeys_further_flags() {
     let flags = ["listen", "advertise"].map(|it| format!("--{it}-client-urls=https://127.0.0.1:0"));
     let member = Member::temporary_with([&flags[0], &flags[1], "--auto-tls"]).await.unwrap();
     assert!(member.endpoints()[0].starts_with("https://"));
+
+    let result = Member::temporary_with(["--initial-cluster=other=http://127.0.0.1:1"]).await;
+    assert!(matches!(result, Err(RunError::Bootstrap(_))), "{result:?}");
 
     for flag in ["--data-dir=mine", "--wal-dir=mine", "--listen-client-urls=http://[::]:0", "-x"] {
         let result = Member::temporary_with([flag]).await;
