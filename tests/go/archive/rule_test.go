@@ -144,6 +144,39 @@ func TestChangedContentSplitsBurstsAndIsNamed(t *testing.T) {
 	}
 }
 
+func TestOlderContentIsNamedOnlyIfAUserHasChangedIt(t *testing.T) {
+	const controller = `, "ownerReferences": [{"kind": "Service", "name": "db", "uid": "db", "controller": true}]`
+	const label = `, "labels": {"endpoints.kubernetes.io/managed-by": "endpoint-controller"}`
+	f := single(t, "castd")
+	f.create("namespaces/shop", "services/specs/shop/db")
+	write := func(data int) (revision int64) {
+		f.put("/registry/persistentvolumeclaims/shop/sealed", fmt.Sprint("k8s:enc:aescbc:v1:one:", data))
+		for key, metadata := range map[string]string{
+			"endpointslices/shop/manual": "", "endpointslices/shop/managed": controller,
+			"services/endpoints/shop/manual": "", "services/endpoints/shop/managed": label,
+		} {
+			revision = f.put("/registry/"+key, fmt.Sprintf(`{"metadata": {"uid": %q%s}, "data": %d}`, key, metadata, data))
+		}
+		return revision
+	}
+	deleteAll := func() {
+		f.delete("/registry/endpointslices/")
+		f.delete("/registry/services/endpoints/")
+		f.delete("/registry/persistentvolumeclaims/")
+	}
+	first := write(1)
+	last := write(2)
+	deleteAll()
+	older := func(flags string, at int64) string {
+		plan := f.shell.Try(t, fmt.Sprintf("castctl undelete --kubernetes ns/shop %s --at %d", flags, at))
+		return fmt.Sprint(regexp.MustCompile(`/\w+.? was changed after`).FindAllString(plan.Stdout+plan.Stderr, -1))
+	}
+	harness.Equal(t, "warnings", strings.Count(older("", first), "/manual"), 2)
+	harness.Equal(t, "all warnings", strings.Count(older("--apply --allow-unreadable", first), "was changed"), 2)
+	deleteAll()
+	harness.Equal(t, "warnings of an undelete's own writes", older("--include-deleted-again", last), "[]")
+}
+
 func TestBurstsOfALivingNamespaceBeginBeforeHelmsMark(t *testing.T) {
 	t.Parallel()
 	const release = "/registry/secrets/shop/sh.helm.release.v1.web.v1"

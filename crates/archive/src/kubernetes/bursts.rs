@@ -8,7 +8,7 @@ use castd_proto::mvccpb::KeyValue;
 
 use super::content::Content;
 use super::history::Times;
-use super::object::{Meta, is_terminating};
+use super::object::Meta;
 use super::registry::{PODS, REMOVED_AT_ONCE, SECRETS};
 use super::warnings::name_list;
 use super::{Registry, Subject};
@@ -19,7 +19,10 @@ const GAP_REVISIONS_MAX: i64 = 500;
 /// A listing has only this many of the newest bursts.
 const LISTED_MAX: usize = 20;
 /// Resources that Kubernetes routinely deletes by itself.
-const SHORT_LIVED: [&str; 3] = ["events", "leases", "services/endpoints"];
+const SHORT_LIVED: [&str; 3] = ["events", "leases", ENDPOINTS];
+const ENDPOINTS: &str = "services/endpoints";
+/// The label of the Endpoints that a controller writes, since Kubernetes 1.33.
+const ENDPOINTS_MANAGER: &str = "endpoints.kubernetes.io/managed-by";
 /// The start of the names of the Secrets in which Helm keeps its releases.
 const HELM_RELEASE: &str = "sh.helm.release.";
 
@@ -98,10 +101,7 @@ impl DeletionLog {
         {
             self.controlled.insert(change.key[..].into());
         }
-        // A write of any other encrypted object may be a status, or the mark of its deletion.
-        if meta.is_some() || REMOVED_AT_ONCE.contains(&path.resource) {
-            self.record_content(registry, change);
-        }
+        self.record_content(registry, change);
         let is_release = is_release(registry, &change.key);
         let event = match meta {
             _ if SHORT_LIVED.contains(&path.resource) => return,
@@ -249,12 +249,20 @@ impl DeletionLog {
 
 /// `None` for a deletion, its mark, and an object that Kubernetes or Helm rewrites while others are deleted.
 pub(super) fn living_content(registry: &Registry, pair: &KeyValue) -> Option<Content> {
+    if pair.version == 0 || is_release(registry, &pair.key) {
+        return None;
+    }
     let resource = registry.path(&pair.key).resource;
-    let is_rewritten = SHORT_LIVED.contains(&resource)
-        || resource == "endpointslices"
-        || is_release(registry, &pair.key);
-    let is_living = pair.version > 0 && !is_terminating(pair);
-    (is_living && !is_rewritten).then(|| Content::of(&pair.value))
+    let has_content = match Meta::of(&pair.value) {
+        // A write of any other encrypted object may be a status, or the mark of its deletion.
+        None => REMOVED_AT_ONCE.contains(&resource),
+        Some(meta) if meta.is_terminating() => false,
+        // Users write the addresses of a Service that has no selector.
+        Some(meta) if resource == ENDPOINTS => !meta.labels.contains_key(ENDPOINTS_MANAGER),
+        Some(meta) if resource == "endpointslices" => !meta.is_controlled(),
+        Some(_) => !SHORT_LIVED.contains(&resource),
+    };
+    has_content.then(|| Content::of(&pair.value))
 }
 
 fn is_release(registry: &Registry, key: &[u8]) -> bool {

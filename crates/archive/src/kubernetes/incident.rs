@@ -34,7 +34,7 @@ pub enum Refusal {
     )]
     NotDeleted,
     #[error(
-        "exists, so nothing was written. Choose the first deletion that was a mistake, and repeat the command with its --at:{0}"
+        "exists, so nothing was written. Repeat the command with the --at of each deletion that was a mistake, the newest first:{0}"
     )]
     Exists(Bursts),
     #[error(
@@ -284,7 +284,9 @@ impl Search<'_, '_> {
             if revision <= past.revision {
                 return Ok(());
             }
+            let is_brought_back = change.version == 1 && is_restore(&past, change)?;
             if past.slot(&change.key).is_some()
+                && !is_brought_back
                 && last_contents.get(&change.key[..]).is_none_or(|(last, _)| *last < revision)
                 && let Some(content) = living_content(&self.registry, change)
             {

@@ -49,7 +49,7 @@ pub enum Warning {
     )]
     CronJobRunsAgain(String),
     #[error(
-        "these {kind:?} are encrypted or CBOR, so their owners, volumes, addresses and deletion marks were not checked: {}", name_list(.names)
+        "these {kind:?} are encrypted or CBOR, so their owners, volumes, addresses, later changes and deletion marks were not checked: {}", name_list(.names)
     )]
     Unchecked { kind: String, names: Vec<String> },
     #[error(
@@ -77,7 +77,7 @@ pub enum Warning {
     )]
     LaterMoment { subject: String, revision: i64 },
     #[error(
-        "{object} was changed after this moment, and comes back with its older content. Its last content is that of 'undelete --kubernetes {flags} --at {revision}', which replaces no living object", flags = .object.flags
+        "{object} was changed after this moment, and comes back with its older content. For its last content, apply 'undelete --kubernetes {flags} --at {revision}' while it is missing, with your --archive if you have one", flags = .object.flags
     )]
     OlderContent { object: ObjectName, revision: i64 },
     #[error("objects were deleted later too:{0}")]
