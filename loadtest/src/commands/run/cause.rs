@@ -229,7 +229,7 @@ impl RunReport {
         } else {
             workload.slow_ms()
         };
-        let explains = |ms: f64| ms > 0.0 && ms >= EXPLAINING_SHARE * slow_ms;
+        let explains = |ms: f64| slow_ms > 0.0 && ms >= EXPLAINING_SHARE * slow_ms;
         self.members.iter().find(|member| explains(member.round_trip_ms)).map(MemberReport::distant)
     }
 
@@ -327,6 +327,15 @@ mod tests {
         assert_eq!(limit(|it| it.members[0].round_trip_ms = 200.0), Some(Link));
         assert_eq!(limit(|it| it.members[0].round_trip_ms = 199.0), Some(Unknown));
         assert_eq!(limit(|it| it.members[0].status_latency.p99_ms = 300.0), Some(Unknown));
+    }
+
+    #[test]
+    fn undelivered_events_are_no_evidence_against_a_quick_link() {
+        let report = run(|report| {
+            report.workloads[0].undelivered = 6;
+            report.members.push(MemberReport { round_trip_ms: 0.4, ..MemberReport::default() });
+        });
+        assert_eq!(report.verdict.limited_by, Some(Bottleneck::Unknown));
     }
 
     fn add_outage(report: &mut RunReport, kind: OutageKind, seconds: f64) {

@@ -179,7 +179,7 @@ impl WorkloadReport {
         self.high_latencies().filter_map(|it| {
             let slow = it.few_calls?;
             Some(format!(
-                "{}: {it}, but {slow} slow calls of {} are too few to judge: undecided below --duration {}s",
+                "{}: {it}, but the slow calls, {slow} of {}, are too few to judge: undecided below --duration {}s",
                 printable(&self.name),
                 count(self.latency.count),
                 self.seconds_for(it.calls_min)
@@ -295,9 +295,9 @@ impl RunReport {
             let name = printable(&workload.name);
             findings.extend(workload.doubts());
             if workload.compacted > 0 {
-                let watchers = count(workload.compacted);
+                let times = count(workload.compacted);
                 findings.push(format!(
-                    "{name}: {watchers} watchers were cancelled as compacted, and watched again"
+                    "{name}: watchers were cancelled as compacted {times} times, and watched again"
                 ));
             }
             match workload.result {
