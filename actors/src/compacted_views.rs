@@ -43,8 +43,8 @@ impl CompactedViews {
         KeptView { compact_revision: shared, since: now }
     }
 
-    /// Whether a response has kept `view` for too long. The time limit is normally [`TIMEOUT`]. It
-    /// drops to [`CROWDED_TIMEOUT`] if at least `views_max` views with a later compact revision are
+    /// Whether a response has kept `view` for too long. The time limit is normally `TIMEOUT`. It
+    /// drops to `CROWDED_TIMEOUT` if at least `views_max` views with a later compact revision are
     /// registered.
     pub fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
         let all = self.0.lock();

@@ -7,8 +7,8 @@
 //! | situation | a piece | pause |
 //! |---|---|---|
 //! | the member waits for a job, or the log is idle | 1 MiB | none |
-//! | the job is not far ahead of the log, or has run for [`GENTLE_TIME_MAX`] | [`BRISK_PIECE_TIME`] | none |
-//! | otherwise | [`GENTLE_PIECE_TIME`] | [`PAUSE_FACTOR`] times the piece's time |
+//! | the job is not far ahead of the log, or has run for `GENTLE_TIME_MAX` | `BRISK_PIECE_TIME` | none |
+//! | otherwise | `GENTLE_PIECE_TIME` | `PAUSE_FACTOR` times the piece's time |
 
 use std::io;
 use std::sync::Arc;
