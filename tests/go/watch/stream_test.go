@@ -257,6 +257,26 @@ func TestProgressDoesNotOvertakeTheEndOfAWatch(t *testing.T) {
 	}
 }
 
+func TestProgressDoesNotOvertakeTheCancelOfAWatchThatIsBehind(t *testing.T) {
+	t.Parallel()
+	f := startServer(t)
+	f.put("a", "1") // 2
+	for range 20 {
+		f := newFixture(t, f.server)
+		f.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+			CreateRequest: &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: 2, WatchId: 7}}})
+		f.progress()
+		f.cancel(7)
+		events := 0
+		for reply := f.next(); !reply.Canceled; reply = f.next() {
+			events += len(reply.Events)
+			if isProgress(reply) && events == 0 {
+				t.Fatalf("progress before the event and the cancel: %v", reply)
+			}
+		}
+	}
+}
+
 // Some clients wait for the answer before they release a watcher.
 func TestCancelOfWatchThatCompactionEndedIsAnswered(t *testing.T) {
 	t.Parallel()

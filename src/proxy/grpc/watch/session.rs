@@ -46,9 +46,6 @@ const HELD_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The watch id of a response that belongs to no watch, such as the answer to a progress request.
 const NO_WATCH_ID: i64 = -1;
-/// Placeholder revision for a `canceled` response. It is higher than any real revision, so that a
-/// held `canceled` response is sent after the answer to a progress request.
-const END_OF_WATCH: i64 = i64::MAX;
 
 /// Spawns a task that serves a client's watch requests, and returns the body with the responses.
 pub(in crate::proxy::grpc) fn serve(
@@ -148,7 +145,7 @@ struct Progress {
 /// A response that is held back until a progress request is answered.
 struct HeldResponse {
     watch_id: i64,
-    /// The last revision that the response covers; [`END_OF_WATCH`] if the response ends the watch.
+    /// The last revision that the response covers.
     revision: i64,
     /// The encoded response, without the watch id.
     response: Bytes,
@@ -210,11 +207,6 @@ impl Session {
                     }
                     Err(status) => return Err(status),
                 };
-                // An earlier watch may have had the same id. If its `canceled` response is still
-                // held back, send that response before the new `created` response.
-                self.flush_held_responses_if(|progress| {
-                    progress.held.iter().any(|held| held.watch_id == id)
-                });
                 self.outgoing.push(&[id], created);
             }
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
@@ -222,7 +214,7 @@ impl Session {
                     return Ok(());
                 }
                 let canceled = self.hub.canceled(false, "");
-                self.send(&[watch_id], END_OF_WATCH, canceled);
+                self.send_end(&[watch_id], canceled);
                 self.answer_progress();
             }
             Some(RequestUnion::ProgressRequest(_)) => match &mut self.progress {
@@ -252,7 +244,7 @@ impl Session {
     fn retry_progress(&mut self) {
         if self.hub.distrusts_progress() {
             // The request stays unanswered, as at etcd's proxy.
-            self.flush_held_responses_if(|_| true);
+            self.flush_held_responses();
             self.progress = None;
         }
         let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
@@ -280,11 +272,23 @@ impl Session {
                 progress.held.extend(ids.iter().map(hold));
             }
             None => {
-                let covered_revision = if revision == END_OF_WATCH { 0 } else { revision };
-                self.sent_revision = self.sent_revision.max(covered_revision);
+                self.sent_revision = self.sent_revision.max(revision);
                 self.outgoing.push(ids, response);
             }
         }
+    }
+
+    /// Sends the held responses of the watches `ids`, and then the response that ends them. That
+    /// response is never held back: until it arrives, the client takes any progress as theirs.
+    fn send_end(&mut self, ids: &[i64], response: Bytes) {
+        if let Some(progress) = &mut self.progress {
+            let ended: HashSet<i64> = ids.iter().copied().collect();
+            for held in progress.held.extract_if(.., |held| ended.contains(&held.watch_id)) {
+                progress.held_bytes -= held.response.len();
+                self.outgoing.push(&[held.watch_id], held.response);
+            }
+        }
+        self.outgoing.push(ids, response);
     }
 
     /// Begins a watch, and returns its id and its `created` response. The caller queues that
@@ -468,18 +472,12 @@ impl Session {
                 self.record_progress(group_number, revision);
             }
             Kind::End => {
-                self.send_to_group(group_number, END_OF_WATCH, response);
-                // Until the client has this response, it takes any progress as that of this watch.
-                self.flush_held_responses_if(|_| true);
-                if let Some(group) = self.groups.remove(&group_number) {
-                    for id in group.ids {
-                        self.group_of_id.remove(&id);
-                        self.ended_ids.insert(id);
-                        self.hub.metrics.merged_watchers.dec();
-                    }
-                }
-                if self.progress.is_some() {
-                    self.ask_for_progress();
+                let Some(group) = self.groups.remove(&group_number) else { return };
+                self.send_end(&group.ids, response.encoded.bytes().clone());
+                for id in group.ids {
+                    self.group_of_id.remove(&id);
+                    self.ended_ids.insert(id);
+                    self.hub.metrics.merged_watchers.dec();
                 }
             }
         }
@@ -487,15 +485,14 @@ impl Session {
 
     fn limit_held_responses(&mut self) {
         if self.progress.as_ref().is_some_and(|progress| progress.is_over_limit(&self.hub.budget)) {
-            self.flush_held_responses_if(|_| true);
+            self.flush_held_responses();
         }
     }
 
-    /// Sends the held responses early, if a progress request is unanswered and satisfies
-    /// `condition`. The progress request then starts over, because its answer must now cover the
-    /// revisions of the sent responses too.
-    fn flush_held_responses_if(&mut self, condition: impl FnOnce(&Progress) -> bool) {
-        if let Some(flushed) = self.progress.take_if(|progress| condition(progress)) {
+    /// Sends the held responses early, if a progress request is unanswered. The request then starts
+    /// over, because its answer must now cover the revisions of the sent responses too.
+    fn flush_held_responses(&mut self) {
+        if let Some(flushed) = self.progress.take() {
             for held in flushed.held {
                 self.send(&[held.watch_id], held.revision, held.response);
             }
@@ -516,7 +513,7 @@ impl Session {
             None => {
                 let refetch = response.refetch(&self.hub, &group.target);
                 // There is no room to hold this response back.
-                self.flush_held_responses_if(|_| true);
+                self.flush_held_responses();
                 self.sent_revision = self.sent_revision.max(revision);
                 self.outgoing
                     .push_large(&ids, LargeMessage::new(Arc::clone(&response.encoded), refetch));
@@ -548,7 +545,11 @@ impl Session {
             return;
         }
         let reached = std::mem::take(&mut progress.reached);
-        let revision = reached.into_values().min().unwrap_or(self.sent_revision);
+        let Some(revision) = reached.into_values().min() else {
+            // All watches have ended. Like a member, leave the request unanswered.
+            self.progress = None;
+            return;
+        };
         // Lower `sent_revision` to the highest revision of the running watches. An ended watch may
         // have received higher revisions before the cluster was restored from a backup, and the
         // cluster may not have reached those revisions again.
