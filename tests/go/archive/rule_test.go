@@ -345,3 +345,40 @@ func TestDeletionInAGapIsNotTakenForAnEarlierOne(t *testing.T) {
 	f.fails(undelete, fmt.Sprintf("deleted in a gap.*--at %d ", last))
 	matches(t, f.run(undelete+" --at %d; castctl get /registry/secrets/shop/db", last), "current")
 }
+
+func TestBurstBeginsBeforeEndpointsThatAUserHasWritten(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "services/specs/shop/db", "services/endpoints/shop/db")
+	f.put("/registry/services/endpoints/shop/managed", object("managed", `, "labels": {"endpoints.kubernetes.io/managed-by": "a"}`))
+	before := f.delete("/registry/services/endpoints/shop/managed")
+	f.delete("/registry/services/endpoints/shop/db")
+	f.delete("/registry/services/specs/")
+	f.fails(undeleteShop, fmt.Sprintf(`last line:\s+--at %d is before the deletion of "[a-z/]*endpoints/db", "services/db"`, before))
+}
+
+func TestOlderContentOfAReclaimableVolumeIsNamed(t *testing.T) {
+	f := single(t, "castd")
+	write := func(size int, policy string) int64 {
+		return f.put("/registry/persistentvolumes/disk", fmt.Sprintf(
+			`{"metadata": {"uid": "disk"}, "spec": {"size": %d, "persistentVolumeReclaimPolicy": %q}}`, size, policy))
+	}
+	small, large := write(1, "Delete"), write(5, "Delete")
+	write(5, "Retain")
+	f.delete("/registry/persistentvolumes/")
+	for at, isChanged := range map[int64]bool{small: true, large: false} {
+		plan := f.shell.Try(t, fmt.Sprint("castctl undelete --kubernetes pv/disk --at ", at))
+		harness.Equal(t, "a warning in "+plan.Stdout+plan.Stderr, strings.Contains(plan.Stdout+plan.Stderr, "was changed after"), isChanged)
+	}
+}
+
+func TestUndeleteOfAnEncryptedSecretIsNoChangeOfItsContent(t *testing.T) {
+	const key = "/registry/secrets/shop/login"
+	f := single(t, "castd")
+	f.create("namespaces/shop")
+	first, last := f.put(key, "k8s:enc:aescbc:v1:one:old"), f.put(key, "k8s:enc:aescbc:v1:one:new")
+	f.delete(key)
+	f.run("castctl undelete --kubernetes secret/login -n shop --allow-unreadable --apply --at %d", first)
+	f.delete(key)
+	plan := f.run("castctl undelete --kubernetes secret/login -n shop --allow-unreadable --include-deleted-again --at %d", last)
+	harness.Equal(t, "a warning in "+plan, strings.Contains(plan, "was changed after"), false)
+}

@@ -19,7 +19,7 @@ const GAP_REVISIONS_MAX: i64 = 500;
 /// A listing has only this many of the newest bursts.
 const LISTED_MAX: usize = 20;
 /// Resources that Kubernetes routinely deletes by itself.
-const SHORT_LIVED: [&str; 3] = ["events", "leases", ENDPOINTS];
+const SHORT_LIVED: [&str; 2] = ["events", "leases"];
 const ENDPOINTS: &str = "services/endpoints";
 /// The label of the Endpoints that a controller writes, since Kubernetes 1.33.
 const ENDPOINTS_MANAGER: &str = "endpoints.kubernetes.io/managed-by";
@@ -97,7 +97,7 @@ impl DeletionLog {
         let meta = Meta::of(&change.value);
         if matches!(subject, Subject::Namespace(_))
             && path.namespace.is_some()
-            && meta.as_ref().is_some_and(Meta::is_controlled)
+            && meta.as_ref().is_some_and(|meta| has_controller(path.resource, meta))
         {
             self.controlled.insert(change.key[..].into());
         }
@@ -258,11 +258,16 @@ pub(super) fn living_content(registry: &Registry, pair: &KeyValue) -> Option<Con
         None => REMOVED_AT_ONCE.contains(&resource),
         Some(meta) if meta.is_terminating() => false,
         // Users write the addresses of a Service that has no selector.
-        Some(meta) if resource == ENDPOINTS => !meta.labels.contains_key(ENDPOINTS_MANAGER),
-        Some(meta) if resource == "endpointslices" => !meta.is_controlled(),
+        Some(meta) if [ENDPOINTS, "endpointslices"].contains(&resource) => {
+            !has_controller(resource, &meta)
+        }
         Some(_) => !SHORT_LIVED.contains(&resource),
     };
     has_content.then(|| Content::of(&pair.value))
+}
+
+fn has_controller(resource: &str, meta: &Meta) -> bool {
+    meta.is_controlled() || resource == ENDPOINTS && meta.labels.contains_key(ENDPOINTS_MANAGER)
 }
 
 fn is_release(registry: &Registry, key: &[u8]) -> bool {

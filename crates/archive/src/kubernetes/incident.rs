@@ -10,7 +10,7 @@ use super::content::Content;
 use super::history::{Changes, History, LOOK_BACK_REVISIONS};
 use super::object::{Meta, is_same_object, is_terminating};
 use super::registry::REMOVED_AT_ONCE;
-use super::retain::retain_volumes;
+use super::retain::{retain_volumes, with_retain};
 use super::{Bursts, Registry, Subject, Warning};
 use crate::{Archive, Cluster, Error, Observer, State};
 
@@ -34,7 +34,7 @@ pub enum Refusal {
     )]
     NotDeleted,
     #[error(
-        "exists, so nothing was written. Repeat the command with the --at of each deletion that was a mistake, the newest first:{0}"
+        "exists, so nothing was written. Repeat the command with the --at of each deletion that was a mistake, beginning with the last line:{0}"
     )]
     Exists(Bursts),
     #[error(
@@ -284,12 +284,18 @@ impl Search<'_, '_> {
             if revision <= past.revision {
                 return Ok(());
             }
-            let is_brought_back = change.version == 1 && is_restore(&past, change)?;
+            // An encrypted value has no UID that would tell a copy from an undelete of another moment.
+            let is_brought_back = change.version == 1
+                && (Meta::of(&change.value).is_none() || is_restore(&past, change)?);
             if past.slot(&change.key).is_some()
                 && !is_brought_back
                 && last_contents.get(&change.key[..]).is_none_or(|(last, _)| *last < revision)
                 && let Some(content) = living_content(&self.registry, change)
             {
+                // `past` has these volumes with the policy Retain.
+                let retained =
+                    old_policies.get(&change.key[..]).and_then(|_| with_retain(&change.value));
+                let content = retained.as_ref().map_or(content, Content::of);
                 last_contents.insert(change.key[..].into(), (revision, content));
             }
             let is_deletion = change.version == 0 || is_terminating(change);
@@ -323,10 +329,7 @@ impl Search<'_, '_> {
         }
         let mut changed_at: HashMap<Box<[u8]>, i64> = HashMap::new();
         for (key, (revision, content)) in last_contents {
-            // `past` no longer has the real content of these volumes.
-            if !old_policies.contains_key(&key[..])
-                && past.get(&key)?.is_some_and(|old| Content::of(&old.value) != content)
-            {
+            if past.get(&key)?.is_some_and(|old| Content::of(&old.value) != content) {
                 changed_at.insert(key, revision);
             }
         }

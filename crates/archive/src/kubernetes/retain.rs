@@ -37,7 +37,7 @@ pub(super) fn retain_volumes(
     Ok(old_policies)
 }
 
-fn with_retain(volume: &[u8]) -> Option<Bytes> {
+pub(super) fn with_retain(volume: &[u8]) -> Option<Bytes> {
     if let Some(envelope) = volume.strip_prefix(PROTOBUF_MAGIC) {
         let envelope = replace_field(envelope, &POLICY_TAGS, RETAIN.as_bytes())?;
         return Some([PROTOBUF_MAGIC, &envelope].concat().into());

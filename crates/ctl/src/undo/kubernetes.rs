@@ -49,7 +49,7 @@ pub(super) async fn run(
         ),
         undo_revision: incident.current.revision,
         idle_reason: if is_chosen {
-            ": a living object is never replaced. If the moment is too late, leave out --at, or use an older file"
+            ": a living object is never replaced, so delete an unwanted one first. If the moment is too late, leave out --at, or use an older file"
         } else {
             ""
         },
