@@ -330,10 +330,13 @@ mod tests {
     }
 
     #[test]
-    fn undelivered_events_are_no_evidence_against_a_quick_link() {
+    fn undelivered_events_are_no_evidence_against_a_quick_link_or_server() {
         let report = run(|report| {
             report.workloads[0].undelivered = 6;
-            report.members.push(MemberReport { round_trip_ms: 0.4, ..MemberReport::default() });
+            report.workloads[0].series = vec![Second { p50_ms: 1.0, ..SLOW }];
+            let sample = MemberSample { write_mean_ms: Some(1.0), ..MemberSample::default() };
+            let series = vec![sample];
+            report.members.push(MemberReport { round_trip_ms: 0.4, series, ..Default::default() });
         });
         assert_eq!(report.verdict.limited_by, Some(Bottleneck::Unknown));
     }

@@ -26,8 +26,11 @@ impl WorkloadReport {
     }
 
     /// Whether `explains` holds for at least half of the slow calls. If only the
-    /// rate is too low, all calls count as slow.
+    /// rate is too low, all calls count as slow. If only events are undelivered, no call does.
     pub(super) fn are_slow_calls(&self, explains: impl Fn(&SlowCalls) -> bool) -> bool {
+        if self.slow_from_ms().is_none() && self.shortfall().is_none() {
+            return false;
+        }
         let explained: f64 = self.slow_calls().filter(explains).map(|it| it.count).sum();
         explained > 0.0 && 2.0 * explained >= self.slow_calls().map(|it| it.count).sum()
     }
