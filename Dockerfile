@@ -2,6 +2,8 @@
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY . .
+# The commit for `castd --version`. The context has no .git.
+ARG CASTD_GIT_SHA="Not provided"
 RUN cargo build --profile dist --locked --workspace --bin castd --bin castctl --bin castutl --bin loadtest
 
 FROM debian:bookworm-slim
