@@ -244,6 +244,7 @@ func TestRollingUpgradeKeepsServing(t *testing.T) {
 		"OldRelease ea0acc4":  "CASTD_EA0ACC4_BIN",
 		"OldRelease 54584dc":  "CASTD_54584DC_BIN",
 		"OldRelease 1515f20b": "CASTD_1515F20B_BIN",
+		"OldRelease 0ce6c31f": "CASTD_0CE6C31F_BIN",
 		"last release":        "CASTD_LAST_RELEASE_BIN",
 	} {
 		t.Run(name, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
