@@ -8,5 +8,5 @@ func (s *Server) Pid() int { return s.cmd.Process.Pid }
 // PeakMemory returns the most bytes that the process has had in memory.
 func (s *Server) PeakMemory(t testing.TB) int64 {
 	t.Helper()
-	return s.processStatus(t, "VmHWM") << 10
+	return processStatus(t, s.Pid(), "VmHWM") << 10
 }

@@ -37,8 +37,11 @@ func (s *Server) launchAsProxy(t testing.TB, flags ...string) {
 	Fatal(t, s.waitReady())
 }
 
-// RestartProxy starts a stopped proxy again at its address.
+// RestartProxy starts a stopped proxy again at its address. Without flags, it has those of its first start.
 func (s *Server) RestartProxy(t testing.TB, flags ...string) {
 	t.Helper()
+	if len(flags) == 0 {
+		flags = s.extraFlags
+	}
 	s.launchAsProxy(t, flags...)
 }

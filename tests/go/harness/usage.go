@@ -22,29 +22,45 @@ func (s *Server) CPU(t testing.TB) time.Duration {
 	return time.Duration(used.Nano())
 }
 
+// Usage is what a process holds at one moment.
+type Usage struct {
+	// MemoryBytes leaves out mapped files.
+	MemoryBytes, Threads, OpenFiles int64
+}
+
+// UsageOf measures a running process.
+func UsageOf(t testing.TB, pid int) Usage {
+	t.Helper()
+	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
+	Fatal(t, err)
+	return Usage{
+		MemoryBytes: processStatus(t, pid, "RssAnon") << 10,
+		Threads:     processStatus(t, pid, "Threads"),
+		OpenFiles:   int64(len(files)),
+	}
+}
+
 // Memory returns the bytes that the process has in memory, without those of mapped files.
 func (s *Server) Memory(t testing.TB) int64 {
 	t.Helper()
-	return s.processStatus(t, "RssAnon") << 10
+	return processStatus(t, s.Pid(), "RssAnon") << 10
 }
 
 // Threads returns the number of the process's threads.
 func (s *Server) Threads(t testing.TB) int64 {
 	t.Helper()
-	return s.processStatus(t, "Threads")
+	return UsageOf(t, s.Pid()).Threads
 }
 
 // OpenFiles returns the number of the process's file descriptors.
 func (s *Server) OpenFiles(t testing.TB) int64 {
 	t.Helper()
-	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", s.Pid()))
-	Fatal(t, err)
-	return int64(len(files))
+	return UsageOf(t, s.Pid()).OpenFiles
 }
 
-func (s *Server) processStatus(t testing.TB, field string) (number int64) {
+func processStatus(t testing.TB, pid int, field string) (number int64) {
 	t.Helper()
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.Pid()))
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	Fatal(t, err)
 	_, rest, _ := strings.Cut(string(status), field+":")
 	_, err = fmt.Sscan(rest, &number)
