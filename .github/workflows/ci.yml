@@ -43,17 +43,5 @@ jobs:
           # The upgrade tests build earlier commits.
           fetch-depth: 0
           persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: rustup component add clippy rustfmt
-      - run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends default-jdk-headless jq maven python3-dev python3-venv
-      - uses: actions/setup-go@v5
-        with:
-          go-version-file: tests/go/go.mod
-          cache: false
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/prepare
       - run: .ci/run

@@ -5,11 +5,11 @@
 export TMPDIR=$SCRATCH
 # Both tools keep locks and caches there.
 for dir in /dev/shm /var/lib; do mount -t tmpfs tmpfs $dir; done
-storage=(--root "$SCRATCH/images" --runroot /run/images --storage-driver overlay)
-buildah() { command buildah "${storage[@]}" "$@"; }
-podman() { command podman "${storage[@]}" --runtime runc --cgroup-manager cgroupfs --events-backend none "$@"; }
+export CONTAINERS_STORAGE_CONF=$SCRATCH/storage.conf
+printf '%s\n' '[storage]' 'driver = "overlay"' "graphroot = \"$SCRATCH/images\"" 'runroot = "/run/images"' >"$CONTAINERS_STORAGE_CONF"
+podman() { command podman --runtime runc --cgroup-manager cgroupfs --events-backend none "$@"; }
 # shellcheck disable=SC2034
-BUILD_IMAGE=(buildah "${storage[@]}" build --isolation chroot --format docker --pull-never --tag castd)
+BUILD_IMAGE=(buildah build --isolation chroot --format docker --pull-never --tag castd)
 
 # Containers share the test's network.
 run_container() {

@@ -10,11 +10,12 @@ while read -r image; do
     buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin:/toolchain/bin --env CARGO_HOME=/cargo --env CARGO_NET_OFFLINE=true "$base"
     buildah commit --quiet --rm "$base" "docker.io/library/$image"
 done < <(awk '/^FROM / { print $2 }' Dockerfile)
-command "${BUILD_IMAGE[@]}" --volume "$(rustc --print sysroot):/toolchain:ro" --volume "${CARGO_HOME:-$HOME/.cargo}/registry:/cargo/registry" .
+"${BUILD_IMAGE[@]}" --build-arg CASTD_GIT_SHA=1234abcd --volume "$(rustc --print sysroot):/toolchain:ro" --volume "${CARGO_HOME:-$HOME/.cargo}/registry:/cargo/registry" .
 
 run_container --detach --name member --user castd castd
 eventually podman exec member etcdctl put greeting hello
 podman healthcheck run member
+podman exec member castd --version | grep -x 'Git SHA: 1234abcd'
 podman exec member sh -c 'etcdctl snapshot save backup.db && etcdutl snapshot status backup.db && loadtest --help'
 podman stop --time 60 member
 [ "$(podman wait member)" = 0 ]

@@ -1,0 +1,20 @@
+name: Prepare a Debian container
+description: Installs what .ci/run needs in the image rust:bookworm, after the checkout.
+
+runs:
+  using: composite
+  steps:
+    - shell: bash
+      run: |
+        git config --global --add safe.directory "$GITHUB_WORKSPACE"
+        rustup component add clippy rustfmt
+        apt-get update -qq
+        apt-get install -y -qq --no-install-recommends default-jdk-headless jq maven python3-dev python3-venv
+    - uses: actions/setup-go@v5
+      with:
+        go-version-file: tests/go/go.mod
+        cache: false
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 20
+    - uses: mamba-org/setup-micromamba@v2
