@@ -67,7 +67,10 @@ type volumeAccident struct {
 
 // guide returns a script of the manual: 0 protects the volumes, and 2 restores their policies.
 func (a *volumeAccident) guide(t testing.TB, number int) string {
-	return harness.Guide(t, "docs/KUBERNETES.md", "I deleted objects", "shop", a.namespace, "volume-policies", a.namespace)[number].Commands
+	repository, err := filepath.Abs("../../..")
+	harness.Fatal(t, err)
+	return harness.Guide(t, "docs/KUBERNETES.md", "I deleted objects", "/usr/share/castd", repository,
+		"shop", a.namespace, "volume-policies", a.namespace)[number].Commands
 }
 
 func (p *plane) undo(a *volumeAccident) {
