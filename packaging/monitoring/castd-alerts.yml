@@ -1,4 +1,4 @@
-# Alert rules of castd for Prometheus. See docs/TROUBLESHOOTING.md.
+# Alert rules of castd for Prometheus. docs/MONITORING.md loads them, and docs/TROUBLESHOOTING.md has the next steps.
 groups:
   - name: castd
     rules:

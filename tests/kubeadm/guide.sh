@@ -6,15 +6,15 @@ in_shell() {
     on "$1" bash -ec "$(manual_block sh KUBERNETES 'Prepare the shell'); ${NEW_TAG:+TAG=$NEW_TAG;} $2"
 }
 
-# guide NODE HEADING [STEP]: runs the commands, checks their output, and keeps it in $SCRATCH/output. PAGE names another page.
+# guide NODE HEADING [STEP]: runs the commands, checks their output, and keeps it in $SCRATCH/output.
 guide() {
     local commands
     echo "==== $SECONDS s, node$1: ${*:2}"
-    commands=$(manual_block sh "${PAGE:-KUBERNETES}" "${@:2}")
+    commands=$(manual_block sh KUBERNETES "${@:2}")
     [ -n "$commands" ] || { echo 'the page has no such commands' && return 1; }
     in_shell "$1" "$commands" 2>&1 | tee "$SCRATCH/output" || return
     echo
-    has_output "${PAGE:-KUBERNETES}" "${@:2}"
+    has_output KUBERNETES "${@:2}"
 }
 
 join_node() {

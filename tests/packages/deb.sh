@@ -2,7 +2,7 @@
 # The life of a member under systemd, with the commands of the manual.
 : "${SCRATCH:?start this test with tests/packages/run}"
 copy_machine
-install -D -t "$ROOT/srv/target/packages" "$WORK"/packages/castd_*.deb
+install -D -t "$ROOT/srv" "$WORK"/packages/castd_*.deb
 echo 'APT::Get::Assume-Yes "true";' >"$ROOT/etc/apt/apt.conf.d/yes"
 rm -rf "$ROOT"/{etc/apt/sources.list*,var/lib/man-db/auto-update}
 units=$ROOT/etc/systemd/system settings=$ROOT/etc/default/etcd data=$ROOT/var/lib/etcd/default
@@ -39,12 +39,12 @@ serves etcd
 for program in castd castctl castutl loadtest; do inside $program --version | grep -F " $version"; done
 inside bash -c '. /usr/share/bash-completion/completions/castctl && complete -p castctl'
 ls "$ROOT"/usr/share/{zsh/vendor-completions/_castutl,fish/vendor_completions.d/castutl.fish}
-ls "$ROOT"/usr/share/castd/castd-{alerts.yml,dashboard.json,archive.yaml}
+ls "$ROOT"/usr/share/castd/{castd-{alerts.yml,dashboard.json,archive.yaml},scripts/reset-reclaim-policies}
 
 # The drop-in needs a capability, and root for its command.
 drop_in etcd AmbientCapabilities=CAP_NET_BIND_SERVICE Environment=ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:81 \
     'ExecStartPre=/bin/touch /srv/prepared'
-manual INSTALL 'Replace etcd'
+for step in 2 3; do manual INSTALL 'Replace etcd' $step; done
 serves castd
 inside castd health http://127.0.0.1:81
 inside systemctl is-active dependent
@@ -64,7 +64,7 @@ manual INSTALL 'Return to etcd'
 serves etcd
 drop_in castd
 
-manual INSTALL 'Replace etcd'
+for step in 2 3; do manual INSTALL 'Replace etcd' $step; done
 manual INSTALL 'Remove etcd'
 inside apt purge '~c'
 serves castd

@@ -35,7 +35,7 @@ guide 'Add an application' 1 2
 EDIT="$EDIT; s/shop/mail/g" guide 'Add an application' 1 2
 fails as certs/clients/shop get /mail/greeting
 cp -a certs old
-for dir in certs/*; do mv "$dir"/ca{,-old}.pem; done
+guide 'Renew the CAs' 1
 guide 'Renew the certificates' 1 2
 for file in ca server; do ssh db3.test cat /etc/castd/peers/$file.pem | fails cmp - old/peers/$file.pem; done
 for number in 1 2 3; do connects old/clients/shop "db$number.test"; done
@@ -65,6 +65,7 @@ eventually query 'count(etcd_server_quota_backend_bytes == 4e9) == 3'
 manual_block sh ARCHIVE 'Run it as a service' | sed 's/sudo //' | ssh db2.test bash -e
 eventually ssh db2.test castctl archive verify file:///var/lib/castd-archive/main
 ssh db2.test systemctl disable --now castd-archive
+guide Upgrade 2 3
 
 # The timer takes the backup that is restored below, and deletes the old one.
 ssh db1.test 'touch -d "8 days ago" /var/backups/castd/* &&
@@ -97,11 +98,11 @@ eventually query 'absent(ALERTS{alertname="CastdPeerUnreachable"})'
 cluster_id=$(ctl endpoint status -w fields | grep ClusterID)
 for host in db{2,4}.test; do ssh "$host" 'systemctl stop castd && rm -r /var/lib/etcd/default'; done
 echo ETCD_SERVE_AS_LEARNER=true >settings-m4
-guide 'Restore from a backup' 1 2
-fails guide 'Restore from a backup' 3
+guide 'Restore from a backup' 4 5
+fails guide 'Restore from a backup' 6
 rm settings-m4
 # A repeated last step does no harm.
-guide 'Restore from a backup' 1 2 3 3
+guide 'Restore from a backup' 4 5 6 6
 [ "$(as certs/clients/mail get /mail/greeting --print-value-only)" = hello ]
 [ "$(ctl endpoint status -w fields | grep ClusterID)" != "$cluster_id" ]
 fails as certs/clients/mail get /shop/greeting

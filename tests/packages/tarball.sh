@@ -18,16 +18,13 @@ inside systemctl stop plain
 inside etcdutl snapshot save --data-dir /run/data /run/backup.db
 
 # With castd's names and the unit.
-mkdir -p "$ROOT/srv/target"
-cp -r "$WORK/packages" "$ROOT/srv/target"
-manual INSTALL Tarball
-extract /usr/local/bin loadtest
-extract /etc/systemd/system castd.service
+cp "$WORK"/packages/* "$ROOT/srv"
+inside userdel etcd
+for step in 1 2; do manual INSTALL Tarball $step; done
 extract /srv completions/bash/castctl monitoring/castd-{alerts.yml,dashboard.json} kubernetes/castd-archive.yaml
 inside loadtest --version
 inside castutl snapshot restore /run/backup.db --data-dir /run/restored
 inside chown -R etcd /run/restored
 echo ETCD_DATA_DIR=/run/restored >"$ROOT/etc/default/etcd"
-inside systemctl daemon-reload
 inside systemctl start castd
 [ "$(eventually inside castctl get greeting --print-value-only)" = hello ]

@@ -167,3 +167,19 @@ func TestMemberGetsTLSAndUsers(t *testing.T) {
 		shell.Follow(t, step)
 	}
 }
+
+func TestConceptsShowWhatANewMemberAnswers(t *testing.T) {
+	t.Parallel()
+	shell := harness.StartCluster(t, 1).Shell(t, longTimeout)
+	for _, heading := range []string{"Keys and revisions", "Compaction", "Leases"} {
+		shell.Follow(t, harness.Guide(t, "docs/CONCEPTS.md", heading, "--rev 2\n", "--rev 2 || true\n")...)
+	}
+}
+
+func TestMetricsAndHealthAnswerAsTheManualShows(t *testing.T) {
+	t.Parallel()
+	member, shell := harness.StartAlone(t), harness.NewShell(t)
+	for _, heading := range []string{"Alerts and dashboard", "Health checks"} {
+		shell.FollowCheck(t, harness.Guide(t, "docs/MONITORING.md", heading, "10.0.0.1:2381", member.MetricsAddr)[0])
+	}
+}

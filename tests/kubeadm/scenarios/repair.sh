@@ -29,9 +29,9 @@ eventually fails member_pid 1
 
 heading='Repair a manifest that was edited by hand'
 guide 1 'Renew the certificates' 1
-PAGE=UPGRADING guide 1 "$heading" 2
+guide 1 "$heading" 2
 expect_castd 1
-PAGE=UPGRADING guide 1 "$heading" 3
+guide 1 "$heading" 3
 
 start_node 2
 join_node 2
