@@ -47,6 +47,8 @@ func TestWatchSurvivesCallsAboveTheStreamLimit(t *testing.T) {
 func TestWatchSurvivesCallsThatAreRefusedBeforeTheirRequest(t *testing.T) {
 	t.Parallel()
 	checkWatchSurvives(t, start(t), func(c *client) {
+		// Each call waits for its response, which adds up on a busy machine.
+		harness.Fatal(t, c.conn.SetDeadline(time.Now().Add(testTimeout)))
 		stream := c.open("/etcdserverpb.KV/Unknown")
 		c.end(stream)
 		c.WriteData(stream, true, withPrefix(0, nil))
