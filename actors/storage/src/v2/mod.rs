@@ -235,7 +235,7 @@ impl V2Store {
             let Content::Directory(children) = &node.content else {
                 return Err(self.error(ErrorCode::NotDirectory, &path[..end]));
             };
-            end += "/".len() + name.len();
+            end = path.len().min(end + "/".len() + name.len());
             node = match children.get(name) {
                 Some(child) => child,
                 None => return Err(self.error(ErrorCode::KeyNotFound, &path[..end])),
@@ -282,7 +282,12 @@ impl V2Store {
         // Remove trailing slashes from the path. etcd adds them when it requests the directory of
         // users or of roles.
         let end = request.path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
-        let request = &V2Request { path: request.path.slice(..end), ..request.clone() };
+        let mut path = request.path.slice(..end);
+        // As in etcd, a relative path begins at the root.
+        if path.first().is_some_and(|byte| *byte != b'/') {
+            path = [b"/", &path[..]].concat().into();
+        }
+        let request = &V2Request { path, ..request.clone() };
         let is_conditional = request.prev_index > 0 || !request.prev_value.is_empty();
         let event = match request.method.as_str() {
             "SYNC" => {

@@ -56,6 +56,16 @@ fn slash_at_the_end_of_a_path_is_ignored() {
 }
 
 #[test]
+fn relative_path_begins_at_the_root() {
+    let mut store = store();
+    store.apply(&request("PUT", "1/a", "v")).unwrap();
+    assert!(store.get(b"/1/a").is_ok());
+    assert_eq!(store.get(b"1/b").unwrap_err().code, ErrorCode::KeyNotFound);
+    let error = store.apply(&request("DELETE", "1/b", "")).unwrap_err();
+    assert_eq!((error.code, &error.cause[..]), (ErrorCode::KeyNotFound, &b"/1/b"[..]));
+}
+
+#[test]
 fn keys_expire_in_order_with_their_directories() {
     let mut store = store();
     let at = |path, expiration| V2Request { expiration, ..request("PUT", path, "") };
