@@ -26,8 +26,8 @@ const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const DURATION_MAX: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
 impl Config {
-    /// Replaces each value that stands for another one, and checks the result. A member
-    /// that `has_data` ignores the settings of its first start.
+    /// Fills in defaults, clamps values to their limits, and checks the result. If `has_data` is set,
+    /// the member does not bootstrap, so its discovery settings are not checked.
     pub(crate) fn validate(&mut self, has_data: bool) -> Result<(), String> {
         self.fill_defaults();
         self.raise_to_minimums();

@@ -247,7 +247,8 @@ impl DeletionLog {
     }
 }
 
-/// `None` for a deletion, its mark, and an object that Kubernetes or Helm rewrites while others are deleted.
+/// The content of an object. `None` if it is deleted or terminating, or if Kubernetes or Helm rewrites
+/// it by itself during a deletion.
 pub(super) fn living_content(registry: &Registry, pair: &KeyValue) -> Option<Content> {
     if pair.version == 0 || is_release(registry, &pair.key) {
         return None;

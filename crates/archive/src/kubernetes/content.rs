@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::object::Envelope;
 
-/// The built-in kinds that have further content in the field where others have their status.
+/// Most kinds have their status in protobuf field 3. These kinds have content there.
 const KINDS_WITHOUT_STATUS: [&str; 9] = [
     "ClusterRole",
     "ClusterRoleBinding",

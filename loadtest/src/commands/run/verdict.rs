@@ -252,7 +252,7 @@ impl RunReport {
         for workload in &mut self.workloads {
             workload.missed_columns = workload.missed_columns();
             let has_failed = !workload.failures().is_empty();
-            workload.needed_seconds = workload.seconds_to_decide().filter(|_| !has_failed);
+            workload.needed_seconds = if has_failed { None } else { workload.seconds_to_decide() };
             workload.result = if has_failed {
                 RowResult::Failed
             } else if workload.needed_seconds.is_some() {

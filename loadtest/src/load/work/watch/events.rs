@@ -182,7 +182,7 @@ impl std::ops::AddAssign for Violations {
     }
 }
 
-/// The acknowledged writes whose events a watcher lacks through no violation.
+/// Events of acknowledged writes that a watcher has not received, although no guarantee is broken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Undelivered {
     /// The events may still be on their way.
