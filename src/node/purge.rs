@@ -81,7 +81,31 @@ pub(crate) async fn purge_memory() {
 
 #[cfg(test)]
 mod tests {
+    use std::alloc::{GlobalAlloc, Layout};
+
     use super::*;
+    use crate::allocator::Allocator;
+
+    fn is_resident(buffer: *mut u8) -> bool {
+        let page = buffer.map_addr(|address| address.next_multiple_of(64 << 10));
+        let mut state = 0;
+        assert_eq!(unsafe { libc::mincore(page.cast(), 1, &raw mut state) }, 0);
+        state & 1 == 1
+    }
+
+    #[test]
+    fn purge_returns_large_buffers_whose_neighbours_live() {
+        for bytes in [100_000, 240_000, 500_000, 1_000_000] {
+            let layout = Layout::array::<u8>(bytes).unwrap();
+            let buffers = [(); 32].map(|()| unsafe { Allocator.alloc(layout) });
+            buffers.iter().for_each(|buffer| unsafe { buffer.write_bytes(1, bytes) });
+            let freed = || buffers.iter().step_by(2);
+            freed().for_each(|buffer| unsafe { Allocator.dealloc(*buffer, layout) });
+            mi_collect(true);
+            let kept = freed().filter(|buffer| is_resident(**buffer)).count();
+            assert_eq!(kept, 0, "buffers of {bytes} bytes: see .cargo/config.toml");
+        }
+    }
 
     #[test]
     fn purges_come_sooner_as_memory_runs_out() {
