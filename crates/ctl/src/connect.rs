@@ -311,7 +311,8 @@ fn hint(status: &Status) -> Option<&'static str> {
     let text = status.message();
     Some(match text {
         _ if text.starts_with("the connection was lost") => {
-            "does the server use TLS (https://, --cacert), and accept your certificate (--cert, --key)?"
+            "the server may have restarted, and a write may have been applied. If this repeats: does \
+             the server use TLS (https://, --cacert), and accept your certificate (--cert, --key)?"
         }
         "etcdserver: user name is empty" => "log in with --user name:password",
         "etcdserver: mvcc: database space exceeded" => {
