@@ -28,6 +28,11 @@ impl UnsentBytes {
         self.total.load(Relaxed) < self.max
     }
 
+    /// Whether a buffer of this size stays within the budget. This check reserves nothing either.
+    pub fn has_room_for(&self, size_bytes: usize) -> bool {
+        size_bytes <= self.max.saturating_sub(self.total.load(Relaxed))
+    }
+
     /// Counts `size_bytes` until the result, its clones and its slices are all sent or dropped.
     pub fn count(&self, size_bytes: usize, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         self.total.fetch_add(size_bytes, Relaxed);

@@ -87,9 +87,11 @@ impl Encoded {
 
     /// The bytes, for a connection to keep. `None` if they are large, and there is no room.
     pub(super) fn for_connection(&self, budget: &Budget) -> Option<Bytes> {
-        let fits =
-            self.size == Size::Small || self.unsent.get().is_some() || budget.unsent.has_room();
-        let count = || budget.unsent.count(budget.room.weigh(self.bytes.len()), self.bytes.clone());
+        let weight = || budget.room.weigh(self.bytes.len());
+        let fits = self.size == Size::Small
+            || self.unsent.get().is_some()
+            || budget.unsent.has_room_for(weight());
+        let count = || budget.unsent.count(weight(), self.bytes.clone());
         fits.then(|| self.unsent.get_or_init(count).clone())
     }
 }
