@@ -68,9 +68,9 @@ func RunWithin(t testing.TB, bytes int64, path string, args ...string) (string, 
 
 // newMemoryGroup creates a control group, in version 1 or 2 of the hierarchy.
 func newMemoryGroup(bytes int64) (string, error) {
-	root, file := "/sys/fs/cgroup/memory", "memory.limit_in_bytes"
+	root, file, swapFile := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.swappiness"
 	if _, err := os.Stat(root); err != nil {
-		root, file = "/sys/fs/cgroup", "memory.max"
+		root, file, swapFile = "/sys/fs/cgroup", "memory.max", "memory.swap.max"
 	}
 	group, err := os.MkdirTemp(root, "castd-test-")
 	if err != nil {
@@ -81,5 +81,7 @@ func newMemoryGroup(bytes int64) (string, error) {
 		os.Remove(group)
 		return "", fmt.Errorf("memory cannot be limited: %w", err)
 	}
+	// Swap would hide an excess. A kernel without swap may lack the file.
+	_ = os.WriteFile(filepath.Join(group, swapFile), []byte("0"), 0o600)
 	return group, nil
 }
