@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn purge_returns_large_buffers_whose_neighbours_live() {
+    fn purge_returns_freed_large_buffers_between_live_ones() {
         for bytes in [100_000, 240_000, 500_000, 1_000_000] {
             let layout = Layout::array::<u8>(bytes).unwrap();
             let buffers = [(); 32].map(|()| unsafe { Allocator.alloc(layout) });
