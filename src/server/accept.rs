@@ -116,8 +116,12 @@ impl<H: Handler> Acceptor<H> {
             let used_bytes = if open < guaranteed / 2 { 0 } else { process_bytes() };
             pause = self.limit.check_pause(open, used_bytes);
             let now = Instant::now();
-            let close = |count| self.backlogs.close_slowest(count, now);
-            if overload.relieve(open, used_bytes, close) && warnings.pass(now) {
+            let closed = self.backlogs.take_closed();
+            let excess = overload.excess_connections(open, used_bytes, closed);
+            if excess > 0 {
+                self.backlogs.close_slowest(excess, now);
+            }
+            if closed > 0 && warnings.pass(now) {
                 tracing::warn!(
                     connections = open,
                     "the memory is nearly full: closing the connections of clients that do not read"
@@ -212,20 +216,18 @@ impl<H: Handler> Acceptor<H> {
         let registration = role.is_for_clients().then(|| self.backlogs.register(&backlog));
         let start = move || {
             let Ok(socket) = S::attach(socket) else { return };
-            let tracked = Arc::clone(&backlog);
             // `tokio::spawn` runs the connection as a plain tokio task, outside the arbiter's
             // `LocalSet`.
-            let task = tokio::spawn(async move {
+            tokio::spawn(async move {
                 // The future is boxed, so that its memory is freed after the handshake. Unboxed, it
                 // would stay part of this task for as long as the connection is open.
                 let negotiating =
                     connection::negotiate(socket, security, role, remote, &context, &permit);
                 let Some((socket, common_name)) = Box::pin(negotiating).await else { return };
-                connection::serve(socket, remote, common_name, role, context, permit, tracked)
+                connection::serve(socket, remote, common_name, role, context, permit, backlog)
                     .await;
                 drop((shutdown_guard, counted, registration));
             });
-            backlog.set_task(task.abort_handle());
         };
         match &worker.arbiter {
             Some(arbiter) => _ = arbiter.spawn_fn(start),

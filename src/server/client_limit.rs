@@ -160,28 +160,21 @@ impl Overload {
         Self { limit, relieved_bytes: 0 }
     }
 
-    /// `close` gets a number of connections, and returns how many it has closed. Returns whether any
-    /// were closed.
-    pub(super) fn relieve(
+    /// How many connections are to be closed. `closed` of them have ended since the last call.
+    pub(super) fn excess_connections(
         &mut self,
         open: usize,
         process_bytes: u64,
-        close: impl FnOnce(usize) -> usize,
-    ) -> bool {
+        closed: usize,
+    ) -> usize {
         let ClientLimit { memory_bytes, connection_bytes, .. } = self.limit;
         let free_bytes = memory_bytes.saturating_sub(process_bytes + open as u64 * SOCKET_BYTES);
         let excess_bytes = (memory_bytes / SLOW_CLIENTS_DIVISOR).saturating_sub(free_bytes);
-        self.relieved_bytes = self.relieved_bytes.min(excess_bytes);
         // The remaining slow clients go on growing, so a connection counts only for a part.
         let relief_bytes = connection_bytes / 3;
+        self.relieved_bytes = excess_bytes.min(self.relieved_bytes + closed as u64 * relief_bytes);
         let needed = ((excess_bytes - self.relieved_bytes) / relief_bytes) as usize;
-        let count = needed.min(open.saturating_sub(self.limit.guaranteed()));
-        if count == 0 {
-            return false;
-        }
-        let closed = close(count);
-        self.relieved_bytes += closed as u64 * relief_bytes;
-        closed > 0
+        needed.min(open.saturating_sub(self.limit.guaranteed()))
     }
 }
 
@@ -228,7 +221,11 @@ mod tests {
     #[test]
     fn clients_are_disconnected_only_from_a_crowd_whose_full_memory_grows() {
         let mut overload = Overload::new(limit(60_000, 256));
-        let mut closes = |open, used_mib| overload.relieve(open, used_mib * MIB, |count| count);
+        let mut closed = 0;
+        let mut closes = |open, used_mib| {
+            closed = overload.excess_connections(open, used_mib * MIB, closed);
+            closed > 0
+        };
         assert!(!closes(500, 250), "the keys fill the memory");
         assert!(!closes(6000, 207), "a fleet above its limit");
         assert!(closes(6000, 212));

@@ -306,7 +306,7 @@ fn setup_timeout<H>(
 /// Why [`serve`] stops accepting HTTP requests on a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EndReason {
-    /// The connection has closed, has failed, or was upgraded to a WebSocket.
+    /// The connection has closed, has failed, is too slow, or was upgraded to a WebSocket.
     HttpEnded,
     /// The member is shutting down.
     Shutdown,
@@ -343,6 +343,7 @@ pub(super) async fn serve<H: Handler>(
     // keep many connections open for these requests, so such a connection may be evicted.
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
     let eviction = eviction(role, &permit, lease_request.clone());
+    let turns = Arc::clone(&backlog);
     let service = service_fn(move |request: Request<Incoming>| {
         if let Some(lease_request) = &lease_request
             && (request.uri().path().starts_with("/leases") || request.uri().path() == ASK_PATH)
@@ -362,12 +363,12 @@ pub(super) async fn serve<H: Handler>(
         if H::is_flooded(&state) && pin!(tokio::task::yield_now()).poll(context).is_pending() {
             return Poll::Pending;
         }
-        connection.as_mut().poll(context)
+        // A connection error affects only this client, so it is ignored.
+        turns.poll_turn(context, |context| connection.as_mut().poll(context).map(drop))
     });
     let end_reason = tokio::select! {
         biased;
-        // A connection error affects only this client, so it is ignored.
-        _ = serving => EndReason::HttpEnded,
+        () = serving => EndReason::HttpEnded,
         _ = phase.wait_for(|phase| *phase > last_phase(role)) => EndReason::Shutdown,
         () = eviction => EndReason::Evicted,
     };

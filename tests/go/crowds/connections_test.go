@@ -146,6 +146,29 @@ func TestServerAtItsLimitOutlivesAFleetThatStopsReading(t *testing.T) {
 	})
 }
 
+// The events wait for the server, which is no fault of its clients.
+func TestBusyServerWithFullMemoryKeepsClientsThatRead(t *testing.T) {
+	const memory, socketBytes = 256 << 20, 4 << 10
+	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
+		f, s, ctx := fleet{1200, 3, 1000, "shared"}, start(t, memory), harness.Context(t, limit)
+		writer, filler := s.voter.SingleClient(t), s.SingleClient(t)
+		put(t, writer, "other", "")
+		var readers group
+		for client := range f.clients {
+			receive := f.watcher(t, ctx, s.Server, client, 0)
+			readers.run(func() error { return receive(f.versions) })
+		}
+		for n := 0; s.Memory(t)+int64(f.clients*socketBytes) < memory/100*92; n++ {
+			watch(t, filler, fmt.Sprint(n, strings.Repeat("k", 50_000)))
+		}
+		s.LimitCPU(t, 0.05)
+		for version := 1; version <= f.versions; version++ {
+			put(t, writer, f.key(0), f.value(version))
+		}
+		readers.wait(t)
+	})
+}
+
 func TestIdleProxyReleasesTheMemoryOfAFleetThatHasLeft(t *testing.T) {
 	s, full := startFront(t, "proxy", nil), int64(0)
 	t.Run("fleet", func(t *testing.T) {
