@@ -28,9 +28,9 @@ impl UnsentBytes {
         self.total.load(Relaxed) < self.max
     }
 
-    /// Whether a buffer of this size stays within the budget. This check reserves nothing either.
-    pub fn has_room_for(&self, size_bytes: usize) -> bool {
-        size_bytes <= self.max.saturating_sub(self.total.load(Relaxed))
+    /// By how many bytes the budget is exceeded.
+    pub fn excess_bytes(&self) -> usize {
+        self.total.load(Relaxed).saturating_sub(self.max)
     }
 
     /// Counts `size_bytes` until the result, its clones and its slices are all sent or dropped.

@@ -5,7 +5,8 @@
 //! waits, and is fetched again later. A client that reads slowly but steadily keeps the memory.
 //!
 //! What was passed to a connection cannot be taken back. It counts as [`UnsentBytes`], and while
-//! these have no room, connections get only small copies.
+//! these have no room, connections get only small copies. The last response can exceed that budget
+//! by far, and the largest responses then wait until it is sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,9 @@ const RESERVE_CLASSES_BYTES: [usize; 2] = [256 << 10, 4 << 20];
 
 /// A client counts as slow when a response has waited this long for it.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
+
+/// How often one of the largest responses checks whether the unsent bytes leave room for it.
+const EXCESS_CHECK_PAUSE: Duration = Duration::from_millis(20);
 
 /// The sizes that follow from the proxy's memory limit.
 #[derive(Debug)]
@@ -67,6 +71,11 @@ impl Room {
         self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
     }
 
+    /// The size of the largest response, which is in memory twice while it is encoded again.
+    pub(super) fn response_bytes_max(&self) -> u64 {
+        self.bytes() / 3
+    }
+
     /// What a response counts in a budget. So a share of the memory limit acts as a share of the room.
     pub(super) fn weigh(&self, bytes: usize) -> usize {
         (bytes as f64 * (self.memory_bytes as f64 / self.bytes() as f64)) as usize
@@ -79,7 +88,8 @@ impl Budget {
         let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
         let share = |divisor: u64, max_mib: u64| (memory_bytes / divisor).min(max_mib * MIB);
         let room = Arc::new(Room { memory_bytes, connections: ConnectionCount::default() });
-        let mut large = Pool::new(share(6, 1024), &room);
+        let unsent = UnsentBytes::new(share(8, 256));
+        let mut large = Pool::new(share(6, 1024), &room, &unsent);
         for source in [Source::Call, Source::Watch] {
             for response_bytes_max in RESERVE_CLASSES_BYTES {
                 let memory = MemoryPool::new(share(128, 32));
@@ -88,9 +98,9 @@ impl Budget {
         }
         let windows_bytes = share(8, 1024) as usize;
         Arc::new(Self {
-            small: Pool::new(share(16, 256), &room),
+            small: Pool::new(share(16, 256), &room, &unsent),
             large,
-            unsent: UnsentBytes::new(share(8, 256)),
+            unsent,
             windows_bytes,
             cache_bytes: share(16, 64),
             upload_bytes: share(8, 128),
@@ -134,6 +144,7 @@ pub(super) struct Pool {
     memory: MemoryPool,
     reserves: Vec<Reserve>,
     room: Arc<Room>,
+    unsent: UnsentBytes,
     /// Number of reservations that wait.
     waiting: watch::Sender<usize>,
 }
@@ -147,11 +158,12 @@ struct Reserve {
 }
 
 impl Pool {
-    fn new(bytes: u64, room: &Arc<Room>) -> Self {
+    fn new(bytes: u64, room: &Arc<Room>, unsent: &UnsentBytes) -> Self {
         Self {
             memory: MemoryPool::new(bytes),
             reserves: Vec::new(),
             room: Arc::clone(room),
+            unsent: unsent.clone(),
             waiting: watch::Sender::new(0),
         }
     }
@@ -175,7 +187,28 @@ impl Pool {
         }
     }
 
+    /// A response that waits for the unsent bytes holds nothing, so smaller responses pass it.
     async fn wait_for(&self, source: Source, bytes: usize) -> Reservation {
+        loop {
+            while !self.fits_beside_unsent(bytes) {
+                tokio::time::sleep(EXCESS_CHECK_PAUSE).await;
+            }
+            let reservation = self.queue_for(source, bytes).await;
+            if self.fits_beside_unsent(bytes) {
+                return reservation;
+            }
+        }
+    }
+
+    /// Unsent bytes beyond their budget take the memory of the largest response, at most half of it.
+    fn fits_beside_unsent(&self, bytes: usize) -> bool {
+        let weight_max = self.room.weigh(self.room.response_bytes_max() as usize);
+        // The excess is in memory once, and the response twice.
+        let taken = (self.unsent.excess_bytes() / 2).min(weight_max / 2);
+        taken == 0 || self.room.weigh(bytes) <= weight_max - taken
+    }
+
+    async fn queue_for(&self, source: Source, bytes: usize) -> Reservation {
         self.waiting.send_modify(|waiting| *waiting += 1);
         let _waiting = Waiting(self);
         let weight = self.room.weigh(bytes);

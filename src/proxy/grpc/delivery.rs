@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_common::go::with_go_text;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use http::HeaderMap;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -87,11 +87,9 @@ impl Encoded {
 
     /// The bytes, for a connection to keep. `None` if they are large, and there is no room.
     pub(super) fn for_connection(&self, budget: &Budget) -> Option<Bytes> {
-        let weight = || budget.room.weigh(self.bytes.len());
-        let fits = self.size == Size::Small
-            || self.unsent.get().is_some()
-            || budget.unsent.has_room_for(weight());
-        let count = || budget.unsent.count(weight(), self.bytes.clone());
+        let fits =
+            self.size == Size::Small || self.unsent.get().is_some() || budget.unsent.has_room();
+        let count = || budget.unsent.count(budget.room.weigh(self.bytes.len()), self.bytes.clone());
         fits.then(|| self.unsent.get_or_init(count).clone())
     }
 }
@@ -100,12 +98,17 @@ impl Encoded {
 pub(super) type Refetch =
     Box<dyn Fn() -> BoxFuture<'static, Result<Encoded, Status>> + Send + Sync>;
 
+/// For a message that only its client can ask for again.
+pub(super) fn failing_refetch(reason: &'static str) -> Refetch {
+    Box::new(move || std::future::ready(Err(Status::unavailable(reason))).boxed())
+}
+
 /// A large message that a connection gets in small copies. While its client reads nothing and other
 /// responses wait, the message is dropped. It is fetched again when the client has room.
 pub(super) struct LargeMessage {
     content: Content,
     size_bytes: usize,
-    /// Without it, the call of a slow client ends.
+    /// `None` for the result of a write.
     refetch: Option<Refetch>,
 }
 
@@ -169,19 +172,20 @@ impl LargeMessage {
             Content::Kept(message) => return Ok(Arc::clone(message)),
             Content::Dropped { checksum } => *checksum,
         };
-        let lost = |reason: &str| {
+        let lost = |code: Code, reason: &str| {
             let text = format!(
                 "castd: the client was slow to read a large response, which the proxy cannot fetch again: {reason}"
             );
-            Status::new(Code::Unavailable, text)
+            Status::new(code, text)
         };
-        let refetch = self
-            .refetch
-            .as_ref()
-            .ok_or_else(|| lost("it is the result of a write or a transaction"))?;
-        let message = Arc::new(refetch().await.map_err(|status| lost(status.message()))?);
+        let Some(refetch) = &self.refetch else {
+            // After `Unavailable`, some clients would repeat the write.
+            return Err(lost(Code::DataLoss, "it is the result of a write, which was applied"));
+        };
+        let fetched = refetch().await.map_err(|status| lost(Code::Unavailable, status.message()));
+        let message = Arc::new(fetched?);
         if message.bytes.len() != self.size_bytes || crc32c::crc32c(&message.bytes) != checksum {
-            return Err(lost("a compaction has changed it"));
+            return Err(lost(Code::Unavailable, "a compaction has changed it"));
         }
         self.content = Content::Kept(Arc::clone(&message));
         Ok(message)
@@ -205,20 +209,15 @@ pub(super) async fn send(
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
-
     use super::*;
 
-    /// Whether a client with this pause after each chunk gets a message whose memory is wanted, and
-    /// that was compacted meanwhile.
-    async fn is_delivered(pause: Duration) -> bool {
+    /// Sends a message whose memory is wanted to a client with this pause after each chunk.
+    async fn deliver(pause: Duration, refetch: Option<Refetch>) -> Result<(), Code> {
         let budget = Budget::new(Some(48 << 20));
         let _full = budget.unsent.count(48 << 20, []);
         let take_all = || budget.pool(Size::Large).take(Source::Call, 8 << 20);
         let encoded = Encoded::new(&budget, vec![0; 1 << 20].into(), Some(take_all().await)).await;
-        let refetch: Refetch =
-            Box::new(|| async { Err(Status::out_of_range("compacted")) }.boxed());
-        let mut message = LargeMessage::new(Arc::new(encoded), Some(refetch));
+        let mut message = LargeMessage::new(Arc::new(encoded), refetch);
         let (sender, mut chunks) = mpsc::channel(1);
         let client = async {
             while chunks.recv().await.is_some() {
@@ -226,14 +225,20 @@ mod tests {
             }
         };
         tokio::select! {
-            sent = message.send(&sender, &budget) => sent.is_ok(),
+            sent = message.send(&sender, &budget) => sent.map_err(|status| status.code()),
             _ = async { tokio::join!(client, take_all()) } => unreachable!("the channel is open"),
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_client_that_stops_reading_loses_its_message() {
-        assert!(is_delivered(KEPT_TIME / 2).await);
-        assert!(!is_delivered(KEPT_TIME * 2).await);
+        let compacted = || Some(failing_refetch("compacted"));
+        assert_eq!(deliver(KEPT_TIME / 2, compacted()).await, Ok(()));
+        assert_eq!(deliver(KEPT_TIME * 2, compacted()).await, Err(Code::Unavailable));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_result_of_a_write_does_not_invite_a_repetition() {
+        assert_eq!(deliver(KEPT_TIME * 2, None).await, Err(Code::DataLoss));
     }
 }

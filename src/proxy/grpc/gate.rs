@@ -110,8 +110,7 @@ impl Gate {
     }
 
     async fn admit(self: Arc<Self>, size_bytes: usize) -> Result<(), Status> {
-        // A response is in memory twice while it is encoded again.
-        let bytes_max = self.budget.room.bytes() / 3;
+        let bytes_max = self.budget.room.response_bytes_max();
         if size_bytes as u64 > bytes_max {
             return Err(Status::resource_exhausted(format!(
                 "grpc: received message larger than max ({size_bytes} vs. {bytes_max}), which is a third of the proxy's memory beside its connections"

@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 use super::Proxy;
 use super::budget::{Budget, Size, Source};
 use super::caller::{Call, Caller};
-use super::delivery::{self, Encoded, LargeMessage, Refetch};
+use super::delivery::{self, Encoded, LargeMessage, Refetch, failing_refetch};
 use super::gate::Gate;
 use crate::services::grpc_message_header;
 
@@ -103,7 +103,8 @@ impl Proxy {
         request: Request<Body>,
     ) -> HttpResponse {
         self.respond_once(request, move |proxy, request: TxnRequest| async move {
-            let (call, response) = if is_read_only(&request) {
+            let is_read = is_read_only(&request);
+            let (call, response) = if is_read {
                 let call = Call { caller, gate: Gate::for_read(&proxy.budget) };
                 let read = || proxy.order.txn(&proxy.keys, &call, request.clone());
                 let response = call.gate.repeat(read).await?;
@@ -114,7 +115,8 @@ impl Proxy {
                 let response = proxy.order.txn(&proxy.keys, &call, request).await?;
                 (call, response)
             };
-            reply(&proxy.budget, &call.gate, Arc::new(response), || None).await
+            let refetch = || is_read.then(|| failing_refetch("it is the result of a transaction"));
+            reply(&proxy.budget, &call.gate, Arc::new(response), refetch).await
         })
         .await
     }

@@ -4,11 +4,14 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 func TestWritesThatReturnALargeValueFitIntoLittleMemory(t *testing.T) {
@@ -35,8 +38,8 @@ func TestWritesThatReturnALargeValueFitIntoLittleMemory(t *testing.T) {
 }
 
 // A proxy accepts a response of up to a third of its memory.
-func TestLargestListsFitIntoLittleMemory(t *testing.T) {
-	const memoryBytes, valueBytes, clients = 128 << 20, 300_000, 3
+func TestLargestResponseWaitsForItsClientInLittleMemory(t *testing.T) {
+	const memoryBytes, valueBytes = 128 << 20, 300_000
 	const keys = memoryBytes / 3 * 99 / 100 / valueBytes
 	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
 		s, ctx := start(t, memoryBytes), harness.Context(t, limit)
@@ -44,21 +47,34 @@ func TestLargestListsFitIntoLittleMemory(t *testing.T) {
 		for n := range keys {
 			put(t, writer, fmt.Sprintf("k/%03d", n), strings.Repeat("v", valueBytes))
 		}
-		var lists []grpc.ClientStream
-		for n := range clients {
-			list, err := unreadConn(t, s.Server).NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Range_FullMethodName)
-			harness.Fatal(t, err)
-			harness.Fatal(t, list.SendMsg(&pb.RangeRequest{Key: fmt.Appendf(nil, "k/%03d", n), RangeEnd: []byte("k0")}))
-			// The next list is fetched while this response is unread.
-			_, err = list.Header()
-			harness.Fatal(t, err)
-			lists = append(lists, list)
+		last := func(count int) *pb.RangeRequest {
+			return &pb.RangeRequest{Key: fmt.Appendf(nil, "k/%03d", keys-count), RangeEnd: []byte("k0")}
 		}
-		for n, list := range lists {
-			var response pb.RangeResponse
-			harness.Fatal(t, list.RecvMsg(&response))
-			harness.Equal(t, "keys", len(response.Kvs), keys-n)
+		other := pb.NewKVClient(unreadConn(t, s.Server))
+		list := func(count int) {
+			response, err := other.Range(ctx, last(count))
+			harness.Fatal(t, err)
+			harness.Equal(t, "keys", len(response.Kvs), count)
 		}
+
+		unread, err := unreadConn(t, s.Server).NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Txn_FullMethodName)
+		harness.Fatal(t, err)
+		harness.Fatal(t, unread.SendMsg(&pb.TxnRequest{Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("written")}}},
+			{Request: &pb.RequestOp_RequestRange{RequestRange: last(keys)}},
+		}}))
+		_, err = unread.Header()
+		harness.Fatal(t, err)
+		// A proxy has no room for a second response of this size.
+		if _, err := other.Range(harness.Context(t, 2*time.Second), last(keys-1)); status.Code(err) != codes.DeadlineExceeded {
+			harness.Fatal(t, err)
+		}
+		list(keys / 2)
+
+		var response pb.TxnResponse
+		harness.Fatal(t, unread.RecvMsg(&response))
+		harness.Equal(t, "keys", len(response.Responses[1].GetResponseRange().Kvs), keys)
+		list(keys)
 		t.Logf("peak: %d MiB", s.PeakMemory(t)>>20)
 	})
 }

@@ -511,7 +511,7 @@ impl Session {
         match response.encoded.for_connection(&self.hub.budget) {
             Some(bytes) => self.send(&ids, revision, bytes),
             None => {
-                let refetch = response.refetch(&self.hub, &group.target);
+                let refetch = Some(response.refetch(&self.hub, &group.target));
                 // There is no room to hold this response back.
                 self.flush_held_responses();
                 self.sent_revision = self.sent_revision.max(revision);

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::hub::WatchHub;
 use crate::proxy::grpc::caller::{Call, Caller};
-use crate::proxy::grpc::delivery::{Encoded, Refetch};
+use crate::proxy::grpc::delivery::{Encoded, Refetch, failing_refetch};
 use crate::proxy::grpc::gate::Gate;
 
 /// What a client watches. Clients with equal targets share a watch.
@@ -60,15 +60,15 @@ impl SharedResponse {
     }
 
     /// Reads the events of this response from a member again.
-    pub(super) fn refetch(&self, hub: &Arc<WatchHub>, target: &Arc<Target>) -> Option<Refetch> {
+    pub(super) fn refetch(&self, hub: &Arc<WatchHub>, target: &Arc<Target>) -> Refetch {
         let Self { header, kind: Kind::Events { first_revision }, next_revision: end, .. } = *self
         else {
-            return None;
+            return failing_refetch("it has no events");
         };
         let size_bytes = self.encoded.bytes().len();
         let hub = Arc::clone(hub);
         let target = Arc::clone(target);
-        Some(Box::new(move || {
+        Box::new(move || {
             let hub = Arc::clone(&hub);
             let mut upstream = Upstream::new(&hub, &target, first_revision);
             async move {
@@ -77,7 +77,7 @@ impl SharedResponse {
                 Ok(upstream.encode(&hub, response).await)
             }
             .boxed()
-        }))
+        })
     }
 }
 
