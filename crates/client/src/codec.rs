@@ -12,7 +12,8 @@ const BUFFER_BYTES: usize = 512;
 const YIELD_BYTES: usize = 32 * 1024;
 
 /// Protobuf, with small buffers.
-pub(crate) struct SmallCodec<Request, Response>(PhantomData<(Request, Response)>);
+#[derive(Debug)]
+pub struct SmallCodec<Request, Response>(PhantomData<(Request, Response)>);
 
 impl<Request, Response> Default for SmallCodec<Request, Response> {
     fn default() -> Self {

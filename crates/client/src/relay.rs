@@ -10,6 +10,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::Client;
+pub use crate::codec::SmallCodec;
 use crate::route::Metadata;
 use crate::stream_links::Purpose;
 pub use crate::stream_links::StreamPermit;

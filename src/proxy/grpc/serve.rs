@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use castd_client::relay::SmallCodec;
 use castd_client::{Client, ClientOptions, Namespace, Rpc};
 use castd_common::go::with_go_text;
 use castd_proto::etcdserverpb::{
@@ -173,7 +174,8 @@ impl Proxy {
                         ready(Ok(tonic::Response::new(responses.map_err(with_go_text))))
                     },
                 );
-                Grpc::new(ProstCodec::default()).streaming(serve, request).await
+                // Messages move through a stream's buffers, which makes all of them resident in time.
+                Grpc::new(SmallCodec::default()).streaming(serve, request).await
             }
             Some(Method::RangeStream) if self.has_namespace() => {
                 Status::unimplemented("castd: RangeStream does not work with --namespace")
