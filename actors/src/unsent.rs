@@ -9,6 +9,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
+/// A smaller buffer is little beside the memory of its stream, and need not count.
+pub const COUNTED_BYTES_MIN: usize = 1 << 10;
+
 /// The budget for unsent responses. All clones share it.
 #[derive(Clone, Debug)]
 pub struct UnsentBytes {
@@ -39,9 +42,8 @@ impl UnsentBytes {
         Bytes::from_owner(Counted { buffer, size_bytes, total: Arc::clone(&self.total) })
     }
 
-    /// As [`Self::count`]. A buffer that is small beside the memory of its stream does not count.
+    /// As [`Self::count`], for a buffer of at least [`COUNTED_BYTES_MIN`].
     pub fn hold(&self, buffer: Bytes) -> Bytes {
-        const COUNTED_BYTES_MIN: usize = 1 << 10;
         if buffer.len() < COUNTED_BYTES_MIN { buffer } else { self.count(buffer.len(), buffer) }
     }
 }

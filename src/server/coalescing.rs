@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::authority::PREFACE;
 use super::pause::Pause;
@@ -48,6 +49,10 @@ const FULL_FRAME_BYTES: usize = 14 * 1024;
 /// that handle its requests can run. Otherwise the unprocessed input would pile up in memory.
 const READ_BYTES: usize = 32 * 1024;
 
+/// Only this many connections wait for further frames at once. No budget counts their buffers, and
+/// thousands of them would fill the memory.
+static FRAME_WAITS: Semaphore = Semaphore::const_new(32);
+
 thread_local! {
     /// A write buffer that all connections of this thread reuse. A connection takes it when it has
     /// data to buffer, and returns it once the data is sent. So idle connections hold no buffer.
@@ -71,6 +76,7 @@ pub(super) struct CoalescingSocket<S> {
     is_blocked: bool,
     /// Set while flushes are being delayed.
     flush_delay: Option<Arc<Pause>>,
+    frame_wait: Option<SemaphorePermit<'static>>,
     /// Whether the most recent write completed a frame of the maximum size, so that another frame
     /// is likely to follow. A flush resets this flag.
     expects_frame: bool,
@@ -95,6 +101,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             room_bytes: None,
             is_blocked: false,
             flush_delay: None,
+            frame_wait: None,
             expects_frame: false,
             read_since_pause: 0,
             is_http2: None,
@@ -143,6 +150,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         match &self.flush_delay {
             Some(delay) if delay.is_over() => {
                 self.flush_delay = None;
+                self.frame_wait = None;
                 false
             }
             Some(delay) => {
@@ -154,9 +162,15 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
                 true
             }
             None => {
-                let is_http2 = self.is_http2 == Some(true);
-                let expects_more = expects_frame || grpc::is_fanning_out();
-                let delays = is_http2 && !self.buffer.is_empty() && expects_more;
+                if self.is_http2 != Some(true) || self.buffer.is_empty() {
+                    return false;
+                }
+                let delays = if expects_frame {
+                    self.frame_wait = FRAME_WAITS.try_acquire().ok();
+                    self.frame_wait.is_some()
+                } else {
+                    grpc::is_fanning_out()
+                };
                 if delays {
                     self.flush_delay = Some(Pause::start(context));
                 }

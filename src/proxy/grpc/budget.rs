@@ -71,9 +71,20 @@ impl Room {
         self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
     }
 
+    /// What is left beside the connections, the program and the smallest pools.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.bytes().saturating_sub(self.memory_bytes / 3)
+    }
+
     /// The size of the largest response, which is in memory twice while it is encoded again.
     pub(super) fn response_bytes_max(&self) -> u64 {
         self.bytes() / 3
+    }
+
+    /// The memory of the unsent bytes beyond their budget, up to the size of the largest response.
+    pub(super) fn taken_by_excess(&self, unsent: &UnsentBytes) -> u64 {
+        let share = unsent.excess_bytes() as f64 / self.memory_bytes as f64;
+        ((share * self.bytes() as f64) as u64).min(self.response_bytes_max())
     }
 
     /// What a response counts in a budget. So a share of the memory limit acts as a share of the room.
@@ -200,12 +211,10 @@ impl Pool {
         }
     }
 
-    /// Unsent bytes beyond their budget take the memory of the largest response, at most half of it.
     fn fits_beside_unsent(&self, bytes: usize) -> bool {
-        let weight_max = self.room.weigh(self.room.response_bytes_max() as usize);
         // The excess is in memory once, and the response twice.
-        let taken = (self.unsent.excess_bytes() / 2).min(weight_max / 2);
-        taken == 0 || self.room.weigh(bytes) <= weight_max - taken
+        let taken_bytes = self.room.taken_by_excess(&self.unsent) / 2;
+        taken_bytes == 0 || bytes as u64 + taken_bytes <= self.room.response_bytes_max()
     }
 
     async fn queue_for(&self, source: Source, bytes: usize) -> Reservation {

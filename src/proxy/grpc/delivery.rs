@@ -1,9 +1,11 @@
 //! Passes encoded responses to a client's connection, within the proxy's [budget](super::budget).
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::unsent::COUNTED_BYTES_MIN;
 use castd_common::go::with_go_text;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -11,6 +13,7 @@ use http::HeaderMap;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use tokio::sync::mpsc::{self, Permit};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
@@ -201,10 +204,34 @@ pub(super) async fn send(
 ) -> Result<(), Status> {
     let permit = match waiting {
         Some(message) => Box::pin(message.wait_for_room(sender, budget)).await?,
+        None if bytes.len() >= COUNTED_BYTES_MIN && !budget.unsent.has_room() => {
+            return send_alone(sender, bytes).await;
+        }
         None => sender.reserve().await.map_err(client_gone)?,
     };
     permit.send(Ok(bytes));
     Ok(())
+}
+
+/// Ends when the connection has sent `bytes`. So a stream keeps one chunk, not some in each queue on
+/// the way to its socket.
+async fn send_alone(sender: &Sender, bytes: Bytes) -> Result<(), Status> {
+    let (_unsent, sent) = oneshot::channel();
+    let permit = sender.reserve().await.map_err(client_gone)?;
+    permit.send(Ok(Bytes::from_owner(Awaited { bytes, _unsent })));
+    let Err(_dropped) = sent.await;
+    Ok(())
+}
+
+struct Awaited {
+    bytes: Bytes,
+    _unsent: oneshot::Sender<Infallible>,
+}
+
+impl AsRef<[u8]> for Awaited {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 #[cfg(test)]

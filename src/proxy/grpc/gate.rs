@@ -109,10 +109,18 @@ impl Gate {
         }
     }
 
+    fn too_large(&self, message: String) -> Status {
+        match self.kind {
+            // After `ResourceExhausted`, some clients would repeat the write.
+            Kind::Write { .. } => Status::data_loss(format!("{message}; the write was applied")),
+            Kind::Read | Kind::Watch { .. } => Status::resource_exhausted(message),
+        }
+    }
+
     async fn admit(self: Arc<Self>, size_bytes: usize) -> Result<(), Status> {
         let bytes_max = self.budget.room.response_bytes_max();
         if size_bytes as u64 > bytes_max {
-            return Err(Status::resource_exhausted(format!(
+            return Err(self.too_large(format!(
                 "grpc: received message larger than max ({size_bytes} vs. {bytes_max}), which is a third of the proxy's memory beside its connections"
             )));
         }
@@ -160,12 +168,13 @@ impl relay::Gate for Gate {
 
     fn check(&self, message: &[u8]) -> Result<(), Status> {
         let size_bytes = message.len() as u64;
-        let room_bytes = (self.budget.room.bytes() / 8 * 7).saturating_sub(2 * size_bytes);
+        let used_bytes = 2 * size_bytes + self.budget.room.taken_by_excess(&self.budget.unsent);
+        let room_bytes = (self.budget.room.bytes() / 8 * 7).saturating_sub(used_bytes);
         let items_max = room_bytes / DECODED_ITEM_BYTES;
         if size_bytes / ITEM_BYTES_MIN <= items_max || count_fields(message) <= items_max {
             return Ok(());
         }
-        Err(Status::resource_exhausted(format!(
+        Err(self.too_large(format!(
             "castd: the response has more than {items_max} keys, which do not fit into the proxy's memory"
         )))
     }
@@ -188,6 +197,7 @@ mod tests {
     use castd_proto::etcdserverpb::RangeResponse;
     use castd_proto::mvccpb::KeyValue;
     use prost::Message;
+    use tonic::Code;
 
     use super::*;
 
@@ -213,5 +223,15 @@ mod tests {
                 .is_ok()
         };
         assert_eq!([1000, 10_000].map(fits), [true, false]);
+        let _unread = gate.budget.unsent.count(MIB / 2, []);
+        assert_eq!([100, 1000].map(fits), [true, false]);
+    }
+
+    #[tokio::test]
+    async fn refused_result_of_a_write_does_not_invite_a_repetition() {
+        let budget = Budget::new(Some(MIB as u64));
+        let refusal = async |gate: Arc<Gate>| gate.admit(MIB).await.unwrap_err().code();
+        assert_eq!(refusal(Gate::for_read(&budget)).await, Code::ResourceExhausted);
+        assert_eq!(refusal(Gate::for_write(&budget, true)).await, Code::DataLoss);
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::WatchResponse;
+use futures::future::OptionFuture;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -57,7 +58,12 @@ impl DedicatedWatch {
         let progress = Arc::clone(progress);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            if let Err(status) = self.pass_on(&hub, &target, &subscriber, &progress).await {
+            // A watch that is open has its memory already.
+            let turn = self.created.is_none().then(|| hub.catch_ups.begin(&hub.budget.room));
+            let _catch_up = OptionFuture::from(turn).await;
+            // Boxed, so that a watch needs little memory until its turn.
+            let passing = Box::pin(self.pass_on(&hub, &target, &subscriber, &progress));
+            if let Err(status) = passing.await {
                 subscriber.fail(status);
             }
         });

@@ -15,6 +15,7 @@ use prost::Message;
 use tokio::sync::{Notify, OnceCell, oneshot};
 use tonic::Status;
 
+use super::catch_up::CatchUps;
 use super::resume;
 use super::subscription::{Subscriber, Subscription, Subscriptions};
 use super::upstream::{Kind, SharedResponse, Target, Upstream, revision};
@@ -35,6 +36,7 @@ pub(in crate::proxy::grpc) struct WatchHub {
     pub(super) notifies_all: bool,
     pub(super) budget: Arc<Budget>,
     pub(super) subscriptions: Subscriptions,
+    pub(super) catch_ups: CatchUps,
     shared: Mutex<HashMap<Arc<Target>, Weak<SharedWatch>>>,
     /// The response header with the highest revision that any member has sent so far. The proxy
     /// puts this header into the responses that it builds itself, because Go clients need a header
@@ -99,6 +101,7 @@ impl WatchHub {
             notifies_all,
             budget,
             subscriptions: Subscriptions::default(),
+            catch_ups: CatchUps::default(),
             shared: Mutex::default(),
             latest: Mutex::default(),
             distrusted_at: Mutex::default(),

@@ -7,6 +7,7 @@
 //! When the proxy's [memory](super::budget) runs short, a slow client loses its queued responses and
 //! its dedicated watch. It keeps only its position.
 
+mod catch_up;
 mod dedicated;
 mod feed;
 mod hub;

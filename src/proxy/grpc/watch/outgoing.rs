@@ -4,16 +4,19 @@
 use std::mem;
 
 use bytes::{BufMut, Bytes};
+use castd_actors::unsent::COUNTED_BYTES_MIN;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use smallvec::SmallVec;
 use tonic::Status;
 
 use crate::proxy::grpc::budget::Budget;
-use crate::proxy::grpc::delivery::{self, LargeMessage, SMALL_CHUNK_BYTES, Sender};
+use crate::proxy::grpc::delivery::{self, LargeMessage, Sender};
 use crate::services::PREFIX_BYTES;
 
 /// Responses that are ready at the same time are sent together, in chunks of about this size.
 const CHUNK_BYTES: usize = 32 << 10;
+/// The same while there is no room for unsent bytes. With its last response, such a chunk takes 4 KiB.
+const SCARCE_CHUNK_BYTES: usize = 2 << 10;
 /// The protobuf tag of `WatchResponse.watch_id`: field number 2, with wire type 0 (varint).
 const WATCH_ID_TAG: u8 = 2 << 3;
 /// A response of at least this size is not copied into a chunk: all streams share its memory.
@@ -64,7 +67,7 @@ impl Outgoing {
         self.size_bytes = 0;
         // A full buffer exceeds the usual size by its last response, which should not need a chunk of its own.
         let chunk_bytes_max =
-            if budget.unsent.has_room() { 2 * CHUNK_BYTES } else { SMALL_CHUNK_BYTES };
+            if budget.unsent.has_room() { 2 * CHUNK_BYTES } else { SCARCE_CHUNK_BYTES };
         let shared_bytes_min =
             if budget.unsent.has_room() { SHARED_BYTES_MIN } else { SCARCE_SHARED_BYTES_MIN };
         for Entry { ids, response } in mem::take(&mut self.entries) {
@@ -124,13 +127,18 @@ impl Outgoing {
         if chunk.is_empty() {
             return Ok(());
         }
-        let bytes = budget.unsent.hold(mem::take(chunk).into());
+        let chunk = mem::take(chunk);
+        let bytes = if chunk.len() < COUNTED_BYTES_MIN {
+            chunk.into()
+        } else {
+            budget.unsent.count(budget.room.weigh(chunk.capacity()), chunk)
+        };
         delivery::send(sender, bytes, self.large.as_deref_mut(), budget).await
     }
 }
 
 fn chunk_bytes(budget: &Budget) -> usize {
-    if budget.unsent.has_room() { CHUNK_BYTES } else { SMALL_CHUNK_BYTES }
+    if budget.unsent.has_room() { CHUNK_BYTES } else { SCARCE_CHUNK_BYTES }
 }
 
 #[cfg(test)]
