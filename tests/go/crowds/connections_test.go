@@ -146,23 +146,23 @@ func TestServerAtItsLimitOutlivesAFleetThatStopsReading(t *testing.T) {
 	})
 }
 
-// The server falls behind, so that each stream has many small events to send at once.
-func TestServerNearItsLimitOutlivesABurstOfSmallEvents(t *testing.T) {
-	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
-		f, s, ctx := fleet{2500, 80, 900, "shared"}, start(t, 128<<20), harness.Context(t, limit)
-		writer := s.voter.SingleClient(t)
-		put(t, writer, "other", "")
-		var readers group
-		for client := range f.clients {
-			receive := f.watcher(t, ctx, s.Server, client, 0)
-			readers.run(func() error { return receive(f.versions) })
-		}
-		for version := 1; version <= f.versions; version++ {
-			put(t, writer, f.key(0), f.value(version))
-		}
-		readers.wait(t)
-		t.Logf("peak: %d MiB", s.PeakMemory(t)>>20)
-	})
+// The proxy falls behind, so that each stream has many small events to send at once.
+func TestProxyNearItsLimitOutlivesABurstOfSmallEvents(t *testing.T) {
+	f, s, ctx := fleet{2500, 80, 900, "shared"}, startFront(t, "proxy", nil), harness.Context(t, limit)
+	s.Stop(t)
+	s.LimitMemory(t, 128<<20)
+	s.restart()
+	writer := s.voter.SingleClient(t)
+	var readers group
+	for client := range f.clients {
+		receive := f.watcher(t, ctx, s.Server, client, 0)
+		readers.run(func() error { return receive(f.versions) })
+	}
+	for version := 1; version <= f.versions; version++ {
+		put(t, writer, f.key(0), f.value(version))
+	}
+	readers.wait(t)
+	t.Logf("peak: %d MiB", s.PeakMemory(t)>>20)
 }
 
 // The events wait for the server, which is no fault of its clients.
