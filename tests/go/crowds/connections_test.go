@@ -158,9 +158,11 @@ func TestProxyNearItsLimitOutlivesABurstOfSmallEvents(t *testing.T) {
 		receive := f.watcher(t, ctx, s.Server, client, 0)
 		readers.run(func() error { return receive(f.versions) })
 	}
+	s.Pause(t)
 	for version := 1; version <= f.versions; version++ {
 		put(t, writer, f.key(0), f.value(version))
 	}
+	s.Resume(t)
 	readers.wait(t)
 	t.Logf("peak: %d MiB", s.PeakMemory(t)>>20)
 }
