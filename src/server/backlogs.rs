@@ -17,11 +17,12 @@ use parking_lot::Mutex;
 /// Smaller frames are not worth tracking.
 const TRACKED_BYTES_MIN: usize = 512;
 
-/// A client that reads may need this long to make room for a frame.
+/// A connection is slow once it has sent no frame for this long. A shorter wait is normal flow control.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 
-/// Between two turns of a connection, the tasks of its streams run, which may hold its next frames.
-const LAST_TURNS: u8 = 2;
+/// A slow connection is polled this many times before it is closed. One poll is not enough: the task
+/// of a stream may hold the next frame, and runs only between two polls.
+const POLLS_BEFORE_CLOSE: u8 = 2;
 
 /// The backlogs of all client connections. Clones share them.
 #[derive(Clone, Default)]
@@ -45,8 +46,8 @@ struct State {
     frames: usize,
     /// Since when no frame was sent. `None` without frames.
     waiting_since: Option<Instant>,
-    /// The connection ends unless it sends a frame within this number of turns.
-    turns_left: Option<u8>,
+    /// The connection ends unless it sends a frame within this number of polls.
+    polls_left: Option<u8>,
     is_closed: bool,
 }
 
@@ -63,10 +64,10 @@ impl Backlogs {
         Registration { all: self.clone(), backlog: Arc::clone(backlog) }
     }
 
-    /// Closes up to `count` connections that wait for their clients, the longest wait first.
+    /// Closes up to `count` slow connections, beginning with the connection that has waited longest.
     ///
     /// At a busy server, frames also wait for their connection's task. So each of these connections
-    /// gets [`LAST_TURNS`], and stays open if it then sends a frame.
+    /// is first polled again, and stays open if it then sends a frame.
     pub(super) fn close_slowest(&self, count: usize, now: Instant) {
         let mut slow = Vec::new();
         for backlog in self.0.by_address.lock().values() {
@@ -79,7 +80,7 @@ impl Backlogs {
         for (waiting_since, backlog) in slow.into_iter().take(count) {
             let mut state = backlog.state.lock();
             if state.waiting_since == Some(waiting_since) {
-                state.turns_left.get_or_insert(LAST_TURNS);
+                state.polls_left.get_or_insert(POLLS_BEFORE_CLOSE);
                 drop(state);
                 backlog.task.get().inspect(|task| task.wake_by_ref());
             }
@@ -101,20 +102,20 @@ impl Drop for Registration {
 }
 
 impl Backlog {
-    /// Gives the connection a turn, which `poll` runs. Is also ready when the connection must close.
-    pub(super) fn poll_turn(
+    /// Polls the connection with `poll`. Also returns `Ready` when a slow connection must close.
+    pub(super) fn poll_connection(
         &self,
         context: &mut Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> Poll<()>,
     ) -> Poll<()> {
         self.task.get_or_init(|| context.waker().clone());
-        if self.state.lock().turns_left.is_none() {
+        if self.state.lock().polls_left.is_none() {
             return poll(context);
         }
         let result = poll(context);
         let mut state = self.state.lock();
-        state.turns_left = state.turns_left.map(|turns| turns.saturating_sub(1));
-        if state.turns_left == Some(0) {
+        state.polls_left = state.polls_left.map(|polls| polls.saturating_sub(1));
+        if state.polls_left == Some(0) {
             state.is_closed = true;
             return Poll::Ready(());
         }
@@ -148,7 +149,7 @@ impl Drop for UnsentFrame {
     fn drop(&mut self) {
         let mut state = self.backlog.state.lock();
         state.frames -= 1;
-        state.turns_left = None;
+        state.polls_left = None;
         state.waiting_since = (state.frames > 0).then(Instant::now);
     }
 }
@@ -186,24 +187,24 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
 mod tests {
     use super::*;
 
-    fn waiting(all: &Backlogs) -> (Registration, Option<Bytes>) {
+    fn connection_with_unsent_frame(all: &Backlogs) -> (Registration, Option<Bytes>) {
         let backlog = Arc::new(Backlog::default());
         (all.register(&backlog), Some(backlog.track(vec![0; TRACKED_BYTES_MIN].into())))
     }
 
-    fn closes(connection: &Registration, turn: impl FnOnce()) -> bool {
+    fn is_closed_by_poll(connection: &Registration, during_poll: impl FnOnce()) -> bool {
         let poll = |_: &mut Context<'_>| {
-            turn();
+            during_poll();
             Poll::Pending
         };
-        connection.backlog.poll_turn(&mut Context::from_waker(Waker::noop()), poll).is_ready()
+        connection.backlog.poll_connection(&mut Context::from_waker(Waker::noop()), poll).is_ready()
     }
 
     #[test]
     fn slowest_connection_is_closed_first_and_an_idle_one_never() {
         let started = Instant::now();
         let all = Backlogs::default();
-        let mut connections = [(); 3].map(|()| waiting(&all));
+        let mut connections = [(); 3].map(|()| connection_with_unsent_frame(&all));
         connections[0].1 = None;
         let later = Instant::now() + WAIT_MIN;
         for (count, now, expected) in [
@@ -212,22 +213,24 @@ mod tests {
             (3, later, [false, true, true]),
         ] {
             all.close_slowest(count, now);
-            let turn = || connections.each_ref().map(|(connection, _)| closes(connection, || {}));
-            turn();
-            assert_eq!(turn(), expected);
+            let poll_all = || {
+                connections.each_ref().map(|(connection, _)| is_closed_by_poll(connection, || {}))
+            };
+            poll_all();
+            assert_eq!(poll_all(), expected);
         }
         drop(connections);
         assert_eq!([all.take_closed(), all.take_closed()], [2, 0]);
     }
 
     #[test]
-    fn connection_that_only_waited_for_its_turn_stays_open() {
+    fn slow_connection_stays_open_when_it_sends_in_its_last_poll() {
         let all = Backlogs::default();
-        let (connection, frame) = waiting(&all);
+        let (connection, frame) = connection_with_unsent_frame(&all);
         let close = || all.close_slowest(1, Instant::now() + WAIT_MIN);
-        assert!(!closes(&connection, close), "this turn began too early to count");
-        assert!(!closes(&connection, || {}));
-        assert!(!closes(&connection, || drop(frame)));
-        assert!(!closes(&connection, || {}));
+        assert!(!is_closed_by_poll(&connection, close), "this poll began too early to count");
+        assert!(!is_closed_by_poll(&connection, || {}));
+        assert!(!is_closed_by_poll(&connection, || drop(frame)));
+        assert!(!is_closed_by_poll(&connection, || {}));
     }
 }

@@ -160,7 +160,8 @@ impl Overload {
         Self { limit, relieved_bytes: 0 }
     }
 
-    /// How many connections are to be closed. `closed` of them have ended since the last call.
+    /// Returns the number of slow connections to close. `closed` is the number of slow connections
+    /// that were closed since the last call.
     pub(super) fn excess_connections(
         &mut self,
         open: usize,

@@ -49,8 +49,8 @@ const FULL_FRAME_BYTES: usize = 14 * 1024;
 /// that handle its requests can run. Otherwise the unprocessed input would pile up in memory.
 const READ_BYTES: usize = 32 * 1024;
 
-/// Only this many connections wait for further frames at once. No budget counts their buffers, and
-/// thousands of them would fill the memory.
+/// Limits the connections that delay a flush because they expect another frame. No memory budget
+/// counts their write buffers, and thousands of buffers would fill the memory.
 static FRAME_WAITS: Semaphore = Semaphore::const_new(32);
 
 thread_local! {

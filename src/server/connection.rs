@@ -343,7 +343,7 @@ pub(super) async fn serve<H: Handler>(
     // keep many connections open for these requests, so such a connection may be evicted.
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
     let eviction = eviction(role, &permit, lease_request.clone());
-    let turns = Arc::clone(&backlog);
+    let connection_backlog = Arc::clone(&backlog);
     let service = service_fn(move |request: Request<Incoming>| {
         if let Some(lease_request) = &lease_request
             && (request.uri().path().starts_with("/leases") || request.uri().path() == ASK_PATH)
@@ -364,7 +364,8 @@ pub(super) async fn serve<H: Handler>(
             return Poll::Pending;
         }
         // A connection error affects only this client, so it is ignored.
-        turns.poll_turn(context, |context| connection.as_mut().poll(context).map(drop))
+        connection_backlog
+            .poll_connection(context, |context| connection.as_mut().poll(context).map(drop))
     });
     let end_reason = tokio::select! {
         biased;

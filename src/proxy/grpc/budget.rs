@@ -28,7 +28,7 @@ const RESERVE_CLASSES_BYTES: [usize; 2] = [256 << 10, 4 << 20];
 /// A client counts as slow when a response has waited this long for it.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
 
-/// How often one of the largest responses checks whether the unsent bytes leave room for it.
+/// The polling interval of a very large response that waits until unsent bytes are sent.
 const EXCESS_CHECK_PAUSE: Duration = Duration::from_millis(20);
 
 /// The sizes that follow from the proxy's memory limit.
@@ -71,7 +71,7 @@ impl Room {
         self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
     }
 
-    /// What is left beside the connections, the program and the smallest pools.
+    /// The room minus a third of the memory limit, which the program and the pools need.
     pub(super) fn spare_bytes(&self) -> u64 {
         self.bytes().saturating_sub(self.memory_bytes / 3)
     }
@@ -81,8 +81,8 @@ impl Room {
         self.bytes() / 3
     }
 
-    /// The memory of the unsent bytes beyond their budget, up to the size of the largest response.
-    pub(super) fn taken_by_excess(&self, unsent: &UnsentBytes) -> u64 {
+    /// By how many bytes `unsent` exceeds its budget, at most [`Self::response_bytes_max`].
+    pub(super) fn excess_unsent_bytes(&self, unsent: &UnsentBytes) -> u64 {
         let share = unsent.excess_bytes() as f64 / self.memory_bytes as f64;
         ((share * self.bytes() as f64) as u64).min(self.response_bytes_max())
     }
@@ -198,13 +198,13 @@ impl Pool {
         }
     }
 
-    /// A response that waits for the unsent bytes holds nothing, so smaller responses pass it.
+    /// While a response waits for unsent bytes, it reserves no memory. So it blocks no smaller response.
     async fn wait_for(&self, source: Source, bytes: usize) -> Reservation {
         loop {
             while !self.fits_beside_unsent(bytes) {
                 tokio::time::sleep(EXCESS_CHECK_PAUSE).await;
             }
-            let reservation = self.queue_for(source, bytes).await;
+            let reservation = self.wait_for_pool(source, bytes).await;
             if self.fits_beside_unsent(bytes) {
                 return reservation;
             }
@@ -213,11 +213,11 @@ impl Pool {
 
     fn fits_beside_unsent(&self, bytes: usize) -> bool {
         // The excess is in memory once, and the response twice.
-        let taken_bytes = self.room.taken_by_excess(&self.unsent) / 2;
+        let taken_bytes = self.room.excess_unsent_bytes(&self.unsent) / 2;
         taken_bytes == 0 || bytes as u64 + taken_bytes <= self.room.response_bytes_max()
     }
 
-    async fn queue_for(&self, source: Source, bytes: usize) -> Reservation {
+    async fn wait_for_pool(&self, source: Source, bytes: usize) -> Reservation {
         self.waiting.send_modify(|waiting| *waiting += 1);
         let _waiting = Waiting(self);
         let weight = self.room.weigh(bytes);

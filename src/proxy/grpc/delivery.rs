@@ -101,7 +101,7 @@ impl Encoded {
 pub(super) type Refetch =
     Box<dyn Fn() -> BoxFuture<'static, Result<Encoded, Status>> + Send + Sync>;
 
-/// For a message that only its client can ask for again.
+/// A [`Refetch`] that always fails, for a read that the proxy cannot repeat. The client may retry.
 pub(super) fn failing_refetch(reason: &'static str) -> Refetch {
     Box::new(move || std::future::ready(Err(Status::unavailable(reason))).boxed())
 }
@@ -111,7 +111,7 @@ pub(super) fn failing_refetch(reason: &'static str) -> Refetch {
 pub(super) struct LargeMessage {
     content: Content,
     size_bytes: usize,
-    /// `None` for the result of a write.
+    /// `None` if the message is the result of a write, which must not be repeated.
     refetch: Option<Refetch>,
 }
 
@@ -205,7 +205,7 @@ pub(super) async fn send(
     let permit = match waiting {
         Some(message) => Box::pin(message.wait_for_room(sender, budget)).await?,
         None if bytes.len() >= COUNTED_BYTES_MIN && !budget.unsent.has_room() => {
-            return send_alone(sender, bytes).await;
+            return send_and_wait(sender, bytes).await;
         }
         None => sender.reserve().await.map_err(client_gone)?,
     };
@@ -213,9 +213,8 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// Ends when the connection has sent `bytes`. So a stream keeps one chunk, not some in each queue on
-/// the way to its socket.
-async fn send_alone(sender: &Sender, bytes: Bytes) -> Result<(), Status> {
+/// Returns only after the connection has written `bytes`, so that a stream buffers one chunk at most.
+async fn send_and_wait(sender: &Sender, bytes: Bytes) -> Result<(), Status> {
     let (_unsent, sent) = oneshot::channel();
     let permit = sender.reserve().await.map_err(client_gone)?;
     permit.send(Ok(Bytes::from_owner(Awaited { bytes, _unsent })));
@@ -223,6 +222,7 @@ async fn send_alone(sender: &Sender, bytes: Bytes) -> Result<(), Status> {
     Ok(())
 }
 
+/// Dropping these bytes wakes [`send_and_wait`].
 struct Awaited {
     bytes: Bytes,
     _unsent: oneshot::Sender<Infallible>,
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lost_result_of_a_write_does_not_invite_a_repetition() {
+    async fn dropped_result_fails_a_write_with_data_loss() {
         assert_eq!(deliver(KEPT_TIME * 2, None).await, Err(Code::DataLoss));
     }
 }

@@ -109,7 +109,7 @@ impl Gate {
         }
     }
 
-    fn too_large(&self, message: String) -> Status {
+    fn too_large_error(&self, message: String) -> Status {
         match self.kind {
             // After `ResourceExhausted`, some clients would repeat the write.
             Kind::Write { .. } => Status::data_loss(format!("{message}; the write was applied")),
@@ -120,7 +120,7 @@ impl Gate {
     async fn admit(self: Arc<Self>, size_bytes: usize) -> Result<(), Status> {
         let bytes_max = self.budget.room.response_bytes_max();
         if size_bytes as u64 > bytes_max {
-            return Err(self.too_large(format!(
+            return Err(self.too_large_error(format!(
                 "grpc: received message larger than max ({size_bytes} vs. {bytes_max}), which is a third of the proxy's memory beside its connections"
             )));
         }
@@ -168,13 +168,13 @@ impl relay::Gate for Gate {
 
     fn check(&self, message: &[u8]) -> Result<(), Status> {
         let size_bytes = message.len() as u64;
-        let used_bytes = 2 * size_bytes + self.budget.room.taken_by_excess(&self.budget.unsent);
+        let used_bytes = 2 * size_bytes + self.budget.room.excess_unsent_bytes(&self.budget.unsent);
         let room_bytes = (self.budget.room.bytes() / 8 * 7).saturating_sub(used_bytes);
         let items_max = room_bytes / DECODED_ITEM_BYTES;
         if size_bytes / ITEM_BYTES_MIN <= items_max || count_fields(message) <= items_max {
             return Ok(());
         }
-        Err(self.too_large(format!(
+        Err(self.too_large_error(format!(
             "castd: the response has more than {items_max} keys, which do not fit into the proxy's memory"
         )))
     }
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refused_result_of_a_write_does_not_invite_a_repetition() {
+    async fn oversized_result_fails_a_write_with_data_loss() {
         let budget = Budget::new(Some(MIB as u64));
         let refusal = async |gate: Arc<Gate>| gate.admit(MIB).await.unwrap_err().code();
         assert_eq!(refusal(Gate::for_read(&budget)).await, Code::ResourceExhausted);

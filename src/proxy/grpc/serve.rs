@@ -174,7 +174,7 @@ impl Proxy {
                         ready(Ok(tonic::Response::new(responses.map_err(with_go_text))))
                     },
                 );
-                // Messages move through a stream's buffers, which makes all of them resident in time.
+                // tonic's default buffers would take 16 KiB for as long as the stream lives.
                 Grpc::new(SmallCodec::default()).streaming(serve, request).await
             }
             Some(Method::RangeStream) if self.has_namespace() => {

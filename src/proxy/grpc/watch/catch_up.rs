@@ -9,11 +9,12 @@ use tokio::time::timeout;
 
 use crate::proxy::grpc::budget::Room;
 
-/// The memory of a watch at a member, with its flow control window.
+/// The proxy's memory for one dedicated watch, including its flow control window.
 const WATCH_BYTES: u64 = 32 << 10;
 /// This many clients may catch up even if the connections leave no room.
 const GUARANTEED: usize = 64;
-/// After this time one more client begins, so that those who never catch up block nobody for good.
+/// The first client in the queue waits this long at most. Otherwise clients that never catch up
+/// would block the queue forever.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct CatchUps {
@@ -22,7 +23,7 @@ pub(super) struct CatchUps {
     running: Arc<()>,
 }
 
-/// Counts one client until it is dropped.
+/// A permit for one client to catch up. Dropping the permit releases it.
 pub(super) struct CatchUp {
     _running: Arc<()>,
     _guaranteed: Option<OwnedSemaphorePermit>,
@@ -36,7 +37,7 @@ impl Default for CatchUps {
 }
 
 impl CatchUps {
-    pub(super) async fn begin(&self, room: &Room) -> CatchUp {
+    pub(super) async fn acquire(&self, room: &Room) -> CatchUp {
         let _turn = self.queue.lock().await;
         let mut _guaranteed = None;
         if Arc::strong_count(&self.running) as u64 * WATCH_BYTES > room.spare_bytes() {
@@ -59,13 +60,14 @@ mod tests {
         let budget = Budget::new(Some(256 << 20));
         for (connections, clients, waits) in [(2000, 2000, 0), (6000, GUARANTEED + 3, 3)] {
             let _fleet = vec![budget.room.count_connection(); connections];
-            let (all, started) = (CatchUps::default(), Instant::now());
+            let all = CatchUps::default();
+            let started = Instant::now();
             let mut running = Vec::new();
             for _ in 0..clients {
-                running.push(all.begin(&budget.room).await);
+                running.push(all.acquire(&budget.room).await);
             }
             running.swap_remove(0);
-            all.begin(&budget.room).await;
+            all.acquire(&budget.room).await;
             assert_eq!(started.elapsed(), waits * WAIT_MAX);
         }
     }

@@ -58,8 +58,8 @@ impl DedicatedWatch {
         let progress = Arc::clone(progress);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            // A watch that is open has its memory already.
-            let turn = self.created.is_none().then(|| hub.catch_ups.begin(&hub.budget.room));
+            // A watch that is already open uses its memory anyway, so it does not wait.
+            let turn = self.created.is_none().then(|| hub.catch_ups.acquire(&hub.budget.room));
             let _catch_up = OptionFuture::from(turn).await;
             // Boxed, so that a watch needs little memory until its turn.
             let passing = Box::pin(self.pass_on(&hub, &target, &subscriber, &progress));

@@ -15,7 +15,7 @@ use crate::services::PREFIX_BYTES;
 
 /// Responses that are ready at the same time are sent together, in chunks of about this size.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The same while there is no room for unsent bytes. With its last response, such a chunk takes 4 KiB.
+/// The chunk size while the budget for unsent bytes is full. Such a chunk allocates 4 KiB at most.
 const SCARCE_CHUNK_BYTES: usize = 2 << 10;
 /// The protobuf tag of `WatchResponse.watch_id`: field number 2, with wire type 0 (varint).
 const WATCH_ID_TAG: u8 = 2 << 3;
