@@ -327,6 +327,27 @@ func runHistory(t *testing.T, g generator, release string) {
 	m.happen("way back", m.goBack)
 }
 
+// After a restore by etcdutl 3.7, only the database names the cluster version.
+func TestLearnerThatWasUpdatedAfterARestoreStaysALearner(t *testing.T) {
+	t.Parallel()
+	h := &history{generator: generator{rand.New(rand.NewSource(1))}, t: t, releases: map[*harness.Server]string{}, snapshotCount: 100_000}
+	h.Cluster = harness.PrepareCluster(t, 1)
+	s := h.Members[0]
+	h.use(s, "3.7")
+	h.StartAll(t)
+	h.waitForVersion("3.7")
+	h.restore()
+	h.updateLearner()
+	(&mixed{history: h}).swap(s)
+
+	list, err := s.SingleClient(t).MemberList(harness.Context(t, patience))
+	harness.Fatal(t, err)
+	harness.Equal(t, "members", len(list.Members), 2)
+	for _, member := range list.Members {
+		harness.Equal(t, "the learner flag", member.IsLearner, member.ID == h.learner)
+	}
+}
+
 func TestGeneratedHistoryKeepsAllMembersEqual(t *testing.T) {
 	t.Parallel()
 	for _, release := range slices.Concat(harness.MixedVersions, harness.OlderReleases()) {

@@ -164,6 +164,16 @@ impl V2Store {
         Ok(())
     }
 
+    /// Takes the cluster version of the `database` if this store has none. After a restore by
+    /// etcdutl 3.7, neither the `.snap` file nor the log names the version.
+    pub(super) fn adopt_missing_version(&mut self, database: &ClusterState) {
+        if let Some(version) = &database.version
+            && self.cluster.minor_version().is_none()
+        {
+            self.set_version(version);
+        }
+    }
+
     /// Sets the cluster version, and the matching [`PeerRules`]. These rules make castd apply the
     /// following entries in the same way as etcd of that version did.
     fn set_version(&mut self, version: &str) {

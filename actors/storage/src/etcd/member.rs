@@ -147,6 +147,7 @@ pub fn read_member(
     })?;
     meta.cluster_id = log.cluster_id;
     meta.member_id = log.member_id;
+    v2_store.adopt_missing_version(&meta.cluster);
     for entry in &mut log.entries {
         let at = LogIndex::new(entry.index);
         let is_applied = at <= index;
