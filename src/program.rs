@@ -16,11 +16,7 @@ const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 pub fn run() -> ExitCode {
     // As process 1 of a container, the program would otherwise ignore SIGINT and SIGTERM.
     castd_common::signals::end_process_one_on_signals();
-    // Disable transparent huge pages. With them, even a partially received request occupies 2 MiB,
-    // and the event loop is blocked while the kernel zeroes those pages. The call fails on old
-    // kernels, which is ignored.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    node::disable_huge_pages();
     let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
     match args.next().as_deref() {
         Some("health") => return health(args.next().as_deref().unwrap_or(DEFAULT_URL)),

@@ -77,5 +77,5 @@ pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
 pub use process::{StopReason, run};
 #[cfg_attr(not(all_docs), doc(hidden))]
 pub use purge::PurgeSchedule;
-pub(crate) use purge::{purge_memory, release_memory_across_threads};
+pub(crate) use purge::{disable_huge_pages, purge_memory, release_memory_across_threads};
 pub use tls::TlsError;

@@ -15,6 +15,14 @@ unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
 }
 
+/// Disables transparent huge pages. With them, even a partially received request occupies 2 MiB,
+/// and the event loop is blocked while the kernel zeroes those pages. The call fails on old
+/// kernels, which is ignored.
+pub(crate) fn disable_huge_pages() {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
+
 /// Lets the allocator release memory that one thread has allocated and another has freed, even if
 /// the first thread then stays idle. Otherwise an idle proxy would keep the memory of a fleet that
 /// has left, and would take that memory for used.

@@ -9,10 +9,17 @@ use castd_common::cli::{self, Failure, Format};
 use castd_ctl::OfflineCommand;
 
 use super::utl::{self, StoppedMember};
+use crate::node::{disable_huge_pages, purge_memory};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    castd_ctl::run(args.into_iter().collect(), run_offline)
+    castd_ctl::run(args.into_iter().collect(), run_offline, prepare_archiver)
+}
+
+/// The archiver runs for months, so it returns freed memory as a member does.
+fn prepare_archiver() {
+    disable_huge_pages();
+    tokio::spawn(purge_memory());
 }
 
 /// Runs a command that works on local files instead of contacting a member.

@@ -78,8 +78,8 @@ pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Runs the command line.
-pub fn run(args: Vec<OsString>, run_offline: RunOffline) -> ExitCode {
+/// Runs the command line. `prepare_archiver` is called inside the runtime, before `archive run`.
+pub fn run(args: Vec<OsString>, run_offline: RunOffline, prepare_archiver: fn()) -> ExitCode {
     let parsed = cli::parse("castctl", args);
     // Also after an error: most commands and flags of the v2 API are unknown here.
     let is_backup = matches!(parsed, Ok(Cli { command: Some(Command::Backup(_)), .. }));
@@ -98,7 +98,7 @@ pub fn run(args: Vec<OsString>, run_offline: RunOffline) -> ExitCode {
     cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
         let global = cli.global.clone();
         let is_silent = diagnose::hides_symptoms(&cli);
-        let result = runtime.block_on(execute(cli, run_offline));
+        let result = runtime.block_on(execute(cli, run_offline, prepare_archiver));
         let result = result
             .map_err(|failure| runtime.block_on(diagnose::with_cause(failure, global, is_silent)));
         // Do not wait for a thread that reads standard input.
@@ -107,7 +107,7 @@ pub fn run(args: Vec<OsString>, run_offline: RunOffline) -> ExitCode {
     }))
 }
 
-async fn execute(cli: Cli, run_offline: RunOffline) -> Result<(), Failure> {
+async fn execute(cli: Cli, run_offline: RunOffline, prepare_archiver: fn()) -> Result<(), Failure> {
     let global = &cli.global;
     if global.debug {
         let log = LogConfig { level: Level::Debug, ..LogConfig::early() };
@@ -157,7 +157,12 @@ async fn execute(cli: Cli, run_offline: RunOffline) -> Result<(), Failure> {
         Command::Role { command } => users::role(global, command).await,
         Command::Check { command } => check::run(global, command).await,
         Command::Top(options) => top::run(global, &options).await,
-        Command::Undo(command) => undo::run(global, command).await,
+        Command::Undo(command) => {
+            if command.is_archiver() {
+                prepare_archiver();
+            }
+            undo::run(global, command).await
+        }
         Command::Version => cli::print_version("ctl"),
         Command::Completion { shell } => cli::print_completion(shell, Cli::command(), "castctl"),
         Command::Options => {

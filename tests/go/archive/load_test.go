@@ -97,6 +97,21 @@ func TestRestoresEqualTheSourceAfterKills(t *testing.T) {
 	}
 }
 
+func TestArchiverReturnsTheMemoryOfABurst(t *testing.T) {
+	f := single(t, "castd")
+	a := f.startArchiver("")
+	memory := func() int64 { return harness.UsageOf(t, a.shell.Started.Pid).MemoryBytes }
+	before := memory()
+	f.fill("/burst/", 400, 100_000, 10)
+	f.waitUntilArchived()
+	harness.Eventually(t, 20*time.Second, "the archiver's memory shrinks", func() error {
+		if after := memory(); after > before+4<<20 {
+			return fmt.Errorf("it grew from %d to %d bytes", before, after)
+		}
+		return nil
+	})
+}
+
 func TestChainContinuesThroughAMoveToCastdAndBack(t *testing.T) {
 	f := single(t, "3.7")
 	f.startArchiver("--base-interval 1s")

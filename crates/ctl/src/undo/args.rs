@@ -27,6 +27,12 @@ pub(crate) enum Undo {
     Undelete(Undelete),
 }
 
+impl Undo {
+    pub(crate) fn is_archiver(&self) -> bool {
+        matches!(self, Self::Archive { command: ArchiveCommand::Run(_) })
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ArchiveCommand {
     /// Archive the cluster until stopped. URL is file:///DIRECTORY or s3://BUCKET/PREFIX.
