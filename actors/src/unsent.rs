@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
-/// A smaller buffer is little beside the memory of its stream, and need not count.
+/// The budget ignores smaller buffers, because they add little to the memory of their gRPC stream.
 pub const COUNTED_BYTES_MIN: usize = 1 << 10;
 
 /// The budget for unsent responses. All clones share it.
@@ -42,7 +42,7 @@ impl UnsentBytes {
         Bytes::from_owner(Counted { buffer, size_bytes, total: Arc::clone(&self.total) })
     }
 
-    /// As [`Self::count`], for a buffer of at least [`COUNTED_BYTES_MIN`].
+    /// Counts `buffer` until it is dropped, unless it is smaller than [`COUNTED_BYTES_MIN`].
     pub fn hold(&self, buffer: Bytes) -> Bytes {
         if buffer.len() < COUNTED_BYTES_MIN { buffer } else { self.count(buffer.len(), buffer) }
     }

@@ -71,7 +71,8 @@ impl Room {
         self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
     }
 
-    /// The room minus a third of the memory limit, which the program and the pools need.
+    /// The memory that is left for dedicated watches: the memory limit, minus the connections, and
+    /// minus a third that is reserved for the program itself and for responses.
     pub(super) fn spare_bytes(&self) -> u64 {
         self.bytes().saturating_sub(self.memory_bytes / 3)
     }

@@ -1,5 +1,5 @@
-//! Limits how many clients catch up at once. Each needs a watch of its own, and a whole fleet can
-//! fall behind at the same moment.
+//! Limits how many clients catch up at once. For each client that is behind, the proxy opens a
+//! dedicated watch at a member. Thousands of these watches at once would fill the proxy's memory.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -58,10 +58,10 @@ impl DedicatedWatch {
         let progress = Arc::clone(progress);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            // A watch that is already open uses its memory anyway, so it does not wait.
+            // A watch that is already open has allocated its memory, so it needs no permit.
             let turn = self.created.is_none().then(|| hub.catch_ups.acquire(&hub.budget.room));
             let _catch_up = OptionFuture::from(turn).await;
-            // Boxed, so that a watch needs little memory until its turn.
+            // Boxed, so that this large future is allocated only after the wait for the permit.
             let passing = Box::pin(self.pass_on(&hub, &target, &subscriber, &progress));
             if let Err(status) = passing.await {
                 subscriber.fail(status);
