@@ -22,7 +22,8 @@ func startWithFullPipe(t *testing.T) (*harness.Server, *os.File) {
 	t.Cleanup(func() { pipe.Close() })
 	s := harness.StartAlone(t, "--log-outputs=stderr,"+path)
 	client, ctx := s.SingleClient(t), harness.Context(t, 5*time.Minute)
-	for n := range 110 {
+	// Of more than 100 equal messages in a second, the log leaves out most.
+	for n := range 90 {
 		_, err := client.RoleAdd(ctx, fmt.Sprint(strings.Repeat("r", 30_000), n))
 		harness.Fatal(t, err)
 		s.WaitForLog(t, fmt.Sprintf(`rrr%d"`, n))
