@@ -12,7 +12,6 @@ use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use prost::Message;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::{self, spawn_local};
-use tonic::Code;
 
 use super::endpoint::Login;
 use super::link::Link;
@@ -190,8 +189,7 @@ impl Connection {
         let mut latest = self.login.lock().await;
         if latest.is_none() || *latest == expired {
             *latest = match self.authenticate().await {
-                // Authentication is not enabled.
-                Err(error) if error.has_code(Code::FailedPrecondition) => None,
+                Err(error) if error.is_auth_disabled() => None,
                 token => Some(token?),
             };
         }

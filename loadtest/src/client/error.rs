@@ -92,6 +92,10 @@ impl CallError {
         self.is_connection_lost() || *self == Self::Timeout || self.has_code(Code::Unavailable)
     }
 
+    pub(super) fn is_auth_disabled(&self) -> bool {
+        matches!(self, Self::Status { message, .. } if message.ends_with("authentication is not enabled"))
+    }
+
     pub(crate) fn is_from_learner(&self) -> bool {
         matches!(self, Self::Status { message, .. } if message.ends_with("not supported for learner"))
     }

@@ -205,6 +205,19 @@ func TestCheckLogsInBeforeTheWindow(t *testing.T) {
 	harness.Equal(t, "logins", logins.Load(), 1)
 }
 
+func TestLoginThatALearnerRefusesIsReported(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 1)
+	voter, learner := c.Members[0], c.Join(t)
+	_, err := voter.Client(t).MemberAddAsLearner(harness.Context(t, patience), []string{learner.PeerURL()})
+	harness.Fatal(t, err)
+	restrict(t, voter)
+	learner.Launch(t)
+	learner.WaitForLog(t, "ready to serve client requests")
+	const get = "get --serializable --total 1 --user tester:secret --endpoints"
+	contains(t, start(t, nil, get, learner.URL()).exit(2), "not supported for learner")
+}
+
 func TestLateWritesOfAStalledMemberCanBeCleaned(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, 3)
