@@ -51,6 +51,9 @@ struct TestChannels {
     awaited: BTreeSet<StreamId>,
     chunks: Vec<(StreamId, Chunk)>,
     received: Vec<(StreamId, WatchResponse)>,
+    /// A stream ends with an error when the view of its deferred events has expired. Its client sees
+    /// only this many entries of `received`.
+    ended_at: HashMap<StreamId, usize>,
     /// Streams whose requests were answered, in order.
     answered: Vec<StreamId>,
     /// Store reads that the hub has handed off because they need the disk, and that have not run
@@ -69,8 +72,13 @@ impl Outbox for TestChannels {
         let responses = chunk.decode().expect("a chunk has whole responses");
         assert_eq!(responses.len(), chunk.responses as usize);
         self.received.extend(responses.into_iter().map(|response| (stream, response)));
-        let deferred = chunk.deferred.as_deref().map(read_deferred).unwrap_or_default();
-        self.received.extend(deferred.into_iter().map(|response| (stream, response)));
+        if let Some(deferred) = &chunk.deferred {
+            if let Some(responses) = read_deferred(deferred) {
+                self.received.extend(responses.into_iter().map(|response| (stream, response)));
+            } else {
+                self.ended_at.entry(stream).or_insert(self.received.len());
+            }
+        }
         self.chunks.push((stream, chunk));
     }
 
@@ -138,13 +146,13 @@ fn read_from_disk(read: &StoreRead) -> StoreEvents {
     read.run(MayWait::on_this_thread()).unwrap()
 }
 
-/// The responses that the stream's task would read from the store.
-fn read_deferred(deferred: &DeferredEvents) -> Vec<WatchResponse> {
+/// The responses that the stream's task would read from the store; `None` if the view has expired.
+fn read_deferred(deferred: &DeferredEvents) -> Option<Vec<WatchResponse>> {
     let DeferredEvents { header, watch_id, ref filter, ref view, fragment_bytes } = *deferred;
     let unsent = UnsentBytes::new(u64::MAX);
     let EventFilter { revision, no_put, no_delete, prev_kv, .. } = *filter;
     let found = read_from_disk(&StoreRead {
-        view: view.get().unwrap(),
+        view: view.get()?,
         slot: view.clone(),
         unsent: unsent.clone(),
         range: filter.range.clone(),
@@ -156,7 +164,7 @@ fn read_deferred(deferred: &DeferredEvents) -> Vec<WatchResponse> {
     let mut chunk = ChunkBuilder::default();
     let layout = Layout { header, is_merged: false, fragment_bytes };
     chunk.push_events(&mut EncodedHeader::new(&header), watch_id, &found.events, &layout);
-    chunk.build(&unsent).decode().unwrap()
+    Some(chunk.build(&unsent).decode().unwrap())
 }
 
 impl World {
@@ -339,9 +347,7 @@ impl World {
 
     /// The compact revision with which a watcher was canceled.
     fn canceled_at(&self, stream: StreamId, id: i64) -> Option<i64> {
-        let mut of_watcher =
-            self.channels.received.iter().filter(|(s, r)| *s == stream && r.watch_id == id);
-        of_watcher.find(|(_, r)| r.canceled).map(|(_, r)| r.compact_revision)
+        self.responses(stream).find(|r| r.watch_id == id && r.canceled).map(|r| r.compact_revision)
     }
 
     /// Creates a watcher; returns the response.
@@ -379,11 +385,9 @@ impl World {
     }
 
     fn responses(&self, stream: StreamId) -> impl DoubleEndedIterator<Item = &WatchResponse> {
-        self.channels
-            .received
-            .iter()
-            .filter(move |(to, _)| *to == stream)
-            .map(|(_, response)| response)
+        let TestChannels { received, ended_at, .. } = &self.channels;
+        let seen = &received[..ended_at.get(&stream).copied().unwrap_or(received.len())];
+        seen.iter().filter(move |(to, _)| *to == stream).map(|(_, response)| response)
     }
 
     /// The revision in the last response to a progress request.
@@ -605,9 +609,12 @@ impl World {
         for (id, seen) in seen {
             let Some(watch) = watches.get(&(stream, id)) else { continue };
             let wanted = self.history.iter().filter(|record| watch.wants(record));
-            let wanted: Vec<(i64, Bytes, bool)> = wanted
+            let mut wanted: Vec<(i64, Bytes, bool)> = wanted
                 .map(|record| (record.revision.main, record.key.clone(), record.is_tombstone()))
                 .collect();
+            if self.channels.ended_at.contains_key(&stream) {
+                wanted.truncate(seen.len());
+            }
             assert_eq!(seen, wanted, "{id} {watch:?}");
         }
     }

@@ -54,6 +54,25 @@ fn view_of_deferred_events_is_kept_until_they_are_read_or_too_old() {
 }
 
 #[test]
+fn stream_ends_without_a_gap_only_if_its_deferred_events_have_expired() {
+    for (seconds, expected) in [(60, [5, 5]), (61, [1, 0])] {
+        let mut world = World::new();
+        world.hub.open(0, 1);
+        let ids = [(); 2].map(|()| world.watch(1, &request("k", "", 0)).watch_id);
+        for _ in 0..5 {
+            world.put_value("k", 20_000);
+        }
+        world.set_budget_full(true);
+        world.room(1, 1);
+        world.compact(6);
+        world.tick(seconds);
+        world.drain(1);
+        assert_eq!(ids.map(|id| world.events(1, id).len()), expected);
+        assert_eq!(world.channels.ended_at.contains_key(&1), seconds > 60);
+    }
+}
+
+#[test]
 fn chunks_are_small_while_the_budget_is_full() {
     let mut world = World::with(default_settings());
     world.hub.open(0, 1);
