@@ -158,7 +158,6 @@ fn lane_after(past: &[([Path; 5], u32, Option<Ending>)]) -> Lane {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        rng_seed: prop::test_runner::RngSeed::Fixed(1),
         failure_persistence: None,
         ..ProptestConfig::with_cases(500)
     })]
