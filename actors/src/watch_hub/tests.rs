@@ -51,8 +51,8 @@ struct TestChannels {
     awaited: BTreeSet<StreamId>,
     chunks: Vec<(StreamId, Chunk)>,
     received: Vec<(StreamId, WatchResponse)>,
-    /// A stream ends with an error when the view of its deferred events has expired. Its client sees
-    /// only this many entries of `received`.
+    /// For each stream that has ended with an error, the length of `received` at that moment. The
+    /// client never sees later responses. A stream ends when [`read_deferred_events`] fails.
     ended_at: HashMap<StreamId, usize>,
     /// Streams whose requests were answered, in order.
     answered: Vec<StreamId>,
@@ -73,7 +73,7 @@ impl Outbox for TestChannels {
         assert_eq!(responses.len(), chunk.responses as usize);
         self.received.extend(responses.into_iter().map(|response| (stream, response)));
         if let Some(deferred) = &chunk.deferred {
-            if let Some(responses) = read_deferred(deferred) {
+            if let Some(responses) = read_deferred_events(deferred) {
                 self.received.extend(responses.into_iter().map(|response| (stream, response)));
             } else {
                 self.ended_at.entry(stream).or_insert(self.received.len());
@@ -146,8 +146,9 @@ fn read_from_disk(read: &StoreRead) -> StoreEvents {
     read.run(MayWait::on_this_thread()).unwrap()
 }
 
-/// The responses that the stream's task would read from the store; `None` if the view has expired.
-fn read_deferred(deferred: &DeferredEvents) -> Option<Vec<WatchResponse>> {
+/// Reads events that were too large for the hub to encode, as the gRPC stream's task does. Returns
+/// `None` if the hub has dropped their snapshot of the store, some time after a compaction.
+fn read_deferred_events(deferred: &DeferredEvents) -> Option<Vec<WatchResponse>> {
     let DeferredEvents { header, watch_id, ref filter, ref view, fragment_bytes } = *deferred;
     let unsent = UnsentBytes::new(u64::MAX);
     let EventFilter { revision, no_put, no_delete, prev_kv, .. } = *filter;

@@ -2,15 +2,15 @@
 
 use super::*;
 
-/// A watcher of `k` whose stream has no room, and that is five large events behind.
-fn lagging_watcher() -> (World, i64) {
+/// `N` watchers of `k` that are five large events behind, on one stream that has no room.
+fn lagging_watchers<const N: usize>() -> (World, [i64; N]) {
     let mut world = World::new();
     world.hub.open(0, 1);
-    let id = world.watch(1, &request("k", "", 0)).watch_id;
+    let ids = std::array::from_fn(|_| world.watch(1, &request("k", "", 0)).watch_id);
     for _ in 0..5 {
         world.put_value("k", 20_000);
     }
-    (world, id)
+    (world, ids)
 }
 
 /// The revisions that a watcher was told without events.
@@ -27,7 +27,7 @@ fn notified(key: &str, start_revision: i64) -> WatchCreateRequest {
 #[test]
 fn synced_watcher_outlasts_a_compaction_for_a_minute() {
     for (seconds, expected) in [(60, None), (61, Some(6))] {
-        let (mut world, id) = lagging_watcher();
+        let (mut world, [id]) = lagging_watchers();
         world.compact(6);
         world.tick(seconds);
         world.drain(1);
@@ -40,7 +40,7 @@ fn synced_watcher_outlasts_a_compaction_for_a_minute() {
 
 #[test]
 fn view_of_deferred_events_is_kept_until_they_are_read_or_too_old() {
-    let (mut world, _) = lagging_watcher();
+    let (mut world, [_]) = lagging_watchers();
     world.set_budget_full(true);
     world.publish();
     world.drain(1);
@@ -54,14 +54,9 @@ fn view_of_deferred_events_is_kept_until_they_are_read_or_too_old() {
 }
 
 #[test]
-fn stream_ends_without_a_gap_only_if_its_deferred_events_have_expired() {
+fn stream_ends_when_large_event_waits_over_a_minute_after_compaction() {
     for (seconds, expected) in [(60, [5, 5]), (61, [1, 0])] {
-        let mut world = World::new();
-        world.hub.open(0, 1);
-        let ids = [(); 2].map(|()| world.watch(1, &request("k", "", 0)).watch_id);
-        for _ in 0..5 {
-            world.put_value("k", 20_000);
-        }
+        let (mut world, ids) = lagging_watchers::<2>();
         world.set_budget_full(true);
         world.room(1, 1);
         world.compact(6);
@@ -91,7 +86,7 @@ fn chunks_are_small_while_the_budget_is_full() {
 
 #[test]
 fn events_count_as_unsent_until_their_chunks_are_dropped() {
-    let (mut world, _) = lagging_watcher();
+    let (mut world, [_]) = lagging_watchers();
     let _ballast = world.hub.unsent.count(UNSENT_BYTES - 90_000, []);
     world.publish();
     world.drain(1);
