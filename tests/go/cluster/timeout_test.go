@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"net/http"
 	"testing"
 	"time"
 
@@ -59,6 +60,42 @@ func startPut(ctx context.Context, stub pb.KVClient) <-chan error {
 	})
 }
 
+// startForwardedPut returns when the follower has sent the put to the leader. Until then,
+// the put would wait out a fault, and succeed.
+func startForwardedPut(ctx context.Context, t testing.TB, stub pb.KVClient, follower *harness.Server, leaderID uint64) <-chan error {
+	t.Helper()
+	// Far larger than the responses to heartbeats, which the metric counts too.
+	value := make([]byte, 16<<10)
+	sent := fmt.Sprintf(`etcd_network_peer_sent_bytes_total{To="%x"}`, leaderID)
+	before := follower.Metric(t, sent)
+	done := startCall(func() error {
+		_, err := stub.Put(ctx, &pb.PutRequest{Key: []byte("lost?"), Value: value})
+		return err
+	})
+	waitForMetric(t, follower, sent, before+float64(len(value)))
+	return done
+}
+
+// startReceivedGet returns when the member has begun to serve the get.
+func startReceivedGet(ctx context.Context, t testing.TB, stub pb.KVClient, s *harness.Server) <-chan error {
+	t.Helper()
+	const started = `grpc_server_started_total{grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"}`
+	before := s.Metric(t, started)
+	done := startGet(ctx, stub)
+	waitForMetric(t, s, started, before+1)
+	return done
+}
+
+func waitForMetric(t testing.TB, s *harness.Server, sample string, least float64) {
+	t.Helper()
+	harness.Eventually(t, 10*time.Second, sample+" of "+s.Name, func() error {
+		if got := s.Metric(t, sample); got < least {
+			return fmt.Errorf("it is %v, want at least %v", got, least)
+		}
+		return nil
+	})
+}
+
 func startGet(ctx context.Context, stub pb.KVClient) <-chan error {
 	return startCall(func() error {
 		_, err := stub.Range(ctx, &pb.RangeRequest{Key: []byte("k")})
@@ -82,8 +119,8 @@ func TestTimeoutOnLeaderWithoutQuorum(t *testing.T) {
 }
 
 // Puts wait for a leader until the request timeout, however many there are.
+// This runs alone, because its goroutines can delay those of other tests by seconds.
 func TestManyPutsWithoutLeaderAreNotRefused(t *testing.T) {
-	t.Parallel()
 	const puts = 8000
 	c, ctx := startThree(t)
 	left := c.Followers(t)[0]
@@ -128,13 +165,14 @@ func runWithFailedLeader(t *testing.T) bool {
 	for i, s := range followers {
 		stubs[i] = connectedKV(ctx, t, s)
 	}
+	leaderID := leader.ID(t)
 	leader.Pause(t) // it reads no requests, but is still the leader
 	began := time.Now()
 	writes, reads := make([]<-chan error, len(followers)), make([]<-chan error, len(followers))
-	for i, stub := range stubs {
-		writes[i], reads[i] = startPut(ctx, stub), startGet(ctx, stub)
+	for i, s := range followers {
+		reads[i] = startReceivedGet(ctx, t, stubs[i], s)
+		writes[i] = startForwardedPut(ctx, t, stubs[i], s, leaderID)
 	}
-	time.Sleep(election / 10) // until the requests have reached its socket
 	leader.Kill(t)
 	next := c.Leader(t)
 	if took := time.Since(began); took > 2*election {
@@ -163,16 +201,18 @@ func TestTimeoutAfterLostConnection(t *testing.T) {
 	c, proxies, ctx := startBehindProxies(t, "--pre-vote=false", fmt.Sprintf("--election-timeout=%d", election.Milliseconds()))
 	leader, follower := c.Leader(t), c.Followers(t)[0]
 	stub := connectedKV(ctx, t, follower)
+	leaderID, followerID := leader.ID(t), follower.ID(t)
 
 	for _, p := range proxies {
 		p.Stall()
 	}
-	write := startPut(ctx, stub)
-	time.Sleep(election / 10) // until the request has reached a proxy
+	write := startForwardedPut(ctx, t, stub, follower, leaderID)
 	for _, p := range proxies {
 		p.Block()
 	}
-	time.Sleep(election / 5) // long enough to be detected, too short for an election
+	follower.WaitForPage(t, "/metrics", http.StatusOK, fmt.Sprintf(`etcd_network_active_peers{Local="%x",Remote="%x"} 0`, followerID, leaderID))
+	// castd dates requests and connections in ticks. The outage lasts several, and is too short for an election.
+	time.Sleep(election / 5)
 	for _, p := range proxies {
 		p.Resume()
 	}
