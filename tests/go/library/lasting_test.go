@@ -13,6 +13,10 @@ func TestQuietWatchesSurviveACompactionAndARollingRestart(t *testing.T) {
 			n := harness.StartNetwork(t, binary, 3, 1)
 			env := []string{"ENDPOINTS=" + startFront(t, n.Cluster), "DIRECT=" + harness.URLs(n.Members...)}
 			drive(t, "quiet", env, func(string) string {
+				if !n.Members[0].IsCastd() {
+					// etcd reports no progress after a compaction. The cache asks once a minute, and does not show when.
+					time.Sleep(70 * time.Second)
+				}
 				for _, s := range n.Members {
 					s.Stop(t)
 					s.Restart(t)
