@@ -53,25 +53,22 @@ func connectedKV(ctx context.Context, t testing.TB, s *harness.Server) pb.KVClie
 	return stub
 }
 
-func startPut(ctx context.Context, stub pb.KVClient) <-chan error {
+func startPut(ctx context.Context, stub pb.KVClient, value []byte) <-chan error {
 	return startCall(func() error {
-		_, err := stub.Put(ctx, &pb.PutRequest{Key: []byte("lost?"), Value: []byte("v")})
+		_, err := stub.Put(ctx, &pb.PutRequest{Key: []byte("lost?"), Value: value})
 		return err
 	})
 }
 
-// startForwardedPut returns when the follower has sent the put to the leader. Until then,
-// the put would wait out a fault, and succeed.
+// startForwardedPut returns when the follower has sent the put to the leader. A put that is
+// not yet sent when the leader or the connection fails is sent afterwards, and succeeds.
 func startForwardedPut(ctx context.Context, t testing.TB, stub pb.KVClient, follower *harness.Server, leaderID uint64) <-chan error {
 	t.Helper()
 	// Far larger than the responses to heartbeats, which the metric counts too.
 	value := make([]byte, 16<<10)
 	sent := fmt.Sprintf(`etcd_network_peer_sent_bytes_total{To="%x"}`, leaderID)
 	before := follower.Metric(t, sent)
-	done := startCall(func() error {
-		_, err := stub.Put(ctx, &pb.PutRequest{Key: []byte("lost?"), Value: value})
-		return err
-	})
+	done := startPut(ctx, stub, value)
 	waitForMetric(t, follower, sent, before+float64(len(value)))
 	return done
 }
@@ -113,7 +110,7 @@ func TestTimeoutOnLeaderWithoutQuorum(t *testing.T) {
 	for _, s := range c.Followers(t) {
 		s.Kill(t)
 	}
-	write, read := startPut(ctx, stub), startGet(ctx, stub)
+	write, read := startPut(ctx, stub, []byte("v")), startGet(ctx, stub)
 	wantOutcome(t, "put", <-write, timedOut)
 	wantOutcome(t, "range", <-read, timedOut)
 }
@@ -132,7 +129,7 @@ func TestManyPutsWithoutLeaderAreNotRefused(t *testing.T) {
 	}
 	outcomes := make([]<-chan error, puts)
 	for i := range outcomes {
-		outcomes[i] = startPut(ctx, stub)
+		outcomes[i] = startPut(ctx, stub, []byte("v"))
 	}
 	refused := 0
 	for _, outcome := range outcomes {
@@ -211,7 +208,8 @@ func TestTimeoutAfterLostConnection(t *testing.T) {
 		p.Block()
 	}
 	follower.WaitForPage(t, "/metrics", http.StatusOK, fmt.Sprintf(`etcd_network_active_peers{Local="%x",Remote="%x"} 0`, followerID, leaderID))
-	// castd dates requests and connections in ticks. The outage lasts several, and is too short for an election.
+	// castd blames the connection only if it returns in a later Raft tick than the put.
+	// This outage lasts several ticks, and is too short for an election.
 	time.Sleep(election / 5)
 	for _, p := range proxies {
 		p.Resume()

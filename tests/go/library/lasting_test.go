@@ -14,7 +14,8 @@ func TestQuietWatchesSurviveACompactionAndARollingRestart(t *testing.T) {
 			env := []string{"ENDPOINTS=" + startFront(t, n.Cluster), "DIRECT=" + harness.URLs(n.Members...)}
 			drive(t, "quiet", env, func(string) string {
 				if !n.Members[0].IsCastd() {
-					// etcd reports no progress after a compaction. The cache asks once a minute, and does not show when.
+					// Unlike castd, etcd sends no progress notification after a compaction. The client's cache
+					// requests progress once a minute, and its API does not tell when the answer has come.
 					time.Sleep(70 * time.Second)
 				}
 				for _, s := range n.Members {
