@@ -9,7 +9,7 @@ use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRe
 use futures::future::join_all;
 
 use super::holders::Holders;
-use super::keep_alives::{Action, Effects, KeepAliveQueue, Role};
+use super::keep_alives::{Action, Arrival, Effects, KeepAliveQueue, Role};
 use super::replies::{FollowerBatches, KeepAliveReply, Receiver};
 use super::{LeaseCore, LeaseMessage, LeaseMetrics};
 use crate::framework::{
@@ -195,7 +195,6 @@ impl LeaseManager {
                 Err(Error::LeaseNotFound) => {}
                 Err(_) => {
                     self.core.revoke_failed(*id);
-                    self.keep_alives.revocation_failed();
                     has_failures = true;
                 }
             }
@@ -380,19 +379,26 @@ impl LeaseManager {
             LeaseMessage::Count(reply) => {
                 let _ = reply.send(self.holders.counts());
             }
-            LeaseMessage::KeepAlive { id, permit, reply } => {
-                let from_peer = false;
+            LeaseMessage::KeepAlive { id, may_be_revoked, permit, reply } => {
+                let arrival = Arrival { is_from_peer: false, may_be_revoked };
                 let reply = (Receiver::Client(reply), Some(permit));
-                self.keep_alives.add(id, from_peer, reply, now_ms);
+                self.keep_alives.add(id, arrival, reply, now_ms);
             }
-            LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, mut permits, reply } => {
+            LeaseMessage::ForwardedKeepAlives {
+                ids,
+                unapplied_revocations,
+                accepts_partial,
+                mut permits,
+                reply,
+            } => {
                 let batch = self.follower_batches.add(ids.len(), accepts_partial, reply);
-                let from_peer = true;
                 for (index, id) in ids.into_iter().enumerate() {
+                    let may_be_revoked = unapplied_revocations.contains(&id);
+                    let arrival = Arrival { is_from_peer: true, may_be_revoked };
                     // Each keep-alive takes one of the batch's permits.
                     let permit = permits.split(1);
                     let reply = (Receiver::Follower { batch, index }, permit);
-                    self.keep_alives.add(id, from_peer, reply, now_ms);
+                    self.keep_alives.add(id, arrival, reply, now_ms);
                 }
             }
             LeaseMessage::TimeToLive { id, reply } => {

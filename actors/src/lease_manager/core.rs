@@ -465,7 +465,8 @@ impl LeaseCore {
         self.batch_limit = (2 * self.batch_limit).min(limit);
     }
 
-    /// Records that a revocation has failed. The lease stays expired, so it is revoked again.
+    /// Records that a revocation has failed, and cannot take effect while this member leads in its
+    /// term. The lease stays expired, so it is revoked again.
     pub fn revoke_failed(&mut self, id: i64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         if !lease.is_revoking {

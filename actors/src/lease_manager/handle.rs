@@ -85,7 +85,9 @@ impl LeaseHandle<'_> {
         self.view.get().leased_keys().check_write_access(id, access)?;
         let permit = self.keep_alive_permits(1).await?;
         let (reply, receiver) = oneshot::channel();
-        self.lease_manager.send(LeaseMessage::KeepAlive { id, permit, reply }).await?;
+        let may_be_revoked = self.raft_status.get().unapplied_revocations.contains(&id);
+        let message = LeaseMessage::KeepAlive { id, may_be_revoked, permit, reply };
+        self.lease_manager.send(message).await?;
         // A dropped reply channel means that LeaseManager has stopped.
         Ok(receiver.map(|received| received.unwrap_or(Err(Error::Stopped))))
     }
@@ -117,8 +119,14 @@ impl LeaseHandle<'_> {
             return Ok(Vec::new());
         }
         let permits = self.keep_alive_permits(ids.len()).await?;
-        let message =
-            |reply| LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, permits, reply };
+        let unapplied_revocations = Arc::clone(&self.raft_status.get().unapplied_revocations);
+        let message = |reply| LeaseMessage::ForwardedKeepAlives {
+            ids,
+            unapplied_revocations,
+            accepts_partial,
+            permits,
+            reply,
+        };
         self.lease_manager.ask(message).await?
     }
 

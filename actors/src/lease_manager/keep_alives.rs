@@ -13,7 +13,7 @@
 //! |---|---|
 //! | the lease is unknown | the lease's grant |
 //! | the leader has not applied the entries of earlier terms | revocations and checkpoints of the previous leader |
-//! | a revocation has just failed, so its outcome is unknown | that revocation |
+//! | the log has a revocation of the lease | that revocation, which a follower may have acknowledged already |
 //!
 //! On a slow network, a confirmation takes so long that it no longer covers new keep-alives when it
 //! arrives. The leader then requests confirmations in advance, for as long as keep-alives come in.
@@ -131,14 +131,22 @@ impl<R> Default for Effects<R> {
 /// the leader has not renewed this lease yet.
 pub const STILL_WAITING: i64 = -1;
 
+/// The circumstances in which a keep-alive has reached this member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Arrival {
+    /// Whether a peer forwarded the keep-alive. It is never forwarded a second time: if this member
+    /// is not the leader, the peer gets an error and retries.
+    pub is_from_peer: bool,
+    /// Whether this member's log had an unapplied revocation of the lease.
+    pub may_be_revoked: bool,
+}
+
 #[derive(Debug)]
 struct KeepAlive<R> {
     id: i64,
     reply: R,
     arrived_ms: u64,
-    /// Whether a peer forwarded the keep-alive. It is never forwarded a second time: if this member
-    /// is not the leader, the peer gets an error and retries.
-    from_peer: bool,
+    arrival: Arrival,
     /// Set to the leader's term once this member has applied all entries that were committed before
     /// the keep-alive arrived. If the lease is still unknown then, and the term is unchanged, the
     /// lease does not exist.
@@ -159,10 +167,8 @@ enum Request {
     /// keep-alives wait in [`KeepAliveQueue::unconfirmed`] instead, because several confirmations
     /// can be pending, and any of them may allow the answer.
     Confirmation { requested_ms: u64 },
-    /// Waits until a read index is confirmed and applied. `failed_revocations` counts the
-    /// revocations that had failed when the request was made. Once the read index is applied, this
-    /// member knows whether these revocations took effect.
-    AppliedLog { requested_ms: u64, failed_revocations: u64 },
+    /// Waits until a read index is confirmed and applied.
+    AppliedLog { requested_ms: u64 },
     /// Waits until the checkpoints of the leases are cleared in the raft log.
     ClearCheckpoints,
     /// Waits for the leader's answer, which has one TTL for each of `ids`. The ids are in ascending
@@ -194,12 +200,6 @@ pub struct KeepAliveQueue<R> {
     last_confirmation_batch_id: u64,
     /// When the last keep-alive arrived.
     last_arrived_ms: u64,
-    /// Number of lease revocations whose proposal has returned an error so far. Such a revocation
-    /// may still be committed and applied later.
-    failed_revocations: u64,
-    /// Number of `failed_revocations` whose real outcome is known by now, because this member has
-    /// since applied enough of the log.
-    settled_revocations: u64,
 }
 
 impl<R> KeepAliveQueue<R> {
@@ -216,16 +216,14 @@ impl<R> KeepAliveQueue<R> {
             confirmed_until_ms: 0,
             last_confirmation_batch_id: 0,
             last_arrived_ms: 0,
-            failed_revocations: 0,
-            settled_revocations: 0,
         }
     }
 
     /// Adds a keep-alive for the lease `id`. The queue has no size limit, so the caller must limit
     /// the number of pending keep-alives.
-    pub fn add(&mut self, id: i64, from_peer: bool, reply: R, now_ms: u64) {
+    pub fn add(&mut self, id: i64, arrival: Arrival, reply: R, now_ms: u64) {
         self.last_arrived_ms = now_ms;
-        self.ready.push(KeepAlive { id, reply, arrived_ms: now_ms, from_peer, applied_term: None });
+        self.ready.push(KeepAlive { id, reply, arrived_ms: now_ms, arrival, applied_term: None });
     }
 
     /// Whether the queue has no keep-alives and no pending requests. Until it is empty, the caller
@@ -249,12 +247,6 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Records that the proposal of a revocation has failed. The revocation may still be applied,
-    /// so the next keep-alives must wait until the committed entries are applied.
-    pub fn revocation_failed(&mut self) {
-        self.failed_revocations += 1;
-    }
-
     /// Handles the result of an [`Action::ConfirmLeadership`].
     pub fn leadership_confirmed(&mut self, batch_id: u64, is_confirmed: bool) {
         let Some(Batch { request, mut keep_alives }) = self.pending.remove(&batch_id) else {
@@ -268,11 +260,7 @@ impl<R> KeepAliveQueue<R> {
                     self.delayed.append(&mut self.unconfirmed);
                 }
             }
-            (Request::AppliedLog { requested_ms, failed_revocations }, Role::Leader(term))
-                if is_confirmed =>
-            {
-                // The log is applied, so the outcome of the earlier revocations is now known.
-                self.settled_revocations = self.settled_revocations.max(failed_revocations);
+            (Request::AppliedLog { requested_ms }, Role::Leader(term)) if is_confirmed => {
                 self.record_confirmation(requested_ms);
                 for keep_alive in &mut keep_alives {
                     keep_alive.applied_term = Some(term);
@@ -383,10 +371,6 @@ impl<R> KeepAliveQueue<R> {
         self.ready.append(&mut self.delayed);
         self.ready.append(&mut self.unconfirmed);
         self.confirmed_until_ms = 0;
-        // Failed revocations need no further waiting. If this member becomes the leader, it applies
-        // the entries of earlier terms before it renews any lease, and so learns whether these
-        // revocations took effect.
-        self.settled_revocations = self.failed_revocations;
     }
 
     /// Fails the keep-alives that have waited too long, and drops the requests that are obsolete.
@@ -425,7 +409,7 @@ impl<R> KeepAliveQueue<R> {
         let is_leader = matches!(self.role, Role::Leader(_) | Role::NewLeader);
         if !is_leader {
             // Keep-alives from peers are not forwarded a second time. The peers retry.
-            for forwarded in ready.extract_if(.., |keep_alive| keep_alive.from_peer) {
+            for forwarded in ready.extract_if(.., |keep_alive| keep_alive.arrival.is_from_peer) {
                 effects.answers.push((forwarded.reply, Err(Error::NotLeader)));
             }
         }
@@ -468,12 +452,11 @@ impl<R> KeepAliveQueue<R> {
             for_clearing: Vec::new(),
         };
         for keep_alive in ready {
-            // A revocation whose proposal returned an error may still take effect.
-            let has_unsettled_revocations = self.settled_revocations < self.failed_revocations;
-            // The grant of an unknown lease may be committed, but not applied yet.
-            let may_miss_grant =
-                !core.contains(keep_alive.id) && keep_alive.applied_term != Some(term);
-            let must_apply_log_first = has_unsettled_revocations || may_miss_grant;
+            // The lease's revocation, or the grant of an unknown lease, may be committed but not
+            // applied yet.
+            let may_be_outdated =
+                keep_alive.arrival.may_be_revoked || !core.contains(keep_alive.id);
+            let must_apply_log_first = may_be_outdated && keep_alive.applied_term != Some(term);
             if must_apply_log_first && !skips_confirmation {
                 waiting.for_apply.push(keep_alive);
                 continue;
@@ -515,8 +498,7 @@ impl<R> KeepAliveQueue<R> {
             return;
         }
         if !for_apply.is_empty() {
-            let failed_revocations = self.failed_revocations;
-            let request = Request::AppliedLog { requested_ms: now_ms, failed_revocations };
+            let request = Request::AppliedLog { requested_ms: now_ms };
             let batch_id = self.add_pending(request, for_apply);
             effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: true });
         }

@@ -1,5 +1,6 @@
 //! Messages to LeaseManager.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -23,6 +24,9 @@ pub enum LeaseMessage {
     KeepAlive {
         /// The lease's id.
         id: i64,
+        /// Whether the lease is among raft's unapplied revocations. The sender must look that up:
+        /// if the revocation is applied by then, its [`Self::Changed`] is ahead of this message.
+        may_be_revoked: bool,
         /// Counts this keep-alive against the limit of pending keep-alives, until it is answered.
         permit: OwnedSemaphorePermit,
         /// Receives the answer.
@@ -33,6 +37,8 @@ pub enum LeaseMessage {
     ForwardedKeepAlives {
         /// The ids of the leases, at least one.
         ids: Vec<i64>,
+        /// The ids of the leases that may be revoked, as in [`Self::KeepAlive`].
+        unapplied_revocations: Arc<BTreeSet<i64>>,
         /// Whether the sender accepts an answer before all leases are renewed. In such an answer,
         /// each lease that is not renewed yet has [`STILL_WAITING`](super::STILL_WAITING) instead
         /// of a TTL.

@@ -22,6 +22,8 @@
 //!   renewed.
 //! - Revocations and checkpoints are valid only in the term in which they were proposed. A
 //!   former leader that was paused cannot revoke leases that its successor has renewed.
+//! - Once the leader has appended the revocation of an expired lease, that entry can commit at any
+//!   time in the term. So the leader never renews that lease again, however long the commit takes.
 //! - Time in which the member's process was paused does not count towards a TTL. Neither does time
 //!   in which the leader puts off its quorum check, because keep-alives may not reach that leader.
 //! - If a keep-alive reaches the leader's LeaseManager before the lease expires, the lease is not
@@ -47,7 +49,9 @@ pub use actor::{LEASES_PER_PAGE, LeaseEdges, LeaseManager, TICK};
 pub use core::{KeepAliveOutcome, LeaseCore, LeaseSettings};
 pub(crate) use handle::KEEP_ALIVES_MAX;
 pub use handle::{LeaseHandle, LeaseInfo};
-pub use keep_alives::{Action, Effects, KeepAliveQueue, KeepAliveSettings, Role, STILL_WAITING};
+pub use keep_alives::{
+    Action, Arrival, Effects, KeepAliveQueue, KeepAliveSettings, Role, STILL_WAITING,
+};
 pub use messages::{LeaseMessage, Remaining};
 pub use metrics::LeaseMetrics;
 pub use replies::{KeepAliveReply, Receiver};

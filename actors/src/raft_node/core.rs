@@ -846,7 +846,8 @@ impl<S> RaftCore<S> {
         };
         let timeout_error =
             |since| self.elections.timeout_error(&self.node.raft, &self.connected_since, since);
-        for Expired { reply, since, was_proposed } in self.proposals.expire(cutoff) {
+        let expired = self.proposals.expire(cutoff, &self.node.raft);
+        for Expired { reply, since, was_proposed } in expired {
             let error = if was_proposed { timeout_error(since) } else { Error::NeverProposed };
             reply.send(Err(error));
         }
@@ -858,7 +859,12 @@ impl<S> RaftCore<S> {
     /// Computes the current status, and adds it to `effects` if it has changed.
     fn update_status(&mut self, effects: &mut Effects<S>) {
         let leader = self.elections.presumed_leader(&self.node.raft);
+        // The next leader applies all entries of earlier terms before it renews a lease.
+        let is_leader = self.node.raft.state == StateRole::Leader;
+        let settled = if is_leader { self.applied } else { LogIndex::MAX };
+        self.proposals.revocations.forget_up_to(settled);
         let mut next = RaftStatus {
+            unapplied_revocations: self.proposals.revocations.leases(),
             slow_read_indexes: self.reads.slow,
             failed_read_indexes: self.reads.failed,
             refused_appends: self.flow_control.refused_appends,

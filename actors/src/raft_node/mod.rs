@@ -12,9 +12,9 @@
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
 //! `elections`, `failover`, `slow_disks`, `quarantine`, `proposals`, `read_index`, `snapshots`,
-//! `membership`, `removal` and `flow_control`. `campaign` decides whether this member may campaign.
-//! Only `internals` changes the fields of raft-rs. All of these count time in heartbeat intervals;
-//! see `tick`.
+//! `membership`, `removal`, `revocations` and `flow_control`. `campaign` decides whether this member
+//! may campaign. Only `internals` changes the fields of raft-rs. All of these count time in
+//! heartbeat intervals; see `tick`.
 
 mod acknowledgements;
 mod actor;
@@ -39,6 +39,7 @@ pub mod proposer;
 mod quarantine;
 mod read_index;
 mod removal;
+mod revocations;
 mod settings;
 mod slow_disks;
 mod snapshots;

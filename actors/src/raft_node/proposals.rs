@@ -24,6 +24,7 @@ use raft::{Raft, RawNode, StateRole};
 
 use super::flow_control::{MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX};
 use super::log_store::LogStore;
+use super::revocations::Revocations;
 use super::settings::RaftSettings;
 use super::tick::Tick;
 use super::typed::TypedRaft;
@@ -43,7 +44,8 @@ struct Pending {
     since: Tick,
     /// Whether this member knew a leader when the proposal was made.
     had_leader: bool,
-    /// If set, the proposal fails unless this member appends it as the leader of this term.
+    /// If set, the proposal fails unless this member appends it as the leader of this term. Once
+    /// appended, it can commit at any time, so it does not time out while this member leads.
     only_in_term: Option<Term>,
     stage: Stage,
 }
@@ -129,6 +131,7 @@ pub(super) struct Proposals {
     gone_term: Option<Term>,
     /// Whether writes are refused, because no later start would find them.
     pub(super) is_directory_lost: bool,
+    pub(super) revocations: Revocations,
 }
 
 impl Proposals {
@@ -145,6 +148,7 @@ impl Proposals {
             ended_term: Term::ZERO,
             gone_term: None,
             is_directory_lost: false,
+            revocations: Revocations::default(),
         }
     }
 
@@ -290,9 +294,13 @@ impl Proposals {
         if entries.is_empty() {
             return;
         }
+        if node.raft.state == StateRole::Leader {
+            self.revocations.record(&entries, node.raft.last_index());
+        }
         let message = proposal(node.raft.current_term(), entries);
         if let Err(error) = node.raft.step(message) {
-            // The proposals stay pending, so their clients get a timeout error later.
+            // This happens only to a single entry above the limit of `proposable_bytes`. Its
+            // proposal stays pending, so its client gets a timeout error later.
             tracing::warn!(%error, "raft dropped proposals");
         }
     }
@@ -488,8 +496,9 @@ impl Proposals {
     }
 
     /// Removes the proposals that were made at or before the tick `cutoff`. Forwarded proposals are
-    /// simply dropped. This member's own proposals are returned, oldest first.
-    pub(super) fn expire(&mut self, cutoff: Tick) -> Vec<Expired> {
+    /// simply dropped. This member's own proposals are returned, oldest first. For the exception,
+    /// see [`Pending::only_in_term`].
+    pub(super) fn expire(&mut self, cutoff: Tick, raft: &Raft<LogStore>) -> Vec<Expired> {
         for queue in [&mut self.queue, &mut self.queued_changes] {
             while let Some(first) = queue.pop_front_if(|first| first.since <= cutoff) {
                 if matches!(first.origin, Origin::Peer(_)) {
@@ -497,7 +506,11 @@ impl Proposals {
                 }
             }
         }
-        self.remove_pending(|pending| pending.since <= cutoff)
+        self.remove_pending(|pending| {
+            let may_commit_in_term = pending.stage == Stage::Logged
+                && pending.only_in_term.is_some_and(|term| leads_in(raft, term));
+            pending.since <= cutoff && !may_commit_in_term
+        })
     }
 
     /// The proposal's id, if this member proposed the entry.

@@ -126,6 +126,8 @@ impl Proposer {
     /// The proposal is exempt from the memory limit for pending requests, so that client requests
     /// cannot delay it. The caller must therefore limit the number of its own pending proposals.
     ///
+    /// After a failure, the proposal is never applied while this member leads in `term`.
+    ///
     /// # Errors
     /// [`Error::LeaderChanged`] if this member is no longer the leader of `term`, and the errors of
     /// [`Self::propose`].

@@ -1,5 +1,8 @@
 //! The state of raft that other actors and the metrics see.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use raft::{Raft, StateRole};
 
 use super::log_store::LogStore;
@@ -53,6 +56,8 @@ pub struct RaftStatus {
     pub is_left_behind: bool,
     /// Whether this member refuses writes, because it is the only voter and its directory is gone.
     pub is_directory_lost: bool,
+    /// On the leader, the ids of the leases whose revocation is in its log, but not applied yet.
+    pub unapplied_revocations: Arc<BTreeSet<i64>>,
 }
 
 impl Published<RaftStatus> {
@@ -94,7 +99,7 @@ impl RaftStatus {
             leader_changes: self.leader_changes + u64::from(has_new_leader),
             voters: members.voters().ids().len() as u64,
             learners: members.learners().len() as u64,
-            ..*self
+            ..self.clone()
         }
     }
 }

@@ -9,6 +9,7 @@ import (
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 )
@@ -91,6 +92,44 @@ func TestStallOfAllDisksKeepsLeaderWatchesRenewalsAndReads(t *testing.T) {
 	harness.Equal(t, "term", term(t, follower), before)
 	for _, watch := range watches {
 		harness.Equal(t, "events", len((<-watch).Events), 1)
+	}
+}
+
+func TestLeaseThatExpiresDuringAStallIsNeverRenewed(t *testing.T) {
+	t.Parallel()
+	s := start(t, 1).Members[0]
+	client := s.SingleClient(t)
+	kept := grant(t, s, 5)
+	expiring := grant(t, s, 3)
+	harness.SetFsyncTime(harness.Hung, s)
+	renewFor(t, s, kept, 5*time.Second+requestTimeout)
+	for range 2 {
+		if renewal, err := client.KeepAliveOnce(harness.Context(t, time.Second), expiring); err == nil {
+			t.Fatalf("the expired lease got a TTL of %d s", renewal.TTL)
+		}
+		renewFor(t, s, kept, time.Second)
+	}
+
+	harness.SetFsyncTime(0, s)
+	_, err := client.KeepAliveOnce(ctx(t), expiring)
+	harness.Equal(t, "error", err, error(rpctypes.ErrLeaseNotFound))
+	renewFor(t, s, kept, time.Second)
+}
+
+func TestSlowLeaderDoesNotRenewALeaseThatAFollowerHasRevoked(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	leader := c.Leader(t)
+	follower := c.Followers(t)[0]
+	harness.SetFsyncTime(300*time.Millisecond, leader)
+	for range 3 {
+		for _, s := range []*harness.Server{leader, follower} {
+			lease := grant(t, leader, 60)
+			_, err := follower.SingleClient(t).Revoke(ctx(t), lease)
+			harness.Fatal(t, err)
+			_, err = s.SingleClient(t).KeepAliveOnce(ctx(t), lease)
+			harness.Equal(t, "error at "+s.Name, err, error(rpctypes.ErrLeaseNotFound))
+		}
 	}
 }
 

@@ -252,7 +252,8 @@ impl Cluster {
         );
         for id in ids {
             let sent = SentKeepAlive { id: *id, sent_ms: self.now };
-            self.members[to].queue.add(*id, true, sent, self.now);
+            let arrival = Arrival { is_from_peer: true, ..Arrival::default() };
+            self.members[to].queue.add(*id, arrival, sent, self.now);
         }
         let mut ttls = BTreeMap::new();
         for _ in 0..8 {
@@ -315,7 +316,7 @@ impl Cluster {
                 let id = 1 + (lease as i64).rem_euclid(self.next_lease - 1);
                 self.update_role(at);
                 let sent = SentKeepAlive { id, sent_ms: self.now };
-                self.members[at].queue.add(id, false, sent, self.now);
+                self.members[at].queue.add(id, Arrival::default(), sent, self.now);
                 self.process_keep_alives(at);
             }
             Event::Elect(at) => {

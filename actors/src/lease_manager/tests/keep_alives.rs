@@ -50,7 +50,7 @@ impl Member {
     }
 
     fn send(&mut self, id: i64, reply: &'static str, now_ms: u64) -> (Answers, Vec<Action>) {
-        self.queue.add(id, false, reply, now_ms);
+        self.queue.add(id, Arrival::default(), reply, now_ms);
         self.process(now_ms)
     }
 
@@ -91,14 +91,18 @@ fn known_lease_is_renewed_while_unknown_leases_wait_for_the_log() {
 }
 
 #[test]
-fn keep_alive_after_failed_revocation_waits_for_a_later_read_index() {
+fn keep_alive_waits_for_the_log_only_if_its_lease_may_be_revoked() {
     let mut member = Member::new(LEADER);
-    assert_eq!(member.send(2, "unknown", 0), waits_for_log(1));
-    member.queue.revocation_failed();
-    assert_eq!(member.confirm(1, 1), waits_for_log(2), "it was requested before the failure");
-    assert_eq!(member.send(1, "known", 2), waits_for_log(3));
-    assert_eq!(member.confirm(3, 3), answers(&[("known", 10)]));
-    assert_eq!(member.send(1, "later", 4), answers(&[("later", 10)]));
+    member.core.apply_change(granted(2, 10), 0);
+    member.core.apply_change(granted(3, 10), 0);
+    let arrival = Arrival { may_be_revoked: true, ..Arrival::default() };
+    member.queue.add(2, arrival, "revoked", 0);
+    member.queue.add(3, arrival, "revocation denied", 0);
+    assert_eq!(member.process(0), waits_for_log(1));
+    assert_eq!(member.send(1, "other", 1), waits_for_majority(2));
+    assert_eq!(member.confirm(2, 2), answers(&[("other", 10)]));
+    member.core.apply_change(LeaseChange::Revoked { id: 2, keys: 0 }, 3);
+    assert_eq!(member.confirm(1, 3), answers(&[("revoked", 0), ("revocation denied", 10)]));
 }
 
 #[test]
@@ -174,9 +178,9 @@ fn follower_forwards_at_once_or_with_the_next_retry() {
 #[test]
 fn follower_forwards_unanswered_keep_alives_in_a_separate_batch() {
     let mut member = Member::new(FOLLOWER);
-    member.queue.add(1, false, "live", 0);
+    member.queue.add(1, Arrival::default(), "live", 0);
     assert_eq!(member.send(2, "slow", 0).1, [forward(1, 7, &[1, 2])]);
-    member.queue.add(1, false, "new", 1);
+    member.queue.add(1, Arrival::default(), "new", 1);
     let answered = split(member.queue.leader_answered(1, Ok(vec![10, STILL_WAITING])));
     assert_eq!(answered, (vec![("live", Ok(10))], vec![forward(2, 7, &[2])]));
 }
@@ -185,7 +189,7 @@ fn follower_forwards_unanswered_keep_alives_in_a_separate_batch() {
 fn follower_of_etcd_has_one_request_for_each_lease() {
     let mut member = Member::new(Role::FollowerOfEtcd(MemberId::new(7)));
     for (id, reply) in (1..).zip(["a", "b", "c"]) {
-        member.queue.add(id, false, reply, 0);
+        member.queue.add(id, Arrival::default(), reply, 0);
     }
     assert_eq!(member.process(0).1, [forward(1, 7, &[1]), forward(2, 7, &[2])]);
     assert_eq!(split(member.queue.leader_answered(2, Ok(vec![10]))), answers(&[("b", 10)]));
@@ -233,7 +237,7 @@ fn keep_alive_times_out_wherever_it_waits() {
 fn keep_alive_of_a_peer_is_refused_unless_the_member_leads() {
     for role in [FOLLOWER, Role::Leaderless] {
         let mut member = Member::new(role);
-        member.queue.add(1, true, "peer", 0);
+        member.queue.add(1, Arrival { is_from_peer: true, ..Arrival::default() }, "peer", 0);
         assert_eq!(member.process(0), (vec![("peer", Err(Error::NotLeader))], vec![]));
     }
 }

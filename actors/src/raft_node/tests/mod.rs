@@ -141,6 +141,24 @@ fn only_voter_leads_and_commits_in_order_once_its_disk_answers() {
 }
 
 #[test]
+fn proposal_for_a_term_does_not_time_out_in_the_log_of_its_leader() {
+    let mut core = member(vec![ME]);
+    let effects = process(&mut core);
+    let term = effects.status.as_ref().map(|status| status.term);
+    run_until_idle(&mut core, effects);
+    let mut of_leader = propose_in_term(&mut core, 1, term);
+    let mut of_client = propose(&mut core, 2);
+    let unsynced = process(&mut core);
+    for _ in 0..200 {
+        core.tick();
+        process(&mut core);
+    }
+    assert_eq!(of_client.try_recv(), Ok(Err(Error::Timeout)));
+    assert_eq!(of_leader.try_recv(), Err(TryRecvError::Empty));
+    assert_eq!(run_until_idle(&mut core, unsynced), [data(1), data(2)]);
+}
+
+#[test]
 fn read_waits_until_earlier_commits_are_applied() {
     let mut core = member(vec![ME]);
     let mut early = read(&mut core);

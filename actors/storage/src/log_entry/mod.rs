@@ -14,7 +14,7 @@ pub use packed::PackedTxn;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_proto::etcdserverpb::{InternalRaftRequest, RequestHeader};
+use castd_proto::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest, RequestHeader};
 use prost::Message;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 use serde::{Deserialize, Serialize};
@@ -121,6 +121,22 @@ struct Origin {
     id: u64,
     #[prost(fixed64, tag = "15")]
     proposer: u64,
+}
+
+/// The id of the lease that `entry` asks to revoke; `None` for any other entry.
+pub fn revoked_lease(entry: &Entry) -> Option<i64> {
+    if entry.entry_type() != EntryType::EntryNormal {
+        return None;
+    }
+    let request = Revocation::decode(&entry.data[..]).ok()?;
+    request.lease_revoke.map(|revoke| revoke.id)
+}
+
+/// An [`InternalRaftRequest`] with only one field. Decoding it skips all other operations.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Revocation {
+    #[prost(message, optional, tag = "9")]
+    lease_revoke: Option<LeaseRevokeRequest>,
 }
 
 /// The first proposal id that a member uses after it starts. `started_ms` is the start time of its

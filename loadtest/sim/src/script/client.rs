@@ -14,8 +14,8 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request as TxnOp;
 use castd_proto::etcdserverpb::response_op::Response as TxnAnswer;
 use castd_proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, WatchCreateRequest, WatchResponse,
+    CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchResponse,
 };
 use castd_proto::mvccpb::KeyValue;
 use castd_proto::mvccpb::event::EventType;
@@ -181,6 +181,7 @@ pub(super) fn request(action: &Action) -> Request {
             Request::Write(Op::LeaseGrant(LeaseGrantRequest { id: *lease, ttl: *ttl_s }))
         }
         Action::KeepAlive(lease) => Request::KeepAlive(*lease),
+        Action::Revoke(lease) => Request::Write(Op::LeaseRevoke(LeaseRevokeRequest { id: *lease })),
         Action::Compact(revision) => Request::Write(Op::Compaction(CompactionRequest {
             revision: *revision,
             physical: false,

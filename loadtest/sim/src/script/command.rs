@@ -86,6 +86,7 @@ pub(super) enum Action {
         ttl_s: i64,
     },
     KeepAlive(i64),
+    Revoke(i64),
     Compact(i64),
     /// To a member; 0 for any.
     Transfer(u64),
@@ -200,6 +201,7 @@ fn parse_action(words: &[&str]) -> Result<(Action, u64), String> {
             (Action::Grant { lease: number(lease)?, ttl_s }, id)
         }
         ["keep-alive", lease, "at", id] => (Action::KeepAlive(number(lease)?), id),
+        ["revoke", "lease", lease, "at", id] => (Action::Revoke(number(lease)?), id),
         ["compact", revision, "at", id] => (Action::Compact(number(revision)?), id),
         ["transfer", id, "to", "any"] => (Action::Transfer(0), id),
         ["transfer", id, "to", other] => (Action::Transfer(member(other)?), id),

@@ -20,7 +20,7 @@
 //! | `get k1 at m2`, `get k1 at m2 serializable`, `get k1 at m2 revision 5` | reads, linearizably by default |
 //! | `txn if k1 = v1 put k1 v2 at m1` | a transaction, which gets the key if the comparison fails |
 //! | `watch k1 at m1`, `watch k* at m1 from 5` | watches a key, or all keys with a prefix |
-//! | `grant lease 7 ttl 5s at m1`, `keep-alive 7 at m2` | leases |
+//! | `grant lease 7 ttl 5s at m1`, `keep-alive 7 at m2`, `revoke lease 7 at m1` | leases |
 //! | `compact 10 at m1` | compacts the store |
 //! | `transfer m1 to m2` | asks m1 to transfer the leadership, to m2 or `to any` |
 //! | `add-learner m4 at m1`, `promote m4 at m1`, `remove m2 at m1` | membership changes |
