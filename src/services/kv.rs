@@ -139,8 +139,10 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
 
 /// Runs a transaction that contains only ranges. It reads from the store without a proposal.
 async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
-    let is_serializable =
-        all_ops(&request, |op| matches!(op, Request::RequestRange(range) if range.serializable));
+    // Only a range can ask for a serializable read.
+    let has_ranges = !request.success.is_empty() || !request.failure.is_empty();
+    let is_serializable = has_ranges
+        && all_ops(&request, |op| matches!(op, Request::RequestRange(range) if range.serializable));
     let (started, _) = call.begin_read(RequestKind::ReadonlyTxn, is_serializable).await?;
     let caller = call.caller().await?;
     let view = call.services.actors.view();

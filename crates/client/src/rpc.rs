@@ -238,9 +238,10 @@ impl StreamRpc for LeaderRequest {
     const HAS_KEYS: bool = true;
 }
 
-/// A transaction that only reads is treated as a read. It is serializable if all its reads are.
+/// A transaction that only reads is treated as a read. It is serializable if it has ranges, and
+/// all of them are.
 fn txn_kind(txn: &TxnRequest) -> CallKind {
-    let mut is_serializable = true;
+    let mut is_serializable = !txn.success.is_empty() || !txn.failure.is_empty();
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(request_op::Request::RequestRange(range)) => is_serializable &= range.serializable,

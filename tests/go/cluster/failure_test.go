@@ -154,6 +154,10 @@ func checkMinority(ctx context.Context, t *testing.T, left *harness.Server) {
 			_, err := stub.Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 			return err
 		}, timedOut},
+		"transaction that only compares": {func() error {
+			_, err := stub.Txn(ctx, &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("k")}}})
+			return err
+		}, timedOut},
 		"linearizable member list": {func() error {
 			_, err := members(t, left).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
 			return err

@@ -74,7 +74,7 @@ func sendToBoth(ours, etcd *member, s step) error {
 			return nil
 		}
 	}
-	want := etcd.send(s)
+	want := etcd.send(withSortOrder(s))
 	// Both store the hash of a compaction in the background.
 	for end := time.Now().Add(10 * time.Second); s.method == "Maintenance/HashKV" && compare(s, got, want) != nil && time.Now().Before(end); {
 		got, want = ours.send(s), etcd.send(s)

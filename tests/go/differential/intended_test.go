@@ -43,10 +43,11 @@ var intended = map[string]func(etcd *member, s step, got outcome) bool{
 		isNameless := ok && user.Name == "" && s.user == "" && got.text == "etcdserver: user name is empty"
 		return (isLong && got.code != codes.OK || isNameless || got.text == "etcdserver: too large lease TTL") && etcd.send(s).code != codes.OK
 	},
-	"leases with `keys_only`":  elsewhere, // dropLeases
-	"empty ranges":             elsewhere, // hasEmptyRange
-	"compaction at revision 0": elsewhere, // isHashOfCompactionZero
-	"order of ties":            elsewhere, // fillsRole, generator.key
+	"leases with `keys_only`":        elsewhere, // dropLeases
+	"empty ranges":                   elsewhere, // hasEmptyRange
+	"compaction at revision 0":       elsewhere, // isHashOfCompactionZero
+	"a sort target without an order": elsewhere, // withSortOrder
+	"order of ties":                  elsewhere, // fillsRole, generator.key
 	"repeated grants": func(etcd *member, s step, got outcome) bool {
 		grant, ok := s.request.(*pb.AuthRoleGrantPermissionRequest)
 		if !ok || got.code != codes.OK {
@@ -76,6 +77,17 @@ func hasEmptyRange(s step) (found bool) {
 		found = found || ok && string(r.GetRangeEnd()) > "\x00" && string(r.GetRangeEnd()) <= string(r.GetKey())
 	})
 	return found && strings.HasPrefix(s.method, "KV/")
+}
+
+// withSortOrder returns the step with an ascending order in each range that has a sort target without an order.
+func withSortOrder(s step) step {
+	s.request = proto.Clone(s.request)
+	visit(s.request, func(message proto.Message) {
+		if read, ok := message.(*pb.RangeRequest); ok && read.SortTarget != pb.RangeRequest_KEY && read.SortOrder == pb.RangeRequest_NONE {
+			read.SortOrder = pb.RangeRequest_ASCEND
+		}
+	})
+	return s
 }
 
 func isHashOfCompactionZero(ofEtcd outcome) bool {

@@ -150,19 +150,15 @@ func TestRangeSort(t *testing.T) {
 		rangeCase{name + " no order", sorted(pb.RangeRequest_NONE, 0), want, 4, false}.run(t, f)
 		first := want[:len("k/a k/b")]
 		rangeCase{name + " ascending, limit 2", sorted(pb.RangeRequest_ASCEND, 2), first, 4, true}.run(t, f)
+		// etcd applies this limit before it sorts.
+		if f.server.IsCastd() || f.server.IsProxiedCastd() {
+			rangeCase{name + " no order, limit 2", sorted(pb.RangeRequest_NONE, 2), first, 4, true}.run(t, f)
+		}
 		if want, ok := descending[target]; ok {
 			rangeCase{name + " descending", sorted(pb.RangeRequest_DESCEND, 0), want, 4, false}.run(t, f)
 			rangeCase{name + " descending, limit 3", sorted(pb.RangeRequest_DESCEND, 3), want[:len("k/a k/b k/c")], 4, true}.run(t, f)
 		}
 	}
-	// Without a sort order the limit applies in key order, before sorting: limit + 1
-	// keys (k/a k/b k/c) are read, sorted by value, and the first two returned.
-	rangeCase{"limit before a sort without order", withK(func(r *pb.RangeRequest) {
-		r.SortTarget, r.Limit = pb.RangeRequest_VALUE, 2
-	}), "k/a k/b", 4, true}.run(t, f)
-	rangeCase{"limit before a sort by modification without order", withK(func(r *pb.RangeRequest) {
-		r.SortTarget, r.Limit = pb.RangeRequest_MOD, 2
-	}), "k/b k/c", 4, true}.run(t, f)
 }
 
 func TestRangeSortByVersionDescending(t *testing.T) {

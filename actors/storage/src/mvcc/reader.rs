@@ -215,8 +215,7 @@ impl<'a> Reader<'a> {
     /// stands for no limit.
     ///
     /// As in etcd, `count` covers the whole range, and the pairs are filtered, then sorted, then
-    /// cut to the request's limit. If the request has neither a sort order nor filters, the limit
-    /// is applied before the sort, even if the request has a sort target.
+    /// cut to the request's limit.
     ///
     /// # Errors
     /// [`Error::FutureRevision`] or [`Error::Compacted`].
@@ -434,14 +433,19 @@ fn saved_bytes(found: &[Found<'_>]) -> usize {
 }
 
 /// Maximum number of pairs to collect for a request. Normally this is the limit plus one, because
-/// the extra pair shows whether there are `more`. With a sort order or filters, all pairs are
-/// needed before the limit can be applied.
+/// the extra pair shows whether there are `more`. With filters, or in another order than that of
+/// the keys, all pairs are needed before the limit can be applied.
 pub(super) fn candidates_max(request: &RangeRequest) -> usize {
-    let needs_all = request.sort_order != SortOrder::None as i32 || has_filters(request);
+    let needs_all = !is_in_key_order(request) || has_filters(request);
     match usize::try_from(request.limit) {
         Ok(limit) if limit > 0 && !needs_all => limit.saturating_add(1),
         _ => usize::MAX,
     }
+}
+
+/// Whether the request asks for ascending keys, which is the order of the index.
+pub(super) fn is_in_key_order(request: &RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }
 
 fn has_filters(request: &RangeRequest) -> bool {
@@ -472,11 +476,11 @@ pub(super) fn passes_filters<R: Borrow<Record>>(
 
 /// Sorts as the request asks. Ties stay in key order.
 fn sort(found: &mut [Found<'_>], request: &RangeRequest) {
-    let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
-    let descends = request.sort_order == SortOrder::Descend as i32;
-    if target == SortTarget::Key && !descends {
+    if is_in_key_order(request) {
         return;
     }
+    let target = request.sort_target();
+    let descends = request.sort_order() == SortOrder::Descend;
     let compare = |a: &Record, b: &Record| match target {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),

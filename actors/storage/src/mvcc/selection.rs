@@ -6,7 +6,7 @@ use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::allowance::Selection;
 use super::block::Slot;
-use super::reader::{candidates_max, passes_filters};
+use super::reader::{candidates_max, is_in_key_order, passes_filters};
 use super::value_order::sort_by_value;
 use super::view::View;
 use crate::block_file::MayWait;
@@ -24,8 +24,7 @@ impl Selection {
     }
 
     pub(super) fn is_in_key_order(&self) -> bool {
-        self.request.sort_target() == SortTarget::Key
-            && self.request.sort_order() != SortOrder::Descend
+        is_in_key_order(&self.request)
     }
 
     /// The rest of the request's range, starting at `key`.
