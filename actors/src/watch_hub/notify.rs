@@ -3,7 +3,8 @@
 //! They are sent in *rounds*, which visit the watchers of a stream in the order of their ids. A
 //! periodic round notifies the idle watchers with `progress_notify`, as in etcd. Beyond etcd, a round
 //! after a compaction or before a stop *informs* watchers, so that their clients resume from a
-//! revision that is not compacted.
+//! revision that is not compacted. Such a round never repeats a revision that a watcher was told:
+//! Go's client before 3.5.8 resumes at a notified revision, and would get its events twice.
 
 use std::mem;
 use std::time::{Duration, Instant};
@@ -66,7 +67,7 @@ impl HubCore {
         self.inform_below(compact_revision);
     }
 
-    /// Informs all synced watchers.
+    /// Informs all synced watchers that were not told the current revision yet.
     pub fn inform_before_stop(&mut self) {
         self.inform_below(i64::MAX);
     }
@@ -93,6 +94,15 @@ impl HubCore {
         }
     }
 
+    /// Records that an answer to a progress request has told `revision` to the stream's watchers.
+    pub(super) fn record_progress_answer(&mut self, stream_slot: u32, revision: i64) {
+        let stream = &self.streams[stream_slot];
+        for position in stream.notified_watchers.iter().filter_map(|id| stream.watchers.get(id)) {
+            let watcher = &mut self.groups[position.group].watchers[position.index as usize];
+            watcher.told_revision = watcher.told_revision.max(revision);
+        }
+    }
+
     /// Continues the stream's round until the chunk is full. A watcher is notified only if it has
     /// been sent all its events, because its client would resume after the notification.
     pub(super) fn send_notifications(&mut self, stream_slot: u32, chunk: &mut ChunkBuilder) {
@@ -109,7 +119,7 @@ impl HubCore {
             let group = &mut self.groups[position.group];
             let watcher = &mut group.watchers[position.index as usize];
             let is_idle = round.is_periodic && !mem::take(&mut watcher.had_events);
-            let needs_informing = watcher.told_revision < round.informs_below;
+            let needs_informing = watcher.told_revision < round.informs_below.min(revision);
             let starts_in_future = group.next_revision > revision + 1;
             if group.is_queued {
                 self.compaction_rounds.is_incomplete |= needs_informing;

@@ -462,6 +462,7 @@ impl HubCore {
         let header = Some(self.header(sent_revision));
         let response = WatchResponse { header, watch_id: NO_WATCHER, ..WatchResponse::default() };
         chunk.push_response(&response);
+        self.record_progress_answer(stream_slot, sent_revision);
         // If the newest request arrived at a later revision than this response reports, that
         // request needs another response.
         let last_request_revision = requests.last_revision;

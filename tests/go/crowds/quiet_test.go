@@ -78,6 +78,25 @@ func TestQuietWatchersSurviveACompactionAndARestart(t *testing.T) {
 	})
 }
 
+// Go's client before 3.5.8 resumes at a notified revision, and would get the event again.
+func TestStopDoesNotNotifyTheRevisionOfTheLastEvent(t *testing.T) {
+	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
+		t.Parallel()
+		s := start(t, 0)
+		writer := s.voter.SingleClient(t)
+		quiet := watchQuietly(t, 1, s.SingleClient, clientv3.WithProgressNotify())
+		busy := watch(t, s.SingleClient(t), "job", clientv3.WithProgressNotify())
+		revision := put(t, writer, "job", "first")
+		harness.Equal(t, "events before the stop", len((<-busy).Events), 1)
+		s.Stop(t)
+		quiet.waitUntilTold(t, revision)
+		s.restart()
+		put(t, writer, "job", "second")
+		harness.Equal(t, "events in the next response", len((<-busy).Events), 1)
+		quiet.wantEvents(t, writer)
+	})
+}
+
 func TestQuietWatchersSurviveAKillAfterACompactionThatWasHeldBack(t *testing.T) {
 	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
 		t.Parallel()

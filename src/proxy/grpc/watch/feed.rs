@@ -32,6 +32,8 @@ pub(super) struct Feed {
     /// The first revision whose events this feed has not produced yet. For a watch without a start
     /// revision, it is 0 until the watch has begun.
     next_revision: i64,
+    /// The newest revision that the client was told, by `created`, an event or a notification.
+    told_revision: i64,
     /// A copy of `next_revision` for the task that serves the client's stream. It is 0 while this
     /// feed is not subscribed to the shared watch.
     pub(super) position: Arc<AtomicI64>,
@@ -64,6 +66,7 @@ impl Feed {
             hub,
             target,
             next_revision: start_revision,
+            told_revision: start_revision - 1,
             position: Arc::default(),
             source: Source::None,
             is_ended: false,
@@ -83,6 +86,9 @@ impl Feed {
             Item::Progress(_) => false,
             Item::Failed(_) => true,
         };
+        if let Item::Response(response) = &item {
+            self.told_revision = response.next_revision - 1;
+        }
         self.publish_next_revision();
         Some((item, self))
     }
@@ -166,8 +172,12 @@ impl Feed {
                 // Do not send a progress notification for a revision before the watch's start.
                 // After a reconnect, the client would resume from there, and get events that it did
                 // not ask for.
-                let has_started = response.header.unwrap_or_default().revision + 1 >= position;
-                if self.target.request.progress_notify && has_started {
+                let revision = response.header.unwrap_or_default().revision;
+                let has_started = revision + 1 >= position;
+                // Go's client before 3.5.8 resumes at a notified revision. So only the periodic
+                // notifications that etcd sends too may name a revision again.
+                let is_due = revision > self.told_revision || response.is_periodic;
+                if self.target.request.progress_notify && has_started && is_due {
                     return Some(Item::Response(response));
                 }
                 Some(Item::Progress(response.next_revision - 1))
@@ -183,8 +193,12 @@ impl Feed {
     /// Joins the shared watch if possible, and makes the feed skip all revisions before `start`.
     /// Returns the first revision whose events the feed will produce.
     pub(super) async fn begin(&mut self, start: i64) -> Result<i64, Status> {
+        let begins_now = self.next_revision == 0;
         self.try_join_shared_watch().await?;
         self.next_revision = self.next_revision.max(start);
+        if begins_now {
+            self.told_revision = self.next_revision - 1;
+        }
         self.publish_next_revision();
         Ok(self.next_revision)
     }

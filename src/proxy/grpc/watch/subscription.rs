@@ -255,7 +255,14 @@ mod tests {
         };
         let encoded = Arc::new(Encoded::new(budget, vec![0; size_bytes].into(), large).await);
         let arrived_at = Instant::now();
-        Arc::new(SharedResponse { encoded, header: None, kind, next_revision: 9, arrived_at })
+        Arc::new(SharedResponse {
+            encoded,
+            header: None,
+            kind,
+            next_revision: 9,
+            is_periodic: false,
+            arrived_at,
+        })
     }
 
     #[tokio::test]

@@ -37,6 +37,9 @@ pub(super) struct SharedResponse {
     pub(super) kind: Kind,
     /// The revision at which the watch continues after this response.
     pub(super) next_revision: i64,
+    /// Whether this is a member's notification that names a revision again. Only a periodic
+    /// notification does that.
+    pub(super) is_periodic: bool,
     pub(super) arrived_at: Instant,
 }
 
@@ -133,6 +136,9 @@ impl Upstream {
             None if response.canceled => position,
             None => revision(&response) + 1,
         };
+        // The answer to a progress request has a negative id.
+        let is_notification = kind == Kind::Progress && response.watch_id >= 0;
+        let is_periodic = is_notification && next_revision <= position;
         let encoded = Arc::new(self.encode(hub, response).await);
         let next_revision = next_revision.max(position);
         Arc::new(SharedResponse {
@@ -140,6 +146,7 @@ impl Upstream {
             header,
             kind,
             next_revision,
+            is_periodic,
             arrived_at: Instant::now(),
         })
     }
