@@ -142,7 +142,10 @@ impl ApplyCore {
         let username =
             if header.username.is_empty() { Arc::default() } else { header.username.into() };
         let caller = Caller { username, revision: header.auth_revision };
-        let access = self.cluster.auth.access(&caller);
+        let mut access = self.cluster.auth.access(&caller);
+        if rules == Rules::Etcd {
+            access = access.by_etcd_rules(&self.cluster);
+        }
         let kind = if auth::is_auth_operation(&op) {
             let outcome = auth::apply(
                 &mut self.cluster,

@@ -10,7 +10,7 @@
 //! |---|---|---|---|
 //! | negative revision in a transaction | refused below the compact revision | reads the newest revision | revision 0, or a revision that both etcd and castd 0.1 refuse |
 //! | grant of a permission that is not the first with its key | adds a second permission | replaces the permission | a revocation, then the grant |
-//! | range in a transaction whose `range_end` sorts before its `key` | permitted for some sets of permissions | permitted if access to `key` is permitted | the empty range at that key |
+//! | range in a transaction whose `range_end` sorts before its `key` | permitted for some sets of permissions; see `auth/inverted_range.rs` | permitted if access to `key` is permitted | the empty range at that key |
 //! | transaction nested deeper than 100 protobuf messages | applied | stops the member | nothing: the request is refused |
 
 use bytes::Bytes;
@@ -71,13 +71,18 @@ pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
     replace_inverted_ranges(txn);
 }
 
+/// Whether a range ends before it starts.
+pub(crate) fn is_inverted(key: &[u8], range_end: &[u8]) -> bool {
+    // An empty end selects a single key, and `\0` selects all keys from `key` on.
+    let is_special_end = matches!(range_end, [] | [0]);
+    !is_special_end && range_end < key
+}
+
 /// If a range's `range_end` sorts before its `key`, sets `range_end` to `key`. This gives an empty
 /// range.
 fn replace_inverted_ranges(txn: &mut TxnRequest) {
     let replace = |key: &Bytes, end: &mut Bytes| {
-        // An empty end selects a single key, and `\0` selects all keys from `key` on.
-        let is_special_end = matches!(end[..], [] | [0]);
-        if !is_special_end && *end < *key {
+        if is_inverted(key, end) {
             end.clone_from(key);
         }
     };

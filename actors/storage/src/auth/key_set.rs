@@ -4,13 +4,15 @@
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeySet {
     ranges: Vec<Range>,
+    /// The ranges from which the set was built, in their order.
+    pub(super) granted: Vec<Range>,
 }
 
 /// The keys from `start` up to, but not including, `end`. Without an end, all keys from `start` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Range {
-    start: Vec<u8>,
-    end: Option<Vec<u8>>,
+pub(super) struct Range {
+    pub(super) start: Vec<u8>,
+    pub(super) end: Option<Vec<u8>>,
 }
 
 impl Range {
@@ -39,6 +41,7 @@ impl<'a> FromIterator<(&'a [u8], &'a [u8])> for KeySet {
     fn from_iter<I: IntoIterator<Item = (&'a [u8], &'a [u8])>>(ranges: I) -> Self {
         let mut ranges: Vec<Range> =
             ranges.into_iter().map(|(key, range_end)| Range::new(key, range_end)).collect();
+        let granted = ranges.clone();
         // Drop ranges whose end is before their start.
         ranges.retain(|range| !range.ends_before(&range.start));
         ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
@@ -56,7 +59,7 @@ impl<'a> FromIterator<(&'a [u8], &'a [u8])> for KeySet {
                 _ => merged.push(range),
             }
         }
-        Self { ranges: merged }
+        Self { ranges: merged, granted }
     }
 }
 

@@ -8,6 +8,7 @@ mod access;
 mod ambiguous;
 mod caller;
 mod database;
+mod inverted_range;
 mod key_set;
 mod name;
 mod secret;
