@@ -11,7 +11,7 @@ use raft::eraftpb::ConfState;
 use super::checks::Checks;
 use super::divergence::{Divergence, Outcome};
 use super::peer_rules::{Warnings, new_peer_rules};
-use super::peers::{Peers, Timer};
+use super::peers::{Peers, Timer, is_final_answer};
 use super::schedule::{Check, Schedule};
 use super::{
     Admission, Digests, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
@@ -494,7 +494,9 @@ impl Actor for ClusterMonitor {
             match message {
                 MonitorMessage::Begin { checks_hashes } => self.begin(checks_hashes, context),
                 MonitorMessage::PeerVersions(reply) => {
-                    let ask = async |checks: Checks| checks.peers.ask_versions().await;
+                    // A request fails while the link to a peer that has just started is set up.
+                    let ask =
+                        async |checks: Checks| checks.peers.ask_versions(is_final_answer).await;
                     self.spawn(context, ask, |_, _, versions| {
                         // Fails only if the caller no longer waits for the answer.
                         let _ = reply.send(versions);

@@ -71,7 +71,9 @@ impl Checks {
         let held_version = self.status.get().held_version(self.peers.view.get().cluster());
         let own = held_version.map(Version::from).or(self.own_version);
         let mut versions = Vec::new();
-        for (_, info) in self.peers.ask_versions().await {
+        // The next check asks again.
+        let is_final = |_| true;
+        for (_, info) in self.peers.ask_versions(is_final).await {
             versions.push(info.and_then(|info| Version::parse(&info.version)));
         }
         versions.push(own);

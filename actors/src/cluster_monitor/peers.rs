@@ -14,7 +14,7 @@ use crate::peer_transport::{PeerMessage, ask_peer};
 
 /// How long to wait for a peer to report its versions.
 const INFO_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause before a failed hash request is retried, for example because the peer is not connected
+/// The pause before a failed request is retried, for example because the peer is not connected
 /// yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -70,12 +70,15 @@ impl Peers {
     }
 
     /// Asks each peer for the versions that it reports. The result is `None` for a peer that does
-    /// not answer.
-    pub(super) async fn ask_versions(&self) -> Vec<(MemberId, Option<answer::Info>)> {
+    /// not answer. After an error for which `is_final` is false, the peer is asked again.
+    pub(super) async fn ask_versions(
+        &self,
+        is_final: fn(Error) -> bool,
+    ) -> Vec<(MemberId, Option<answer::Info>)> {
         let deadline_ms = self.timer.deadline_ms(INFO_TIMEOUT);
         let ask = |id: MemberId| async move {
             let question = question::Question::Info(question::Info {});
-            match self.ask(id, question, deadline_ms).await {
+            match self.ask_with_retries(id, question, deadline_ms, is_final).await {
                 Ok(answer::Answer::Info(info)) => (id, Some(info)),
                 _ => (id, None),
             }
@@ -104,14 +107,27 @@ impl Peers {
         revision: i64,
         deadline_ms: u64,
     ) -> Result<answer::HashKv, Error> {
+        // With `counts_votes`, even a peer that waits for a majority gives its hash.
+        let question =
+            question::Question::HashKv(question::HashKv { revision, counts_votes: true });
+        match self.ask_with_retries(member, question, deadline_ms, is_final_answer).await? {
+            answer::Answer::HashKv(hash) => Ok(hash),
+            _ => Err(Error::NotCapable),
+        }
+    }
+
+    /// Repeats a request until it succeeds, `is_final` accepts its error, or `deadline_ms` is near.
+    async fn ask_with_retries(
+        &self,
+        to: MemberId,
+        question: question::Question,
+        deadline_ms: u64,
+        is_final: fn(Error) -> bool,
+    ) -> Result<answer::Answer, Error> {
         loop {
-            // With `counts_votes`, even a peer that waits for a majority gives its hash.
-            let question =
-                question::Question::HashKv(question::HashKv { revision, counts_votes: true });
-            match self.ask(member, question, deadline_ms).await {
-                Ok(answer::Answer::HashKv(hash)) => return Ok(hash),
-                Ok(_) => return Err(Error::NotCapable),
-                Err(error) if is_final_answer(error) => return Err(error),
+            match self.ask(to, question.clone(), deadline_ms).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) if is_final(error) => return Err(error),
                 // There is no time left for a retry.
                 Err(error) if self.timer.deadline_ms(RETRY_INTERVAL) >= deadline_ms => {
                     return Err(error);
@@ -139,8 +155,8 @@ impl Peers {
     }
 }
 
-/// Whether a hash request that failed with `error` would fail again if it were retried.
-fn is_final_answer(error: Error) -> bool {
+/// Whether a request that failed with `error` would fail again if it were retried.
+pub(super) fn is_final_answer(error: Error) -> bool {
     matches!(
         error,
         Error::Compacted | Error::FutureRevision | Error::NotCapable | Error::Quarantined

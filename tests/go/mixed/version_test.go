@@ -24,8 +24,7 @@ func TestClusterVersionStaysUntilItIsRaised(t *testing.T) {
 	wantSameState(t, c)
 	second.SwapToCastd(t)
 	c.WaitForVersion(t, "3.5")
-	// The command is refused if it asks the new member while the link changes from etcd's protocol to gRPC.
-	c.Shell(t).WaitFor(t, "castctl upgrade 3.7 | grep 'cluster version 3.7'")
+	wantText(t, ctl(t, first, 0, "upgrade 3.7"), "cluster version 3.7")
 	c.WaitForVersion(t, "3.7")
 	wantText(t, ctl(t, first, 1, "upgrade 3.6"), "only a downgrade lowers it")
 	first.Stop(t)
