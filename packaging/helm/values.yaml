@@ -86,7 +86,10 @@ monitoring:
 
 # Lets only the members reach the peer port. It needs a network plugin that enforces policies.
 networkPolicy:
-  enabled: false
+  # Required without TLS, because any pod that reaches the peer port then controls the cluster. In a namespace that
+  # denies traffic by default, `true` opens the other ports to `clients` and `metrics`.
+  # enabled: true
+
   # Who may reach the client port, and who the metrics, as in a policy's `from`. An empty list allows everybody.
   clients: []
   metrics: []

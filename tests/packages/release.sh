@@ -24,4 +24,4 @@ eventually podman exec member etcdctl put greeting hello
 podman healthcheck run member
 if [ "${PACKAGE:-}" ]; then podman exec member castd --version | grep -E '^Git SHA: [0-9a-f]{8}'; fi
 podman stop --time 60 member
-helm template castd "$files/castd-$version.tgz" --set "image=castd:$version,monitoring.alerts=true" | grep CastdNoLeader
+helm template castd "$files/castd-$version.tgz" --set "image=castd:$version,monitoring.alerts=true,networkPolicy.enabled=true" | grep CastdNoLeader
