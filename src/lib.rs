@@ -3,6 +3,9 @@
 //! [`Member`] runs a member inside a program or a test, with the settings of a [`Config`].
 //! [`castd_client`] is its client.
 
+// These macros panic if their output is closed or full.
+#![warn(clippy::print_stderr, clippy::print_stdout)]
+
 // This crate is everything between the network and the actor system (`castd-actors`), which
 // stores and replicates the data. Hidden items stay public, because releases have offered them.
 // `--cfg all_docs` shows them.

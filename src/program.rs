@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 
 use castd_common::logging::{self, FATAL};
+use castd_common::{cli, errln, outln};
 
 pub use crate::allocator::Allocator;
 use crate::config::{self, Config, Exit, Outcome};
@@ -45,12 +46,9 @@ fn health(target: &str) -> ExitCode {
         url => (url, node::probe(url)),
     };
     match result {
-        Ok(response) => {
-            println!("{response}");
-            ExitCode::SUCCESS
-        }
+        Ok(response) => cli::finish(outln!("{response}")),
         Err(reason) => {
-            eprintln!("{name} is unhealthy: {reason}");
+            errln!("{name} is unhealthy: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -65,15 +63,17 @@ fn check() -> ExitCode {
         Outcome::Exit(exit) => return print_and_exit(&exit),
     };
     let report = actix::System::new().block_on(node::check(&config));
-    println!("{report}");
-    if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let printed = cli::finish(outln!("{report}"));
+    if report.is_ok() { printed } else { ExitCode::FAILURE }
 }
 
 /// Prints the output of a command line that starts no member, such as `--help` or an invalid flag.
 /// Returns the exit code.
 fn print_and_exit(exit: &Exit) -> ExitCode {
-    print!("{}", exit.stdout);
-    eprint!("{}", exit.stderr);
+    if let Err(failure) = cli::write(exit.stdout.as_bytes()) {
+        return cli::finish(Err(failure));
+    }
+    cli::write_error(&exit.stderr);
     if !exit.notices.is_empty()
         && let Ok(logger) = logging::init(&exit.log)
     {
@@ -89,7 +89,7 @@ fn serve(config: Config) -> ExitCode {
     let logger = match logging::init_for_server(&config.log) {
         Ok(logger) => logger,
         Err(error) => {
-            eprintln!("{error}");
+            errln!("{error}");
             return ExitCode::FAILURE;
         }
     };

@@ -14,6 +14,9 @@
 //!
 //! All of them share [`error`], [`mod@format`], [`parse`], [`runtime`] and [`interrupt`].
 
+// These macros panic if their output is closed or full.
+#![warn(clippy::print_stderr, clippy::print_stdout)]
+
 mod cli;
 mod client;
 mod cluster;
@@ -26,9 +29,9 @@ mod parse;
 mod report;
 mod runtime;
 
-use std::io::Write;
 use std::process::ExitCode;
 
+use castd_common::errln;
 use clap::Parser;
 
 #[global_allocator]
@@ -48,8 +51,7 @@ fn main() -> ExitCode {
         Err(error) => {
             // It may quote a server.
             let lines: Vec<_> = error.to_string().lines().map(format::printable).collect();
-            // `eprintln!` panics if the terminal or the pipe is closed.
-            let _ = writeln!(std::io::stderr(), "loadtest: {}", lines.join("\n"));
+            errln!("loadtest: {}", lines.join("\n"));
             match error {
                 error::LoadError::Permission { .. } => ExitCode::from(NO_PERMISSION),
                 _ => ExitCode::from(NOT_RUN),

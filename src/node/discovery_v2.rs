@@ -183,7 +183,7 @@ impl Service {
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .body(Bytes::from(body.to_owned()).into())
             .map_err(|error| error.to_string())?;
-        let response = send(&self.endpoint, request, self.tls.as_ref()).await;
+        let response = send(&self.endpoint, request, self.tls.as_ref(), &castd_tls::Direct).await;
         let response = response.map_err(|error| error.to_string())?;
         if response.status().is_server_error() {
             return Err(format!("the service answers with {}", response.status()));

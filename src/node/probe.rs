@@ -262,8 +262,9 @@ fn get_health(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let request = Request::get(path).header(HOST, host).body(Full::default());
         let request = request.map_err(io::Error::other)?;
-        runtime
-            .block_on(async { tokio::time::timeout(TIMEOUT, send(address, request, tls)).await? })
+        runtime.block_on(async {
+            tokio::time::timeout(TIMEOUT, send(address, request, tls, &castd_tls::Direct)).await?
+        })
     };
     // Use a new thread, because `block_on` panics if the caller's thread already runs a tokio
     // runtime.

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 
 use castd_client::srv;
 use castd_common::cli::{self, Failure};
+use castd_common::errln;
 use castd_common::logging::{self, Level, LogConfig};
 use clap::{Args, Parser, Subcommand};
 
@@ -112,7 +113,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let logger = match logging::init_for_server(&log) {
         Ok(logger) => logger,
         Err(error) => {
-            eprintln!("{error}");
+            errln!("{error}");
             return ExitCode::FAILURE;
         }
     };

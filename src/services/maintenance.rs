@@ -1,6 +1,6 @@
 //! The Maintenance service.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use castd_actors::cluster_monitor::storage_version;
 use castd_actors::pinned::DirFault;
@@ -91,9 +91,6 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A defragmentation is answered this long before the call's deadline at the latest.
-const DEFRAGMENT_MARGIN: Duration = Duration::from_secs(1);
-
 pub(crate) async fn defragment(
     call: Call,
     _request: DefragmentRequest,
@@ -103,20 +100,8 @@ pub(crate) async fn defragment(
         return Err(ServiceError::new(Code::FailedPrecondition, text));
     }
     tracing::info!("starting defragment");
-    // A script that runs `defrag && alarm disarm` must go on, even if the files take longer.
-    let patience = match call.timeout {
-        Some(timeout) => timeout - DEFRAGMENT_MARGIN.min(timeout / 2),
-        None => Duration::MAX,
-    };
-    match tokio::time::timeout(patience, call.services.actors.defragment()).await {
-        Ok(finished) => {
-            finished?;
-            tracing::info!("finished defragment");
-        }
-        Err(_) => {
-            tracing::warn!("answering before the client's deadline; the defragmentation goes on")
-        }
-    }
+    call.services.actors.defragment().await?;
+    tracing::info!("finished defragment");
     // As in etcd, the response has no header.
     Ok(DefragmentResponse::default().into())
 }

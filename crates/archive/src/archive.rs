@@ -148,8 +148,8 @@ impl<'a> Archive<'a> {
         Ok((replay.state, point))
     }
 
-    /// Writes a snapshot. The file appears when it is complete, and replaces an older file. Its revision is the
-    /// highest archived revision plus `bump`, or without a bump the restored revision.
+    /// Writes a snapshot. The file appears when it is complete, and replaces an older file. `choose_start` gets the
+    /// highest archived revision, and returns the snapshot's revision, or `None` to keep the restored revision.
     ///
     /// # Errors
     /// As [`Self::state`], or when the file cannot be written.
@@ -157,7 +157,7 @@ impl<'a> Archive<'a> {
         &mut self,
         target: Target,
         output: &Path,
-        bump: Option<i64>,
+        choose_start: impl FnOnce(i64) -> Option<i64>,
     ) -> Result<Restored, Error> {
         let failed = Error::io(output);
         if output.metadata().is_ok_and(|it| !it.is_file()) {
@@ -174,14 +174,11 @@ impl<'a> Archive<'a> {
             "authentication is {auth}; users and roles are those of {}",
             replay.base_time
         ));
-        let snapshot_revision = match bump {
-            Some(bump) => self
-                .highest_revision
-                .checked_add(bump)
-                .filter(|revision| *revision < i64::MAX)
-                .ok_or(Error::BumpOverflow(self.highest_revision))?,
-            None => point.revision,
-        };
+        let snapshot_revision = choose_start(self.highest_revision).unwrap_or(point.revision);
+        // The next write needs a higher revision.
+        if snapshot_revision == i64::MAX {
+            return Err(Error::BumpOverflow(self.highest_revision));
+        }
         let snapshot =
             Snapshot::new(&replay.state, replay.metadata, snapshot_revision, self.observer);
         let file = tempfile::Builder::new()

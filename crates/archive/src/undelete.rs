@@ -8,9 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::runs::Timeline;
 use crate::state::{Slot, has_same_content};
 use crate::{
-    Action, Archive, Change, Cluster, Error, KeyRange, Observer, Outcome, Plan, Point, Start,
+    Action, Archive, Change, Cluster, Error, KeyRange, Observer, Outcome, Plan, Point, Run, Start,
     State, Step, Target, Timestamp,
 };
 
@@ -42,6 +43,7 @@ pub struct Deletions {
     found: BTreeMap<Box<[u8]>, Deletion>,
     /// The keys of earlier parts that no later part has, each with the last revision at which it is known to exist.
     vanished: BTreeMap<Box<[u8]>, i64>,
+    timeline: Timeline,
 }
 
 impl Deletions {
@@ -61,6 +63,7 @@ impl Deletions {
             live,
             found: BTreeMap::new(),
             vanished: BTreeMap::new(),
+            timeline: Timeline::default(),
         })
     }
 
@@ -174,6 +177,7 @@ impl Deletions {
         let replaced = self.found.extract_if(.., |_, it| it.revision >= first);
         let times: BTreeMap<i64, Timestamp> =
             replaced.filter_map(|(_, it)| Some((it.revision, it.time?))).collect();
+        self.timeline.forget_from(first);
         self.begin_part(first, last);
         for slot in before.slots() {
             self.push(&Change { pair: &before.read(slot)?, time: None })?;
@@ -190,6 +194,7 @@ impl Deletions {
     fn hand_over(&mut self, next: &State) {
         for (key, slot) in self.live.take_keys() {
             if self.last < next.revision && next.slot(&key).is_none() {
+                self.timeline.record_deletion(next.revision, &key);
                 self.found.insert(
                     key,
                     Deletion { revision: next.revision, time: None, value: Some(slot) },
@@ -239,6 +244,9 @@ impl Deletions {
     }
 
     fn begin_part(&mut self, first: i64, last: i64) {
+        if first > self.last.saturating_add(1) {
+            self.timeline.record_other(first - 1);
+        }
         self.vanished.extend(self.live.take_keys().map(|(key, _)| (key, self.last)));
         self.first = Some(self.first.map_or(first, |known| known.min(first)));
         self.last = last;
@@ -256,6 +264,11 @@ impl Deletions {
         }
         if revision > self.last {
             return Ok(());
+        }
+        if pair.version == 0 {
+            self.timeline.record_deletion(revision, key);
+        } else {
+            self.timeline.record_other(revision);
         }
         let value = self.live.push(pair)?;
         if pair.version == 0 && (self.begins_late || Some(revision) >= self.first) {
@@ -279,6 +292,11 @@ impl Deletions {
     /// Whether the span has no deletion.
     pub fn is_empty(&self) -> bool {
         self.found.values().all(|it| Some(it.revision) < self.first) && self.vanished.is_empty()
+    }
+
+    /// The runs of the deletions that the `steps` of [`Self::plan`] would undo, oldest first.
+    pub fn runs<'a>(&self, steps: &[Step<'a>]) -> Vec<Run<'a>> {
+        self.timeline.runs(steps)
     }
 
     /// Plans to recreate the deleted keys that `current` lacks. Writes nothing.

@@ -4,6 +4,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use castd_tcp::Dial;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -34,6 +35,9 @@ pub(crate) enum Policy {
 #[derive(Debug)]
 pub(crate) struct Balancer {
     pub(crate) options: ClientOptions,
+    /// The options with the endpoints that the client was given, before it learned others.
+    pub(crate) given: ClientOptions,
+    dial: Arc<dyn Dial>,
     policy: Policy,
     /// One for each endpoint, and at least one.
     dialers: Arc<[Arc<Dialer>]>,
@@ -46,11 +50,17 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    pub(crate) fn new(options: ClientOptions, policy: Policy) -> Result<Self, String> {
+    pub(crate) fn new(
+        options: ClientOptions,
+        policy: Policy,
+        dial: Arc<dyn Dial>,
+    ) -> Result<Self, String> {
         let options = options.with_default_timeouts();
         let dialer = |endpoint| Dialer::new(endpoint, &options).map(Arc::new);
-        let dialers: Arc<[Arc<Dialer>]> =
-            Endpoint::parse_all(&options)?.into_iter().map(dialer).collect::<Result<_, _>>()?;
+        let dialers: Arc<[Arc<Dialer>]> = Endpoint::parse_all(&options, &dial)?
+            .into_iter()
+            .map(dialer)
+            .collect::<Result<_, _>>()?;
         let roaming = |first| roaming_channel(&dialers, first, &options);
         let roaming_count = if dialers.len() == 1 { 0 } else { dialers.len() };
         let roaming_channels = (0..roaming_count).map(roaming).collect::<Result<_, _>>()?;
@@ -59,12 +69,24 @@ impl Balancer {
             Policy::Random | Policy::RoundRobin => Cursor::random(dialers.len()),
         };
         tracing::debug!(endpoints = options.endpoints.join(","), "using endpoints");
-        Ok(Self { options, policy, dialers, roaming_channels, cursor, turns: AtomicUsize::new(0) })
+        let given = options.clone();
+        Ok(Self {
+            options,
+            given,
+            dial,
+            policy,
+            dialers,
+            roaming_channels,
+            cursor,
+            turns: AtomicUsize::new(0),
+        })
     }
 
     /// A balancer for other endpoints. After a random start, it stays with the current endpoint if it can.
     pub(crate) fn with_endpoints(&self, endpoints: Vec<String>) -> Result<Self, String> {
-        let other = Self::new(ClientOptions { endpoints, ..self.options.clone() }, self.policy)?;
+        let options = ClientOptions { endpoints, ..self.options.clone() };
+        let mut other = Self::new(options, self.policy, Arc::clone(&self.dial))?;
+        other.given = self.given.clone();
         let current = &self.current().endpoint.address;
         if self.policy != Policy::InOrder
             && let Some(same) = other.dialers.iter().position(|it| it.endpoint.address == *current)

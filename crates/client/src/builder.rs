@@ -1,9 +1,11 @@
 //! The settings of a client.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::MemberListRequest;
+use castd_tcp::Direct;
 use tokio::time::Instant;
 
 use crate::balancer::Policy;
@@ -168,7 +170,7 @@ impl ClientBuilder {
     /// # Errors
     /// When a setting is invalid.
     pub fn connect_lazy(self) -> Result<Client> {
-        let client = Client::with_policy(self.load_options()?, self.policy);
+        let client = Client::with_policy(self.load_options()?, self.policy, Arc::new(Direct));
         let client = client.map_err(Error::InvalidInput)?;
         Ok(client.with_namespace(Namespace::new(self.namespace)).with_timeout(self.timeout))
     }

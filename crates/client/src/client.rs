@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::MemberListRequest;
+use castd_tcp::{Dial, Direct};
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -55,10 +56,22 @@ impl Client {
     /// # Errors
     /// When there is no endpoint, or one is invalid; with its name.
     pub fn new(options: ClientOptions) -> Result<Self, String> {
-        Self::with_policy(options, Policy::InOrder)
+        Self::with_dial(options, Arc::new(Direct))
     }
 
-    pub(crate) fn with_policy(options: ClientOptions, policy: Policy) -> Result<Self, String> {
+    /// Like [`Self::new`], but `dial` opens the TCP connections.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn with_dial(options: ClientOptions, dial: Arc<dyn Dial>) -> Result<Self, String> {
+        Self::with_policy(options, Policy::InOrder, dial)
+    }
+
+    pub(crate) fn with_policy(
+        options: ClientOptions,
+        policy: Policy,
+        dial: Arc<dyn Dial>,
+    ) -> Result<Self, String> {
         let token = options.token.as_deref().map(str::parse).transpose();
         let token = token.map_err(|_| "the token is invalid")?;
         Ok(Self {
@@ -69,7 +82,7 @@ impl Client {
             timeout: DEFAULT_TIMEOUT,
             connection_wait: Duration::ZERO,
             max_request_bytes: options.max_request_bytes,
-            balancer: Arc::new(Mutex::new(Arc::new(Balancer::new(options, policy)?))),
+            balancer: Arc::new(Mutex::new(Arc::new(Balancer::new(options, policy, dial)?))),
         })
     }
 
@@ -105,14 +118,18 @@ impl Client {
     }
 
     /// Replaces the endpoints by the client URLs of the voting members. Open streams keep their connection.
+    /// A client that was given only TLS endpoints [leaves out](ClientOptions::for_learned_urls) URLs without TLS.
     ///
     /// # Errors
-    /// That of the server or the connection, or when a URL is invalid.
+    /// That of the server or the connection, or when a URL is invalid or none is left. The endpoints then stay.
     pub async fn sync_endpoints(&self) -> Result<(), Status> {
         let members = self.call(MemberListRequest { linearizable: true }).await?.members;
         let voters = members.into_iter().filter(|member| !member.is_learner);
-        let endpoints: Vec<String> = voters.flat_map(|member| member.client_urls).collect();
+        let urls: Vec<String> = voters.flat_map(|member| member.client_urls).collect();
         let mut balancer = self.balancer.lock();
+        let learned = balancer.given.for_learned_urls(&urls);
+        let endpoints =
+            learned.map_err(|error| Status::failed_precondition(error.to_string()))?.endpoints;
         if endpoints != balancer.options.endpoints {
             let other = balancer.with_endpoints(endpoints).map_err(Status::failed_precondition)?;
             *balancer = Arc::new(other);

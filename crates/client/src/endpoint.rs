@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Buf;
+use castd_tcp::Dial;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryFutureExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -34,6 +35,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Endpoint {
     pub(crate) address: Address,
     pub(crate) tls: Option<Arc<Connector>>,
+    dial: Arc<dyn Dial>,
     pub(crate) connect_timeout: Duration,
     pub(crate) backoff: Backoff,
     /// The server's limit of streams on a connection; 0 until it is known.
@@ -105,22 +107,23 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 impl Endpoint {
     /// Parses all endpoints of `options`, which must have at least one.
-    pub(crate) fn parse_all(options: &ClientOptions) -> Result<Vec<Self>, String> {
+    pub(crate) fn parse_all(
+        options: &ClientOptions,
+        dial: &Arc<dyn Dial>,
+    ) -> Result<Vec<Self>, String> {
         if options.endpoints.is_empty() {
             return Err("no endpoint".to_owned());
         }
-        options.endpoints.iter().map(|endpoint| Self::parse(endpoint, options)).collect()
+        options
+            .endpoints
+            .iter()
+            .map(|endpoint| Self::parse(endpoint, options, Arc::clone(dial)))
+            .collect()
     }
 
     /// Parses `host:port`, with or without a scheme, or the path of a socket with its scheme.
-    fn parse(endpoint: &str, options: &ClientOptions) -> Result<Self, String> {
-        let (scheme, address) = match endpoint.split_once(':') {
-            Some((scheme @ ("unix" | "unixs"), path)) => {
-                (scheme, path.strip_prefix("//").unwrap_or(path))
-            }
-            _ => endpoint.split_once("://").unwrap_or(("", endpoint)),
-        };
-        let scheme = scheme.to_ascii_lowercase();
+    fn parse(endpoint: &str, options: &ClientOptions, dial: Arc<dyn Dial>) -> Result<Self, String> {
+        let (scheme, address) = split_scheme(endpoint);
         let tls = match (scheme.as_str(), options.tls.as_ref()) {
             ("http" | "unix", _) => None,
             ("", tls) | ("https" | "unixs", tls @ Some(_)) => tls,
@@ -141,6 +144,7 @@ impl Endpoint {
         Ok(Self {
             address,
             tls: tls.cloned(),
+            dial,
             connect_timeout: options.connect_timeout,
             backoff: Backoff::new(),
             streams_max: AtomicU32::new(0),
@@ -226,7 +230,7 @@ impl Endpoint {
     async fn open(&self, protocol: &str) -> io::Result<Box<dyn Socket>> {
         match &self.address {
             Address::Tcp(address) => {
-                let socket = castd_tcp::connect_tcp(address).await?;
+                let socket = self.dial.dial(address).await?;
                 // Without the option, the next ping notices a vanished server.
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&socket).set_tcp_user_timeout(self.ack_timeout);
@@ -272,6 +276,17 @@ impl Endpoint {
     }
 }
 
+/// Splits an endpoint into its scheme in lower case, which may be empty, and the rest.
+pub(crate) fn split_scheme(endpoint: &str) -> (String, &str) {
+    let (scheme, rest) = match endpoint.split_once(':') {
+        Some((scheme @ ("unix" | "unixs"), path)) => {
+            (scheme, path.strip_prefix("//").unwrap_or(path))
+        }
+        _ => endpoint.split_once("://").unwrap_or(("", endpoint)),
+    };
+    (scheme.to_ascii_lowercase(), rest)
+}
+
 /// Tries `count` endpoints, beginning at position `first`. Returns the position and the result of the
 /// first attempt that succeeds, or the error of the last one. `count` must not be zero.
 pub(crate) async fn first_reachable<T, F: Future<Output = Result<T, ConnectError>>>(
@@ -308,7 +323,8 @@ mod tests {
         let tls = Arc::new(Connector::new(&options).unwrap());
         let parsed = |text, tls: Option<&Arc<Connector>>| {
             let options = ClientOptions { tls: tls.cloned(), ..ClientOptions::default() };
-            Endpoint::parse(text, &options).map(|it| (it.address, it.tls.is_some()))
+            Endpoint::parse(text, &options, Arc::new(castd_tcp::Direct))
+                .map(|it| (it.address, it.tls.is_some()))
         };
         let tcp = |address: &str| Address::Tcp(address.to_owned());
         assert_eq!(parsed("a:1", None), Ok((tcp("a:1"), false)));

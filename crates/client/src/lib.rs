@@ -115,6 +115,7 @@ pub use castd_proto::etcdserverpb::compare::CompareResult as CompareOp;
 pub use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 pub use castd_proto::mvccpb::event::EventType;
 pub use castd_proto::mvccpb::{Event, KeyValue};
+pub use castd_tcp::Dial;
 /// For [`ClientOptions::tls`].
 #[cfg(feature = "tls")]
 pub use castd_tls as tls;
@@ -134,7 +135,7 @@ pub use lease::KeepAlive;
 pub use list::List;
 pub use lock::LockGuard;
 pub use namespace::{Namespace, prefix_end};
-pub use options::ClientOptions;
+pub use options::{ClientOptions, PlainUrlError};
 pub use rpc::{Rpc, StreamRpc};
 pub use session::Session;
 pub use status::{connect_error, is_connection_lost};

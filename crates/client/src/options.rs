@@ -5,7 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Credentials;
+use crate::endpoint::split_scheme;
 use crate::tls::Connector;
+
+/// A client that was given only TLS endpoints has learned only URLs without TLS.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not connecting to {}: it has no TLS, but all given endpoints have", .urls.join(", "))]
+pub struct PlainUrlError {
+    urls: Vec<String>,
+}
 
 /// How to connect, and as whom. [`Client::builder`](crate::Client::builder) has further settings.
 ///
@@ -76,6 +84,33 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
+    /// These options with other endpoints: the `urls` that the cluster has named for its members. If all
+    /// given endpoints use TLS, URLs without TLS are left out, so that no password, token or key is sent
+    /// in the clear.
+    ///
+    /// # Errors
+    /// When that leaves out all of the URLs.
+    pub fn for_learned_urls(&self, urls: &[String]) -> Result<Self, PlainUrlError> {
+        let mut endpoints = urls.to_vec();
+        if self.endpoints.iter().all(|given| self.uses_tls(given)) {
+            endpoints.retain(|url| self.uses_tls(url));
+        }
+        if endpoints.is_empty() && !urls.is_empty() {
+            return Err(PlainUrlError { urls: urls.to_vec() });
+        }
+        Ok(Self { endpoints, ..self.clone() })
+    }
+
+    /// Whether a connection to `endpoint` would use TLS.
+    pub(crate) fn uses_tls(&self, endpoint: &str) -> bool {
+        let (scheme, _) = split_scheme(endpoint);
+        match scheme.as_str() {
+            "https" | "unixs" => true,
+            "" => self.tls.is_some(),
+            _ => false,
+        }
+    }
+
     /// Replaces timeouts of zero by their defaults.
     pub(crate) fn with_default_timeouts(mut self) -> Self {
         if self.connect_timeout.is_zero() {
@@ -85,5 +120,37 @@ impl ClientOptions {
             self.keepalive_timeout = Self::default().keepalive_timeout;
         }
         self
+    }
+}
+
+#[cfg(all(test, feature = "tls"))]
+mod tests {
+    use castd_tls::TlsOptions;
+
+    use super::*;
+
+    #[test]
+    fn plain_learned_url_is_left_out_only_if_all_given_endpoints_use_tls() {
+        let tls = TlsOptions { skip_server_verification: true, ..TlsOptions::default() };
+        let tls = Some(Arc::new(Connector::new(&tls).unwrap()));
+        let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        for (given, learned, expected) in [
+            ("https://a:1", "http://b:1 https://b:2 HTTP://b:3 unix://b", Some("https://b:2")),
+            ("a:1 unixs://a HTTPS://a:2", "http://b:1 unixs://b", Some("unixs://b")),
+            ("https://a:1", "http://b:1", None),
+            ("https://a:1", "", Some("")),
+            ("https://a:1 http://a:2", "http://b:1 https://b:2", Some("http://b:1 https://b:2")),
+            ("unix://a", "http://b:1", Some("http://b:1")),
+        ] {
+            let options = ClientOptions {
+                endpoints: list(given),
+                tls: tls.clone(),
+                ..ClientOptions::default()
+            };
+            let kept = options.for_learned_urls(&list(learned)).map(|it| it.endpoints.join(" "));
+            assert_eq!(kept.ok().as_deref(), expected, "{given}: {learned}");
+        }
+        let without_tls = ClientOptions::default().for_learned_urls(&list("http://b:1"));
+        assert_eq!(without_tls.unwrap().endpoints, ["http://b:1"]);
     }
 }

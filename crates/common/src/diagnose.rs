@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use castd_tls::{Connector, HandshakeFailure};
+use castd_tls::{Connector, Dial, HandshakeFailure};
 
 use crate::fetch::fetch;
 
@@ -13,18 +13,18 @@ pub const NO_TLS_HINT: &str =
     "the server does not answer with TLS: try http://, without --cacert and --cert";
 
 /// Names a wrong port, a missing or refused certificate, or a missing leader.
-pub async fn hint(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
-    tokio::time::timeout(TIMEOUT, probe(endpoint, tls)).await.ok()?
+pub async fn hint(endpoint: &str, tls: Option<&Connector>, dial: &dyn Dial) -> Option<String> {
+    tokio::time::timeout(TIMEOUT, probe(endpoint, tls, dial)).await.ok()?
 }
 
-async fn probe(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
-    match fetch(endpoint, "/members", tls).await {
+async fn probe(endpoint: &str, tls: Option<&Connector>, dial: &dyn Dial) -> Option<String> {
+    match fetch(endpoint, "/members", tls, dial).await {
         Ok(response) if response.headers().contains_key("x-etcd-cluster-id") => Some(format!(
             "{endpoint} is a peer URL; --endpoints needs a client URL, usually with port 2379"
         )),
         Ok(_) => {
             // Unlike `endpoint status`, this needs no login, which is impossible without a quorum.
-            let health = fetch(endpoint, "/health?exclude=NOSPACE", tls).await.ok()?;
+            let health = fetch(endpoint, "/health?exclude=NOSPACE", tls, dial).await.ok()?;
             String::from_utf8_lossy(health.body()).contains("RAFT NO LEADER").then(|| {
                 format!("{endpoint} has no leader; a majority of the members must run and reach each other")
             })

@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use castd_tls::Connector;
+use castd_tls::{Connector, Dial};
 use http::header::HOST;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -18,9 +18,10 @@ pub async fn fetch(
     endpoint: &str,
     path: &str,
     tls: Option<&Connector>,
+    dial: &dyn Dial,
 ) -> io::Result<Response<Bytes>> {
     let request = Request::get(path).body(Full::default()).map_err(io::Error::other)?;
-    send(endpoint, request, tls).await
+    send(endpoint, request, tls, dial).await
 }
 
 /// Sends a request to an endpoint.
@@ -31,10 +32,11 @@ pub async fn send(
     endpoint: &str,
     mut request: Request<Full<Bytes>>,
     tls: Option<&Connector>,
+    dial: &dyn Dial,
 ) -> io::Result<Response<Bytes>> {
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let tls = if scheme == "http" { None } else { tls };
-    let socket = castd_tls::connect(address, "http/1.1", tls).await?;
+    let socket = castd_tls::connect_with(dial, address, "http/1.1", tls).await?;
     let handshake = http1::handshake(TokioIo::new(socket)).await;
     let (mut sender, connection) = handshake.map_err(io::Error::other)?;
     // The response shows its errors.

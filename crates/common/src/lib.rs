@@ -5,9 +5,13 @@
 //! | [`cli`] | command lines as in etcd's tools, exit codes, tables, progress bars |
 //! | [`diagnose`] | hints for a wrong port or certificate, also for `loadtest` |
 //! | [`logging`] | logs in etcd's format |
+//! | [`restore`] | the revision at which a restored cluster starts |
 //! | [`go`] | Go's formats and error texts |
 //! | [`expiry`], [`holders`] | warnings that both a member and `castctl top` give |
 //! | [`fetch`], [`os`], [`signals`] | an HTTP client, calls of the operating system, signals for process 1 |
+
+// These macros panic if their output is closed or full.
+#![warn(clippy::print_stderr, clippy::print_stdout)]
 
 pub mod cli;
 pub mod diagnose;
@@ -17,6 +21,7 @@ pub mod go;
 pub mod holders;
 pub mod logging;
 pub mod os;
+pub mod restore;
 pub mod signals;
 
 /// The release of etcd that castd is compatible with.

@@ -130,6 +130,9 @@ pub(super) struct Global {
           default_value = "true", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", action = clap::ArgAction::Set)]
     pub(super) insecure_discovery: bool,
+    /// Whether the command dials members directly, even if `HTTPS_PROXY` is set.
+    #[arg(skip)]
+    pub(super) ignores_https_proxy: bool,
 }
 
 #[derive(Debug, Subcommand)]

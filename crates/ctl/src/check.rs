@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use castd_client::prefix_end;
 use castd_common::cli::Failure;
+use castd_common::outln;
 use castd_common::signals::signal;
 use castd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use indicatif::ProgressBar;
@@ -171,13 +172,14 @@ impl Results {
         }
     }
 
-    fn print_errors(&self) {
+    fn print_errors(&self) -> Result<(), Failure> {
         if !self.errors.is_empty() {
-            println!("FAIL: too many errors");
+            outln!("FAIL: too many errors")?;
         }
         for (text, count) in &self.errors {
-            println!("FAIL: ERROR({text}) -> {count}");
+            outln!("FAIL: ERROR({text}) -> {count}")?;
         }
+        Ok(())
     }
 
     /// The standard deviation of the latencies.
@@ -198,17 +200,17 @@ async fn clean_up(context: &Context, prefix: &str, options: &CheckOptions) -> Re
     let request = DeleteRangeRequest { key, range_end, prev_kv: false };
     let revision = connection.call(request).await?.header.unwrap_or_default().revision;
     if options.auto_compact {
-        println!("Compacting with revision {revision}");
+        outln!("Compacting with revision {revision}")?;
         connection.call(CompactionRequest { revision, physical: true }).await?;
-        println!("Compacted with revision {revision}");
+        outln!("Compacted with revision {revision}")?;
     }
     if options.auto_defrag {
         for endpoint in &context.servers.options.endpoints {
-            println!("Defragmenting {endpoint:?}");
+            outln!("Defragmenting {endpoint:?}")?;
             let mut member = context.servers.connect_to(endpoint)?;
             member.timeout = CLEANUP_TIMEOUT;
             member.defragment().await?;
-            println!("Defragmented {endpoint:?}");
+            outln!("Defragmented {endpoint:?}")?;
         }
     }
     Ok(())
@@ -240,31 +242,31 @@ async fn perf(
     let rate = results.latencies.len() as f64 / began.elapsed().as_secs_f64();
     clean_up(context, prefix, options).await?;
 
-    results.print_errors();
+    results.print_errors()?;
     let mut passes = results.errors.is_empty();
     let mut check = |is_met: bool, passed: String, failed: String| {
-        println!("{}", if is_met { passed } else { failed });
         passes &= is_met;
+        outln!("{}", if is_met { passed } else { failed })
     };
     let whole_rate = rate as u64 + 1;
     check(
         rate / f64::from(load.rate) > 0.9,
         format!("PASS: Throughput is {whole_rate} writes/s"),
         format!("FAIL: Throughput too low: {whole_rate} writes/s"),
-    );
+    )?;
     let slowest = results.latencies.iter().copied().fold(0.0, f64::max);
     check(
         slowest <= SLOWEST_MAX,
         format!("PASS: Slowest request took {slowest:.6}s"),
         format!("Slowest request took too long: {slowest:.6}s"),
-    );
+    )?;
     let deviation = results.deviation();
     check(
         deviation <= DEVIATION_MAX,
         format!("PASS: Stddev is {deviation:.6}s"),
         format!("Stddev too high: {deviation:.6}s"),
-    );
-    println!("{}", if passes { "PASS" } else { "FAIL" });
+    )?;
+    outln!("{}", if passes { "PASS" } else { "FAIL" })?;
     if passes { Ok(()) } else { Err(Failure::new(1, "")) }
 }
 
@@ -277,27 +279,27 @@ async fn datascale(
     let keys = load.keys;
     let clients = load.data_clients;
     let before = resident_bytes(context, "before").await?;
-    println!(
+    outln!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
          {clients} concurrent clients]."
-    );
+    )?;
     let writes = Writes { clients, count: keys, rate: None, key_bytes: 512, value_bytes: 512 };
     let results = write(context, prefix, writes).await?;
     let after = resident_bytes(context, "after").await?;
     clean_up(context, prefix, options).await?;
-    results.print_errors();
+    results.print_errors()?;
     if !results.errors.is_empty() {
         return Err(Failure::new(1, ""));
     }
     let used = (after - before) / f64::from(1 << 20);
-    println!("PASS: Approximate system memory used : {used:.2} MB.");
+    outln!("PASS: Approximate system memory used : {used:.2} MB.")?;
     Ok(())
 }
 
 /// The memory of the first endpoint's process.
 async fn resident_bytes(context: &Context, when: &str) -> Result<f64, Failure> {
     let options = &context.servers.options;
-    let metrics = Metrics::read(&options.endpoints[0], options.tls.as_deref()).await?;
+    let metrics = Metrics::read(&options.endpoints[0], &context.servers).await?;
     let missing = || {
         let text =
             format!("could not read process_resident_memory_bytes {when} the put operations");

@@ -10,12 +10,13 @@ use castd_client::{
 use castd_common::cli::{Failure, Security};
 use castd_common::diagnose::NO_TLS_HINT;
 use castd_common::go::with_go_text;
-use castd_proto::etcdserverpb::DefragmentRequest;
-use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use castd_tls::HandshakeFailure;
+use castd_common::{errln, outln};
+use castd_proto::etcdserverpb::{DefragmentRequest, Member};
+use castd_tls::{Dial, Direct, HandshakeFailure};
 use tonic::{Code, Status, Streaming};
 
 use super::args::Global;
+use super::https_proxy::HttpsProxy;
 
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_BYTES_MAX: usize = 2 << 20;
@@ -28,6 +29,8 @@ const TIMER_PRECISION: Duration = Duration::from_millis(1);
 const DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 const EXCEEDED: &str = "context deadline exceeded";
+const DEFRAGMENT_HINT: &str =
+    "a defragmentation that has begun goes on. To wait for its end, add --command-timeout 10m";
 
 /// Users or roles changed while a request was on its way. The request had no effect.
 const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
@@ -39,6 +42,7 @@ pub(super) const BAD_CONNECTION: u8 = 2;
 #[derive(Clone)]
 pub(super) struct Servers {
     pub(super) options: ClientOptions,
+    pub(super) dial: Arc<dyn Dial>,
     timeout: Duration,
 }
 
@@ -81,12 +85,17 @@ impl Servers {
             max_request_bytes: limit_or(global.max_request_bytes, REQUEST_BYTES_MAX),
             max_response_bytes: limit_or(global.max_recv_bytes, RESPONSE_BYTES_MAX),
         };
-        Ok(Self { options, timeout: global.command_timeout.unwrap_or(COMMAND_TIMEOUT) })
+        let dial: Arc<dyn Dial> = match HttpsProxy::from_variables() {
+            Some(proxy) if !global.ignores_https_proxy => Arc::new(proxy),
+            _ => Arc::new(Direct),
+        };
+        Ok(Self { options, dial, timeout: global.command_timeout.unwrap_or(COMMAND_TIMEOUT) })
     }
 
     /// A client for all endpoints.
     pub(super) fn connect(&self) -> Result<Connection, Failure> {
-        let client = Client::new(self.options.clone()).map_err(Failure::bad_arguments)?;
+        let client = Client::with_dial(self.options.clone(), Arc::clone(&self.dial));
+        let client = client.map_err(Failure::bad_arguments)?;
         Ok(Connection {
             client: client.with_timeout(self.timeout),
             timeout: self.timeout,
@@ -94,11 +103,28 @@ impl Servers {
         })
     }
 
-    /// A client for one endpoint.
+    /// A client for one endpoint, which was given or is a member's URL.
     pub(super) fn connect_to(&self, endpoint: &str) -> Result<Connection, Failure> {
-        let options =
-            ClientOptions { endpoints: vec![endpoint.to_owned()], ..self.options.clone() };
-        Self { options, timeout: self.timeout }.connect()
+        let options = self.options.for_learned_urls(&[endpoint.to_owned()])?;
+        Self { options, dial: Arc::clone(&self.dial), timeout: self.timeout }.connect()
+    }
+
+    /// Sends a request to one endpoint.
+    pub(super) async fn call_at<R: Rpc>(
+        &self,
+        endpoint: &str,
+        request: R,
+    ) -> Result<R::Response, Failure> {
+        self.connect_to(endpoint)?.call(request).await
+    }
+
+    /// The client URLs at which to ask a member. If [`Self::connect_to`] refuses all of them, they
+    /// are returned anyway, so that the command reports the member with that error.
+    pub(super) fn urls_of(&self, member: &Member) -> Vec<String> {
+        match self.options.for_learned_urls(&member.client_urls) {
+            Ok(options) => options.endpoints,
+            Err(_) => member.client_urls.clone(),
+        }
     }
 }
 
@@ -115,7 +141,7 @@ async fn endpoints(global: &Global) -> Result<Vec<String>, Failure> {
         found.retain(|endpoint| {
             let is_secure = endpoint.starts_with("https");
             if !is_secure {
-                eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
+                errln!("ignoring discovered insecure endpoint {endpoint:?}");
             }
             is_secure
         });
@@ -142,7 +168,7 @@ pub(super) fn credentials(
 /// Reads a password from the terminal, or a line of standard input if that is none.
 pub(super) fn ask_password(prompt: &str) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
-        println!("{prompt}");
+        outln!("{prompt}")?;
         let mut line = String::new();
         std::io::stdin().read_line(&mut line)?;
         return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
@@ -179,18 +205,15 @@ impl Connection {
         self.retry(R::IS_READ, || self.client.call(request.clone())).await
     }
 
-    /// Defragments the member, and tells it the timeout: it then answers in time, even if its files
-    /// have not settled yet.
+    /// Defragments the member.
     pub(super) async fn defragment(&self) -> Result<(), Failure> {
-        // Later than the command's own timeout, which has the better error.
-        let deadline = Instant::now() + self.timeout + RETRY_PAUSE;
-        let attempt = || async {
-            let mut request = self.client.authenticated(DefragmentRequest {}).await?;
-            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-            MaintenanceClient::new(self.client.member_channel().await?).defragment(request).await
-        };
-        let answer = self.retry(false, attempt).await;
-        answer.map(drop).map_err(|status| Failure::new(1, describe(&status)))
+        self.request(DefragmentRequest {}).await.map(drop).map_err(|status| {
+            if status.message() == EXCEEDED {
+                Failure::new(1, format!("{EXCEEDED}\nHint: {DEFRAGMENT_HINT}"))
+            } else {
+                Failure::new(1, describe(&status))
+            }
+        })
     }
 
     /// Opens a stream. The timeout limits only the wait for a server that cannot be reached.
@@ -317,7 +340,7 @@ fn hint(status: &Status) -> Option<&'static str> {
         "etcdserver: user name is empty" => "log in with --user name:password",
         "etcdserver: mvcc: database space exceeded" => {
             "see what takes the space with 'top --view prefixes', and delete keys if needed. Then run \
-             'compaction', which discards the history, 'defrag --cluster' and 'alarm disarm'"
+             'compaction', which discards the history, 'defrag --cluster --command-timeout 10m' and 'alarm disarm'"
         }
         "etcdserver: mvcc: required revision has been compacted" => {
             "the history before the last compaction is gone; leave out --rev to use the latest"

@@ -2,6 +2,7 @@
 
 use castd_common::cli::Failure;
 use castd_common::diagnose::hint;
+use castd_common::errln;
 use futures::future::join_all;
 
 use super::args::{Cli, Command, Global, Snapshot};
@@ -40,14 +41,15 @@ pub(super) async fn with_cause(mut failure: Failure, global: Global, is_silent: 
     {
         return failure;
     }
-    let Ok(Servers { options, .. }) = Servers::new(&Global { user: None, ..global }).await else {
+    let Ok(Servers { options, dial, .. }) = Servers::new(&Global { user: None, ..global }).await
+    else {
         return failure;
     };
-    let probes = options.endpoints.iter().map(|it| hint(it, options.tls.as_deref()));
+    let probes = options.endpoints.iter().map(|it| hint(it, options.tls.as_deref(), &*dial));
     if let Some(cause) = join_all(probes).await.into_iter().flatten().next() {
         let error = failure.text.split("\nHint: ").next().unwrap_or_default();
         match error {
-            "" => eprintln!("Hint: {cause}"),
+            "" => errln!("Hint: {cause}"),
             _ => failure.text = format!("{error}\nHint: {cause}"),
         }
     }

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use castd_common::cli::{self, Failure, Format, human_bytes, table};
 use castd_common::go::GoDuration;
+use castd_common::{errln, outln};
 use castd_proto::etcdserverpb::{
     AlarmRequest, HashKvRequest, HashKvResponse, Member, MemberListRequest, RangeRequest,
     StatusRequest, StatusResponse, alarm_request::AlarmAction,
@@ -23,7 +24,8 @@ pub(super) async fn endpoints(context: &Context, of_cluster: bool) -> Result<Vec
     if !of_cluster {
         return Ok(context.servers.options.endpoints.clone());
     }
-    Ok(members(context).await?.into_iter().flat_map(|member| member.client_urls).collect())
+    let members = members(context).await?;
+    Ok(members.iter().flat_map(|member| context.servers.urls_of(member)).collect())
 }
 
 async fn members(context: &Context) -> Result<Vec<Member>, Failure> {
@@ -45,7 +47,7 @@ async fn health(context: &Context, of_cluster: bool) -> Result<(), Failure> {
         let members = members(context).await?;
         unstarted
             .extend(members.iter().filter(|it| it.client_urls.is_empty()).map(Health::unstarted));
-        endpoints = members.into_iter().flat_map(|member| member.client_urls).collect();
+        endpoints = members.iter().flat_map(|member| context.servers.urls_of(member)).collect();
     }
     let checks = endpoints.into_iter().map(|endpoint| Health::check(context, endpoint));
     let mut results = join_all(checks).await;
@@ -67,12 +69,12 @@ pub(super) async fn endpoint(
             let mut all = Vec::new();
             let mut has_failed = false;
             for endpoint in endpoints(&context, of_cluster).await? {
-                match context.servers.connect_to(&endpoint)?.call(StatusRequest {}).await {
+                match context.servers.call_at(&endpoint, StatusRequest {}).await {
                     Ok(status) => all.push(Status { endpoint, status }),
                     Err(error) => {
                         has_failed = true;
                         let text = in_parentheses(&error);
-                        eprintln!("Failed to get the status of endpoint {endpoint} {text}");
+                        errln!("Failed to get the status of endpoint {endpoint} {text}");
                     }
                 }
             }
@@ -84,11 +86,11 @@ pub(super) async fn endpoint(
             let mut result = Ok(());
             for endpoint in endpoints(&context, of_cluster).await? {
                 let request = HashKvRequest { revision: rev };
-                match context.servers.connect_to(&endpoint)?.call(request).await {
+                match context.servers.call_at(&endpoint, request).await {
                     Ok(hash) => all.push(HashKv { endpoint, hash }),
                     Err(error) => {
                         let text = in_parentheses(&error);
-                        eprintln!("Failed to get the hash of endpoint {endpoint} {text}");
+                        errln!("Failed to get the hash of endpoint {endpoint} {text}");
                         result = Err(error);
                     }
                 }
@@ -117,17 +119,17 @@ fn show<R: EndpointRow>(printer: Printer, all: &[R]) -> Result<(), Failure> {
             for endpoint in all {
                 match endpoint.simple() {
                     Ok(line) => cli::write(format!("{line}\n").as_bytes())?,
-                    Err(line) => eprintln!("{line}"),
+                    Err(line) => errln!("{line}"),
                 }
             }
         }
         Format::Table => {
             let rows: Vec<Vec<String>> = all.iter().map(R::row).collect();
-            println!("{}", table(R::TITLES, &rows));
+            outln!("{}", table(R::TITLES, &rows))?;
         }
         Format::Json => {
             let objects: Vec<String> = all.iter().map(R::json).collect();
-            println!("[{}]", objects.join(","));
+            outln!("[{}]", objects.join(","))?;
         }
         Format::Fields => {
             let mut fields = Fields::new(printer.hex);
@@ -135,7 +137,7 @@ fn show<R: EndpointRow>(printer: Printer, all: &[R]) -> Result<(), Failure> {
                 endpoint.fields(&mut fields);
                 fields.text.push('\n');
             }
-            print!("{}", fields.text);
+            cli::write(fields.text.as_bytes())?;
         }
         Format::Protobuf => return Err(printer.unsupported()),
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use castd_client::prefix_end;
 use castd_common::cli::{self, Failure, Format};
+use castd_common::{errln, outln};
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
@@ -240,7 +241,7 @@ pub(super) fn delete_request(options: &Del) -> Result<DeleteRangeRequest, Failur
     }
     let (key, range_end) = range(&options.args, options.prefix, options.from_key)?;
     if let ([from, to], false) = (&options.args[..], options.range) {
-        eprintln!(
+        errln!(
             "Warning: Keys between {from:?} and {to:?} will be deleted. Please interrupt the command \
              within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
         );
@@ -260,6 +261,6 @@ pub(super) async fn compact(
     let revision = parse_number(revision).map_err(|error| Failure::new(1, error))?;
     let context = Context::new(global).await?;
     context.connection.call(CompactionRequest { revision, physical }).await?;
-    println!("compacted revision {revision}");
+    outln!("compacted revision {revision}")?;
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `lease`: creates, renews and revokes leases.
 
 use castd_common::cli::{Failure, Format};
+use castd_common::outln;
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -103,7 +104,7 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), Failur
         print(&response)?;
     }
     if context.printer.format == Format::Simple {
-        println!("lease {id:016x} expired or revoked.");
+        outln!("lease {id:016x} expired or revoked.")?;
     }
     Ok(())
 }

@@ -4,6 +4,8 @@
 //! done about them. `top` and the commands in `undo` are castd's own.
 
 #![forbid(unsafe_code)]
+// These macros panic if their output is closed or full.
+#![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod args;
 mod check;
@@ -12,6 +14,7 @@ mod diagnose;
 mod endpoint;
 mod fields;
 mod help;
+mod https_proxy;
 mod json;
 mod keys;
 mod lease;
@@ -36,6 +39,7 @@ use args::{Cli, Command, Global, Snapshot};
 use castd_client::ClientOptions;
 use castd_common::cli::{self, Failure, Format, non_empty};
 use castd_common::logging::{self, Level, LogConfig};
+use castd_common::{errln, outln};
 use clap::{Args, CommandFactory};
 use connect::{Connection, Servers};
 pub use offline::{OfflineCommand, RunOffline};
@@ -84,16 +88,19 @@ pub fn run(args: Vec<OsString>, run_offline: RunOffline, prepare_archiver: fn())
     // Also after an error: most commands and flags of the v2 API are unknown here.
     let is_backup = matches!(parsed, Ok(Cli { command: Some(Command::Backup(_)), .. }));
     if !is_backup && std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") {
-        eprintln!(
+        errln!(
             "Warning: ETCDCTL_API=2 is ignored: castctl uses the v3 API, which has other keys. For \
              the v2 API, use etcdctl 3.4 or 3.5, or /v2/keys over HTTP, and start castd with \
              --enable-v2."
         );
     }
-    let cli: Cli = match parsed {
+    let mut cli: Cli = match parsed {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
+    // The archiver's HTTPS_PROXY is meant for its bucket.
+    cli.global.ignores_https_proxy =
+        matches!(&cli.command, Some(Command::Undo(it)) if it.is_archiver());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
         let global = cli.global.clone();
@@ -114,7 +121,7 @@ async fn execute(cli: Cli, run_offline: RunOffline, prepare_archiver: fn()) -> R
         logging::init(&log).map_err(|error| Failure::new(1, error.to_string()))?;
     }
     let Some(command) = cli.command.or(cli.version.then_some(Command::Version)) else {
-        println!("{}", Cli::command().render_help());
+        outln!("{}", Cli::command().render_help())?;
         return Ok(());
     };
     let offline = |command| tokio::task::spawn_blocking(move || run_offline(command));
@@ -169,7 +176,7 @@ async fn execute(cli: Cli, run_offline: RunOffline, prepare_archiver: fn()) -> R
             let command =
                 Global::augment_args(clap::Command::new("castctl").disable_help_flag(true));
             let command = command.mut_args(|flag| flag.hide(false).hide_env(true));
-            println!("{}", command.help_template("{options}").render_help());
+            outln!("{}", command.help_template("{options}").render_help())?;
             Ok(())
         }
     }

@@ -1,12 +1,14 @@
 //! `lock` and `elect`.
 
 use std::io;
-use std::process::ExitStatus;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
 use castd_client::{Client, Error, LockGuard, Session};
 use castd_common::cli::Failure;
+use castd_common::errln;
 use castd_common::signals::signal;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::process::{Child, Command};
@@ -19,6 +21,9 @@ use super::keys::print_range;
 
 /// TTL of a candidate's lease, and of a lock's without a positive `--ttl`.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
+
+/// etcdctl's exit code when a signal has ended the lock's command.
+const KILLED: u8 = 255;
 
 /// The pause between failed renewals of a lost session doubles from the first of these to the second.
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -136,22 +141,27 @@ async fn run_command(
     args: &[String],
 ) -> Result<(), Failure> {
     let mut command = Command::new(program);
-    command.args(args).env("ETCD_LOCK_REV", guard.revision().to_string());
+    command.args(args).stdin(Stdio::null());
+    command.env("ETCD_LOCK_REV", guard.revision().to_string());
     command.env("ETCD_LOCK_KEY", String::from_utf8_lossy(guard.key()).as_ref());
+    // As in etcdctl, the variables of an outer lock take precedence.
+    command.envs(std::env::vars_os());
     let spawned = command.spawn();
     let mut child = spawned.map_err(|error| Failure::new(1, format!("{program}: {error}")))?;
     let status = tokio::select! {
         status = child.wait() => status?,
         () = session.lost() => {
-            eprintln!("Warning: session expired: others may take the lock");
+            errln!("Warning: session expired: others may take the lock");
             renew_until_exit(client, session, &mut child).await?
         }
     };
-    if status.success() {
-        return Ok(());
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(code) => Err(Failure::new(code as u8, format!("exit status {code}"))),
+        None => {
+            Err(Failure::new(KILLED, format!("signal {}", status.signal().unwrap_or_default())))
+        }
     }
-    let code = status.code().unwrap_or(1);
-    Err(Failure::new(code as u8, format!("exit status {code}")))
 }
 
 /// A session is lost before its lease ends, and a restart or an election prolongs the lease. So the command
@@ -167,7 +177,7 @@ async fn renew_until_exit(
         loop {
             let ttl = client.keep_alive_once(session.id()).await.map(|response| response.ttl);
             if !is_renewed && matches!(ttl, Ok(1..)) {
-                eprintln!("The lease was renewed after all: the lock is still held");
+                errln!("The lease was renewed after all: the lock is still held");
             }
             is_renewed = matches!(ttl, Ok(1..));
             pause = match ttl {

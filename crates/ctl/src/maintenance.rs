@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use castd_common::cli::{Failure, Progress};
 use castd_common::go::GoDuration;
+use castd_common::{errln, outln};
 use castd_proto::UPGRADE_ACTION;
 use castd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use castd_proto::etcdserverpb::{
@@ -58,18 +59,17 @@ pub(super) async fn defragment(global: &Global, of_cluster: bool) -> Result<(), 
     let context = Context::new(global).await?;
     let mut has_failed = false;
     for endpoint in endpoints(&context, of_cluster).await? {
-        let connection = context.servers.connect_to(&endpoint)?;
         let progress = Progress::spinner("defragmenting");
         let began = Instant::now();
-        let result = connection.defragment().await;
+        let result = async { context.servers.connect_to(&endpoint)?.defragment().await }.await;
         let took = GoDuration::from(began.elapsed());
         drop(progress);
         match result {
-            Ok(()) => println!("Finished defragmenting etcd member[{endpoint}]. took {took}"),
+            Ok(()) => outln!("Finished defragmenting etcd member[{endpoint}]. took {took}")?,
             Err(error) => {
                 has_failed = true;
                 let text = in_parentheses(&error);
-                eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. {text}");
+                errln!("Failed to defragment etcd member[{endpoint}]. took {took}. {text}");
             }
         }
     }

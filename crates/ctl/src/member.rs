@@ -1,6 +1,7 @@
 //! `member`: lists and changes the members.
 
 use castd_common::cli::{Failure, Format, table};
+use castd_common::outln;
 use castd_proto::etcdserverpb::{
     Member as MemberInfo, MemberAddRequest, MemberAddResponse, MemberListRequest,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
@@ -20,7 +21,7 @@ pub(super) async fn member(global: &Global, command: Member) -> Result<(), Failu
             let rows: Vec<Vec<String>> = response.members.iter().map(member_row).collect();
             if context.printer.format == Format::Table {
                 let titles = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-                println!("{}", table(&titles, &rows));
+                outln!("{}", table(&titles, &rows))?;
                 return Ok(());
             }
             context.printer.print(&response, || lines(&rows))

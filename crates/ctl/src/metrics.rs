@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use castd_common::fetch::fetch;
-use castd_tls::Connector;
+
+use super::connect::Servers;
 
 /// The values of all samples, by their names with labels.
 #[derive(Default)]
@@ -12,8 +13,9 @@ pub(super) struct Metrics(BTreeMap<String, f64>);
 
 impl Metrics {
     /// Reads the metrics of an endpoint, which is `host:port` with or without a scheme.
-    pub(super) async fn read(endpoint: &str, tls: Option<&Connector>) -> io::Result<Self> {
-        let page = fetch(endpoint, "/metrics", tls).await?;
+    pub(super) async fn read(endpoint: &str, servers: &Servers) -> io::Result<Self> {
+        let tls = servers.options.tls.as_deref();
+        let page = fetch(endpoint, "/metrics", tls, &*servers.dial).await?;
         if !page.status().is_success() {
             return Err(io::Error::other(page.status().to_string()));
         }

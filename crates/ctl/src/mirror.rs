@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_client::{ClientOptions, Error, prefix_end};
-use castd_common::cli::Failure;
-use castd_common::cli::Security;
+use castd_common::cli::{Failure, Security};
+use castd_common::outln;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -82,7 +82,8 @@ pub(super) async fn run(global: &Global, options: MakeMirror) -> Result<(), Fail
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            println!("{}", copied.load(Ordering::Relaxed));
+            // The mirror goes on without its output.
+            let _ = outln!("{}", copied.load(Ordering::Relaxed));
         }
     });
     let next = if options.rev > 1 { options.rev } else { mirror.copy().await? + 1 };

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use castd_common::cli::{Failure, Progress};
+use castd_common::{errln, outln};
 use castd_proto::Error;
 use castd_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
 
@@ -37,9 +38,9 @@ pub(super) async fn snapshot(global: &Global, args: &[PathBuf]) -> Result<(), Fa
     };
     let version = saved?;
     warn_if_quarantined(&context).await;
-    println!("Snapshot saved at {}", path.display());
+    outln!("Snapshot saved at {}", path.display())?;
     if !version.is_empty() {
-        println!("Server version {version}");
+        outln!("Server version {version}")?;
     }
     Ok(())
 }
@@ -48,7 +49,7 @@ async fn warn_if_quarantined(context: &Context) {
     let Ok(status) = context.connection.request(StatusRequest {}).await else { return };
     for warning in [Error::Quarantined, Error::AwaitsMajority].map(|error| error.to_string()) {
         if status.errors.contains(&warning) {
-            eprintln!("Warning: {warning}");
+            errln!("Warning: {warning}");
         }
     }
 }

@@ -5,6 +5,7 @@ use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt;
 
 use castd_common::cli::{self, Failure, Format};
+use castd_common::outln;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -28,16 +29,12 @@ pub(super) async fn run(
         return Err(Failure::bad_arguments("txn command does not accept argument"));
     }
     let context = Context::new(global).await?;
-    let prompt = |text: &str| {
-        if is_interactive {
-            println!("{text}");
-        }
-    };
-    prompt("compares:");
+    let prompt = |text: &str| if is_interactive { outln!("{text}") } else { Ok(()) };
+    prompt("compares:")?;
     let compare = read_group(parse_compare)?;
-    prompt("success requests (get, put, del):");
+    prompt("success requests (get, put, del):")?;
     let success = read_group(parse_request)?;
-    prompt("failure requests (get, put, del):");
+    prompt("failure requests (get, put, del):")?;
     let failure = read_group(parse_request)?;
     let response = context.connection.call(TxnRequest { compare, success, failure }).await?;
     if context.printer.format == Format::Simple {

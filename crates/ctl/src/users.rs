@@ -4,7 +4,8 @@ use std::io::BufRead;
 
 use bytes::Bytes;
 use castd_client::prefix_end;
-use castd_common::cli::Failure;
+use castd_common::cli::{self, Failure};
+use castd_common::outln;
 use castd_proto::authpb::permission::Type;
 use castd_proto::authpb::{Permission, UserAddOptions};
 use castd_proto::etcdserverpb::{
@@ -27,11 +28,11 @@ pub(super) async fn auth(global: &Global, command: Auth) -> Result<(), Failure> 
     match command {
         Auth::Enable => {
             enable(&context).await?;
-            println!("Authentication Enabled");
+            outln!("Authentication Enabled")?;
         }
         Auth::Disable => {
             context.connection.call(AuthDisableRequest {}).await?;
-            println!("Authentication Disabled");
+            outln!("Authentication Disabled")?;
         }
         Auth::Status => {
             let response = context.connection.call(AuthStatusRequest {}).await?;
@@ -126,9 +127,9 @@ pub(super) async fn user(global: &Global, command: User) -> Result<(), Failure> 
                     .printer
                     .print(&response, || format!("User: {name}\nRoles:{roles}\n"));
             }
-            println!("User: {name}");
+            outln!("User: {name}")?;
             for role in response.roles {
-                println!();
+                cli::write(b"\n")?;
                 let response =
                     context.connection.call(AuthRoleGetRequest { role: role.clone() }).await?;
                 context.printer.print(&response, || permissions(&role, &response))?;

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use bytes::Bytes;
 use castd_client::{Client, Watcher, prefix_end};
 use castd_common::cli::{self, Failure, Format};
+use castd_common::errln;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use castd_proto::mvccpb::Event;
 use clap::Parser;
@@ -93,7 +94,7 @@ async fn follow(
         };
         let response = match response {
             Err(status) if status.message() == "etcdserver: no leader" => {
-                eprintln!("watch was canceled ({})", status.message());
+                errln!("watch was canceled ({})", status.message());
                 return Ok(());
             }
             response => response.map_err(|status| Failure::new(1, describe(&status)))?,
@@ -117,7 +118,7 @@ fn show(printer: Printer, response: &WatchResponse) -> Result<(), Failure> {
             0 => response.cancel_reason.as_str(),
             _ => "etcdserver: mvcc: required revision has been compacted",
         };
-        eprintln!("watch was canceled ({reason})");
+        errln!("watch was canceled ({reason})");
     } else if response.events.is_empty() {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         cli::write(format!("progress notify: {revision}\n").as_bytes())?;
@@ -154,7 +155,7 @@ async fn execute(exec: &[String], response: &WatchResponse, event: &Event) -> Re
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
-    eprintln!("command {exec:?} error ({reason})");
+    errln!("command {exec:?} error ({reason})");
     Err(Failure::new(1, ""))
 }
 
@@ -167,23 +168,23 @@ async fn interactive(context: &Context, defaults: &[String]) -> Result<(), Failu
     while let Some(line) = lines.recv().await {
         let words = split(&line).map_err(|text| Failure::new(INVALID_INPUT, text))?;
         match words.first().and_then(|word| word.to_str()) {
-            None => eprintln!("Invalid command: {line} (watch and progress supported)"),
+            None => errln!("Invalid command: {line} (watch and progress supported)"),
             Some("progress") => progress.send_replace(()),
             Some("watch") if words.len() < 2 && defaults.is_empty() => {
-                eprintln!("Invalid command {line} (command type or key is not provided)");
+                errln!("Invalid command {line} (command type or key is not provided)");
             }
             Some("watch") => match start(&context.connection.client, &words, defaults) {
                 Ok((watcher, exec)) => {
                     let following = follow(watcher, context.printer, exec, progress.subscribe());
                     watches.spawn(async move {
                         if let Err(Failure { text, .. }) = following.await {
-                            eprintln!("Error: {text}");
+                            errln!("Error: {text}");
                         }
                     });
                 }
                 Err(text) => return Err(Failure::bad_arguments(text)),
             },
-            Some(_) => eprintln!("Invalid command {line} (only support watch)"),
+            Some(_) => errln!("Invalid command {line} (only support watch)"),
         }
     }
     Err(Failure::new(INVALID_INPUT, "error reading watch request line: EOF"))

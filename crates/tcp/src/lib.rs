@@ -3,7 +3,9 @@
 #![forbid(unsafe_code)]
 
 mod connect;
+mod dial;
 mod lookup;
 
 pub use connect::{connect_tcp, connect_to_any};
+pub use dial::{Dial, Direct};
 pub use lookup::{decode_zone, look_up};

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use castd_tcp::connect_tcp;
+use castd_tcp::{Dial, Direct};
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, Error};
@@ -26,7 +26,20 @@ pub type Socket = Either<TcpStream, TlsStream<TcpStream>>;
 /// # Errors
 /// When the connection or the handshake fails, or the server's certificate is not accepted.
 pub async fn connect(address: &str, protocol: &str, tls: Option<&Connector>) -> io::Result<Socket> {
-    let socket = connect_tcp(address).await?;
+    connect_with(&Direct, address, protocol, tls).await
+}
+
+/// Like [`connect`], but `dial` opens the TCP connection.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn connect_with(
+    dial: &dyn Dial,
+    address: &str,
+    protocol: &str,
+    tls: Option<&Connector>,
+) -> io::Result<Socket> {
+    let socket = dial.dial(address).await?;
     let Some(tls) = tls else { return Ok(Either::Left(socket)) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     tls.handshake(host, protocol, socket).await.map(Either::Right)

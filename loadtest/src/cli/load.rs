@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_common::errln;
 use clap::Args;
 
 use super::connection::ConnectionArgs;
@@ -91,15 +92,15 @@ impl LoadArgs {
                 SingleReport::from(work(&plan).map_err(|error| self.connection.explain(error))?);
             drop(progress);
             if result.unsent > 0 && self.total.is_none() {
-                eprintln!("loadtest: {} calls of --rate could not be sent", result.unsent);
+                errln!("loadtest: {} calls of --rate could not be sent", result.unsent);
             }
             for note in plan.endpoints.iter().filter_map(Endpoint::stream_limit_note) {
-                eprintln!("loadtest: {note}");
+                errln!("loadtest: {note}");
             }
             if result.latency.count == 0
                 && let Some(hint) = self.connection.hint()
             {
-                eprintln!("Hint: {hint}");
+                errln!("Hint: {hint}");
             }
             let has_passed =
                 result.broken_guarantees() == 0 && result.failures() <= self.max_errors;

@@ -15,7 +15,7 @@ use crate::commands::run::{self, DEFAULT_PREFIX, Settings};
 use crate::error::LoadError;
 use crate::format::Table;
 use crate::load::profile::{self, Profile, Time};
-use crate::report::{Output, check_path, write_file};
+use crate::report::{self, Output, check_path, write_file};
 use crate::{interrupt, parse};
 
 #[derive(Debug, Clone, Args)]
@@ -180,10 +180,10 @@ impl RecordArgs {
                 .map_err(|error| self.connection.explain(error))?;
         match &self.output {
             Some(path) => write_file(path, &profile)?,
-            None => print!("{profile}"),
+            None => report::print(&profile)?,
         }
         if self.output.is_some() || !std::io::stdout().is_terminal() {
-            eprint!("{comparison}");
+            castd_common::cli::write_error(&comparison.to_string());
         }
         Ok(true)
     }
@@ -203,10 +203,10 @@ impl CleanArgs {
     pub(super) fn run(&self) -> Result<bool, LoadError> {
         let removed = run::clean(&self.connection.endpoints()?, &self.prefix)
             .map_err(|error| self.connection.explain(error))?;
-        println!(
-            "removed {} runs in {:?}: {} leases with their keys, and {} other keys",
+        report::print(&format!(
+            "removed {} runs in {:?}: {} leases with their keys, and {} other keys\n",
             removed.runs, self.prefix, removed.leases, removed.keys
-        );
+        ))?;
         Ok(true)
     }
 }
@@ -263,6 +263,6 @@ pub(super) fn print(name: Option<&str>) -> Result<bool, LoadError> {
         let comment = text.lines().next().unwrap_or_default();
         list.push([name, comment.trim_start_matches("# ")].map(str::to_owned));
     }
-    print!("{}", name.map_or(Ok(list.to_string()), profile::text)?);
+    report::print(&name.map_or(Ok(list.to_string()), profile::text)?)?;
     Ok(true)
 }

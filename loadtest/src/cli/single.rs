@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use castd_common::errln;
 use clap::{Args, Subcommand};
 
 use super::load::LoadArgs;
@@ -206,14 +207,14 @@ impl KeyArgs {
         }
         let has_passed = load.run(name, |plan| workload.run(plan, None))?;
         if !has_passed && !writes {
-            eprintln!("loadtest: this command needs the keys of `loadtest fill`");
+            errln!("loadtest: this command needs the keys of `loadtest fill`");
         }
         Ok(has_passed)
     }
 }
 
 fn warn_of_writes(keys: &str) {
-    eprintln!("loadtest: this overwrites {keys} and leaves them; `loadtest run` does neither");
+    errln!("loadtest: this overwrites {keys} and leaves them; `loadtest run` does neither");
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_client::Credentials;
+use castd_client::{ClientOptions, Credentials};
 use castd_tls::{Connector, Socket};
 use http::HeaderValue;
 use http::uri::{Authority, Scheme};
@@ -72,14 +72,14 @@ impl Endpoint {
         Self { shared_login: Some(Login::default()), ..self }
     }
 
-    /// Another member of the cluster, with the same login. If this endpoint uses TLS, the login is never sent without TLS.
+    /// Another member of the cluster, with the same login. If this endpoint uses TLS, `url` must use it too.
     pub(crate) fn other_member(&self, url: &str) -> Option<Self> {
+        let tls = self.security.tls.clone();
+        let given =
+            ClientOptions { endpoints: vec![self.to_string()], tls, ..ClientOptions::default() };
+        given.for_learned_urls(&[url.to_owned()]).ok()?;
         let other = url.parse::<Self>().ok()?.with_security(&self.security);
-        Some(if self.has_tls && !other.has_tls {
-            other.without_user()
-        } else {
-            Self { shared_login: self.shared_login.clone(), ..other }
-        })
+        Some(Self { shared_login: self.shared_login.clone(), ..other })
     }
 
     /// Opens a socket. `protocol` is offered in the TLS handshake.
@@ -100,7 +100,8 @@ impl Endpoint {
 
     /// Explains why the endpoint serves no call, if it is a peer URL or wants another certificate.
     pub(crate) async fn hint(&self) -> Option<String> {
-        castd_common::diagnose::hint(&self.to_string(), self.security.tls.as_deref()).await
+        let tls = self.security.tls.as_deref();
+        castd_common::diagnose::hint(&self.to_string(), tls, &castd_tls::Direct).await
     }
 
     /// A sentence for the user, if more connections were opened than planned.

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use castd_common::errln;
 use clap::Args;
 use rand::Rng;
 use serde::Serialize;
@@ -75,7 +76,7 @@ pub(crate) fn run(args: &DiskArgs) -> Result<Report, LoadError> {
 fn measure(args: &DiskArgs) -> io::Result<DiskReport> {
     let mut file = tempfile::tempfile_in(&args.dir)?;
     if rustix::fs::fstatfs(&file)?.f_type == libc::TMPFS_MAGIC as rustix::fs::FsWord {
-        eprintln!("loadtest: this directory is in memory, where fdatasync does nothing");
+        errln!("loadtest: this directory is in memory, where fdatasync does nothing");
     }
     let mut block = vec![0_u8; args.write_size];
     let meter = Meter::default();

@@ -48,6 +48,13 @@ impl Output {
     }
 }
 
+/// Writes to standard output. Unlike `print!`, it does not panic if that is closed or full.
+pub(crate) fn print(text: &str) -> Result<(), LoadError> {
+    let mut output = io::stdout().lock();
+    let written = output.write_all(text.as_bytes()).and_then(|()| output.flush());
+    written.map_err(|error| LoadError::file("cannot write", Path::new("the output"), error))
+}
+
 /// Fails before a long run if its result could not be written. Changes no file.
 pub(crate) fn check_path(path: &Path) -> Result<(), LoadError> {
     let file = match Path::new(".").join(path).parent() {

@@ -6,6 +6,7 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use castd_common::errln;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::format::{Table, count, milliseconds};
@@ -34,7 +35,7 @@ impl Progress {
                 if std::io::stderr().is_terminal() {
                     bar.set_message(format!("{number} s\n{}", table(&meters, &seconds)))
                 } else {
-                    eprintln!("{number:>4} s  {}", line(&seconds))
+                    errln!("{number:>4} s  {}", line(&seconds))
                 }
             }
             bar.finish_and_clear();

@@ -60,7 +60,7 @@ async fn health(proxy: &Proxy) -> Response<Body> {
 /// Serves `/metrics` by fetching that page from the first member that responds.
 async fn cluster_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
     for endpoint in &proxy.upstream.endpoints {
-        match fetch(endpoint, "/metrics", proxy.upstream.tls.as_deref()).await {
+        match fetch(endpoint, "/metrics", proxy.upstream.tls.as_deref(), &castd_tls::Direct).await {
             Ok(found) => {
                 let text = String::from_utf8_lossy(found.body()).into_owned();
                 let mut response = metrics_page(text, request).map(Body::new);

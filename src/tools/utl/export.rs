@@ -11,6 +11,7 @@ use castd_actors::etcd::{read_cluster, write_member};
 use castd_actors::log_entry::decode_request;
 use castd_common::cli::{Failure, Progress, human_bytes};
 use castd_common::os::sync_parent;
+use castd_common::outln;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::args::Export;
@@ -56,7 +57,7 @@ fn export_member(
         _ => return Err(Failure::bad_arguments("export needs either --output or --in-place")),
     };
     drop(progress);
-    print_quota(fs::metadata(snap_dir.join("db"))?.len());
+    print_quota(fs::metadata(snap_dir.join("db"))?.len())?;
     Ok(())
 }
 
@@ -183,22 +184,22 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
     write_member(dirs, identity, export, &hard_state, entries, version)?;
     tracing::info!(%version, "wrote data directory for etcd");
     if learners > 1 {
-        println!(
+        outln!(
             "The cluster has {learners} learners. etcd needs --max-learners={learners} or more in order to start, and its learners serve no clients."
-        );
+        )?;
     }
     Ok(())
 }
 
 /// Prints the `--quota-backend-bytes` that etcd needs. The quota that was configured for castd may
 /// be too small, because the same data can have twice the `dbSize` in etcd.
-fn print_quota(database_bytes: u64) {
+fn print_quota(database_bytes: u64) -> Result<(), Failure> {
     let room_bytes = (database_bytes / 4).max(ROOM_BYTES_MIN);
     let quota = database_bytes + room_bytes;
     let verdict = if quota <= DEFAULT_QUOTA_BYTES { "is enough" } else { "is too small" };
-    println!(
+    outln!(
         "etcd's database has {database_bytes} bytes ({}). With room for writes, etcd needs \
          --quota-backend-bytes={quota} or more; its default {verdict}.",
         human_bytes(database_bytes)
-    );
+    )
 }

@@ -15,6 +15,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use args::{Command, SnapshotCommand};
+use castd_common::outln;
 use clap::CommandFactory;
 
 pub(super) use backup::backup;
@@ -51,13 +52,13 @@ fn execute(cli: args::Cli) -> Result<(), Failure> {
     let version_command = cli.version.then_some(Command::Version);
     match cli.command.or(version_command) {
         None => {
-            println!("{}", args::Cli::command().render_help());
+            outln!("{}", args::Cli::command().render_help())?;
             Ok(())
         }
         Some(Command::Snapshot { command: None }) => {
             let mut command = args::Cli::command();
             let snapshot = command.find_subcommand_mut("snapshot").expect("it is defined");
-            println!("{}", snapshot.render_help());
+            outln!("{}", snapshot.render_help())?;
             Ok(())
         }
         Some(Command::Snapshot { command: Some(SnapshotCommand::Status { filenames }) }) => {

@@ -20,6 +20,7 @@ use castd_common::cli::Restore;
 use castd_common::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
 use castd_common::logging::{Json, plain_io_error as plain};
 use castd_common::os::sync_parent;
+use castd_common::restore::start_above;
 use castd_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Value, json};
@@ -172,7 +173,7 @@ pub(in crate::tools) fn restore(options: &Restore) -> Result<(), Failure> {
     let [path] = &options.filenames[..] else {
         return Err(Failure::bad_arguments("snapshot restore requires exactly one argument"));
     };
-    if options.mark_compacted != (options.bump_revision > 0) {
+    if options.start_revision == 0 && options.mark_compacted != (options.bump_revision > 0) {
         return Err(Failure::bad_arguments("--mark-compacted required if --revision-bump > 0"));
     }
     let restored = restore_file(path, options);
@@ -201,7 +202,7 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
         let hash_result = checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         // Report a wrong hash before a read error, because the wrong hash explains the read error.
         hash_result?;
-        bump_revision(imported?, options.bump_revision)
+        raise_revision(imported?, options)
     });
     if imported.is_err() {
         // If this fails, the next restore removes the directory.
@@ -226,15 +227,29 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Raises the revision of the restored store by `amount` (`--bump-revision`).
-fn bump_revision(mut imported: ImportedStore, amount: u64) -> Result<ImportedStore, Failure> {
-    // The result must stay below `i64::MAX`, because the next write needs a higher revision.
-    if imported.store.revision().saturating_add_unsigned(amount) == i64::MAX {
-        let text = format!("--bump-revision {amount} is too large: revisions end at {}", i64::MAX);
+/// Raises the revision of the restored store, as `--start-revision` or `--bump-revision` asks.
+fn raise_revision(
+    mut imported: ImportedStore,
+    options: &Restore,
+) -> Result<ImportedStore, Failure> {
+    let revision = imported.store.revision();
+    let (flag, value, start) = match options.start_revision {
+        0 => {
+            let amount = options.bump_revision;
+            ("--bump-revision", amount, revision.saturating_add_unsigned(amount))
+        }
+        wanted => {
+            let start = start_above(revision, i64::try_from(wanted).unwrap_or(i64::MAX));
+            ("--start-revision", wanted, start)
+        }
+    };
+    // The next write needs a higher revision.
+    if start == i64::MAX {
+        let text = format!("{flag} {value} is too large: revisions end at {}", i64::MAX);
         return Err(Failure::bad_arguments(text));
     }
-    if amount > 0 {
-        imported.bump_revision(amount.cast_signed());
+    if start > revision {
+        imported.bump_revision(start - revision);
     }
     Ok(imported)
 }

@@ -8,6 +8,7 @@ use castd_actors::actor_system::{Opened, Quarantine, open_stopped};
 use castd_actors::damage::WAYS_OUT;
 use castd_actors::wal_writer;
 use castd_common::cli::{Failure, Progress, non_empty};
+use castd_common::outln;
 
 use crate::node::{AsOwner, DataDir, DataDirError, exists, failed, has_etcd_data};
 
@@ -92,7 +93,7 @@ impl StoppedMember {
         // New files get the same owner as the member's existing files.
         let _owner = AsOwner::of(&self.snap_dir)?;
         Quarantine::Lifted.write(data_dir.disk(), &self.snap_dir)?;
-        println!("The member will serve its data, also if that differs from a majority");
+        outln!("The member will serve its data, also if that differs from a majority")?;
         Ok(())
     }
 

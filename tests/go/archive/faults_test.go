@@ -48,10 +48,30 @@ func TestRestoreLeavesOutEndedLeasesAndTakesABump(t *testing.T) {
 	a.stop()
 	f.run("castctl lease revoke %x", lease)
 	f.startArchiver("").stop()
-	f.restore("--bump 500")
+	f.restore("--bump 5000000000000000")
 	f.replaceCluster()
 	harness.Equal(t, "leases", f.run("castctl lease list"), "found 0 leases\n")
-	harness.Equal(t, "revision", f.commit(), 503)
+	harness.Equal(t, "revision", f.commit(), 5_000_000_000_000_003)
+}
+
+func TestEachRestoreStartsAboveTheEarlierOnes(t *testing.T) {
+	f := single(t, "castd")
+	f.put("k", "good")
+	a := f.startArchiver("")
+	a.waitFor("revision", f.put("k", "mistake"))
+	a.stop()
+	for _, flags := range []string{"", "--at 2", "--bump 5"} {
+		earliest := 10 * time.Now().UnixMilli()
+		if start := f.restore(flags).Start; start < earliest || start > 10*time.Now().UnixMilli() {
+			t.Fatalf("with %q the start is %d, which is not ten times the time", flags, start)
+		}
+	}
+
+	// A cluster whose revision is ahead of the clock.
+	ahead := f.restore("--bump 5000000000000000").Start
+	f.replaceCluster()
+	f.startArchiver("").stop()
+	matches(t, f.run("castctl archive restore $URL --output backup.db 2>&1"), fmt.Sprint("Warning: .* is not above .*starts at ", ahead+1_000_000_000))
 }
 
 func TestTLSKeyInTheOldVariableEncryptsNoNewArchive(t *testing.T) {
@@ -274,12 +294,12 @@ func TestWatchersOfALostClusterReadEverythingAgain(t *testing.T) {
 	f.cluster.KillAll(t)
 	f.fails("castctl archive status $URL --max-lag 1ms", "the archive is late")
 	f.fails(restore+"--time "+time.Now().Add(time.Hour).Format(time.RFC3339), "nearest point")
-	f.restore(fmt.Sprint("--rev ", last-1))
+	start := f.restore(fmt.Sprint("--rev ", last-1)).Start
 	for _, server := range []string{"castd", "3.7"} {
 		f.client = f.serveBackup(server).Client(t)
 		response := <-f.client.Watch(harness.Context(t, limit), "k", clientv3.WithRev(last+1))
 		harness.Equal(t, "old watch", response.Err(), rpctypes.ErrCompacted)
-		harness.Equal(t, "put without an alarm", f.put("k", ""), last+1_000_000_001)
+		harness.Equal(t, "put without an alarm", f.put("k", ""), start+1)
 	}
 }
 

@@ -188,6 +188,8 @@ func (a *archiver) waitForLog(text string) {
 type point struct {
 	Revision int64
 	Time     time.Time
+	// Start is the revision at which the restored cluster starts.
+	Start int64 `json:"snapshot_revision"`
 }
 
 type chain struct {

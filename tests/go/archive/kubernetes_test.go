@@ -28,8 +28,13 @@ func (f *fixture) create(objects ...string) (revision int64) {
 	return revision
 }
 
+// terminate marks an object for deletion. It keeps the object's spec.
 func (f *fixture) terminate(key string) {
-	f.put("/registry/"+key, fmt.Sprintf(`{"metadata": {"uid": %q, "deletionTimestamp": "2026-01-31T14:00:00Z"}}`, path.Base(key)))
+	rest := "}"
+	if _, spec, hasSpec := strings.Cut(f.valuesAt("/registry/"+key, 0)["/registry/"+key], `, "spec":`); hasSpec {
+		rest = `, "spec":` + spec
+	}
+	f.put("/registry/"+key, fmt.Sprintf(`{"metadata": {"uid": %q, "deletionTimestamp": "2026-01-31T14:00:00Z"}%s`, path.Base(key), rest))
 }
 
 // cascade deletes an object and these prefixes in the order of Kubernetes.

@@ -2,7 +2,9 @@ package archive
 
 import (
 	"fmt"
+	"maps"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -28,12 +30,11 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 		f.put("/app/config/"+string(letter), "value of "+string(letter))
 	}
 	values := f.valuesAt("/app/", 0)
-	for key := range values {
+	for _, key := range append(slices.Sorted(maps.Keys(values))[1:], "/app/colour") {
 		f.delete(key)
 	}
 	values["/app/colour"], values["/app/job"] = "red", "done"
 	f.put("/app/job", "done")
-	f.delete("/app/job")
 	revision := f.put("/app/colour", "red")
 	f.waitUntilArchived()
 	f.run("castctl compaction %d", revision)

@@ -144,6 +144,77 @@ func TestChangedContentSplitsBurstsAndIsNamed(t *testing.T) {
 	}
 }
 
+func TestObjectThatWasEditedAfterItsDeletionBeganIsLeftOutAndNamed(t *testing.T) {
+	t.Parallel()
+	const key = "/registry/secrets/shop/login"
+	secret := func(metadata, password string) string {
+		return fmt.Sprintf(`{"data":%q,"metadata":{%s"uid":"login"}}`, password, metadata)
+	}
+	const terminating = `"deletionTimestamp":"2026-01-31T14:00:00Z",`
+	for name, it := range map[string]struct {
+		writes    []string
+		isRemoved bool
+		isChange  bool
+	}{
+		"while terminating":  {[]string{secret(terminating, "old"), secret(terminating, "new"), secret(terminating, "new")}, true, true},
+		"still terminating":  {[]string{secret(terminating, "old"), secret(terminating, "new")}, false, true},
+		"before its own end": {[]string{secret("", "new"), secret(terminating, "new")}, true, true},
+		"only a finalizer":   {[]string{secret(terminating+`"finalizers":["a"],`, "old"), secret(terminating, "old")}, true, false},
+		"edited back":        {[]string{secret(terminating, "new"), secret(terminating, "old")}, true, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := single(t, "castd")
+			f.put(key, secret("", "old"))
+			f.create("namespaces/shop", "configmaps/shop/other")
+			f.terminate("namespaces/shop")
+			f.delete("/registry/configmaps/")
+			for _, value := range it.writes {
+				f.put(key, value)
+			}
+			if it.isRemoved {
+				f.delete(key)
+				f.delete("/registry/namespaces/")
+			}
+			before := f.valuesAt(key, 0)[key]
+
+			result := f.shell.Try(t, undeleteShop)
+			harness.Equal(t, "failure in "+result.Stderr, result.Code == 1, it.isChange)
+			harness.Equal(t, "other objects", len(f.valuesAt("/registry/configmaps/", 0)), 1)
+			want := secret("", "old")
+			if it.isChange {
+				harness.Equal(t, "value after the first command", f.valuesAt(key, 0)[key], before)
+				matches(t, result.Stderr, `shop/login" was changed after the deletion began`)
+				f.run("castctl %s --apply", regexp.MustCompile(`last content, apply '([^']*)'`).FindStringSubmatch(result.Stderr)[1])
+				f.run(undeleteShop)
+				want = secret("", "new")
+			}
+			harness.Equal(t, "value", f.valuesAt(key, 0)[key], want)
+		})
+	}
+}
+
+func TestContentsOfAnEditedTerminatingNamespaceFollowIt(t *testing.T) {
+	f := single(t, "castd")
+	const key = "/registry/namespaces/shop"
+	namespace := func(metadata, rest string) string {
+		return fmt.Sprintf(`{"kind":"Namespace","metadata":{%s"uid":"shop"},%s}`, metadata, rest)
+	}
+	const terminating, label = `"deletionTimestamp":"2026-01-31T14:00:00Z",`, `"labels":{"a":"b"},`
+	const active, ending = `"spec":{"finalizers":["kubernetes"]},"status":"Active"`, `"spec":{},"status":"Terminating"`
+	f.put(key, namespace("", active))
+	f.create("configmaps/shop/settings")
+	marked := f.put(key, namespace(terminating, ending))
+	f.delete("/registry/configmaps/")
+	f.fails(fmt.Sprint(undeleteShop, "--at ", marked), "was already terminating")
+	edited := f.put(key, namespace(terminating+label, ending))
+
+	f.fails(undeleteShop, fmt.Sprintf("--kubernetes namespaces?/shop --at %d'", edited))
+	f.run(undeleteShop+"--at %d", edited)
+	f.run(undeleteShop)
+	harness.Equal(t, "namespace", f.valuesAt(key, 0)[key], namespace(label, active))
+	harness.Equal(t, "contents", len(f.valuesAt("/registry/configmaps/", 0)), 1)
+}
+
 func TestOlderContentIsNamedOnlyIfAUserHasChangedIt(t *testing.T) {
 	const controller = `, "ownerReferences": [{"kind": "Service", "name": "db", "uid": "db", "controller": true}]`
 	const label = `, "labels": {"endpoints.kubernetes.io/managed-by": "endpoint-controller"}`

@@ -71,6 +71,61 @@ func TestUndeleteOfGeneratedHistoriesRecreatesTheLastValues(t *testing.T) {
 	}
 }
 
+func TestUndeleteWithoutASpanAppliesOnlyOneRun(t *testing.T) {
+	f := single(t, "castd")
+	a := f.startArchiver("--base-interval 1s")
+	for n, c := range []struct {
+		// Each word is a revision: a deletion of a prefix, or with `+` a put. `other` is outside of the range.
+		changes string
+		// Each run has its first and last revision, counted from the first change.
+		runs [][2]int64
+		// keys is their number once the first run is undone.
+		keys int
+	}{
+		{"a b c", [][2]int64{{1, 3}}, 5},
+		{"a +other b", [][2]int64{{1, 3}}, 5},
+		{"+x a b +x", [][2]int64{{2, 3}}, 6},
+		{"a +a +x many", [][2]int64{{4, 4}}, 6},
+		{"a +x b c", [][2]int64{{1, 1}, {3, 4}}, 4},
+		{"a many b", [][2]int64{{1, 1}, {2, 2}, {3, 3}}, 2},
+		{"a b c +b", [][2]int64{{1, 1}, {3, 3}}, 4},
+	} {
+		for m, source := range []string{"", "--archive $URL"} {
+			prefix := fmt.Sprintf("/%d/%d/", n, m)
+			var before int64
+			for _, key := range []string{"a", "b", "c", "many/1", "many/2"} {
+				before = f.put(prefix+key, "v")
+			}
+			last := before
+			for _, change := range strings.Fields(c.changes) {
+				if key, isPut := strings.CutPrefix(change, "+"); !isPut {
+					last = f.delete(prefix + key)
+				} else if key == "other" {
+					last = f.put(key, "new")
+				} else {
+					last = f.put(prefix+key, "new")
+				}
+			}
+			if source != "" {
+				a.waitFor("revision", last)
+				f.run("castctl compaction %d", before+2)
+			}
+			command := fmt.Sprintf("castctl undelete %s --prefix --apply %s", prefix, source)
+			if len(c.runs) > 1 {
+				listed := "nothing was written"
+				for _, run := range c.runs {
+					listed += fmt.Sprintf(".*--from-rev %d --to-rev %d:", before+run[0], before+run[1])
+				}
+				f.fails(command, listed)
+				harness.Equal(t, "revision after the refusal", f.put("other", "v"), last+1)
+				command += fmt.Sprintf(" --from-rev %d --to-rev %d", before+c.runs[0][0], before+c.runs[0][1])
+			}
+			matches(t, f.run("%s", command), "recreated: ")
+			harness.Equal(t, c.changes+": keys", len(f.valuesAt(prefix, 0)), c.keys)
+		}
+	}
+}
+
 func TestUndeleteFindsDeletionsThatTheArchiveLacksYet(t *testing.T) {
 	onBothServers(t, func(t *testing.T, f *fixture) {
 		f.run("for key in ancient a b; do castctl put $key old; done; castctl del ancient")
@@ -79,7 +134,7 @@ func TestUndeleteFindsDeletionsThatTheArchiveLacksYet(t *testing.T) {
 		a.waitFor("revision", revision)
 		a.stop()
 		f.run("castctl compaction %d; castctl put b new; castctl del b", revision)
-		matches(t, f.run(undelete+"--archive $URL"), `before the archive began.*"ancient"`)
+		matches(t, f.run(undelete+"--archive $URL --to-rev 8"), `before the archive began.*"ancient"`)
 		f.fails(undelete+"--archive $URL --since 1h", "older than the archive.*--from-rev 5")
 		f.holds("a old b new")
 		f.put("a", "default")

@@ -2,6 +2,7 @@ package files
 
 import (
 	"fmt"
+	"net/http"
 	"strings"
 	"syscall"
 	"testing"
@@ -126,7 +127,7 @@ func wantAbandoned(t *testing.T, s *harness.Server) {
 	harness.Matches(t, s.Log(t), `"warn".*abandoned a checkpoint`)
 }
 
-func TestSlowDiskHoldsUpNeitherADefragmentationNorAStop(t *testing.T) {
+func TestDefragmentationOnASlowDiskFailsAtItsDeadlineAndGoesOn(t *testing.T) {
 	t.Parallel()
 	c := harness.PrepareCluster(t, 1)
 	c.StartOnSlowDisks(t)
@@ -135,11 +136,13 @@ func TestSlowDiskHoldsUpNeitherADefragmentationNorAStop(t *testing.T) {
 	shell.Run(t, "castctl put a 1")
 	// A checkpoint needs more than five fsyncs.
 	harness.SetFsyncTime(3*time.Second, s)
-	shell.Run(t, "castctl defrag --command-timeout 5s")
-	s.WaitForLog(t, "the defragmentation goes on")
+	late := shell.Try(t, "castctl defrag --command-timeout 2s")
+	harness.Equal(t, "exit code", late.Code, 1)
+	harness.Matches(t, late.Stderr, `(?s)Failed to defragment.*context deadline exceeded.*goes on.*--command-timeout`)
 	harness.Equal(t, "value", shell.Run(t, "castctl get a").Stdout, "a\n1\n")
 	harness.SetFsyncTime(0, s)
 	waitForCount(t, s, "wrote a checkpoint", 1)
+	s.WaitForPage(t, "/metrics", http.StatusOK, "etcd_disk_defrag_inflight 0")
 
 	shell.Run(t, "castctl put a 2")
 	harness.SetFsyncTime(time.Second, s)

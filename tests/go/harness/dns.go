@@ -201,11 +201,16 @@ exec "$@"`
 	if s.nameServer == nil {
 		return exec.Command(s.binary, args...)
 	}
+	return s.nameServer.Command(s.binary, args...)
+}
+
+// Command returns a command whose program uses this name server.
+func (n *NameServer) Command(program string, args ...string) *exec.Cmd {
 	// Each step replaces the process, so that signals reach the server itself. Without
 	// an nsswitch.conf, the system's default equals ours.
 	const script = `mount --bind "$0/resolv.conf" /etc/resolv.conf || exit 125
 [ ! -e /etc/nsswitch.conf ] || mount --bind "$0/nsswitch.conf" /etc/nsswitch.conf || exit 125
 exec "$@"`
-	wrapped := []string{"--mount", "sh", "-c", script, s.nameServer.dir, s.binary}
+	wrapped := []string{"--mount", "sh", "-c", script, n.dir, program}
 	return exec.Command("unshare", append(wrapped, args...)...)
 }

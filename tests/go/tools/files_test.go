@@ -36,6 +36,25 @@ func TestRestorePrintsTheLinesThatScriptsExpect(t *testing.T) {
 	}
 }
 
+func TestRestoreStartsAtTheGivenRevisionOrAboveTheFile(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t)
+	s.Kill(t)
+	restore := "rm -rf $DATA; etcdutl snapshot restore backup.db" + asSameMember + " --start-revision "
+	wantText(t, shell.Try(t, restore+"9223372036854775807").Stderr, "is too large")
+	wantText(t, shell.Try(t, restore+"18446744073709551615").Stderr, "is too large")
+	wantText(t, shell.Try(t, restore+"20 --bump-revision 5 --mark-compacted").Stderr, "cannot be used with")
+	// The file has revision 13.
+	for wanted, start := range map[int64]int64{0: 13, 13: 1_000_000_013, 14: 14, 17_992_116_000_000: 17_992_116_000_000} {
+		warnings := shell.Run(t, fmt.Sprint(restore, wanted)).Stderr
+		harness.Equal(t, "warning", strings.Contains(warnings, "is not above"), wanted == 13)
+		s.Restart(t)
+		wantText(t, shell.Run(t, "etcdctl get k -w json").Stdout, fmt.Sprintf(`"revision":%d,`, start))
+		harness.Equal(t, "history is gone", shell.Try(t, "etcdctl get k --rev 13").Code != 0, wanted != 0)
+		s.Kill(t)
+	}
+}
+
 func TestRestoreBumpsTheRevisionBeyond32Bits(t *testing.T) {
 	t.Parallel()
 	s, shell := startFilled(t)

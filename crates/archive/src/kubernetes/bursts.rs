@@ -8,7 +8,7 @@ use castd_proto::mvccpb::KeyValue;
 
 use super::content::Content;
 use super::history::Times;
-use super::object::Meta;
+use super::object::{Meta, is_terminating};
 use super::registry::{PODS, REMOVED_AT_ONCE, SECRETS};
 use super::warnings::name_list;
 use super::{Registry, Subject};
@@ -119,7 +119,9 @@ impl DeletionLog {
     }
 
     fn record_content(&mut self, registry: &Registry, pair: &KeyValue) {
-        if let Some(content) = living_content(registry, pair) {
+        if !is_terminating(pair)
+            && let Some(content) = user_content(registry, pair)
+        {
             self.contents
                 .entry(pair.key[..].into())
                 .or_default()
@@ -247,9 +249,9 @@ impl DeletionLog {
     }
 }
 
-/// The content of an object. `None` if it is deleted or terminating, or if Kubernetes or Helm rewrites
-/// it by itself during a deletion.
-pub(super) fn living_content(registry: &Registry, pair: &KeyValue) -> Option<Content> {
+/// The content of an object. `None` if it is deleted, or if Kubernetes or Helm rewrites it by itself
+/// during a deletion.
+pub(super) fn user_content(registry: &Registry, pair: &KeyValue) -> Option<Content> {
     if pair.version == 0 || is_release(registry, &pair.key) {
         return None;
     }
@@ -257,7 +259,6 @@ pub(super) fn living_content(registry: &Registry, pair: &KeyValue) -> Option<Con
     let has_content = match Meta::of(&pair.value) {
         // A write of any other encrypted object may be a status, or the mark of its deletion.
         None => REMOVED_AT_ONCE.contains(&resource),
-        Some(meta) if meta.is_terminating() => false,
         // Users write the addresses of a Service that has no selector.
         Some(meta) if [ENDPOINTS, "endpointslices"].contains(&resource) => {
             !has_controller(resource, &meta)

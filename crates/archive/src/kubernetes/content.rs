@@ -22,6 +22,19 @@ const KINDS_WITHOUT_STATUS: [&str; 9] = [
     "StorageClass",
 ];
 
+/// The spec of this kind has only finalizers, which Kubernetes removes during the deletion.
+pub(super) const NAMESPACE: &str = "Namespace";
+
+/// Whether a field of a protobuf object belongs to its [`Content`], apart from the metadata in field 1.
+pub(super) fn is_content_field(kind: &str, tag: u32) -> bool {
+    match tag {
+        _ if kind == NAMESPACE => false,
+        2 => true,
+        3.. => KINDS_WITHOUT_STATUS.contains(&kind),
+        _ => false,
+    }
+}
+
 /// A hash of an object without its status, and without metadata other than labels and annotations.
 /// Each write of an encrypted object counts as a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +71,9 @@ impl Content {
     fn of_protobuf(value: &Bytes) -> Option<Self> {
         let Envelope { type_meta, raw } = Envelope::of(value)?;
         let tags = Head::decode(raw.clone()).ok()?.metadata;
+        if type_meta.kind == NAMESPACE {
+            return Some(Self::hash(tags));
+        }
         if !KINDS_WITHOUT_STATUS.contains(&&*type_meta.kind)
             && let Ok(spec) = Spec::decode(raw.clone())
         {
@@ -73,6 +89,9 @@ impl Content {
         let mut fields: BTreeMap<String, Value> = serde_json::from_slice(value).ok()?;
         let metadata = fields.remove("metadata")?;
         fields.remove("status");
+        if fields.get("kind").is_some_and(|kind| kind == NAMESPACE) {
+            fields.remove("spec");
+        }
         Some(Self::hash((&metadata["labels"], &metadata["annotations"], fields)))
     }
 
@@ -84,10 +103,10 @@ impl Content {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn field(tag: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
+    pub(crate) fn field(tag: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
         [&[tag << 3 | 2, bytes.as_ref().len() as u8], bytes.as_ref()].concat()
     }
 

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use castd_proto::mvccpb::KeyValue;
 
-use super::bursts::{DeletionLog, living_content};
+use super::bursts::{DeletionLog, user_content};
 use super::content::Content;
+use super::edits::{Edits, Write, with_content_of};
 use super::history::{Changes, History, LOOK_BACK_REVISIONS};
 use super::object::{Meta, is_same_object, is_terminating};
 use super::registry::REMOVED_AT_ONCE;
 use super::retain::{retain_volumes, with_retain};
 use super::{Bursts, Registry, Subject, Warning};
-use crate::{Archive, Cluster, Error, Observer, State};
+use crate::{Archive, Cluster, Error, KeyRange, Observer, State};
 
 /// A listing of bursts covers the cluster's history, and this much of an archive.
 const BURSTS_SPAN: Duration = Duration::from_hours(24);
@@ -87,8 +88,10 @@ pub struct Incident {
     pub(super) subjects: Vec<Subject>,
     /// The last revision at which each object of `past` was brought back, or was deleted after the subjects were.
     pub(super) restored_at: HashMap<Box<[u8]>, i64>,
-    /// The objects of `past` whose last living value has another content, with the revision of that value.
+    /// The objects of `past` whose last value has another content, with a revision that has that content.
     pub(super) changed_at: HashMap<Box<[u8]>, i64>,
+    /// Whether the user has chosen the moment.
+    pub(super) is_chosen: bool,
     /// The end of the subjects' last deletion. A missing object that was brought back later was deleted again.
     pub(super) end: i64,
     pub(super) warnings: Vec<Warning>,
@@ -123,7 +126,7 @@ impl Incident {
         let is_chosen = !matches!(moment, Moment::BeforeDeletion);
         let past = match moment {
             Moment::BeforeDeletion => search.before_deletion().await?,
-            Moment::Revision(revision) => search.history.state(&range, revision).await?,
+            Moment::Revision(revision) => search.at_revision(revision).await?,
             Moment::Saved(state) => {
                 search.registry.check_same_cluster(&state, &search.current)?;
                 state
@@ -170,6 +173,40 @@ impl Search<'_, '_> {
                 }
             }
             return Ok(past);
+        }
+    }
+
+    /// The keys at a revision. If that revision has edited a terminating subject, the subject counts as alive.
+    async fn at_revision(&mut self, revision: i64) -> Result<State, Error> {
+        let mut past = self.history.state(&self.registry.range(), revision).await?;
+        for subject in self.subjects.clone() {
+            let written = past.get(&subject.key(&self.registry))?;
+            if let Some(edited) =
+                written.filter(|it| it.mod_revision == revision && is_terminating(it))
+                && let Some(living) = self.last_living(&edited).await?
+                && Content::of(&living.value) != Content::of(&edited.value)
+                && let Some(value) = with_content_of(&living.value, &edited.value)
+            {
+                past.apply([&KeyValue { value, ..edited }])?;
+            }
+        }
+        Ok(past)
+    }
+
+    /// The value from before the deletion of a terminating object began.
+    async fn last_living(&mut self, terminating: &KeyValue) -> Result<Option<KeyValue>, Error> {
+        let range = KeyRange { key: terminating.key.clone(), is_prefix: false };
+        let changes = self.history.changes_of(&range.key, None).await?;
+        let written_at = terminating.mod_revision;
+        let known = deletions(&changes)
+            .into_iter()
+            .find(|it| it.before < written_at && written_at < it.end);
+        let mut before = known.map_or(written_at - 1, |deletion| deletion.before);
+        loop {
+            match self.history.state(&range, before).await?.get(&range.key)? {
+                Some(older) if is_terminating(&older) => before = older.mod_revision - 1,
+                found => return Ok(found),
+            }
         }
     }
 
@@ -275,7 +312,7 @@ impl Search<'_, '_> {
         }
         let mut restored_at: HashMap<Box<[u8]>, i64> = HashMap::new();
         let mut first_deleted_at: HashMap<Box<[u8]>, i64> = HashMap::new();
-        let mut last_contents: HashMap<Box<[u8]>, (i64, Content)> = HashMap::new();
+        let mut edits = Edits::default();
         let mut log = DeletionLog::default();
         let range = self.registry.range();
         let reading = self.history.visit(&range, first, |change| {
@@ -289,14 +326,13 @@ impl Search<'_, '_> {
                 && (Meta::of(&change.value).is_none() || is_restore(&past, change)?);
             if past.slot(&change.key).is_some()
                 && !is_brought_back
-                && last_contents.get(&change.key[..]).is_none_or(|(last, _)| *last < revision)
-                && let Some(content) = living_content(&self.registry, change)
+                && let Some(content) = user_content(&self.registry, change)
             {
                 // `past` has these volumes with the policy Retain.
                 let retained =
                     old_policies.get(&change.key[..]).and_then(|_| with_retain(&change.value));
                 let content = retained.as_ref().map_or(content, Content::of);
-                last_contents.insert(change.key[..].into(), (revision, content));
+                edits.record(&change.key, Write { revision, content }, is_terminating(change));
             }
             let is_deletion = change.version == 0 || is_terminating(change);
             // A creation follows a deletion, even if that lies in a gap.
@@ -327,12 +363,7 @@ impl Search<'_, '_> {
         if !is_complete && !live_subjects.is_empty() {
             self.warnings.push(Warning::Gap);
         }
-        let mut changed_at: HashMap<Box<[u8]>, i64> = HashMap::new();
-        for (key, (revision, content)) in last_contents {
-            if past.get(&key)?.is_some_and(|old| Content::of(&old.value) != content) {
-                changed_at.insert(key, revision);
-            }
-        }
+        let changed_at = edits.changed(&past)?;
         if !is_chosen {
             log.record_state(&self.registry, &past)?;
             self.suggest_other_moments(&log, &past);
@@ -346,6 +377,7 @@ impl Search<'_, '_> {
             subjects,
             restored_at,
             changed_at,
+            is_chosen,
             end,
             warnings,
         })

@@ -48,6 +48,8 @@ impl Incident {
         let far = objects.keys().copied().filter(|key| !is_near(key)).collect();
         let far_volumes = self.needed_keys(&objects, &far);
         let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
+        let changed = plan.steps.iter().filter(|step| step.is_changed_object());
+        let changed: HashSet<&[u8]> = changed.map(|step| step.key).collect();
         for (&key, object) in &objects {
             let resource = self.registry.path(key).resource;
             let name = || self.registry.object_name(key);
@@ -58,6 +60,7 @@ impl Incident {
                 || claim_key.as_deref().is_some_and(|it| target.contains(it));
             if object.is_terminating()
                 && resource != PODS
+                && !changed.contains(key)
                 && (matters || self.is_newly_marked(key)?)
             {
                 dangers.insert(if self.registry.is_definition(key) {
@@ -215,8 +218,12 @@ impl Incident {
         Ok(holds_data && !self.past.get(key)?.as_ref().is_some_and(is_terminating))
     }
 
-    /// Names a subject, claim or Secret that was alive at the moment, and does not come back.
+    /// Names a subject, claim, Secret or changed object that was alive at the moment, and does not come back.
     fn left_out(&self, step: &Step<'_>) -> Option<Danger> {
+        if step.is_changed_object() {
+            let object = self.registry.object_name(step.key);
+            return Some(Danger::Changed { object, revision: *self.changed_at.get(step.key)? });
+        }
         let resource = self.registry.path(step.key).resource;
         if ![CLAIMS, SECRETS].contains(&resource) && !self.is_subject(step.key) {
             return None;
@@ -236,6 +243,13 @@ impl Incident {
             Outcome::Omitted(Omission::Orphan) => Some(Danger::Orphan(name)),
             _ => Some(Danger::LeftOut(name)),
         }
+    }
+}
+
+impl Step<'_> {
+    /// Whether this Kubernetes object is left out because it was edited after the moment.
+    pub fn is_changed_object(&self) -> bool {
+        matches!(self.outcome, Outcome::Omitted(Omission::Changed))
     }
 }
 

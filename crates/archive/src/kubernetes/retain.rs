@@ -48,7 +48,7 @@ pub(super) fn with_retain(volume: &[u8]) -> Option<Bytes> {
 }
 
 /// Replaces the nested field that `tags` lead to. prost's messages would drop unknown fields.
-fn replace_field(mut message: &[u8], tags: &[u32], value: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn replace_field(mut message: &[u8], tags: &[u32], value: &[u8]) -> Option<Vec<u8>> {
     let Some((&wanted, inner_tags)) = tags.split_first() else { return Some(value.to_vec()) };
     let mut replaced = Vec::new();
     while !message.is_empty() {

@@ -23,6 +23,8 @@ pub enum Omission {
     WasTerminating,
     /// After the incident, the object was brought back and then deleted once more.
     DeletedAgain,
+    /// The object was edited after the moment, which the user has not chosen.
+    Changed,
     /// The object's namespace, its definition, or each of its owners stays missing. It would be deleted again, and a
     /// later undelete would then skip it.
     Orphan,
@@ -254,6 +256,7 @@ impl Incident {
         let is_pod = self.registry.path(object.key).resource == PODS;
         let has_meta = |condition: fn(&Meta) -> bool| object.meta.as_ref().is_some_and(condition);
         let is_deleted_again = self.restored_at.get(object.key).is_some_and(|at| *at > self.end);
+        let is_changed = !self.is_chosen && self.changed_at.contains_key(object.key);
         let omission = match fate {
             Fate::Alive | Fate::Hidden => return None,
             Fate::Replaced => return Some(Outcome::LeftAlone),
@@ -262,6 +265,7 @@ impl Incident {
             _ if has_meta(Meta::is_terminating) => Omission::WasTerminating,
             Fate::Terminating if is_pod => Omission::TerminatingPod,
             _ if is_deleted_again => Omission::DeletedAgain,
+            _ if is_changed => Omission::Changed,
             Fate::Missing | Fate::Terminating => return Some(Outcome::Planned),
         };
         Some(Outcome::Omitted(omission))
@@ -330,8 +334,18 @@ impl Incident {
                 deleted_places.insert(key);
             }
         }
+        // The final check names a changed subject, and the subjects that have to wait for it.
+        let is_changed = |subject: &Subject| {
+            let position = position_of(objects, &subject.key(&self.registry));
+            matches!(
+                position.and_then(|it| outcomes.get(&it)),
+                Some(Outcome::Omitted(Omission::Changed))
+            )
+        };
+        let checked_subjects =
+            if self.subjects.iter().any(is_changed) { &[] } else { &self.subjects[..] };
         // A copy of a subject that is terminating would take the restored objects with it.
-        for subject in &self.subjects {
+        for subject in checked_subjects {
             let key = subject.key(&self.registry);
             if deleted_places.contains(&key[..]) && self.current.slot(&key).is_some() {
                 return Err(Error::Kubernetes(subject.clone(), Refusal::TerminatingCopy));
@@ -358,7 +372,7 @@ impl Incident {
             }
         }
         seen.retain(|position| is_planned(*position));
-        for subject in &self.subjects {
+        for subject in checked_subjects {
             if let Some(position) = position_of(objects, &subject.key(&self.registry))
                 && is_planned(position)
                 && (seen.contains(&position) || self.has_lost_owners(&objects[position])?)

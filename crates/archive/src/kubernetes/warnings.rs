@@ -130,6 +130,10 @@ pub enum Danger {
         "a copy with another UID stands in the place of the claim {0}. If the copy has a volume, first give that volume the reclaim policy Retain. For the original, then run 'kubectl delete {flags} --wait=false', remove the copy's finalizers with 'kubectl edit', and repeat the command", flags = .0.flags
     )]
     CopyOfClaim(ObjectName),
+    #[error(
+        "{object} was changed after the deletion began, and is left out. For its last content, apply 'undelete --kubernetes {flags} --at {revision}', with your --archive if you have one, and then repeat this command", flags = .object.flags
+    )]
+    Changed { object: ObjectName, revision: i64 },
     #[error("{0} was deleted again: if you need it, add --include-deleted-again")]
     DeletedAgain(ObjectName),
     #[error(

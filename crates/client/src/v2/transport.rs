@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
+use castd_tcp::{Dial, Direct};
 use futures_util::FutureExt;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method};
@@ -85,7 +86,8 @@ pub(super) struct Transport {
 impl Transport {
     pub(super) fn new(builder: &ClientBuilder) -> Result<Self> {
         let options = builder.load_options()?.with_default_timeouts();
-        let endpoints = Endpoint::parse_all(&options).map_err(Error::InvalidInput)?;
+        let dial: Arc<dyn Dial> = Arc::new(Direct);
+        let endpoints = Endpoint::parse_all(&options, &dial).map_err(Error::InvalidInput)?;
         let mut authorization = None;
         if let Some(user) = options.credentials {
             let pair = format!("{}:{}", user.name, user.password);

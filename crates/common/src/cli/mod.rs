@@ -12,6 +12,7 @@ mod syntax;
 pub use offline::{Backup, Restore};
 pub use output::{
     BROKEN_PIPE, Column, Format, human_bytes, print_completion, print_version, table, write,
+    write_error,
 };
 pub use parse::{nearest, parse, parse_go_duration, try_parse};
 pub use progress::Progress;
@@ -56,7 +57,7 @@ pub fn finish(result: Result<(), Failure>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { text, code }) => {
             if !text.is_empty() {
-                eprintln!("Error: {text}");
+                crate::errln!("Error: {text}");
             }
             ExitCode::from(code)
         }

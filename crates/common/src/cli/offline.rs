@@ -52,6 +52,16 @@ pub struct Restore {
     /// Accept a file without a valid checksum at its end, such as etcd's member/snap/db.
     #[arg(long)]
     pub skip_hash_check: bool,
+    /// Start at this revision, without history, so that all watchers notice the restore. Give all members the same
+    /// value, from $(date +%s)0000. With 0, the file's revision stays.
+    #[arg(
+        long,
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "uint",
+        conflicts_with = "bump_revision"
+    )]
+    pub start_revision: u64,
     /// The number of revisions to skip, so that clients never see the revision go back.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "uint")]
     pub bump_revision: u64,

@@ -133,6 +133,27 @@ pub fn write(text: &[u8]) -> Result<(), Failure> {
     })
 }
 
+/// Writes to standard error. A failure is ignored, because there is no place to report it.
+pub fn write_error(text: &str) {
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+/// Like `println!`, but returns the result of [`write()`] instead of panicking.
+#[macro_export]
+macro_rules! outln {
+    ($($text:tt)+) => {
+        $crate::cli::write((format!($($text)+) + "\n").as_bytes())
+    };
+}
+
+/// Like `eprintln!`, but does not panic if standard error is closed or full.
+#[macro_export]
+macro_rules! errln {
+    ($($text:tt)+) => {
+        $crate::cli::write_error(&(format!($($text)+) + "\n"))
+    };
+}
+
 /// Prints the completion script of a tool.
 pub fn print_completion(shell: Shell, mut command: Command, name: &str) -> Result<(), Failure> {
     let mut script = Vec::new();

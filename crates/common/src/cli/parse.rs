@@ -7,7 +7,9 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Parser};
 
-use super::syntax::{find_subcommand, subcommands_first, with_go_rules};
+use super::syntax::{find_subcommand, invalid_boolean_variables, subcommands_first, with_go_rules};
+use super::{finish, write};
+use crate::errln;
 use crate::go::parse_duration;
 
 /// Parses the command line of the tool `name`. Otherwise prints help or an error in the words of
@@ -17,7 +19,14 @@ pub fn parse<C: Parser>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<C, ExitCode> {
     let words: Vec<OsString> = args.into_iter().collect();
-    let error = match try_parse(words.clone()) {
+    let command = C::command();
+    for variable in invalid_boolean_variables(&command) {
+        errln!(
+            "Warning: {} counts as false, because its value is not true or false",
+            variable.display()
+        );
+    }
+    let error = match parse_with(command, words.clone()) {
         Ok(cli) => return Ok(cli),
         Err(error) => error,
     };
@@ -29,15 +38,12 @@ pub fn parse<C: Parser>(
     );
     if is_help {
         // Arguments that clap does not count are named as in `<key> [range end]`.
-        print!(
-            "{}",
-            error.to_string().replace("[<", "<").replace("]]...", "]").replace(">]...", ">")
-        );
-        return Err(ExitCode::SUCCESS);
+        let help = error.to_string().replace("[<", "<").replace("]]...", "]").replace(">]...", ">");
+        return Err(finish(write(help.as_bytes())));
     }
-    eprintln!("Error: {}", describe(name, &error));
+    errln!("Error: {}", describe(name, &error));
     if let Some(meant) = intended_name(C::command(), &words, &error) {
-        eprintln!("Hint: did you mean {meant}?");
+        errln!("Hint: did you mean {meant}?");
     }
     Err(ExitCode::FAILURE)
 }
@@ -67,8 +73,12 @@ fn intended_name(mut root: Command, words: &[OsString], error: &clap::Error) -> 
 
 /// As [`parse`], without printing.
 pub fn try_parse<C: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<C, clap::Error> {
-    let command = with_short_help(with_go_rules(C::command()));
-    let words = subcommands_first(&command, args.into_iter().collect());
+    parse_with(C::command(), args.into_iter().collect())
+}
+
+fn parse_with<C: Parser>(command: Command, words: Vec<OsString>) -> Result<C, clap::Error> {
+    let command = with_short_help(with_go_rules(command));
+    let words = subcommands_first(&command, words);
     C::from_arg_matches(&command.try_get_matches_from(words)?)
 }
 

@@ -4,10 +4,10 @@ use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use clap::builder::{BoolishValueParser, OsStringValueParser, TypedValueParser};
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
 
-use crate::go::{parse_int, parse_uint};
+use crate::go::{parse_bool, parse_int, parse_uint};
 
 /// Applies Go's rules to all flags of a command and of its subcommands.
 pub(super) fn with_go_rules(command: Command) -> Command {
@@ -21,9 +21,11 @@ fn with_go_values(arg: Arg) -> Arg {
     let arg = if is_empty { arg.env(None) } else { arg };
     if has_type::<bool>(&arg) {
         let is_off_by_default = matches!(arg.get_action(), ArgAction::SetTrue);
-        // Also accepts `yes`, `no`, `on` and `off`, which Go does not.
+        // As in etcdctl, an invalid variable makes the flag false, whatever its default is.
+        let arg =
+            if has_invalid_boolean(&arg) { arg.env(None).default_value("false") } else { arg };
         return arg
-            .value_parser(BoolishValueParser::new())
+            .value_parser(|text: &str| parse_bool(text).map_err(|_| "use true or false"))
             .num_args(0..=1)
             .require_equals(true)
             .value_name("bool")
@@ -45,6 +47,18 @@ fn with_go_values(arg: Arg) -> Arg {
     } else {
         arg
     }
+}
+
+/// The variables of a command's boolean flags that are set, but neither true nor false.
+pub(super) fn invalid_boolean_variables(command: &Command) -> Vec<&OsStr> {
+    let flags = command.get_arguments().filter(|arg| has_invalid_boolean(arg));
+    let of_subcommands = command.get_subcommands().flat_map(invalid_boolean_variables);
+    flags.filter_map(Arg::get_env).chain(of_subcommands).collect()
+}
+
+fn has_invalid_boolean(arg: &Arg) -> bool {
+    let Some(value) = arg.get_env().and_then(std::env::var_os) else { return false };
+    has_type::<bool>(arg) && !value.is_empty() && parse_bool(&value.to_string_lossy()).is_err()
 }
 
 fn has_type<T: 'static>(arg: &Arg) -> bool {

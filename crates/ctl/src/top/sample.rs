@@ -72,7 +72,7 @@ pub(super) struct Sampler {
     /// separate store has the id of a member.
     strangers: Vec<Member>,
     /// By endpoint. Kept, because a new one logs in again.
-    connections: HashMap<String, Connection>,
+    connections: HashMap<String, Result<Connection, Unknown>>,
     last: Vec<Sample>,
     stored: Result<Vec<Stored>, Unknown>,
     stored_at: Option<Instant>,
@@ -131,13 +131,15 @@ impl Sampler {
 
     async fn sample_all(&mut self) -> Vec<Sample> {
         let all = || self.members.iter().chain(&self.strangers);
-        for endpoint in all().filter_map(|member| member.client_urls.first()) {
-            if !self.connections.contains_key(endpoint)
-                && let Ok(mut connection) = self.context.servers.connect_to(endpoint)
-            {
-                connection.timeout = self.context.connection.timeout;
-                self.connections.insert(endpoint.clone(), connection);
-            }
+        let servers = &self.context.servers;
+        let timeout = self.context.connection.timeout;
+        for endpoint in all().filter_map(|member| servers.urls_of(member).into_iter().next()) {
+            self.connections.entry(endpoint).or_insert_with_key(|endpoint| {
+                let connected = servers.connect_to(endpoint);
+                let mut connection = connected.map_err(|failure| Unknown::Failed(failure.text))?;
+                connection.timeout = timeout;
+                Ok(connection)
+            });
         }
         let mut samples = join_all(all().map(|member| self.sample(member))).await;
         // An endpoint that was down at the start may turn out to be a member.
@@ -149,7 +151,8 @@ impl Sampler {
     }
 
     async fn sample(&self, member: &Member) -> Sample {
-        let endpoint = member.client_urls.first().cloned().unwrap_or_default();
+        let urls = self.context.servers.urls_of(member);
+        let endpoint = urls.into_iter().next().unwrap_or_default();
         let (status, mut activity) = tokio::join!(
             self.ask(&endpoint, StatusRequest {}),
             self.ask(&endpoint, ActivityRequest { metrics: true, stored: false })
@@ -181,7 +184,7 @@ impl Sampler {
     }
 
     async fn read_metrics(&self, endpoint: &str) -> Result<Metrics, Unknown> {
-        let reading = Metrics::read(endpoint, self.context.servers.options.tls.as_deref());
+        let reading = Metrics::read(endpoint, &self.context.servers);
         let read = tokio::time::timeout(self.context.connection.timeout, reading).await;
         read.map_err(|_| Unknown::Timeout)?.map_err(|error| {
             Unknown::Failed(format!(
@@ -192,7 +195,7 @@ impl Sampler {
 
     async fn count_stored(&mut self) {
         let sample = self.last.iter().find(|sample| sample.activity.is_ok());
-        let Some(connection) = sample.and_then(|sample| self.connections.get(&sample.endpoint))
+        let Some(Ok(connection)) = sample.and_then(|sample| self.connections.get(&sample.endpoint))
         else {
             let reason = self.last.iter().find_map(|sample| sample.activity.clone().err());
             self.stored = Err(reason.unwrap_or(Unknown::NotStarted));
@@ -207,9 +210,9 @@ impl Sampler {
 
     async fn ask<R: Rpc>(&self, endpoint: &str, request: R) -> Result<R::Response, Unknown> {
         match self.connections.get(endpoint) {
-            Some(connection) => ask(connection, request).await,
-            None if endpoint.is_empty() => Err(Unknown::NotStarted),
-            None => Err(Unknown::Failed(format!("invalid client URL {endpoint}"))),
+            Some(Ok(connection)) => ask(connection, request).await,
+            Some(Err(reason)) => Err(reason.clone()),
+            None => Err(Unknown::NotStarted),
         }
     }
 }

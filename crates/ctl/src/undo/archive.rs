@@ -10,6 +10,7 @@ use castd_archive::{
 };
 use castd_common::cli::{Failure, human_bytes};
 use castd_common::logging::{self, LogConfig};
+use castd_common::restore::{start_above, start_by_clock};
 use castd_common::signals::signal;
 use rustix::fs::Mode;
 use serde_json::{Value, json};
@@ -168,15 +169,19 @@ async fn verify(console: &Console, archive: &Archive<'_>) -> Result<(), Failure>
 
 async fn restore(console: &Console, options: &Restore) -> Result<(), Failure> {
     let target = target(options.at, options.rev, options.time)?;
-    if options.bump < 1 {
+    if options.bump.is_some_and(|bump| bump < 1) {
         return Err(Failure::bad_arguments(
             "--bump must be at least 1; --no-bump keeps the revision",
         ));
     }
     let mut archive = options.source.open(&options.url, console).await?;
-    let Restored { chain, point, snapshot_revision, keys } = archive
-        .restore(target, &options.output, (!options.no_bump).then_some(options.bump))
-        .await?;
+    let start_after = |highest: i64| {
+        let start = start_above(highest, start_by_clock(Timestamp::now().0));
+        start.max(highest.saturating_add(options.bump.unwrap_or(0)))
+    };
+    let choose_start = |highest: i64| (!options.no_bump).then(|| start_after(highest));
+    let Restored { chain, point, snapshot_revision, keys } =
+        archive.restore(target, &options.output, choose_start).await?;
     // A revision has no exact time.
     let time = (!matches!(target, Target::Revision(_))).then(|| point.time.to_string());
     console.print(

@@ -112,9 +112,9 @@ pub(crate) struct Restore {
     /// As --at with a revision.
     #[arg(long, hide = true)]
     pub(super) rev: Option<i64>,
-    /// Add this number to the highest archived revision. A second restore needs more than the first.
-    #[arg(long, value_name = "N", default_value_t = 1_000_000_000, conflicts_with = "no_bump")]
-    pub(super) bump: i64,
+    /// Start at least this far above the highest archived revision. The usual start is ten times the Unix time in milliseconds.
+    #[arg(long, value_name = "N", conflicts_with = "no_bump")]
+    pub(super) bump: Option<i64>,
     /// Keep the revision. Clients that have seen a later revision may then miss changes.
     #[arg(long)]
     pub(super) no_bump: bool,

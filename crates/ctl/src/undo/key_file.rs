@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use castd_archive::{Bucket, Error, Key};
 use castd_common::cli::Failure;
+use castd_common::errln;
 
 use super::args::Access;
 
@@ -41,7 +42,7 @@ impl Access {
             format!("{OLD_VARIABLE} names {path:?}, a PEM file that is probably etcdctl's TLS key");
         match bucket.is_encrypted().await? {
             Some(true) => {
-                eprintln!(
+                errln!(
                     "Warning: {finding}. It is used as the key of this encrypted archive. If it is the right key, copy \
                      it before it is renewed, and name the copy in ETCDCTL_ARCHIVE_KEY_FILE."
                 );

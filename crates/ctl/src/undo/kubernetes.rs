@@ -1,7 +1,7 @@
 //! `undelete --kubernetes`: plans to bring back namespaces, definitions and single objects.
 
 use castd_archive::kubernetes::{Danger, Incident, Moment, Subject};
-use castd_archive::{Archive, Cluster, KeyRange, Target};
+use castd_archive::{Archive, Cluster, KeyRange, Step, Target};
 use castd_common::cli::Failure;
 use serde_json::json;
 
@@ -33,8 +33,10 @@ pub(super) async fn run(
     }
     let (mut plan, warnings) = incident.plan(&cluster).await.map_err(failure)?;
     let revision = incident.past.revision;
-    let at =
-        if options.past.snapshot.is_some() { String::new() } else { format!(" --at {revision}") };
+    // With --at, a changed object would come back with its older content.
+    let has_no_at =
+        options.past.snapshot.is_some() || plan.steps.iter().any(Step::is_changed_object);
+    let at = if has_no_at { String::new() } else { format!(" --at {revision}") };
     let writer = Writer {
         console,
         servers,
@@ -48,6 +50,7 @@ pub(super) async fn run(
             command(options, &names)
         ),
         undo_revision: incident.current.revision,
+        refusal: None,
         idle_reason: if is_chosen {
             ": a living object is never replaced, so delete an unwanted one first. If the moment is too late, leave out --at, or use an older file"
         } else {

@@ -8,6 +8,7 @@ mod kubernetes;
 mod plan_text;
 mod quota;
 mod rollback;
+mod runs;
 mod snapshot;
 mod undelete;
 mod writer;
@@ -22,6 +23,7 @@ use bytes::Bytes;
 use castd_archive::{
     Archive, Bucket, Cluster, Error, KeyRange, Observer, Start, Target, Timestamp,
 };
+use castd_common::errln;
 use serde_json::Value;
 
 pub(super) use args::Undo;
@@ -95,7 +97,7 @@ impl Observer for Console {
 
     fn note(&self, text: &str) {
         self.progress.take();
-        eprintln!("Note: {text}");
+        errln!("Note: {text}");
     }
 }
 
@@ -162,7 +164,7 @@ fn time_needs_archive() -> Failure {
 
 fn report_outage(error: &Error) {
     static REPORTED: Once = Once::new();
-    REPORTED.call_once(|| eprintln!("Note: trying again for 45 s: {error}"));
+    REPORTED.call_once(|| errln!("Note: trying again for 45 s: {error}"));
 }
 
 impl Source {

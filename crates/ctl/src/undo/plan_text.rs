@@ -56,6 +56,7 @@ fn heading(step: &Step<'_>, layout: Layout<'_>) -> &'static str {
         (Outcome::Omitted(Omission::DeletedAgain), _) => {
             "left out without --include-deleted-again, because they were deleted again"
         }
+        (Outcome::Omitted(Omission::Changed), _) => "left out, because they were changed later",
         (Outcome::Omitted(Omission::Orphan), _) => {
             "left out until their owner, namespace or definition is back"
         }

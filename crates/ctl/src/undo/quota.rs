@@ -113,7 +113,7 @@ async fn read_space(servers: &Servers, endpoint: &str) -> Option<(u64, Space)> {
     let client = servers.connect_to(endpoint).ok()?.client;
     let (status, metrics) = tokio::join!(
         timeout(MEMBER_TIMEOUT, client.call(StatusRequest {})),
-        timeout(MEMBER_TIMEOUT, Metrics::read(endpoint, servers.options.tls.as_deref())),
+        timeout(MEMBER_TIMEOUT, Metrics::read(endpoint, servers)),
     );
     let status = status.ok().and_then(Result::ok).unwrap_or_default();
     let metrics = metrics.ok().and_then(Result::ok).unwrap_or_default();

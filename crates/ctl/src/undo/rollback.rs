@@ -54,6 +54,7 @@ pub(super) async fn run(
         repeat: format!("repeat the command{repeat_flags}"),
         repeat_after_collector: format!("repeat the command{repeat_flags}"),
         undo_revision: current.revision,
+        refusal: None,
         idle_reason: if plan.steps.is_empty() { options.keys.prefix_hint() } else { "" },
         warnings,
     };

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::args::{Keys, Undelete};
 use super::plan_text::Layout;
 use super::writer::Writer;
-use super::{Console, Global, Servers, check_revision, connect_to, failure};
+use super::{Console, Global, Servers, check_revision, connect_to, failure, runs};
 
 const ARCHIVE_SPAN_DEFAULT: Duration = Duration::from_hours(1);
 /// Three default flush intervals. An archive that is older is not expected to grow.
@@ -30,6 +30,7 @@ pub(super) async fn run(
     let keys = &options.keys;
     let range = keys.range()?;
     let mut start = options.start.parse(keys)?;
+    let has_span = start.is_some() || options.to_rev.is_some();
     let limit = check_revision(options.to_rev.unwrap_or(i64::MAX))?;
     if options.start.from_rev.is_some_and(|first| first > limit) {
         return Err(Failure::bad_arguments("--from-rev is above --to-rev"));
@@ -100,13 +101,16 @@ pub(super) async fn run(
 
     plan.registry = registry;
     let repeat = format!("repeat the command with --from-rev {first} --to-rev {}", deletions.last);
+    let runs = deletions.runs(&plan.steps);
+    let refusal = if has_span { None } else { runs::refusal(&runs, options.writing.list_keys) };
     let writer = Writer {
         console,
         servers,
         options: &options.writing,
         layout: Layout::Deletions,
         title: format!("Plan to undo the deletions of {span}:"),
-        fields: json!({ "from_revision": first, "to_revision": deletions.last }),
+        fields: json!({ "from_revision": first, "to_revision": deletions.last, "runs": runs::to_json(&runs) }),
+        refusal,
         repeat_after_collector: repeat.clone(),
         repeat,
         undo_revision: current.revision,

@@ -33,6 +33,8 @@ pub(super) struct Writer<'a> {
     pub(super) undo_revision: i64,
     /// Follows "there is nothing to write".
     pub(super) idle_reason: &'static str,
+    /// The command's own reason to refuse `--apply`.
+    pub(super) refusal: Option<String>,
     /// Printed below the plan.
     pub(super) warnings: BTreeSet<Warning>,
 }
@@ -53,8 +55,7 @@ impl Writer<'_> {
             console.note(&format!("there is nothing to write{}", self.idle_reason));
             return Ok(());
         }
-        let room = quota::check(self.servers, &plan.steps, console).await;
-        let obstacle = room.err().map(|lack| lack.to_string()).or_else(|| self.obstacle());
+        let obstacle = self.obstacle(&plan.steps).await;
         // The JSON output is one object: the plan or the result.
         if !(console.is_json && self.options.apply && obstacle.is_none()) {
             self.print_plan(&plan.steps)?;
@@ -63,7 +64,10 @@ impl Writer<'_> {
             Some(reason) if self.options.apply => {
                 return Err(Failure::new(1, format!("nothing was written: {reason}")));
             }
-            Some(reason) => console.note(&format!("--apply would be refused: {reason}")),
+            Some(reason) => {
+                console.note(&format!("--apply would be refused: {reason}"));
+                return Ok(());
+            }
             None => {}
         }
         console
@@ -110,7 +114,13 @@ impl Writer<'_> {
     }
 
     /// Why `--apply` is refused.
-    fn obstacle(&self) -> Option<String> {
+    async fn obstacle(&self, steps: &[Step<'_>]) -> Option<String> {
+        if self.refusal.is_some() {
+            return self.refusal.clone();
+        }
+        if let Err(lack) = quota::check(self.servers, steps, self.console).await {
+            return Some(lack.to_string());
+        }
         let is_unreadable = self.warnings.iter().any(|it| matches!(it, Warning::Unreadable { .. }));
         (is_unreadable && !self.options.allow_unreadable).then(|| UNREADABLE.to_owned())
     }
@@ -161,6 +171,7 @@ fn step_json(step: &Step<'_>) -> Value {
         Outcome::Omitted(Omission::Leased) => ("leased", None),
         Outcome::Omitted(Omission::OwnedPod) => ("owned_pod", None),
         Outcome::Omitted(Omission::DeletedAgain) => ("deleted_again", None),
+        Outcome::Omitted(Omission::Changed) => ("changed", None),
         Outcome::Omitted(Omission::Orphan) => ("orphan", None),
         Outcome::Omitted(Omission::TerminatingPod) => ("terminating_pod", None),
         Outcome::Omitted(Omission::WasTerminating) => ("was_terminating", None),

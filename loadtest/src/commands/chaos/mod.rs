@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use castd_client::Namespace;
+use castd_common::errln;
 use clap::{Args, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -246,7 +247,7 @@ pub(crate) fn run(args: &ChaosArgs) -> Result<Report, LoadError> {
     };
     let mut rounds = Vec::new();
     for seed in seeds {
-        eprintln!("seed {seed}: {} members, {version}", settings.programs.len());
+        errln!("seed {seed}: {} members, {version}", settings.programs.len());
         // The round moves its thread into a network namespace.
         let run = || {
             std::thread::scope(|scope| {
@@ -260,13 +261,13 @@ pub(crate) fn run(args: &ChaosArgs) -> Result<Report, LoadError> {
             && round.check_report.undecided == 0
         {
             let kept = round.kept.unwrap_or_default();
-            eprintln!(
+            errln!(
                 "seed {seed}: etcd crashed by its own race, see {}; the round is repeated",
                 kept.display()
             );
             round = run()?;
         }
-        eprintln!("seed {seed}: {}", round.outcome());
+        errln!("seed {seed}: {}", round.outcome());
         rounds.push(round);
     }
     Ok(page::report(&ChaosReport::new(version, rounds)))

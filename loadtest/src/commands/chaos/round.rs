@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use castd_check::{Event, Key, LeaseRecord, NEVER, Nanos, Problem, Recording, check_recording};
+use castd_common::errln;
 use castd_proto::etcdserverpb::PutRequest;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
@@ -56,7 +57,7 @@ pub(super) async fn run(settings: &Settings, seed: u64) -> Result<RoundReport, L
         Ok(report) if settings.keeps || !report.problems.is_empty() => {
             report.kept = Some(dir.keep())
         }
-        Err(LoadError::Server { .. }) => eprintln!("data and logs are in {}", dir.keep().display()),
+        Err(LoadError::Server { .. }) => errln!("data and logs are in {}", dir.keep().display()),
         _ => {}
     }
     result
@@ -383,6 +384,6 @@ impl Round {
 
     /// Prints what happens, with the time since the start of the history.
     fn log(&self, text: &str) {
-        eprintln!("[{:8.3}] {text}", Duration::from_nanos(self.recorder.now()).as_secs_f64());
+        errln!("[{:8.3}] {text}", Duration::from_nanos(self.recorder.now()).as_secs_f64());
     }
 }

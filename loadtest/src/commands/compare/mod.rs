@@ -30,13 +30,14 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_common::errln;
 use clap::Args;
 use rustix::process::Signal;
 
 use crate::cluster::security::ServerSecurity;
 use crate::error::LoadError;
 use crate::parse::{default_threads, duration, rate};
-use crate::report::{Output, Report, write_file};
+use crate::report::{Output, Report, print, write_file};
 pub(crate) use bare_writes::write_bare;
 use binary::Binary;
 use environment::Facts;
@@ -246,7 +247,10 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     for (path, text) in files {
         // The results are printed even if a file cannot be written.
         let written = path.as_ref().map_or(Ok(()), |path| write_file(path, &text));
-        written.inspect_err(|_| print!("{report}"))?;
+        if let Err(error) = written {
+            print(&report.to_string())?;
+            return Err(error);
+        }
     }
     Ok(report)
 }
@@ -255,7 +259,7 @@ fn add_rows(rows: &mut Vec<Row>, round: usize, mut new: Vec<Row>) {
     // A failed call can be fast and cheap, so its figures would flatter the server.
     new.iter_mut().filter(|row| row.has_only_failures).for_each(|row| row.metrics.clear());
     for row in new.iter() {
-        eprintln!("round {}  {row}", round + 1);
+        errln!("round {}  {row}", round + 1);
     }
     rows.extend(new);
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use castd_common::errln;
+
 use super::binary::Binary;
 use super::metrics::{
     ANON, CARRIED_SCALE, CARRIES, FAILED_SCALE, FAILS_AT, Metrics, P99, P999, PEAK_RSS, RATE, Row,
@@ -120,7 +122,7 @@ impl ProfileWork {
             run::run(profile, scale, &target)
         })?;
         // Print the verdict, because the table does not say whether the search reached the server's limit.
-        eprintln!("{}", printable(&report.verdict.line()));
+        errln!("{}", printable(&report.verdict.line()));
         if !report.verdict.passed {
             return Ok(judged_row(name, binary, &report, Metrics::new()));
         }

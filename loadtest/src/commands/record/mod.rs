@@ -17,6 +17,7 @@ mod traffic;
 
 use std::time::Duration;
 
+use castd_common::errln;
 use castd_proto::etcdserverpb::LeaseLeasesRequest;
 
 use crate::client::{Endpoint, Session};
@@ -47,7 +48,7 @@ pub(crate) fn record(
         // What could not be observed, for the file.
         let mut gaps = Vec::new();
         let members = traffic::find_members(&session, endpoints, metrics_urls, &mut gaps).await?;
-        eprintln!("loadtest: reading the metrics of {} members for {duration:?}", members.len());
+        errln!("loadtest: reading the metrics of {} members for {duration:?}", members.len());
         let mut traffic = traffic::observe(&members, duration).await?;
 
         // These calls come last, so that they are not part of the load.
@@ -66,7 +67,7 @@ pub(crate) fn record(
             None
         });
         for gap in &gaps {
-            eprintln!("loadtest: not observed: {}", printable(gap));
+            errln!("loadtest: not observed: {}", printable(gap));
         }
         let mut profile = profile::write(&traffic, sizes, &gaps)?;
         let comparison = comparison::table(&traffic, sizes, &Forecast::of(&profile)?);

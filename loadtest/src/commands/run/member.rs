@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use castd_common::errln;
 use castd_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use tonic::Code;
 
@@ -75,7 +76,7 @@ impl Member {
         let scrape = source.scrape().await;
         let scrape = scrape.as_ref();
         if scrape.is_none() {
-            eprintln!("loadtest: {metrics} has no /metrics; see --metrics-urls");
+            errln!("loadtest: {metrics} has no /metrics; see --metrics-urls");
         }
         // The status has a quota since etcd 3.6. A negative one is disabled.
         let stated =

@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::time::Instant;
 
+use castd_common::errln;
+
 use super::resources::Connections;
 use super::sample::sample;
 use crate::client::{Endpoint, Scrape};
@@ -73,7 +75,7 @@ impl Series {
         let source = MetricsSource::find(url, url).await;
         let first = source.scrape().await;
         if first.is_none() {
-            eprintln!("loadtest: {url} in --metrics-urls has no /metrics");
+            errln!("loadtest: {url} in --metrics-urls has no /metrics");
         }
         Self::new(url, source, first.as_ref())
     }

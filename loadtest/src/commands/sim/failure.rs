@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fmt;
 
 use castd_check::Problem;
+use castd_common::errln;
 use castd_sim::{Outcome, Settings, Verdict, shrink_with};
 use serde::Serialize;
 
@@ -48,7 +49,7 @@ struct Shrinking {
 
 /// The smallest settings found that break the same promise as `first`.
 fn shrink(settings: &Settings, first: &Outcome, runs_max: usize) -> (Settings, Shrinking) {
-    eprintln!("seed {} failed; looking for the faults that it needs", settings.seed);
+    errln!("seed {} failed; looking for the faults that it needs", settings.seed);
     let quiet = Settings { verbose: false, ..settings.clone() };
     let promise = first.problems.first().map(|problem| problem.promise);
     let start = Verdict { fails: true, ended: first.ended };

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
+use castd_common::errln;
 use castd_sim::{Nanos, Outcome, Profile, SECOND, Settings};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -160,10 +161,10 @@ pub(crate) fn run(args: &SimArgs) -> Result<Report, LoadError> {
         let is_shrunk = args.shrink || (number == 0 && !is_replay && !args.no_shrink);
         let failure =
             Failure::examine(&settings, outcome, is_shrunk.then_some(args.shrink_runs.get()));
-        eprintln!("{failure}");
+        errln!("{failure}");
         failures.push(failure);
     }
-    eprintln!("{}", if failures.is_empty() { "all guarantees held" } else { "FAILED" });
+    errln!("{}", if failures.is_empty() { "all guarantees held" } else { "FAILED" });
     let report = Report::new(failures.is_empty(), &summary.to_json(&failures));
     Ok(Report { listing: Some(field_list(&summary)), ..report })
 }

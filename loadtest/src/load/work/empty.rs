@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use castd_client::Rpc;
+use castd_common::errln;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
@@ -71,7 +72,8 @@ pub(crate) fn serve(address: SocketAddr) -> Result<(), LoadError> {
             |error| LoadError::file("cannot listen on", Path::new(&address.to_string()), error);
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
-        println!("serving empty calls on {bound}, pid {}", std::process::id());
+        // The server is also of use without its output.
+        let _ = castd_common::outln!("serving empty calls on {bound}, pid {}", std::process::id());
         loop {
             let (socket, _) = listener.accept().await.map_err(failed)?;
             tokio::spawn(serve_connection(socket));
@@ -92,7 +94,7 @@ async fn serve_connection(socket: TcpStream) {
             .map_err(std::io::Error::other)
     };
     if let Err(error) = served.await {
-        eprintln!("connection: {error}");
+        errln!("connection: {error}");
     }
 }
 

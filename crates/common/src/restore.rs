@@ -1,0 +1,31 @@
+//! The revision at which a restored cluster starts.
+//!
+//! Watchers resume from the last revision that they have seen, which may be that of an earlier restore.
+//! They notice a restore only if it starts above that revision. So the start follows the clock.
+
+/// The clock outruns a cluster with up to 10,000 writes a second. The revision keeps 14 digits until
+/// the year 2286, which Lua and JavaScript print exactly.
+const REVISIONS_PER_MS: i64 = 10;
+
+/// Added to the source's highest revision if that has outrun the clock.
+const LEAP: i64 = 1_000_000_000;
+
+/// The start that the clock gives at this Unix time.
+pub fn start_by_clock(unix_ms: i64) -> i64 {
+    unix_ms.saturating_mul(REVISIONS_PER_MS)
+}
+
+/// Returns `wanted` if it is above `highest`, the highest revision of the restore's source. Otherwise
+/// warns, and returns a higher start.
+pub fn start_above(highest: i64, wanted: i64) -> i64 {
+    if wanted > highest {
+        return wanted;
+    }
+    let start = highest.saturating_add(LEAP);
+    crate::errln!(
+        "Warning: the start revision {wanted} is not above the source's revision {highest}, so the cluster \
+         starts at {start}. Check the clock. If clients have used an earlier restore of this source, choose \
+         a start above the last revision of that cluster"
+    );
+    start
+}
