@@ -65,6 +65,7 @@ serves etcd
 drop_in castd
 
 for step in 2 3; do manual INSTALL 'Replace etcd' $step; done
+fails inside apt purge etcd-server
 manual INSTALL 'Remove etcd'
 inside apt purge '~c'
 serves castd
@@ -82,7 +83,7 @@ manual OPERATIONS 'Back up'
 inside systemctl disable --now etcd dependent
 inside systemctl enable castd
 rm -r "$data"
-EDIT='1i token=first' manual OPERATIONS 'Restore a lost cluster'
+EDIT="1i token=first start=$(date +%s)0000" manual OPERATIONS 'Restore a lost cluster' 3
 shut_down
 printf '%s\n' '[Manager]' DefaultTimeoutStartSec=10s >"$ROOT/etc/systemd/system.conf"
 boot

@@ -99,6 +99,7 @@ cluster_id=$(ctl endpoint status -w fields | grep ClusterID)
 for host in db{2,4}.test; do ssh "$host" 'systemctl stop castd && rm -r /var/lib/etcd/default'; done
 echo ETCD_SERVE_AS_LEARNER=true >settings-m4
 guide 'Restore from a backup' 4 5
+[ "$(stat -c %a backup.db)" = 600 ]
 fails guide 'Restore from a backup' 6
 rm settings-m4
 # A repeated last step does no harm.

@@ -67,15 +67,17 @@ func (s *site) restore(arguments string) {
 		member.LoseDisk(s.t)
 		member.UseBinary(castd())
 	}
+	chosen := s.shell.Run(s.t, s.guide(operations, "Restore a lost cluster", s.Members[0])[0].Commands).Stdout
 	var steps []harness.Step
 	for _, member := range s.Members {
 		steps = s.guide(operations, "Restore a lost cluster", member, "restore backup.db", "restore "+arguments,
 			"backup.db", strings.Fields(arguments)[0], "--name m1", "--name "+member.Name,
-			"-urls http://10.0.0.1:2380", "-urls "+member.PeerURL(), "chown -R etcd:", "ls", "${token:?}", "first")
-		s.shell.Follow(s.t, steps[0])
+			"-urls http://10.0.0.1:2380", "-urls "+member.PeerURL(), "chown -R etcd:", "ls")
+		steps[1].Commands = chosen + steps[1].Commands
+		s.shell.Follow(s.t, steps[1])
 	}
 	s.StartAll(s.t)
-	s.shell.FollowCheck(s.t, steps[1])
+	s.shell.FollowCheck(s.t, steps[2])
 }
 
 func TestMemberMovesFromEtcdAndBack(t *testing.T) {

@@ -154,7 +154,7 @@ func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	keep := s.guide(quarantine, "Keep the member's data", m3)
 	harness.Matches(t, s.shell.Run(t, keep[0].Commands).Stdout, wrongMajority+`\+ "/guarded" "acknowledged" version 1\n$`)
 
-	s.restore("member.db --bump-revision 1000000000 --mark-compacted")
+	s.restore("member.db")
 	s.shell.Follow(t, keep[1])
 	for _, member := range s.Members {
 		harness.Equal(t, "keys", s.keysAt(member), want)
