@@ -1,10 +1,9 @@
 //! The command `grpc-proxy start`. The proxy serves many clients while sending few requests to the
 //! cluster.
 //!
-//! Clients that watch the same keys share one watch of the cluster, and clients that renew the same
-//! lease share renewals. Serializable reads are cached for a second. All other requests are
-//! forwarded as they are. The proxy passes each client's auth token on to the member, and shares
-//! nothing between clients with different tokens.
+//! Clients that watch the same keys share one watch of the cluster. Serializable reads are cached
+//! for a second. All other requests are forwarded as they are. The proxy passes each client's auth
+//! token on to the member, and shares nothing between clients with different tokens.
 
 mod budget;
 mod caller;

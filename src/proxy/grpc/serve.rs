@@ -187,25 +187,10 @@ impl Proxy {
             }
             Some(Method::RangeStream) => self.forward_list(&caller, request).await,
             Some(Method::LeaseGrant) => {
-                self.unary(request, move |proxy, request: LeaseGrantRequest| async move {
-                    caller
-                        .client(&proxy.client)
-                        .wait_for_connection(super::CONNECTION_WAIT)
-                        .call(request)
-                        .await
-                })
-                .await
+                self.relay_lease::<LeaseGrantRequest>(caller, request).await
             }
             Some(Method::LeaseRevoke) => {
-                self.unary(request, move |proxy, request: LeaseRevokeRequest| async move {
-                    let client =
-                        caller.client(&proxy.client).wait_for_connection(super::CONNECTION_WAIT);
-                    let response = client.call(request).await;
-                    // A stored `LeaseKeepAlive` response would report the lease as alive.
-                    proxy.leases.forget();
-                    response
-                })
-                .await
+                self.relay_lease::<LeaseRevokeRequest>(caller, request).await
             }
             Some(Method::Lock) => self.relay::<LockRequest>(caller, request).await,
             Some(Method::Campaign) => self.relay::<CampaignRequest>(caller, request).await,
@@ -300,6 +285,19 @@ impl Proxy {
     ) -> Response<Body> {
         self.unary(request, move |proxy, request: R| async move {
             let client = caller.client(&proxy.client).with_namespace(proxy.namespace.clone());
+            client.call(request).await
+        })
+        .await
+    }
+
+    /// Like [`Self::relay`], for a request without keys. It waits while no member can be reached.
+    async fn relay_lease<R: Rpc + Default>(
+        self: Arc<Self>,
+        caller: Caller,
+        request: Request<Body>,
+    ) -> Response<Body> {
+        self.unary(request, move |proxy, request: R| async move {
+            let client = caller.client(&proxy.client).wait_for_connection(super::CONNECTION_WAIT);
             client.call(request).await
         })
         .await

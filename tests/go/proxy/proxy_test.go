@@ -326,7 +326,7 @@ func TestRenewalsEndTheirStreamsAndNoticeARevocation(t *testing.T) {
 	harness.Fatal(t, err)
 	_, err = c.KeepAliveOnce(ctx, lease.ID)
 	harness.Fatal(t, err)
-	_, err = c.Revoke(ctx, lease.ID)
+	_, err = member.Client(t).Revoke(ctx, lease.ID)
 	harness.Fatal(t, err)
 	_, err = c.KeepAliveOnce(ctx, lease.ID)
 	harness.WantError(t, err, codes.NotFound, "etcdserver: requested lease not found")
