@@ -1,15 +1,25 @@
 //! Calls of the operating system that the member, the proxies and the tools share.
 
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::time::Duration;
 
 /// How long a message waits for a service manager whose queue is full.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Creates a file that only this user can read. A file that is left at `path` is removed first, because
+/// it would pass on its mode, its owner and its open readers.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => File::options().write(true).create_new(true).mode(0o600).open(path),
+    }
+}
 
 /// Makes a rename or a new file in the directory of `path` durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {

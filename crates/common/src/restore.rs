@@ -24,8 +24,8 @@ pub fn start_above(highest: i64, wanted: i64) -> i64 {
     let start = highest.saturating_add(LEAP);
     crate::errln!(
         "Warning: the start revision {wanted} is not above the source's revision {highest}, so the cluster \
-         starts at {start}. Check the clock. If clients have used an earlier restore of this source, choose \
-         a start above the last revision of that cluster"
+         starts at {start}. Check the clock, and give a file from 'archive restore' no second start. If \
+         clients have used an earlier restore, choose a start above the last revision of that cluster"
     );
     start
 }

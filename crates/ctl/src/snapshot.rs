@@ -1,6 +1,6 @@
 //! `snapshot`: saves a backup.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -70,13 +70,9 @@ async fn save(context: &Context, path: &Path) -> Result<String, Failure> {
 }
 
 async fn receive(context: &Context, path: &Path) -> Result<String, Failure> {
-    use std::os::unix::fs::OpenOptionsExt;
-
     let failed = |status: tonic::Status| Failure::new(INTERRUPTED, describe(&status));
     let mut pieces = context.connection.stream(SnapshotRequest {}).await.map_err(failed)?;
-    let mut options = File::options();
-    let opened = options.write(true).create(true).truncate(true).mode(0o600).open(path);
-    let mut file = opened
+    let mut file = castd_common::os::create_private(path)
         .map_err(|error| Failure::new(INTERRUPTED, format!("{}: {error}", path.display())))?;
     let mut progress = None;
     let mut version = String::new();

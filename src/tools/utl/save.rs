@@ -10,12 +10,11 @@ use castd_actors::EtcdVersion;
 use castd_actors::checkpointer::StoreError;
 use castd_actors::damage::SALVAGE_ADVICE;
 use castd_actors::data_dir::{MemberFiles, OpenError, Salvaged};
-use castd_actors::disk::private_file;
 use castd_actors::etcd::EtcdDatabase;
 use castd_actors::mvcc::DamagedValues;
 use castd_actors::snapshot::Export;
 use castd_common::cli::{Failure, Progress};
-use castd_common::os::{raise_open_files_limit, sync_parent};
+use castd_common::os::{create_private, raise_open_files_limit, sync_parent};
 
 use super::stopped_member::StoppedMember;
 use crate::node::failed;
@@ -129,7 +128,7 @@ fn write(
     let database =
         EtcdDatabase::writer_without(export, EtcdVersion::V3_7.limit(&version), damaged)?;
     let progress = Progress::new("saving", database.bytes());
-    let file = private_file().create(true).truncate(true).open(path).map_err(&failed_file)?;
+    let file = create_private(path).map_err(&failed_file)?;
     let mut file = BufWriter::with_capacity(1 << 20, file);
     let mut digest = Context::new(&SHA256);
     database.write(|bytes| {

@@ -251,6 +251,7 @@ fn raise_revision(
     if start > revision {
         imported.bump_revision(start - revision);
     }
+    tracing::info!(revision = start, "saved-revision" = revision, "chose the start revision");
     Ok(imported)
 }
 

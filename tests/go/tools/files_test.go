@@ -105,6 +105,15 @@ func TestSnapshotOfSurvivorWithoutQuorumRestoresKeysAndUsers(t *testing.T) {
 	wantText(t, c.Shell(t).Try(t, "etcdctl get k").Stderr, "user name is empty")
 }
 
+func TestBackupIsPrivateEvenIfItsPartialFileWasLeftReadable(t *testing.T) {
+	t.Parallel()
+	_, shell := startFilled(t)
+	for _, save := range []string{"etcdctl snapshot save", "etcdutl snapshot save --data-dir $DATA"} {
+		mode := shell.Run(t, "install -m 666 /dev/null new.db.part; "+save+" new.db >&2; stat -c %a new.db").Stdout
+		harness.Equal(t, "mode after "+save, mode, "600\n")
+	}
+}
+
 func TestBackupDuringWritesHasAllEarlierWrites(t *testing.T) {
 	t.Parallel()
 	s, shell := startFilled(t, "--snapshot-count=50")
