@@ -294,9 +294,30 @@ impl Deletions {
         self.found.values().all(|it| Some(it.revision) < self.first) && self.vanished.is_empty()
     }
 
-    /// The runs of the deletions that the `steps` of [`Self::plan`] would undo, oldest first.
-    pub fn runs<'a>(&self, steps: &[Step<'a>]) -> Vec<Run<'a>> {
-        self.timeline.runs(steps)
+    /// The runs of the deletions that the `steps` of [`Self::plan`] would undo, oldest first. A later run
+    /// of several keys counts even if they exist again: it may be the mistake, and be mended already.
+    pub fn runs<'a>(&'a self, steps: &[Step<'a>]) -> Vec<Run<'a>> {
+        let single = |key: &'a [u8], revision: i64, time: Option<Timestamp>, is_back: bool| Run {
+            first: revision,
+            last: revision,
+            time,
+            key,
+            keys: 1,
+            is_back,
+        };
+        let mut deletions: Vec<Run<'a>> = Vec::new();
+        for step in steps.iter().filter(|step| step.is_planned()) {
+            deletions.push(single(step.key, step.revision, step.time, false));
+        }
+        let last_planned = deletions.iter().map(|it| it.last).max().unwrap_or(i64::MAX);
+        for (key, deletion) in &self.found {
+            if deletion.revision > last_planned && self.live.slot(key).is_some() {
+                deletions.push(single(key, deletion.revision, deletion.time, true));
+            }
+        }
+        let mut runs = self.timeline.join(deletions);
+        runs.retain(|run| !run.is_back || run.keys > 1);
+        runs
     }
 
     /// Plans to recreate the deleted keys that `current` lacks. Writes nothing.

@@ -10,7 +10,7 @@ use crate::tls::Connector;
 
 /// A client that was given only TLS endpoints has learned only URLs without TLS.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not connecting to {}: it has no TLS, but all given endpoints have", .urls.join(", "))]
+#[error("not connecting to {}: it has no TLS, but all given endpoints have. Let the member advertise an https URL", .urls.join(", "))]
 pub struct PlainUrlError {
     urls: Vec<String>,
 }

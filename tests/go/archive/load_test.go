@@ -33,7 +33,7 @@ func (f *fixture) startLoad() func() []point {
 			sent := time.Now()
 			call, done := context.WithTimeout(ctx, time.Second)
 			if response, err := f.client.Txn(call).Then(ops...).Commit(); err == nil {
-				writes = append(writes, point{response.Header.Revision, sent})
+				writes = append(writes, point{Revision: response.Header.Revision, Time: sent})
 			}
 			done()
 		}

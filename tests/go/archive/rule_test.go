@@ -193,6 +193,21 @@ func TestObjectThatWasEditedAfterItsDeletionBeganIsLeftOutAndNamed(t *testing.T)
 	}
 }
 
+func TestLaterWriteOfAnEncryptedSecretMayBeItsDeletionMark(t *testing.T) {
+	f := single(t, "castd")
+	const key = "/registry/secrets/shop/login"
+	f.put("/registry/secrets/other/readable", "k8s:enc:aescbc:v1:one:other")
+	f.put(key, "k8s:enc:aescbc:v1:one:living")
+	moment := f.create("namespaces/shop")
+	f.terminate("namespaces/shop")
+	last := f.put(key, "k8s:enc:aescbc:v1:one:marked")
+	f.delete(key)
+	f.delete("/registry/namespaces/")
+	f.fails(undeleteShop, fmt.Sprintf("may only have marked it.*secrets/login --namespace shop --at %d'.*edited, use --at %d", moment, last))
+	f.run("castctl undelete --kubernetes secrets/login --namespace shop --at %d --apply", moment)
+	harness.Equal(t, "value", f.valuesAt(key, 0)[key], "k8s:enc:aescbc:v1:one:living")
+}
+
 func TestContentsOfAnEditedTerminatingNamespaceFollowIt(t *testing.T) {
 	f := single(t, "castd")
 	const key = "/registry/namespaces/shop"

@@ -88,6 +88,9 @@ func TestUndeleteWithoutASpanAppliesOnlyOneRun(t *testing.T) {
 		{"a +a +x many", [][2]int64{{4, 4}}, 6},
 		{"a +x b c", [][2]int64{{1, 1}, {3, 4}}, 4},
 		{"a many b", [][2]int64{{1, 1}, {2, 2}, {3, 3}}, 2},
+		{"a b c +b +c", [][2]int64{{1, 3}}, 5},
+		{"a +x b +b", [][2]int64{{1, 1}}, 6},
+		{"a many +many/1 +many/2", [][2]int64{{1, 1}, {2, 2}}, 5},
 		{"a b c +b", [][2]int64{{1, 1}, {3, 3}}, 4},
 	} {
 		for m, source := range []string{"", "--archive $URL"} {
@@ -123,6 +126,18 @@ func TestUndeleteWithoutASpanAppliesOnlyOneRun(t *testing.T) {
 			matches(t, f.run("%s", command), "recreated: ")
 			harness.Equal(t, c.changes+": keys", len(f.valuesAt(prefix, 0)), c.keys)
 		}
+	}
+}
+
+func TestReplacementOfAKeyInOneTransactionIsARunByItself(t *testing.T) {
+	f := single(t, "castd")
+	for prefix, order := range map[string][2]int{"/put-first/": {0, 1}, "/put-last/": {1, 0}} {
+		f.put(prefix+"retired", "v")
+		f.put(prefix+"needed", "v")
+		changes := []clientv3.Op{clientv3.OpPut(prefix+"new", "v"), clientv3.OpDelete(prefix + "retired")}
+		f.commit(changes[order[0]], changes[order[1]])
+		f.delete(prefix + "needed")
+		f.fails("castctl undelete --prefix --apply "+prefix, "nothing was written: the deletions are 2 separate runs")
 	}
 }
 

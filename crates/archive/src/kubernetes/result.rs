@@ -50,6 +50,10 @@ impl Incident {
         let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
         let changed = plan.steps.iter().filter(|step| step.is_changed_object());
         let changed: HashSet<&[u8]> = changed.map(|step| step.key).collect();
+        for (key, &revision) in self.changed_at.iter().filter(|(key, _)| changed.contains(&key[..]))
+        {
+            dangers.insert(self.changed(key, revision)?);
+        }
         for (&key, object) in &objects {
             let resource = self.registry.path(key).resource;
             let name = || self.registry.object_name(key);
@@ -218,12 +222,18 @@ impl Incident {
         Ok(holds_data && !self.past.get(key)?.as_ref().is_some_and(is_terminating))
     }
 
-    /// Names a subject, claim, Secret or changed object that was alive at the moment, and does not come back.
-    fn left_out(&self, step: &Step<'_>) -> Option<Danger> {
-        if step.is_changed_object() {
-            let object = self.registry.object_name(step.key);
-            return Some(Danger::Changed { object, revision: *self.changed_at.get(step.key)? });
+    /// Names an object that is left out because it was written after the moment.
+    fn changed(&self, key: &[u8], revision: i64) -> Result<Danger, Error> {
+        let object = self.registry.object_name(key);
+        if self.past.get(key)?.is_some_and(|old| Meta::of(&old.value).is_none()) {
+            return Ok(Danger::MayBeChanged { object, moment: self.past.revision, revision });
         }
+        let is_inner = !self.registry.is_namespace(key) && !self.registry.is_definition(key);
+        Ok(Danger::Changed { is_inner, object, revision })
+    }
+
+    /// Names a subject, claim or Secret that was alive at the moment, and does not come back.
+    fn left_out(&self, step: &Step<'_>) -> Option<Danger> {
         let resource = self.registry.path(step.key).resource;
         if ![CLAIMS, SECRETS].contains(&resource) && !self.is_subject(step.key) {
             return None;
@@ -233,6 +243,8 @@ impl Incident {
             self.registry.is_namespace(step.key) || self.registry.is_definition(step.key);
         match step.outcome {
             Outcome::Planned | Outcome::Done | Outcome::Omitted(Omission::WasTerminating) => None,
+            // `Self::changed` names it.
+            Outcome::Omitted(Omission::Changed) => None,
             // The contents return into a new namespace or definition.
             Outcome::LeftAlone if is_place => None,
             Outcome::LeftAlone if resource == CLAIMS => Some(Danger::CopyOfClaim(name)),

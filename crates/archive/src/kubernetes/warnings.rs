@@ -133,7 +133,16 @@ pub enum Danger {
     #[error(
         "{object} was changed after the deletion began, and is left out. For its last content, apply 'undelete --kubernetes {flags} --at {revision}', with your --archive if you have one, and then repeat this command", flags = .object.flags
     )]
-    Changed { object: ObjectName, revision: i64 },
+    Changed {
+        /// Makes a namespace or a definition sort first, because its objects can only come back after it.
+        is_inner: bool,
+        object: ObjectName,
+        revision: i64,
+    },
+    #[error(
+        "{object} is encrypted or CBOR, was written after the deletion began, and is left out. If it had a finalizer, that write may only have marked it for deletion: then apply 'undelete --kubernetes {flags} --at {moment}'. If it was edited, use --at {revision} instead, and check with kubectl that it is not terminating. Add your --archive if you have one", flags = .object.flags
+    )]
+    MayBeChanged { object: ObjectName, moment: i64, revision: i64 },
     #[error("{0} was deleted again: if you need it, add --include-deleted-again")]
     DeletedAgain(ObjectName),
     #[error(

@@ -37,7 +37,7 @@ const MARGIN_DIVISOR: u64 = 20;
      Hint: {RAISE}, or choose a narrower prefix{}. Keep the history: it has the keys that are not back yet",
     human_bytes(*.needed_bytes),
     human_bytes(*.free_bytes),
-    if *.fits_after_defrag { ", or free the unused space with 'defrag --cluster'" } else { "" }
+    if *.fits_after_defrag { ", or free the unused space with 'defrag --cluster --command-timeout 10m'" } else { "" }
 )]
 pub(super) struct NoRoom {
     member: u64,

@@ -34,10 +34,11 @@ pub(super) fn refusal(runs: &[Run<'_>], lists_all: bool) -> Option<String> {
 }
 
 fn line(run: &Run<'_>) -> String {
-    let Run { first, last, time, key, keys } = run;
+    let Run { first, last, time, key, keys, is_back } = run;
+    let state = if *is_back { ", which exist again" } else { "" };
     let others = if *keys > 1 { format!(" and {} more", keys - 1) } else { String::new() };
     let time = time.map(|time| format!(" ({time})")).unwrap_or_default();
-    format!("\n  --from-rev {first} --to-rev {last}: {}{others}{time}", quote_bytes(key))
+    format!("\n  --from-rev {first} --to-rev {last}: {}{others}{time}{state}", quote_bytes(key))
 }
 
 pub(super) fn to_json(runs: &[Run<'_>]) -> Value {
