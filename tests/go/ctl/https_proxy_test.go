@@ -94,7 +94,7 @@ func generateProxyVariables(random *rand.Rand, proxy, port string) []string {
 			"0.0.0.0", "0.0.0.1", "[::ffff:0.0.0.0]", "::ffff:0.0.0.0", "0.0.0.0/8", "0.0.0.1/31", "0.0.0.2/31", "0.0.0.0/33", "::/0", "0.0", "http://db.test")
 		entries = append(entries, harness.Pick(random, "", "", " ")+entry+harness.Pick(random, "", "", "", ":"+port, ":1", ":"))
 	}
-	url := harness.Pick(random, "http://", "http://", "https://", "") + harness.Pick(random, "", "", "ann@", "ann:p%40ss:word@") + proxy + harness.Pick(random, "", "/")
+	url := harness.Pick(random, "http://", "http://", "https://", "") + harness.Pick(random, "", "", "ann@", "ann:p%40ss:word@", "ann:p@ss@") + proxy + harness.Pick(random, "", "/")
 	list := strings.Join(entries, ",")
 	return append(
 		harness.Pick(random, []string{"HTTPS_PROXY=" + url}, []string{"HTTPS_PROXY=" + url, "https_proxy=127.0.0.1:1"},

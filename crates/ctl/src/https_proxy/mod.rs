@@ -42,6 +42,8 @@ impl HttpsProxy {
     /// Returns `None` if no proxy is set.
     pub(super) fn from_variables() -> Option<Self> {
         let url = variable("HTTPS_PROXY")?;
+        // The last `@` ends the login, but the matcher would split at the first.
+        let url = url.replacen('@', "%40", url.matches('@').count().saturating_sub(1));
         let scheme = if url.contains("://") { "" } else { "http://" };
         let url = Matcher::builder().all(format!("{scheme}{url}")).build();
         let exceptions = Exceptions::parse(&variable("NO_PROXY").unwrap_or_default());
