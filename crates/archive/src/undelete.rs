@@ -311,7 +311,9 @@ impl Deletions {
         }
         let last_planned = deletions.iter().map(|it| it.last).max().unwrap_or(i64::MAX);
         for (key, deletion) in &self.found {
-            if deletion.revision > last_planned && self.live.slot(key).is_some() {
+            // Keys with a lease come and go by themselves.
+            let had_lease = deletion.value.is_some_and(|value| value.lease != 0);
+            if deletion.revision > last_planned && !had_lease && self.live.slot(key).is_some() {
                 deletions.push(single(key, deletion.revision, deletion.time, true));
             }
         }

@@ -11,7 +11,7 @@ use super::gate::Gate;
 use crate::api::grpc::requires_leader;
 
 /// A client's auth token, and whether the client requires a leader (etcd's `hasleader` metadata).
-/// Two clients share watches, lease renewals and cached reads only if both values are equal.
+/// Two clients share watches and cached reads only if both values are equal.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Caller {
     token: Option<AsciiMetadataValue>,

@@ -201,6 +201,7 @@ func TestLaterWriteOfAnEncryptedSecretMayBeItsDeletionMark(t *testing.T) {
 	moment := f.create("namespaces/shop")
 	f.terminate("namespaces/shop")
 	last := f.put(key, "k8s:enc:aescbc:v1:one:marked")
+	f.fails("castctl undelete --kubernetes ns/shop", fmt.Sprintf("check with kubectl that it is not terminating. If it is.*--at %d'", moment))
 	f.delete(key)
 	f.delete("/registry/namespaces/")
 	f.fails(undeleteShop, fmt.Sprintf("may only have marked it.*secrets/login --namespace shop --at %d'.*edited, use --at %d", moment, last))

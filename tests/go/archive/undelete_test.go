@@ -129,6 +129,20 @@ func TestUndeleteWithoutASpanAppliesOnlyOneRun(t *testing.T) {
 	}
 }
 
+func TestLaterEndOfALeaseIsNoRun(t *testing.T) {
+	f := single(t, "castd")
+	f.put("needed", "v")
+	f.delete("needed")
+	for range 2 {
+		lease := f.grant(600)
+		f.put("service/1", "v", clientv3.WithLease(lease))
+		f.put("service/2", "v", clientv3.WithLease(lease))
+		f.run("castctl lease revoke %x", lease)
+	}
+	f.run("castctl put service/1 v; castctl put service/2 v; " + undelete)
+	f.holds("needed v service/1 v service/2 v")
+}
+
 func TestReplacementOfAKeyInOneTransactionIsARunByItself(t *testing.T) {
 	f := single(t, "castd")
 	for prefix, order := range map[string][2]int{"/put-first/": {0, 1}, "/put-last/": {1, 0}} {

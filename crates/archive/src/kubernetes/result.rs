@@ -47,7 +47,8 @@ impl Incident {
         // An encrypted volume hides its claim, so it counts unless a claim elsewhere names it.
         let far = objects.keys().copied().filter(|key| !is_near(key)).collect();
         let far_volumes = self.needed_keys(&objects, &far);
-        let mut dangers = BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it)));
+        let mut dangers =
+            BTreeSet::from_iter(plan.steps.iter().filter_map(|it| self.left_out(it, &objects)));
         let changed = plan.steps.iter().filter(|step| step.is_changed_object());
         let changed: HashSet<&[u8]> = changed.map(|step| step.key).collect();
         for (key, &revision) in self.changed_at.iter().filter(|(key, _)| changed.contains(&key[..]))
@@ -72,6 +73,12 @@ impl Incident {
                 } else {
                     Danger::Terminating(name())
                 });
+            }
+            if object.meta.is_none()
+                && target.contains(key)
+                && self.has_write_of_deletion(key, live)
+            {
+                dangers.insert(Danger::MayBeMarked { object: name(), moment: self.past.revision });
             }
             let may_be_marked = resource == CLAIMS
                 && object.meta.is_none()
@@ -215,6 +222,13 @@ impl Incident {
         }
     }
 
+    /// Whether an object's current value is a change that was written during the subjects' deletion.
+    fn has_write_of_deletion(&self, key: &[u8], live: &State) -> bool {
+        let Some(&changed_at) = self.changed_at.get(key) else { return false };
+        let is_current = live.slot(key).is_some_and(|slot| slot.revision == changed_at);
+        !self.is_chosen && is_current && changed_at <= self.end
+    }
+
     /// Whether a terminating object is a definition or a volume that was marked after the moment.
     fn is_newly_marked(&self, key: &[u8]) -> Result<bool, Error> {
         let holds_data =
@@ -233,7 +247,8 @@ impl Incident {
     }
 
     /// Names a subject, claim or Secret that was alive at the moment, and does not come back.
-    fn left_out(&self, step: &Step<'_>) -> Option<Danger> {
+    fn left_out(&self, step: &Step<'_>, objects: &Objects<'_>) -> Option<Danger> {
+        let is_hidden = objects.get(step.key).is_some_and(|object| object.meta.is_none());
         let resource = self.registry.path(step.key).resource;
         if ![CLAIMS, SECRETS].contains(&resource) && !self.is_subject(step.key) {
             return None;
@@ -248,6 +263,7 @@ impl Incident {
             // The contents return into a new namespace or definition.
             Outcome::LeftAlone if is_place => None,
             Outcome::LeftAlone if resource == CLAIMS => Some(Danger::CopyOfClaim(name)),
+            Outcome::LeftAlone if is_hidden => Some(Danger::MayBeCopy(name)),
             Outcome::LeftAlone => Some(Danger::Copy(name)),
             Outcome::Omitted(Omission::DeletedAgain) | Outcome::Undone => {
                 Some(Danger::DeletedAgain(name))

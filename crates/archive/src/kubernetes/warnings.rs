@@ -140,9 +140,17 @@ pub enum Danger {
         revision: i64,
     },
     #[error(
-        "{object} is encrypted or CBOR, was written after the deletion began, and is left out. If it had a finalizer, that write may only have marked it for deletion: then apply 'undelete --kubernetes {flags} --at {moment}'. If it was edited, use --at {revision} instead, and check with kubectl that it is not terminating. Add your --archive if you have one", flags = .object.flags
+        "{object} is encrypted or CBOR, was written after the deletion began, and is left out. If it had a finalizer, that write may only have marked it for deletion: then apply 'undelete --kubernetes {flags} --at {moment}'. If it was edited, use --at {revision} instead. Should kubectl then show it as terminating, save its content, remove its finalizers, and create it again. Add your --archive if you have one", flags = .object.flags
     )]
     MayBeChanged { object: ObjectName, moment: i64, revision: i64 },
+    #[error(
+        "{object} is encrypted or CBOR, and was written after the deletion began: check with kubectl that it is not terminating. If it is, save any edits, remove its finalizers, and apply 'undelete --kubernetes {flags} --at {moment}', with your --archive if you have one", flags = .object.flags
+    )]
+    MayBeMarked { object: ObjectName, moment: i64 },
+    #[error(
+        "{0} was created again, and is encrypted or CBOR, so it may be the original or a copy: check it with kubectl. If you need the value of this plan instead, delete the object and repeat the command"
+    )]
+    MayBeCopy(ObjectName),
     #[error("{0} was deleted again: if you need it, add --include-deleted-again")]
     DeletedAgain(ObjectName),
     #[error(
