@@ -143,7 +143,8 @@ fn stop_waits_for_room_to_inform_synced_watchers() {
     world.hub.open(0, 1);
     let ids = [notified("k", 0), notified("k", 9), request("k", "", 0)]
         .map(|it| world.watch(1, &it).watch_id);
-    world.put_value("other", 1);
+    world.put("other");
+    world.publish();
     world.hub.inform_before_stop();
     world.serve();
     assert!(world.hub.has_running_round());
@@ -164,10 +165,12 @@ fn stop_repeats_no_revision_that_a_watcher_was_told() {
         ids.map(|id| notifications(world, id))
     };
     assert!(stop(&mut world).concat().is_empty(), "`created` has told revision 1");
-    world.put_value("k", 1);
+    world.put("k");
+    world.publish();
     assert_eq!(stop(&mut world), [vec![], vec![2]], "an event has told revision 2");
     assert_eq!(stop(&mut world), [vec![], vec![2]], "a notification has told revision 2");
-    world.put_value("other", 1);
+    world.put("other");
+    world.publish();
     world.ask(1, StreamRequest::Progress);
     assert_eq!(stop(&mut world), [vec![], vec![2]], "a progress response has told revision 3");
 }
