@@ -311,9 +311,10 @@ impl Deletions {
         }
         let last_planned = deletions.iter().map(|it| it.last).max().unwrap_or(i64::MAX);
         for (key, deletion) in &self.found {
-            // Keys with a lease come and go by themselves.
-            let had_lease = deletion.value.is_some_and(|value| value.lease != 0);
-            if deletion.revision > last_planned && !had_lease && self.live.slot(key).is_some() {
+            // A key with a new lease has probably expired, and was registered again by its owner.
+            let old_lease = deletion.value.map_or(0, |value| value.lease);
+            let is_back = self.live.slot(key).is_some_and(|live| live.lease == old_lease);
+            if deletion.revision > last_planned && is_back {
                 deletions.push(single(key, deletion.revision, deletion.time, true));
             }
         }

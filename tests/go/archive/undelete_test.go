@@ -129,7 +129,7 @@ func TestUndeleteWithoutASpanAppliesOnlyOneRun(t *testing.T) {
 	}
 }
 
-func TestLaterEndOfALeaseIsNoRun(t *testing.T) {
+func TestLaterDeletionOfLeasedKeysIsARunOnlyIfTheirLeaseLives(t *testing.T) {
 	f := single(t, "castd")
 	f.put("needed", "v")
 	f.delete("needed")
@@ -141,6 +141,11 @@ func TestLaterEndOfALeaseIsNoRun(t *testing.T) {
 	}
 	f.run("castctl put service/1 v; castctl put service/2 v; " + undelete)
 	f.holds("needed v service/1 v service/2 v")
+
+	f.delete("needed")
+	register := fmt.Sprintf("castctl put service/1 v --lease %x; castctl put service/2 v --lease %[1]x", f.grant(600))
+	f.run("%s; castctl del service/ --prefix; %[1]s", register)
+	f.fails(undelete, "2 separate runs.*which exist again")
 }
 
 func TestReplacementOfAKeyInOneTransactionIsARunByItself(t *testing.T) {

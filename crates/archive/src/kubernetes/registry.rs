@@ -35,7 +35,7 @@ pub(super) struct Path<'a> {
 /// Names an object of Kubernetes in a warning. It is displayed as its quoted key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectName {
-    key: String,
+    pub(super) key: String,
     /// `KIND/NAME` and the namespace, as kubectl and `--kubernetes` take them.
     pub(super) flags: String,
 }

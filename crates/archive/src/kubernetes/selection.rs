@@ -111,6 +111,9 @@ impl Incident {
             if let Danger::Volume(volume) = &danger {
                 warnings.remove(&Warning::VolumeReleased(volume.clone()));
             }
+            if let Danger::MayBeMarked { object, .. } = &danger {
+                warnings.remove(&Warning::MayBeTerminating(object.key.clone()));
+            }
             warnings.insert(Warning::Danger(danger));
         }
         Ok((plan, warnings))

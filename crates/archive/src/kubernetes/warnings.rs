@@ -77,7 +77,7 @@ pub enum Warning {
     )]
     LaterMoment { subject: String, revision: i64 },
     #[error(
-        "{object} was changed after this moment, and comes back with its older content. For its last content, apply 'undelete --kubernetes {flags} --at {revision}' while it is missing, with your --archive if you have one", flags = .object.flags
+        "{object} was changed after this moment, and comes back with its older content. For its last content, apply 'undelete --kubernetes {flags} --at {revision}' while it is missing, with your --archive if you have one. For an encrypted object with a finalizer, that write may be terminating", flags = .object.flags
     )]
     OlderContent { object: ObjectName, revision: i64 },
     #[error("objects were deleted later too:{0}")]
@@ -144,11 +144,11 @@ pub enum Danger {
     )]
     MayBeChanged { object: ObjectName, moment: i64, revision: i64 },
     #[error(
-        "{object} is encrypted or CBOR, and was written after the deletion began: check with kubectl that it is not terminating. If it is, save any edits, remove its finalizers, and apply 'undelete --kubernetes {flags} --at {moment}', with your --archive if you have one", flags = .object.flags
+        "{object} is encrypted or CBOR, and was written after the deletion began: check with kubectl that it is not terminating. If it is, save any edits, remove its finalizers, and apply 'undelete --kubernetes {flags} --at {moment}', with your --archive if you have one. Otherwise go on", flags = .object.flags
     )]
     MayBeMarked { object: ObjectName, moment: i64 },
     #[error(
-        "{0} was created again, and is encrypted or CBOR, so it may be the original or a copy: check it with kubectl. If you need the value of this plan instead, delete the object and repeat the command"
+        "{0} was created again, and is encrypted or CBOR, so it may be the original or a copy: check it with kubectl. If it is right, go on. For the value of this plan, delete it, and repeat the command with --include-deleted-again"
     )]
     MayBeCopy(ObjectName),
     #[error("{0} was deleted again: if you need it, add --include-deleted-again")]
