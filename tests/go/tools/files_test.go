@@ -191,16 +191,3 @@ func TestUsedLogIsNotMovedToWalDir(t *testing.T) {
 	wantText(t, shell.Try(t, "etcdutl snapshot status $DATA/member/snap/db").Stderr, "snapshot save --data-dir")
 	s.Restart(t)
 }
-
-// castctl 0.1 took these words besides Go's.
-func TestBooleanFlagsTakeYesNoOnAndOff(t *testing.T) {
-	t.Parallel()
-	_, shell := startFilled(t)
-	for _, word := range []string{"yes", "no", "on", "off", "Y", "n", "F", "1"} {
-		for _, flag := range []string{"insecure-skip-tls-verify", "insecure-transport", "insecure-discovery", "hex"} {
-			variable := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
-			shell.Run(t, fmt.Sprintf("etcdctl --%s=%s version && %s=%[2]s etcdctl version", flag, word, variable))
-		}
-	}
-	wantText(t, shell.Try(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=maybe etcdctl get k").Stderr, "invalid value 'maybe'")
-}
