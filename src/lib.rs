@@ -7,8 +7,7 @@
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 // This crate is everything between the network and the actor system (`castd-actors`), which
-// stores and replicates the data. Hidden items stay public, because releases have offered them.
-// `--cfg all_docs` shows them.
+// stores and replicates the data.
 //
 // A module may use only the modules in its own row of this table and in the rows below.
 //
@@ -27,45 +26,47 @@
 // | `methods`, `error`, `threads`, `memory`, `control_groups`, `allocator` | the table of methods, errors of requests, pools of threads, the limits and the allocator of the process |
 
 mod allocator;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod api;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod auth;
+mod api;
+mod auth;
 pub mod config;
 mod control_groups;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod diagnostics;
+mod diagnostics;
 mod error;
 mod memory;
 mod methods;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod metrics;
+mod metrics;
 pub mod node;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod program;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod proxy;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod server;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod services;
+mod program;
+mod proxy;
+mod server;
+mod services;
 mod threads;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod tools;
+mod tools;
 
 pub use castd_client;
-#[doc(inline)]
-pub use config::{Config, ConfigError};
-#[doc(inline)]
-pub use node::{Member, RunError};
+pub use config::error::ConfigError;
+pub use config::model::Config;
+pub use node::error::RunError;
+pub use node::member::Member;
 
-// Re-exports that keep the module paths of castd 0.1 and 0.2 working.
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use api::{grpc, http, json as gateway};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use castd_common::{logging, signals};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use tools::{ctl, utl};
+/// For the programs and the tests of this package. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::allocator::Allocator;
+    pub use crate::config::gates::{GATES, Gate};
+    pub use crate::config::help::SECTIONS;
+    pub use crate::config::table::{FileKey, Flag, Section, Support, Versions, all as all_flags};
+    pub use crate::program::run as run_castd;
+    pub use crate::server::{Endpoint, Listeners, ServerHandle, ServerOptions, serve};
+    pub use crate::services::ServiceOptions;
+    pub use crate::tools::ctl::run as run_castctl;
+    pub use crate::tools::utl::run as run_castutl;
+}
+
+/// Compiles the programs of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/CLIENTS.md")]
+struct ClientsGuide;
 
 #[cfg(test)]
 mod tests {

@@ -6,14 +6,13 @@ use std::process::ExitCode;
 use castd_common::logging::{self, FATAL};
 use castd_common::{cli, errln, outln};
 
-pub use crate::allocator::Allocator;
 use crate::config::{self, Config, Exit, Outcome};
 use crate::node::{self, MigrationError, RunError, StopReason};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
-/// Runs the command that the process's arguments specify. The global allocator must be [`Allocator`]
-/// or mimalloc.
+/// Runs the command that the process's arguments specify. The global allocator must be
+/// [`Allocator`](crate::allocator::Allocator) or mimalloc.
 pub fn run() -> ExitCode {
     // As process 1 of a container, the program would otherwise ignore SIGINT and SIGTERM.
     castd_common::signals::end_process_one_on_signals();

@@ -60,8 +60,6 @@ pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
 pub use castd_storage::{damage, disk, failure, pinned, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
-// castd 0.2 called this module `shared`. The alias keeps the path `castd_actors::shared` working.
-pub use framework as shared;
 pub use framework::{Code, Error, MailboxStats};
 pub use mvcc::{Applied, HashKv, Outcome, View};
 pub use mvcc::{quota, snapshot, summary};

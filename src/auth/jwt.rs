@@ -23,6 +23,7 @@ use x509_parser::parse_x509_certificate;
 
 /// The settings of `--auth-token=jwt`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JwtOptions {
     /// The name of the signature algorithm (`sign-method`), such as `RS256`.
     pub method: String,

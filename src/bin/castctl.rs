@@ -7,6 +7,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     // Make SIGINT and SIGTERM end this process even if it is PID 1 of a container.
-    castd::signals::end_process_one_on_signals();
-    castd::ctl::run(std::env::args_os())
+    castd_common::signals::end_process_one_on_signals();
+    castd::internal::run_castctl(std::env::args_os())
 }

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use castd::program::Allocator;
+use castd::internal::Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
-    castd::program::run()
+    castd::internal::run_castd()
 }

@@ -10,7 +10,7 @@ use super::System;
 use super::auth::auth;
 use super::initial_cluster::InitialCluster;
 use super::model::{
-    ClusterState, Config, Discovery, DiscoveryService, Feature, KeepAlive, Listen, MetricsDetail,
+    ClusterState, Config, Discovery, DiscoveryService, KeepAlive, Listen, MetricsDetail,
     TraceOptions,
 };
 use super::settings::Settings;
@@ -101,12 +101,13 @@ pub(crate) fn assemble(
             .then(|| settings.duration("compact-hash-check-time").to_std()),
         downgrade_check_time: settings.duration("downgrade-check-time").to_std(),
         lease_checkpoint: is_enabled(gates::LEASE_CHECKPOINT),
-        features: features(settings)?,
+        features: gates::features(settings.text("feature-gates"))?,
         warning_apply_duration: settings.duration("warning-apply-duration").to_std(),
         warning_unary_request_duration: duration("warning-unary-request-duration"),
         compaction_batch_limit: settings.int("compaction-batch-limit").unsigned_abs(),
         compaction_sleep_interval: duration("compaction-sleep-interval"),
         watch_progress_notify_interval: duration("watch-progress-notify-interval"),
+        watch_progress_for_all: settings.bool("watch-progress-for-all"),
         notices: Vec::new(),
     };
     Ok(config)
@@ -382,13 +383,4 @@ fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
         settings.replace(flag.name, zero);
         notices.push(Notice::warn("negative value is read as 0").with("flag-name", flag.name));
     }
-}
-
-/// The feature gates, and the switches of castd for which [`Config`] has no field.
-fn features(settings: &Settings) -> Result<Vec<Feature>, String> {
-    let mut features = gates::features(settings.text("feature-gates"))?;
-    if settings.bool("watch-progress-for-all") {
-        features.push(Feature::WATCH_PROGRESS_FOR_ALL);
-    }
-    Ok(features)
 }

@@ -6,6 +6,7 @@ use castd_common::go::quote;
 /// The options that only `castd join` has. Unlike other flags, they are not ignored when
 /// `--config-file` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JoinOptions {
     /// The comma-separated client URLs of the cluster to join (`--endpoints`).
     pub endpoints: Option<String>,

@@ -10,19 +10,20 @@ mod auth;
 mod bootstrap;
 mod checks;
 mod environment;
+pub(crate) mod error;
 mod fields;
 mod file;
-mod gates;
-mod help;
+pub(crate) mod gates;
+pub(crate) mod help;
 mod initial_cluster;
 mod join;
-mod model;
+pub(crate) mod model;
 mod redact;
 mod settings;
 mod start_log;
 mod support;
 mod syntax;
-mod table;
+pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -33,28 +34,19 @@ mod yaml;
 
 pub(crate) use assemble::has_wal;
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use castd_common::ETCD_VERSION;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use castd_common::go::{GoDuration, parse_duration};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use gates::{GATES, Gate};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use help::{CASTD_VERSION, GIT_SHA, SECTIONS};
+pub(crate) use error::ConfigError;
+pub(crate) use help::CASTD_VERSION;
 pub use initial_cluster::InitialCluster;
-#[cfg_attr(not(all_docs), doc(hidden))]
 pub use join::JoinOptions;
+pub(crate) use model::Config;
 pub use model::{
-    AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DiscoveryService, Feature,
-    KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
+    AuthConfig, AutoCompaction, ClusterState, Discovery, DiscoveryService, Feature, KeepAlive,
+    Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
 };
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use redact::redact_arguments;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use table::{FileKey, Flag, Section, Support, Versions, all as all_flags, find as find_flag};
+pub(crate) use redact::redact_arguments;
 pub use url::{Scheme, Url};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use value::{Kind, Value};
+
+pub use crate::auth::JwtOptions;
 
 use castd_common::cli::nearest;
 use castd_common::logging::{Level, LogConfig, Notice, plain_io_error};
@@ -65,11 +57,11 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use syntax::Parsed;
+use value::Value;
 
 /// The result of reading the configuration.
 #[derive(Debug)]
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// Run a member with this configuration.
     Run(Box<Config>),
     /// Print the given output, and exit without starting a member.
@@ -78,8 +70,7 @@ pub enum Outcome {
 
 /// Output and exit code of a process that does not start a member.
 #[derive(Debug, Clone, PartialEq)]
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub struct Exit {
+pub(crate) struct Exit {
     /// The process exit code.
     pub code: u8,
     /// Text for standard output.
@@ -94,8 +85,7 @@ pub struct Exit {
 }
 
 /// The operating system calls that loading a configuration needs. Tests replace them with fakes.
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub struct System<'a> {
+pub(crate) struct System<'a> {
     /// Reads the configuration file.
     pub read_file: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
     /// Returns the host's default address. The member advertises this address if it listens on
@@ -110,21 +100,6 @@ const REAL_SYSTEM: System<'static> = System {
     default_host: &default_host,
     has_wal: &has_wal,
 };
-
-/// Why [`Config::from_args`] refuses its arguments, or [`Member::start`](crate::Member::start) a field.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// A flag is unknown, or its value cannot be parsed.
-    #[error("{0}")]
-    Syntax(String),
-    /// A setting or a combination of settings is refused.
-    #[error("{0}")]
-    Invalid(String),
-    /// An argument is no setting.
-    #[error("join, --help and --version are commands of the program castd, not settings")]
-    Command,
-}
 
 impl Config {
     /// Reads etcd's flags, without the program's name. `ETCD_` variables are ignored.
@@ -147,8 +122,7 @@ impl Config {
 }
 
 /// Reads the configuration. `args` begins with the program name.
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub fn load(
+pub(crate) fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Outcome {
@@ -157,8 +131,7 @@ pub fn load(
 
 /// Reads the configuration, and uses `system` for all that it needs to know about the host.
 /// [`load`] calls this function with the real operating system.
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub fn load_with(
+pub(crate) fn load_with(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     system: &System<'_>,

@@ -13,6 +13,7 @@ use std::time::Duration;
 /// The configuration of a member. [`Config::from_args`] creates it, after every check that needs
 /// neither disk nor network. `Member::start` treats a changed field as it would treat the field's flag.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Config {
     /// The name of the member (`--name`).
     pub name: String,
@@ -151,6 +152,8 @@ pub struct Config {
     pub compaction_sleep_interval: Duration,
     /// The interval of progress notifications on idle watches.
     pub watch_progress_notify_interval: Duration,
+    /// Whether watchers that did not ask for progress notifications get them too.
+    pub watch_progress_for_all: bool,
 
     /// Log lines about the configuration, to be written once the logger is open.
     pub notices: Vec<Notice>,
@@ -158,6 +161,7 @@ pub struct Config {
 
 /// The settings of `--enable-distributed-tracing`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TraceOptions {
     /// `host:port` of a collector that receives OTLP over gRPC without TLS.
     pub address: String,
@@ -172,6 +176,7 @@ pub struct TraceOptions {
 
 /// The settings of TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TlsConfig {
     /// The TLS options for connections from clients and metrics scrapers.
     pub client: TlsOptions,
@@ -193,6 +198,7 @@ pub struct TlsConfig {
 
 /// The authentication settings: tokens and password hashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AuthConfig {
     /// The kind of token that a client receives when it logs in (`--auth-token`).
     pub tokens: TokenKind,
@@ -215,6 +221,7 @@ pub enum TokenKind {
 
 /// The listeners of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Listen {
     /// The URLs to listen on for peers.
     pub peer_urls: Vec<Url>,
@@ -233,6 +240,7 @@ pub struct Listen {
 
 /// The settings for keepalive pings on client connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct KeepAlive {
     /// The minimum time between two pings from a client. Zero means no minimum.
     pub min_time: Duration,
@@ -267,6 +275,7 @@ pub enum Discovery {
 
 /// A running etcd cluster where the members of a new cluster register.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DiscoveryService {
     /// The token that identifies the new cluster in the discovery service.
     pub token: String,
@@ -288,6 +297,7 @@ pub struct DiscoveryService {
 
 /// The value of a feature gate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Feature {
     /// The name of the gate.
     pub name: &'static str,
@@ -295,12 +305,6 @@ pub struct Feature {
     pub stage: &'static str,
     /// Whether the gate is on.
     pub enabled: bool,
-}
-
-impl Feature {
-    /// [`Config::features`] has this entry if `--watch-progress-for-all` is set.
-    pub const WATCH_PROGRESS_FOR_ALL: Self =
-        Self { name: "WatchProgressForAll", stage: "ALPHA", enabled: true };
 }
 
 /// The value of `--initial-cluster-state`.
@@ -343,10 +347,6 @@ pub enum MetricsDetail {
 }
 
 impl Config {
-    pub(crate) fn watch_progress_for_all(&self) -> bool {
-        self.features.contains(&Feature::WATCH_PROGRESS_FOR_ALL)
-    }
-
     /// The duration of a raft tick.
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.heartbeat_ms)

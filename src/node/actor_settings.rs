@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_common::ETCD_VERSION;
 use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig, StartError};
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
@@ -21,7 +22,7 @@ use prometheus::Registry;
 use super::descriptors;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
-use crate::config::{self, Config, ETCD_VERSION};
+use crate::config::{self, Config};
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
@@ -110,7 +111,7 @@ pub(super) fn actor_system_config(
         monitor,
         watch_threads: plan.watch_threads,
         watch_progress: config.watch_progress_notify_interval,
-        watch_progress_for_all: config.watch_progress_for_all(),
+        watch_progress_for_all: config.watch_progress_for_all,
         watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment_bytes).unwrap_or(usize::MAX),
         peers,

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use castd_common::ETCD_VERSION;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
 use castd_actors::cluster_monitor::Version;
@@ -14,7 +15,7 @@ use castd_actors::{Identity, MemberId};
 use super::remote::{self, RemoteCluster, Requests};
 use super::resolve::Addresses;
 use super::{discovery, discovery_v2, peers, srv};
-use crate::config::{self, Config, Discovery, ETCD_VERSION, InitialCluster, Url, check_same_urls};
+use crate::config::{self, Config, Discovery, InitialCluster, Url, check_same_urls};
 
 /// Timeout of requests to other members. A member that is still loading its data accepts
 /// connections, but responds late. A member that is itself bootstrapping rejects requests at once,

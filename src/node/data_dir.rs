@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ pub(crate) const RESTORING: &str = "member.restoring";
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum DataDirError {
     /// A file operation failed.
     #[error("cannot access data directory: {action} {path}: {source}")]
@@ -55,10 +55,6 @@ pub struct DataDir {
     disk: RealDisk,
     lock: LockFile,
 }
-
-// Releases have had these traits. A panic leaves the pinned directories and the lock intact.
-impl UnwindSafe for DataDir {}
-impl RefUnwindSafe for DataDir {}
 
 /// A locked file. The operating system releases the lock when the process ends, even after a crash.
 #[derive(Debug)]

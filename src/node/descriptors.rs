@@ -41,6 +41,7 @@ const RESERVED_PER_THREAD: u64 = 4;
 #[error(
     "the file descriptor limit of the process is too low: {limit}, of which {reserved} are reserved; please raise it"
 )]
+#[non_exhaustive]
 pub struct TooFewDescriptors {
     limit: u64,
     reserved: u64,

@@ -4,7 +4,8 @@ use std::io;
 
 use castd_actors::actor_system::StartError;
 use castd_actors::cluster_monitor::InitialCheckError;
-use castd_actors::data_dir::{BlockFileFailure, OpenError};
+use castd_actors::damage::Damage;
+use castd_actors::data_dir::OpenError;
 use castd_actors::failure::is_disk_full;
 use castd_actors::pinned::{DirLost, DirReplaced};
 use castd_actors::storage_monitor::StorageExit;
@@ -18,6 +19,7 @@ use crate::server::ServeError;
 
 /// Why a member cannot run.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RunError {
     /// A setting is refused.
     #[error(transparent)]
@@ -40,7 +42,7 @@ pub enum RunError {
     DirLost(#[from] DirLost),
     /// A stored value is damaged.
     #[error(transparent)]
-    Damaged(#[from] BlockFileFailure),
+    Damaged(#[from] Damage),
     /// etcd's data cannot be migrated to castd's format.
     #[error(transparent)]
     Migration(#[from] MigrationError),
@@ -111,7 +113,7 @@ fn advice_for(lost: &DirLost) -> &'static str {
 impl From<StorageExit> for RunError {
     fn from(exit: StorageExit) -> Self {
         match exit {
-            StorageExit::Damaged(damage) => Self::Damaged(damage.into()),
+            StorageExit::Damaged(damage) => Self::Damaged(damage),
             StorageExit::Replaced(replaced) => Self::DirReplaced(replaced),
             StorageExit::Lost(lost) => Self::DirLost(lost),
         }

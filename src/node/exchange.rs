@@ -11,6 +11,7 @@ use castd_common::os::sync_parent;
 /// A file operation failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}: {source}")]
+#[non_exhaustive]
 pub struct FileError {
     pub(super) action: &'static str,
     pub(super) path: PathBuf,

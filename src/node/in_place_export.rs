@@ -34,6 +34,7 @@ const READY: &str = "snap.exported";
 
 /// Why castd's files cannot be replaced with etcd's files.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ExportError {
     /// The export was interrupted, and this command cannot complete it.
     #[error(

@@ -33,6 +33,7 @@ use super::in_place_export::{ExportError, InPlaceExport};
 
 /// Why etcd's data cannot be migrated to castd's format. A failed migration loses no data.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum MigrationError {
     /// etcd's files cannot be read.
     #[error("cannot take over the data of etcd: {0}")]

@@ -1,4 +1,4 @@
-//! [`Member`], and the errors inside [`RunError`].
+//! The errors inside [`RunError`].
 
 // Owns: the lock on the data directory, and the order of the startup and shutdown steps. The actor
 // system starts first, then the network services. `Member` is the one way to start a member, and
@@ -18,13 +18,13 @@ mod descriptors;
 mod discovery;
 mod discovery_v2;
 mod disk_space;
-mod error;
+pub(crate) mod error;
 mod exchange;
 mod fatal;
 mod history;
 mod in_place_export;
 mod join;
-mod member;
+pub(crate) mod member;
 mod migration;
 mod options;
 mod owner;
@@ -46,36 +46,30 @@ mod tls;
 mod v2_expiry;
 mod vitals;
 
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use bootstrap::restored_cluster;
+pub(crate) use bootstrap::restored_cluster;
 pub(crate) use both_data::describe_both;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use check::{CheckReport, check};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use data_dir::DataDir;
+pub(crate) use check::{CheckReport, check};
+pub(crate) use data_dir::DataDir;
 pub use data_dir::DataDirError;
 pub(crate) use data_dir::RESTORING;
 pub use descriptors::TooFewDescriptors;
 pub(crate) use descriptors::max_proxy_connections;
-pub use error::RunError;
+pub(crate) use error::RunError;
 pub use exchange::FileError;
 pub(crate) use exchange::{existing, exists, failed};
-#[cfg_attr(not(all_docs), doc(hidden))]
 pub use in_place_export::ExportError;
 pub(crate) use in_place_export::InPlaceExport;
 pub use join::JoinError;
-pub use member::Member;
+pub(crate) use member::Member;
 pub use migration::MigrationError;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use migration::migrate;
+pub(crate) use migration::migrate;
 pub(crate) use migration::{has_etcd_data, log_program_to_start};
 pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use process::{StopReason, run};
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub use purge::PurgeSchedule;
+pub(crate) use probe::{Unhealthy, probe, probe_container, probe_without_member};
+pub(crate) use process::{StopReason, run};
+pub(crate) use purge::PurgeSchedule;
 pub(crate) use purge::{disable_huge_pages, purge_memory, release_memory_across_threads};
 pub use tls::TlsError;
+
+pub use crate::server::ServeError;

@@ -3,12 +3,13 @@
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 
+use castd_common::ETCD_VERSION;
 use rustix::io::Errno;
 
 use super::plan::Plan;
 use crate::api::http::HttpOptions;
 use crate::auth::{JwtKey, Passwords, Tokens};
-use crate::config::{Config, ETCD_VERSION, MetricsDetail, TokenKind, Url};
+use crate::config::{Config, MetricsDetail, TokenKind, Url};
 use crate::server::{Endpoint, ServerOptions};
 use crate::services::ServiceOptions;
 

@@ -18,6 +18,7 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why castd cannot work with a peer.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum PeerError {
     /// The peer cannot be reached. Each of its URLs either does not answer, or belongs to another
     /// cluster.

@@ -22,6 +22,7 @@ const ALPN_HTTP_1: [&str; 1] = ["http/1.1"];
 
 /// Why the certificates of a member cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TlsError {
     /// A certificate, key or revocation list is missing or invalid.
     #[error(transparent)]

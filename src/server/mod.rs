@@ -100,6 +100,7 @@ impl Drop for ServerHandle {
 
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ServeError {
     /// A metric is already registered.
     #[error("metrics: {0}")]

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::Arbiter;
-use castd::server::{Endpoint, Listeners, ServerHandle, ServerOptions, serve};
-use castd::services::ServiceOptions;
+use castd::internal::{Endpoint, Listeners, ServerHandle, ServerOptions, ServiceOptions, serve};
 use castd_actors::actor_system::{
     self, ActorSystemConfig, InitialState, Running, WatchThreads, open,
 };

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use castd::config::{AutoCompaction, KeepAlive};
+use castd::config::AutoCompaction;
 use castd::node::DataDirError;
 use castd::{Config, ConfigError, Member, RunError};
 use castd_client::proto::etcdserverpb::{
@@ -164,12 +164,14 @@ async fn used_port_used_directory_and_damage_are_returned() {
 #[tokio::test]
 async fn refused_fields_are_returned() {
     let dir = tempfile::tempdir().unwrap();
-    let usual = || single(dir.path(), &[]);
-    for config in [
-        Config { memory_limit_bytes: Some(512), ..usual() },
-        Config { heartbeat_ms: 0, ..usual() },
-        Config { election_ms: 50, ..usual() },
-    ] {
+    let changes: [fn(&mut Config); 3] = [
+        |config| config.memory_limit_bytes = Some(512),
+        |config| config.heartbeat_ms = 0,
+        |config| config.election_ms = 50,
+    ];
+    for change in changes {
+        let mut config = single(dir.path(), &[]);
+        change(&mut config);
         let result = Member::start(config).await;
         assert!(matches!(result, Err(RunError::Config(ConfigError::Invalid(_)))), "{result:?}");
     }
@@ -180,31 +182,31 @@ async fn refused_fields_are_returned() {
 async fn member_with_the_smallest_or_the_largest_values_serves() {
     for (number, time) in [(0, Duration::ZERO), (u64::MAX, Duration::MAX)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = Config {
-            snapshot_count: number,
-            snapshot_catchup_entries: number,
-            max_wals: number,
-            quota_backend_bytes: Some(number),
-            auto_defrag_threshold_bytes: Some(number),
-            memory_budget: Some(number),
-            memory_limit_bytes: Some(number.max(64 << 20)),
-            max_txn_ops: number,
-            max_concurrent_streams: number as u32,
-            max_request_bytes: number.max(1000),
-            compaction_batch_limit: number,
-            cores: Some(0),
-            keepalive: KeepAlive { min_time: time, interval: time, timeout: time },
-            auto_compaction: AutoCompaction::Periodic(time),
-            raft_read_timeout: time,
-            raft_write_timeout: time,
-            corrupt_check_time: time,
-            downgrade_check_time: time,
-            warning_apply_duration: time,
-            warning_unary_request_duration: time,
-            compaction_sleep_interval: time,
-            watch_progress_notify_interval: time,
-            ..single(dir.path(), &[])
-        };
+        let mut config = single(dir.path(), &[]);
+        config.snapshot_count = number;
+        config.snapshot_catchup_entries = number;
+        config.max_wals = number;
+        config.quota_backend_bytes = Some(number);
+        config.auto_defrag_threshold_bytes = Some(number);
+        config.memory_budget = Some(number);
+        config.memory_limit_bytes = Some(number.max(64 << 20));
+        config.max_txn_ops = number;
+        config.max_concurrent_streams = number as u32;
+        config.max_request_bytes = number.max(1000);
+        config.compaction_batch_limit = number;
+        config.cores = Some(0);
+        config.keepalive.min_time = time;
+        config.keepalive.interval = time;
+        config.keepalive.timeout = time;
+        config.auto_compaction = AutoCompaction::Periodic(time);
+        config.raft_read_timeout = time;
+        config.raft_write_timeout = time;
+        config.corrupt_check_time = time;
+        config.downgrade_check_time = time;
+        config.warning_apply_duration = time;
+        config.warning_unary_request_duration = time;
+        config.compaction_sleep_interval = time;
+        config.watch_progress_notify_interval = time;
         config.auth.simple_token_ttl = time;
         let member = Member::start(config).await.unwrap();
         put(&member, "extreme").await;
@@ -297,7 +299,7 @@ struct Log {
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Log {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
-        while self.blocks && event.metadata().target() == castd::logging::FATAL {
+        while self.blocks && event.metadata().target() == castd_common::logging::FATAL {
             std::thread::park();
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use castd::services::ServiceOptions;
+use castd::internal::ServiceOptions;
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
 use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use castd_proto::etcdserverpb::watch_client::WatchClient;

@@ -7,12 +7,11 @@ mod embedded;
 mod examples;
 mod leaderless;
 mod node;
-mod released_errors;
 mod unread;
 
 use std::time::Duration;
 
-use castd::services::ServiceOptions;
+use castd::internal::ServiceOptions;
 use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::response_op::Response;

@@ -1,7 +1,7 @@
 //! Clients that do not read their responses.
 
 use bytes::Bytes;
-use castd::services::ServiceOptions;
+use castd::internal::ServiceOptions;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{RequestOp, TxnRequest};
 use h2::client::{ResponseFuture, SendRequest};

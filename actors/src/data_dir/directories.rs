@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, HardState};
 
 use crate::LogIndex;
 use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions, StoreError};
-use crate::damage::{Damage, WAYS_OUT};
+use crate::damage::WAYS_OUT;
 use crate::disk::{Disk, RealDisk};
 use crate::wal_writer::{self, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
@@ -32,17 +32,6 @@ pub enum OpenError {
     /// The log or the checkpoint is missing, or they do not belong together.
     #[error("{0}")]
     Mismatch(String),
-}
-
-/// A block file could not be read. Block files are the files of a checkpoint that hold the values.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct BlockFileFailure(pub String);
-
-impl From<Damage> for BlockFileFailure {
-    fn from(damage: Damage) -> Self {
-        Self(damage.to_string())
-    }
 }
 
 /// Raft's hard state, and the log entries around the checkpoint.

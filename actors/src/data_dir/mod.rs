@@ -18,7 +18,7 @@ pub mod sim;
 pub use create::create;
 #[cfg(any(test, feature = "sim"))]
 use directories::DataDir;
-pub use directories::{BlockFileFailure, OpenError, RealDataDir};
+pub use directories::{OpenError, RealDataDir};
 pub use offline::{ReplayError, open_stopped};
 #[cfg(any(test, feature = "sim"))]
 use open::open_in;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::response::{IntoResponse, Response};
+use castd_common::go::GoDuration;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use prometheus::Registry;
@@ -12,7 +13,6 @@ use prometheus::proto::{Histogram, Metric, MetricFamily};
 use serde::Serialize;
 
 use super::{Call, JSON, error_response, json};
-use crate::config::GoDuration;
 
 fn respond(text: String) -> Response {
     ([(CONTENT_TYPE, JSON)], text).into_response()

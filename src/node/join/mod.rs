@@ -43,6 +43,7 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 /// A permanent reason why the member cannot join. These errors are not retried.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
+#[non_exhaustive]
 pub enum JoinError {
     #[error("castd join needs --endpoints or ETCDCTL_ENDPOINTS: client URLs of the cluster")]
     NoEndpoints,

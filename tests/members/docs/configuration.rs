@@ -1,6 +1,6 @@
 //! `CONFIGURATION.md`, from the tables of flags and feature gates.
 
-use castd::config::{FileKey, Flag, GATES, Gate, SECTIONS, Section, Support, Versions, all_flags};
+use castd::internal::{FileKey, Flag, GATES, Gate, SECTIONS, Section, Support, Versions, all_flags};
 
 use super::{check_page, code, section};
 

@@ -2,7 +2,7 @@
 
 use super::encode::Record;
 use super::json::Json;
-use super::logger::{LogError, Logger, ServerLogError};
+use super::logger::{LogError, Logger};
 use super::{FATAL, Level, LogConfig, Output, PANIC, journal, panics};
 use serde_json::Value;
 use std::error::Error;
@@ -23,7 +23,7 @@ pub fn init(config: &LogConfig) -> Result<Logger, LogError> {
 
 /// As [`init`], but an event does not wait for the outputs. Call [`Logger::flush`] before the process
 /// exits. A panic and an event of the level `fatal` do that themselves.
-pub fn init_for_server(config: &LogConfig) -> Result<Logger, ServerLogError> {
+pub fn init_for_server(config: &LogConfig) -> Result<Logger, LogError> {
     let logger = install(Logger::open_queued(config)?, config)?;
     panics::install_hook(logger.clone());
     Ok(logger)

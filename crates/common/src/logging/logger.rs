@@ -26,15 +26,6 @@ pub enum LogError {
     /// The process already has a `tracing` subscriber.
     #[error("the process already has a logger")]
     AlreadyInitialized,
-}
-
-/// Why the logger of a server cannot be started.
-#[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum ServerLogError {
-    /// The logger cannot be opened.
-    #[error(transparent)]
-    Open(#[from] LogError),
     /// The thread of an output cannot be started.
     #[error("cannot start a thread for the log: {0}")]
     Thread(io::Error),
@@ -64,17 +55,17 @@ impl Logger {
     }
 
     /// Opens the outputs, each with its own thread.
-    pub(super) fn open_queued(config: &LogConfig) -> Result<Self, ServerLogError> {
+    pub(super) fn open_queued(config: &LogConfig) -> Result<Self, LogError> {
         Self::open_with(config, |mut sink| {
             let queue = LineQueue::start(config.format, move |line| sink.write(line));
-            queue.map(Writer::Queued).map_err(ServerLogError::Thread)
+            queue.map(Writer::Queued).map_err(LogError::Thread)
         })
     }
 
-    fn open_with<E: From<LogError>>(
+    fn open_with(
         config: &LogConfig,
-        writer: impl Fn(Sink) -> Result<Writer, E>,
-    ) -> Result<Self, E> {
+        writer: impl Fn(Sink) -> Result<Writer, LogError>,
+    ) -> Result<Self, LogError> {
         let mut writers = Vec::new();
         for output in &config.outputs {
             writers.push(writer(Sink::open(output, config.rotation)?)?);

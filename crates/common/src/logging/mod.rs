@@ -38,7 +38,7 @@ pub use json::Json;
 pub use layer::{init, init_for_server};
 pub use level::Level;
 pub use logger::plain_io_error;
-pub use logger::{LogError, Logger, ServerLogError};
+pub use logger::{LogError, Logger};
 pub use notice::Notice;
 pub use queue::dropped_lines;
 pub use rotation::LogRotation;
