@@ -121,9 +121,7 @@ impl EndedCall<'_> {
                       "response size" = self.response_bytes, "request content" = %self.summary,
                       user = self.user.map(|user| &**user), outcome = self.outcome(),
                       "ended in" = has_failed.then(|| self.timeline.current.name()),
-                      stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed),
-                      // These fields are kept for compatibility with castd 0.1.
-                      request_type = self.method.name(), time_spent = ?self.took, succeeded = !has_failed },
+                      stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed) },
                     "request stats"
                 )
             };

@@ -45,8 +45,8 @@ pub(super) struct RemoteCluster {
     pub members: Vec<MemberInfo>,
     /// Whether the responding member runs castd.
     pub is_castd: bool,
-    /// The maximum number of learners that the responding member allows. `None` for etcd and castd
-    /// 0.3, which do not report it.
+    /// The maximum number of learners that the responding member allows. `None` for etcd, which
+    /// does not report it.
     pub max_learners: Option<u32>,
 }
 

@@ -308,8 +308,7 @@ async fn create_token(
     let applied = call.propose(RequestKind::Authenticate, Op::Authenticate(login)).await?;
     let Outcome::Authenticate(token) = applied.outcome else { return Err(unexpected_outcome()) };
     // A simple token ends with the index of the login's log entry. etcd expects that index minus
-    // one, so subtract one if any peer runs etcd. castd 0.1 does not accept the lower index, but
-    // never shares a cluster with etcd.
+    // one, so subtract one if any peer runs etcd.
     let has_etcd_peer = call.services.actors.peers().oldest_etcd().is_some();
     let token = match split_token(token.reveal()) {
         Some((letters, index)) if has_etcd_peer => format!("{letters}.{}", index - 1),

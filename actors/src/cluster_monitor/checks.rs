@@ -128,8 +128,7 @@ impl Checks {
         timeout: Duration,
     ) -> Result<i64, Error> {
         let hashes = self.hashes.compactions.get();
-        let comparable = hashes.iter().filter(|hash| hash.is_comparable);
-        for own in comparable.rev() {
+        for own in hashes.iter().rev() {
             let revision = own.hash_revision;
             if revision <= checked_revision {
                 break;

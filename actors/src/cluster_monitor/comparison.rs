@@ -277,7 +277,6 @@ mod tests {
         compact_revision: 10,
         hash_revision: 20,
         revision: 20,
-        is_comparable: true,
         has_keys: true,
     };
 

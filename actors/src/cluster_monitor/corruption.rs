@@ -94,7 +94,6 @@ mod tests {
         compact_revision: 10,
         hash_revision: 20,
         revision: 25,
-        is_comparable: true,
         has_keys: true,
     };
 

@@ -52,10 +52,7 @@ impl StoreHashes {
     /// [`Error::Compacted`], [`Error::FutureRevision`]. [`Error::Stopped`] if the member stops, or
     /// a value is damaged.
     pub async fn up_to(&self, revision: i64) -> Result<HashKv, Error> {
-        // Reuse the stored hash of a compaction, if it can be compared with the peers' hashes.
-        if let Some(hash) = self.of_compaction(revision)
-            && hash.is_comparable
-        {
+        if let Some(hash) = self.of_compaction(revision) {
             return Ok(hash);
         }
         let view = self.view.get();

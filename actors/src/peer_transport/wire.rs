@@ -23,8 +23,7 @@ const FROM: &str = "castd-from";
 const TO: &str = "castd-to";
 const VERSION: &str = "castd-version";
 const PEER_URLS: &str = "castd-peer-urls";
-/// The header that carries a [`KeyBudget`], as `<used_bytes>,<deleting_bytes>`. Earlier releases of
-/// castd neither set nor read this header.
+/// The header that carries a [`KeyBudget`], as `<used_bytes>,<deleting_bytes>`.
 const KEY_BUDGET: &str = "castd-key-budget";
 const STREAM: &str = "castd-stream";
 
@@ -65,7 +64,7 @@ impl StreamOption {
         }
     }
 
-    /// Reads the option from a call's metadata. Earlier releases of castd set no option.
+    /// Reads the option from a call's metadata. An ordinary stream has none.
     pub(super) fn of(metadata: &MetadataMap) -> Option<Self> {
         let name = metadata.get(STREAM)?;
         [Self::Bulk, Self::CallsBack].into_iter().find(|option| name == option.name())
@@ -182,14 +181,6 @@ impl CallMetadata {
         let (metadata, _extensions, ()) = self.request(()).into_parts();
         metadata.into_headers()
     }
-}
-
-/// Whether an HTTP request has castd's call metadata.
-///
-/// A castd member that sends the metadata is able to use etcd's peer protocol with another castd
-/// member. Earlier releases of castd send no metadata in requests of that protocol.
-pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
-    headers.contains_key(FROM)
 }
 
 /// Whether a peer's message may be passed to raft. Its sender must be `from`, and its receiver must

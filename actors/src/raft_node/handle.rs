@@ -268,8 +268,6 @@ impl RaftHandle<'_> {
     pub async fn update_member(&self, id: MemberId, peer_urls: Vec<String>) -> Result<(), Error> {
         self.proposer.read_index().await?;
         let view = self.view.get();
-        // This check also refuses the id 0. An entry with that id would crash a member that runs an
-        // earlier release of castd.
         if !view.cluster().members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }

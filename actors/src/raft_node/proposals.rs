@@ -12,8 +12,8 @@
 //!
 //! So there is never more than one copy of a proposal.
 //!
-//! etcd and earlier releases of castd neither set nor read `log_term` and `reject` in a
-//! `MsgPropose`. Proposals from such members are passed on to the current leader, as in etcd.
+//! etcd neither sets nor reads `log_term` and `reject` in a `MsgPropose`. Its proposals are passed
+//! on to the current leader, as etcd would do.
 
 use std::collections::{BTreeMap, VecDeque};
 

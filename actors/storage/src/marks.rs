@@ -1,9 +1,9 @@
 //! Encodes the parts of [`ClusterState`] that have no field in version 3 of the `StoreMeta`
 //! encoding.
 //!
-//! castd 0.1 must be able to install the snapshots of newer members, so new data needs a place that
-//! castd 0.1 ignores. The only such place is the set of removed members. So each part is stored
-//! there as a fake member id, called a *mark*: [`FIRST`] plus a number from the table below.
+//! Stored checkpoints and the snapshots of the last release have these parts in the set of removed
+//! members. Each part is a fake member id, called a *mark*: [`FIRST`] plus a number from the table
+//! below.
 //!
 //! | number | meaning |
 //! |---|---|

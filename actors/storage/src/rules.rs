@@ -1,14 +1,14 @@
-//! Requests that castd 0.1 applies differently from etcd.
+//! Requests for which an entry of castd has another effect than an entry of etcd.
 //!
-//! A raft log entry must have the same effect on every member and on every replay, and during an
-//! upgrade both old and new versions of castd apply it. Therefore:
-//! - An entry that castd has proposed is applied by the rules of castd 0.1.
+//! A raft log entry must have the same effect on every member and on every replay, so the rules for
+//! castd's stored entries cannot change. Therefore:
+//! - An entry that castd has proposed is applied by castd's rules.
 //! - An entry that etcd has proposed is applied by etcd's rules.
 //! - castd proposes only entries that have the same effect under both sets of rules.
 //!
-//! | request | etcd | castd 0.1 | proposed instead |
+//! | request | etcd's rules | castd's rules | proposed instead |
 //! |---|---|---|---|
-//! | negative revision in a transaction | refused below the compact revision | reads the newest revision | revision 0, or a revision that both etcd and castd 0.1 refuse |
+//! | negative revision in a transaction | refused below the compact revision | reads the newest revision | revision 0, or a revision that both refuse |
 //! | grant of a permission that is not the first with its key | adds a second permission | replaces the permission | a revocation, then the grant |
 //! | range in a transaction whose `range_end` sorts before its `key` | permitted for some sets of permissions; see `auth/inverted_range.rs` | permitted if access to `key` is permitted | the empty range at that key |
 //! | transaction nested deeper than 100 protobuf messages | applied | stops the member | nothing: the request is refused |
@@ -17,14 +17,14 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest};
 
-/// A placeholder in proposals for a negative revision that etcd would refuse. castd 0.1 refuses the
-/// placeholder too, because it is a future revision.
+/// A placeholder in proposals for a negative revision that etcd would refuse. castd's rules refuse
+/// the placeholder too, because it is a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
 
 /// Maximum nesting depth of protobuf messages in an entry that castd 0.1 can decode.
 const MESSAGE_LEVELS_MAX: usize = 100;
 
-/// Whether a raft log entry is applied by castd 0.1's rules or by etcd's rules.
+/// Whether a raft log entry is applied by castd's rules or by etcd's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rules {
     /// castd has proposed the entry.
@@ -55,7 +55,7 @@ impl Rules {
 }
 
 /// Rewrites a client's transaction before it is proposed, so that it has the same effect under the
-/// rules of etcd and of castd 0.1.
+/// rules of etcd and of castd.
 pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
     replace_revisions(txn, &|revision| {
         // etcd refuses a negative revision if it is below the compact revision.

@@ -98,7 +98,7 @@ impl<'a> Archive<'a> {
         })
     }
 
-    /// As [`Bucket::is_encrypted`].
+    /// Reads the header of an object. `None` if the archive has no intact object.
     ///
     /// # Errors
     /// That of the bucket.

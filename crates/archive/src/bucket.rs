@@ -67,12 +67,6 @@ impl Bucket {
         })
     }
 
-    /// Replaces the key.
-    #[must_use]
-    pub fn with_key(self, key: Key) -> Self {
-        Self { key: Some(key), ..self }
-    }
-
     /// Lets reads outlast an outage of 45 s. `report` gets the error of each attempt that is repeated.
     #[must_use]
     pub fn with_patience(self, report: fn(&Error)) -> Self {
@@ -80,13 +74,6 @@ impl Bucket {
     }
 
     /// Reads the header of an object. `None` if the archive has no intact object.
-    ///
-    /// # Errors
-    /// That of the bucket.
-    pub async fn is_encrypted(&self) -> Result<Option<bool>, Error> {
-        self.are_encrypted(&self.chains().await?).await
-    }
-
     pub(crate) async fn are_encrypted(&self, chains: &[Chain]) -> Result<Option<bool>, Error> {
         let objects = chains.iter().flat_map(Chain::objects).rev();
         for Object { name, .. } in objects.filter(|it| it.size_bytes >= HEADER_BYTES as u64) {

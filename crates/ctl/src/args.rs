@@ -744,11 +744,3 @@ pub(super) struct CheckOptions {
 fn definition_is_valid() {
     <Cli as clap::CommandFactory>::command().debug_assert();
 }
-
-#[cfg(test)]
-#[test]
-fn released_abbreviations_keep_their_meaning() {
-    let parsed =
-        castd_common::cli::try_parse::<Cli>(["castctl", "u", "l"].map(Into::into)).unwrap();
-    assert!(format!("{parsed:?}").contains("User { command: List {"), "{parsed:?}");
-}

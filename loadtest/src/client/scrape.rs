@@ -104,8 +104,8 @@ impl Scrape {
     /// `castd` with its version, or `etcd`. `None` for the metrics of a proxy.
     pub(crate) fn program(&self) -> Option<String> {
         let version = self.names("castd_build_info{").find_map(|name| name.split('"').nth(1));
-        match self.names("castd_mailbox_").next() {
-            Some(_) => Some(format!("castd {}", version.unwrap_or("0.1"))),
+        match version {
+            Some(version) => Some(format!("castd {version}")),
             None => self.member_id().map(|_| "etcd".to_owned()),
         }
     }

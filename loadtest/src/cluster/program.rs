@@ -37,11 +37,9 @@ impl Program {
         self.etcd_release().is_some()
     }
 
-    /// Whether the program has `castd join` and replicas. etcd and earlier releases of castd have neither.
+    /// Whether the program has `castd join` and replicas.
     pub(crate) fn can_join(&self) -> bool {
-        let help = || Command::new(&self.path).arg("--help").output();
         !self.is_etcd()
-            && help().is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("castd join"))
     }
 
     /// Fails unless [`Program::utl`] can be run.

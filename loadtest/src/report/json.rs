@@ -15,22 +15,6 @@ pub(crate) fn json_line(report: &impl Serialize) -> String {
     serde_json::to_string(report).expect("reports consist of numbers and strings")
 }
 
-/// A report as JSON in which some fields have a second name, under which scripts read them. Each
-/// alias is a pair of JSON pointers: the second name, and the field. The alias of a missing field
-/// is null, unless its parent is missing too.
-pub(crate) fn with_aliases(report: &impl Serialize, aliases: &[(&str, &str)]) -> Value {
-    let mut json = serde_json::to_value(report).expect("reports consist of numbers and strings");
-    for (alias, field) in aliases {
-        let value = json.pointer(field).cloned().unwrap_or_default();
-        if let Some((parent, name)) = alias.rsplit_once('/')
-            && let Some(Value::Object(parent)) = json.pointer_mut(parent)
-        {
-            parent.insert(name.to_owned(), value);
-        }
-    }
-    json
-}
-
 /// A report with a line for each field.
 pub(crate) fn field_list(report: &impl Serialize) -> String {
     let value = serde_json::to_value(report).expect("reports consist of numbers and strings");

@@ -20,7 +20,7 @@ mod single;
 
 pub(crate) use chart::{Axis, Chart, Line, Span, picture};
 pub(crate) use charts::load_charts;
-pub(crate) use json::{field_list, json_line, read_json, with_aliases, write_file};
+pub(crate) use json::{field_list, json_line, read_json, write_file};
 pub(crate) use output::{Output, check_path, print};
 pub(crate) use progress::Progress;
 pub(crate) use run::{

@@ -5,27 +5,12 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Report, WorkloadReport, add_counts, build_note, field_list, with_aliases};
+use super::{Report, WorkloadReport, add_counts, build_note, field_list};
 use crate::load::driver::{Measured, Meter};
 use crate::load::latency::LatencySummary;
 use crate::load::usage::{Memory, us_per};
 use crate::load::work::Outcome;
 use crate::load::work::watch::WatchReport;
-
-/// See [`with_aliases`].
-const ALIASES: &[(&str, &str)] = &[
-    ("/rate", "/calls_per_second"),
-    ("/watch/creation", "/watch/created"),
-    ("/watch/creation/server_cpu_us", "/watch/created/server_cpu_us_per_watcher"),
-    ("/watch/creation/generator_cpu_us", "/watch/created/generator_cpu_us_per_watcher"),
-    ("/watch/past", "/watch/history"),
-    ("/watch/doubled", "/watch/duplicated"),
-    ("/watch/disordered", "/watch/out_of_order"),
-    ("/watch/foreign", "/watch/unexpected"),
-    ("/watch/slow/rss_before_bytes", "/watch/slow/rss/before_bytes"),
-    ("/watch/slow/rss_peak_bytes", "/watch/slow/rss/peak_bytes"),
-    ("/watch/slow/rss_after_bytes", "/watch/slow/rss/after_bytes"),
-];
 
 #[derive(Debug, Serialize)]
 pub(crate) struct SingleReport {
@@ -146,13 +131,9 @@ impl SingleReport {
     /// `work` is the name of the command.
     pub(crate) fn report(&self, work: &str, has_passed: bool) -> Report {
         let row = WorkloadReport::new(work, &self.meter, BTreeMap::new(), self.seconds);
-        let mut json = with_aliases(self, ALIASES);
+        let mut json = json!(self);
         json["work"] = json!(work);
         json["loop"] = json!(if self.target_rate.is_some() { "open" } else { "closed" });
-        json["generator"] = json!({
-            "cpu_seconds": self.generator_cpu_seconds,
-            "cpu_us_per_call": self.generator_cpu_us_per_call,
-        });
         json["histogram"] = json!(row.histogram);
         json["series"] = json!(row.series);
         if let Some(watch) = &self.watch {

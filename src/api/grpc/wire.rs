@@ -36,7 +36,7 @@ pub(crate) struct WireForm {
     is_library: bool,
     /// Whether to hold back the response headers until the first message, as grpc-go does. Applies
     /// only to server-streaming calls from clients that use none of the [`LIBRARIES`]. The
-    /// restriction is needed because released versions of castd's programs wait for a stream's
+    /// restriction is needed because tonic, which castd's programs use, waits for a stream's
     /// headers before any message arrives.
     delays_headers: bool,
     /// The content type of the request, if it has a subtype such as `+proto`.

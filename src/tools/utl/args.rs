@@ -145,9 +145,3 @@ pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, Exi
 fn definition_is_valid() {
     <Cli as clap::CommandFactory>::command().debug_assert();
 }
-
-#[cfg(test)]
-#[test]
-fn released_abbreviations_keep_their_meaning() {
-    crate::tools::abbreviations_tests::check_castutl(&<Cli as clap::CommandFactory>::command());
-}

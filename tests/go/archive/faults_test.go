@@ -30,7 +30,7 @@ func TestRestoredKeysKeepTheirLeases(t *testing.T) {
 	revision := f.put("unseen", "", clientv3.WithLease(unseen))
 	f.run("castctl lease revoke %x", unseen)
 	f.startArchiver("")
-	f.restore(fmt.Sprint("--rev ", revision))
+	f.restore(fmt.Sprint("--at ", revision))
 	for _, server := range []string{"castd", "3.7"} {
 		client := f.serveBackup(server).Client(t)
 		for id, want := range map[clientv3.LeaseID]string{ended: "100 []", long: "3000 [long]", unseen: "10 [unseen]"} {
@@ -74,24 +74,23 @@ func TestEachRestoreStartsAboveTheEarlierOnes(t *testing.T) {
 	matches(t, f.run("castctl archive restore $URL --output backup.db 2>&1"), fmt.Sprint("Warning: .* is not above .*starts at ", ahead+1_000_000_000))
 }
 
-func TestTLSKeyInTheOldVariableEncryptsNoNewArchive(t *testing.T) {
+// etcdctl's v2 commands read their TLS key from ETCDCTL_KEY_FILE, and a TLS key is lost at its renewal.
+func TestTLSKeyOfEtcdctlEncryptsNoArchive(t *testing.T) {
 	f := single(t, "castd")
-	f.put("k", "")
-	f.run("openssl ecparam -name prime256v1 -genkey >tls.pem; (seq 2000; cat tls.pem) >long.pem; openssl rand -hex 32 >key")
-	for i, c := range []struct{ key, old, encrypted string }{
-		{"", "tls.pem", "false"}, {"", "long.pem", "false"}, {f.path("tls.pem"), "tls.pem", "true"},
-	} {
-		old := "ETCDCTL_KEY_FILE=" + f.path(c.old)
-		f.set("URL=file://"+f.path(fmt.Sprint(i)), old)
-		f.fails("castctl archive run $URL", "TLS key.*ETCDCTL_ARCHIVE_KEY_FILE")
-		f.set("ETCDCTL_KEY_FILE=", "ETCDCTL_ARCHIVE_KEY_FILE="+c.key)
-		f.startArchiver("").stop()
-		f.set(old, "ETCDCTL_ARCHIVE_KEY_FILE=")
-		f.startArchiver("").waitForLog(`"encrypted":` + c.encrypted)
-		matches(t, f.run("castctl archive status $URL -w json"), `"encrypted":`+c.encrypted)
-		harness.Equal(t, "warning", fmt.Sprint(strings.Contains(f.run(restore+"2>&1"), "Warning")), c.encrypted)
-	}
-	f.fails("ETCDCTL_ARCHIVE_KEY_FILE=key "+restore, "another key")
+	f.run("openssl ecparam -name prime256v1 -genkey >tls.pem")
+	f.set("ETCDCTL_KEY_FILE=" + f.path("tls.pem"))
+	f.startArchiver("").stop()
+	matches(t, f.run("castctl archive status $URL -w json"), `"encrypted":false`)
+}
+
+func TestArchiverWithoutTheKeyAddsNothingToAnEncryptedArchive(t *testing.T) {
+	f := single(t, "castd")
+	f.run("openssl rand -hex 32 >key")
+	f.startArchiver("--key-file " + f.path("key")).stop()
+	f.fails("timeout 60 castctl archive run $URL", "is encrypted")
+	f.replaceWithNewCluster()
+	f.fails("timeout 60 castctl archive run $URL", "is encrypted")
+	f.run("castctl archive verify $URL --key-file key")
 }
 
 // Runs alone: beside the other tests, a slow machine needs minutes for these revisions.
@@ -118,7 +117,7 @@ func TestCompactionThatOvertakesTheArchiverBeginsAChain(t *testing.T) {
 			a := f.startArchiver("")
 			harness.Equal(t, "breaks", a.metric("broken_chains_total"), 1)
 			matches(t, f.run("castctl archive status $URL"), "gap from revision 2 .* to revision 4")
-			f.fails(restore+"--rev 3", "nearest points .* revision 2 .* revision 4")
+			f.fails(restore+"--at 3", "nearest points .* revision 2 .* revision 4")
 			harness.Equal(t, "latest", f.checkRestore("castd", "").Revision, 4)
 
 			// The compaction is at the last archived revision, a deletion.
@@ -136,7 +135,7 @@ func TestCompactionThatOvertakesTheArchiverBeginsAChain(t *testing.T) {
 func TestDamagedObjectsAndWrongKeysAreErrors(t *testing.T) {
 	f := single(t, "castd")
 	f.run("printf %%064d 1 >key; printf %%064d 2 >other")
-	f.set("ETCDCTL_KEY_FILE=" + f.path("key"))
+	f.set("ETCDCTL_ARCHIVE_KEY_FILE=" + f.path("key"))
 	a := f.startArchiver("")
 	for range 3 {
 		a.waitFor("revision", f.put("password", "hunter2"))
@@ -145,7 +144,7 @@ func TestDamagedObjectsAndWrongKeysAreErrors(t *testing.T) {
 	harness.Equal(t, "readable files", f.run("find archive -perm /077; grep -rl hunter2 archive || true"), "")
 	f.fails(restore+"--key-file other", "another key")
 	f.fails("castctl archive run $URL --key-file other", "another key")
-	f.fails("ETCDCTL_KEY_FILE= "+restore, "is encrypted")
+	f.fails("ETCDCTL_ARCHIVE_KEY_FILE= "+restore, "is encrypted")
 	f.run("cp -a archive intact")
 	for _, damage := range []string{"rm", "truncate -s -1", "truncate -s 0", "shred -xn1 -s 9", "cp archive/*/*01-2-*.segment"} {
 		f.run("%s archive/*/*02-3-*.segment", damage)
@@ -153,8 +152,8 @@ func TestDamagedObjectsAndWrongKeysAreErrors(t *testing.T) {
 		f.fails("castctl archive verify $URL", "gap after revision 2|segment is damaged")
 		f.fails("castctl history password --archive $URL", "gap after revision 2|segment is damaged")
 		f.fails("castctl undelete password --archive $URL", "nearest point .* revision 2 ")
-		f.run("test ! -e backup.db; %s --rev 2; rm backup.db; %s archive/*/*.base", restore, damage)
-		f.fails(restore+"--rev 2", "no usable base")
+		f.run("test ! -e backup.db; %s --at 2; rm backup.db; %s archive/*/*.base", restore, damage)
+		f.fails(restore+"--at 2", "no usable base")
 		f.run("rm -r archive; cp -a intact archive")
 	}
 }
@@ -165,19 +164,19 @@ func TestRestoredClusterBeginsAChainAtTheSameURL(t *testing.T) {
 	f.put("k", "common")
 	a.waitFor("revision", f.put("k", "first"))
 	a.stop()
-	f.restore("--rev 2 --no-bump")
+	f.restore("--at 2 --no-bump")
 	f.replaceCluster()
 	f.startArchiver("")
 	f.fails(restore, "several histories")
 	f.put("k", "second")
 	f.waitUntilArchived()
 	chains := f.chains()
-	f.fails(restore+"--rev 3", "--chain.*"+chains[0].ID+".*"+chains[1].ID)
-	f.checkRestore("castd", "--rev 3 --chain "+chains[1].ID)
+	f.fails(restore+"--at 3", "--chain.*"+chains[0].ID+".*"+chains[1].ID)
+	f.checkRestore("castd", "--at 3 --chain "+chains[1].ID)
 	matches(t, f.run("castctl diff k --rev 2 --archive $URL --chain %s", chains[0].ID), `\+ "k" "first"`)
 	f.set("ETCDCTL_ENDPOINTS=" + harness.StartAlone(t).URL())
 	f.fails("castctl archive run $URL", "belongs to cluster")
-	f.fails("castctl rollback k --to-rev 2 --archive $URL", "another cluster")
+	f.fails("castctl rollback k --at 2 --archive $URL", "another cluster")
 }
 
 // Moving the objects aside lets two clusters continue the same segment, as if they ran side by side.
@@ -196,7 +195,7 @@ func TestDrillThatContinuesTheChainIsAFork(t *testing.T) {
 	f.run("cp -a real/. archive")
 	f.fails(restore, "two clusters .* revision 3")
 	f.fails("castctl archive verify $URL", "two clusters")
-	f.checkRestore("castd", "--rev 2")
+	f.checkRestore("castd", "--at 2")
 }
 
 func TestArchiversThatStartTogetherNeedNoChoice(t *testing.T) {
@@ -293,8 +292,8 @@ func TestWatchersOfALostClusterReadEverythingAgain(t *testing.T) {
 	a.waitFor("revision", last)
 	f.cluster.KillAll(t)
 	f.fails("castctl archive status $URL --max-lag 1ms", "the archive is late")
-	f.fails(restore+"--time "+time.Now().Add(time.Hour).Format(time.RFC3339), "nearest point")
-	start := f.restore(fmt.Sprint("--rev ", last-1)).Start
+	f.fails(restore+"--at "+time.Now().Add(time.Hour).Format(time.RFC3339), "nearest point")
+	start := f.restore(fmt.Sprint("--at ", last-1)).Start
 	for _, server := range []string{"castd", "3.7"} {
 		f.client = f.serveBackup(server).Client(t)
 		response := <-f.client.Watch(harness.Context(t, limit), "k", clientv3.WithRev(last+1))
@@ -342,7 +341,7 @@ func TestLeasesOfAnInterruptedCatchUpKeepTheirTTL(t *testing.T) {
 	a := f.launchArchiver("--endpoints " + link.Addr)
 	a.waitFor("revision", revision)
 	a.kill()
-	script := fmt.Sprintf("%s --rev %d 2>notes; ", restore, revision)
+	script := fmt.Sprintf("%s --at %d 2>notes; ", restore, revision)
 	// The events have not waited for the answers.
 	f.run("%s grep 'without an archived TTL' notes", script)
 	f.startArchiver("")
@@ -366,7 +365,7 @@ archive run backups | not the URL of an archive
 archive run file://backups/a | not the URL of an archive
 archive run $URL --retention 7 | expected a duration
 archive run $URL --key-file /dev/null | is no key
-archive restore $URL --output a --time 14:00 | with a zone
+archive restore $URL --output a --at 14:00 | with a zone
 history '' | add --prefix
 history k -w table | not supported
 diff k --rev 0 | no revision 0
@@ -385,7 +384,7 @@ undelete k --at 2 | need --kubernetes
 undelete --kubernetes shop | expected KIND/NAME
 undelete --kubernetes ns/shop --namespace shop | only to single objects
 undelete --kubernetes ns/shop --at 1m | needs --archive
-rollback k --to-time 1m | needs --archive`) {
+rollback k --at 1m | needs --archive`) {
 		args, text, _ := strings.Cut(strings.TrimSpace(line), " | ")
 		f.fails("castctl "+args, text)
 	}
@@ -410,7 +409,7 @@ func TestHistoryWithinABaseIsComparedWithOtherChains(t *testing.T) {
 	for _, value := range []string{"new3", "new4", "new5", "new6"} {
 		f.put("k", value)
 	}
-	rollback := "castctl rollback k --archive $URL --overwrite --apply --to-rev "
+	rollback := "castctl rollback k --archive $URL --overwrite --apply --at "
 	// So far only the cluster has the new history.
 	for _, revision := range []string{"3", "5"} {
 		f.fails(rollback+revision, "the cluster has another history than the archive at revision "+revision)

@@ -63,14 +63,14 @@ func TestRollbackWritesKubernetesInOrder(t *testing.T) {
 	f := single(t, "castd")
 	before := f.create("namespaces/shop", "configmaps/shop/part<owner", "configmaps/shop/free", "secrets/shop/owner")
 	f.delete("/")
-	f.run("castctl rollback / --prefix --to-rev %d --apply", before)
+	f.run("castctl rollback / --prefix --at %d --apply", before)
 	f.hasObjects("owner part free shop")
 
 	f.put("/other/b", "v")
 	before = f.put("/other/a", "v")
 	f.delete("/")
 	f.fails("castctl undelete /other/ --prefix --kubernetes-prefix other", "undelete --kubernetes")
-	f.run("castctl rollback /other/ --prefix --to-rev %d --kubernetes-prefix other --apply", before)
+	f.run("castctl rollback /other/ --prefix --at %d --kubernetes-prefix other --apply", before)
 	f.hasObjects("b a")
 }
 
@@ -113,8 +113,8 @@ func TestReplacedNamespaceReturnsByTheHint(t *testing.T) {
 	f.fails(fmt.Sprint(undeleteShop, "--at ", before), "is a copy with another UID, and is terminating")
 	f.delete("/registry/secrets/")
 	f.delete("/registry/namespaces/")
-	f.fails(fmt.Sprint(undeleteShop, "--rev ", before+1), "already terminating")
-	f.run(undeleteShop+"--rev %d", before)
+	f.fails(fmt.Sprint(undeleteShop, "--at ", before+1), "already terminating")
+	f.run(undeleteShop+"--at %d", before)
 	f.hasObjects("a b shop")
 }
 
@@ -127,9 +127,9 @@ func TestEncryptedNamespaceNeedsItsRevisionAndAKnownKey(t *testing.T) {
 	f.delete("/registry/secrets/shop/")
 	f.delete("/registry/namespaces/")
 	f.fails(undeleteShop, "encrypted.*--at")
-	f.fails(fmt.Sprint(undeleteShop, "--rev ", before), "k8s:enc:aescbc:v1:old.*nothing was written")
+	f.fails(fmt.Sprint(undeleteShop, "--at ", before), "k8s:enc:aescbc:v1:old.*nothing was written")
 	for range 2 {
-		f.run(undeleteShop+"--rev %d --allow-unknown-encryption", before)
+		f.run(undeleteShop+"--at %d --allow-unreadable", before)
 		f.hasObjects("live a shop")
 	}
 }
@@ -145,7 +145,7 @@ func TestDefinitionReturnsWithDependentsOnceTheirNamespaceIsBack(t *testing.T) {
 	f.delete("/registry/configmaps/")
 	f.cascade("namespaces/shop", "pods/")
 	matches(t, f.run(undeleteWidgets), "namespace or definition is back: 5.*secrets/shop/unknown.*owner is unknown")
-	f.run(undeleteShop + ";" + undeleteWidgets + "--allow-unknown-encryption")
+	f.run(undeleteShop + ";" + undeleteWidgets + "--allow-unreadable")
 	f.hasObjects("widgets.example.com shop sealed w child grandchild part")
 }
 
@@ -201,7 +201,7 @@ func TestObjectsDeletedBeforeTheirNamespaceReturnByTheHint(t *testing.T) {
 	f.delete("/registry/deployments/")
 	f.cascade("namespaces/shop", "secrets/")
 	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["deployments", "secrets"\] were deleted just before.*use --at %d\b`, before))
-	f.run(undeleteShop+"--rev %d", before)
+	f.run(undeleteShop+"--at %d", before)
 	f.hasObjects("a web shop")
 }
 
@@ -214,7 +214,7 @@ func TestArchiveStartedAfterTheMistakeOutlastsACompaction(t *testing.T) {
 		revision := f.put("later", "v")
 		f.waitUntilArchived()
 		f.run("castctl compaction %d", revision)
-		f.fails(undeleteShop+"--archive $URL --rev 2", "revision 2")
+		f.fails(undeleteShop+"--archive $URL --at 2", "revision 2")
 		for range 2 {
 			f.run(undeleteShop + "--archive $URL")
 			f.hasObjects("a shop")

@@ -57,7 +57,7 @@ func TestRestoresEqualTheSourceAfterKills(t *testing.T) {
 				f.useS3()
 			}
 			f.run("printf %%064d 7 >key")
-			f.set("ETCDCTL_KEY_FILE=" + f.path("key"))
+			f.set("ETCDCTL_ARCHIVE_KEY_FILE=" + f.path("key"))
 			stopLoad := f.startLoad()
 			a := f.startArchiver("--base-interval 2s")
 			for range 2 {
@@ -84,9 +84,9 @@ func TestRestoresEqualTheSourceAfterKills(t *testing.T) {
 			span, random := chains[0].Restorable[0], rand.New(rand.NewPCG(3, 4))
 			for i := range harness.ShortOrFull(2, 10) {
 				revision := span.First.Revision + random.Int64N(span.Last.Revision-span.First.Revision+1)
-				harness.Equal(t, "revision", f.checkRestore("3.7", fmt.Sprintf("--rev %d --no-bump=%t", revision, i%2 == 0)).Revision, revision)
+				harness.Equal(t, "revision", f.checkRestore("3.7", fmt.Sprintf("--at %d --no-bump=%t", revision, i%2 == 0)).Revision, revision)
 				at := span.First.Time.Add(time.Duration(random.Int64N(int64(end.Sub(span.First.Time)))))
-				restored := f.checkRestore("castd", "--time "+at.Format(time.RFC3339Nano))
+				restored := f.checkRestore("castd", "--at "+at.Format(time.RFC3339Nano))
 				for _, write := range writes {
 					if write.Revision <= restored.Revision && write.Time.Truncate(time.Millisecond).After(at) {
 						t.Fatalf("the restore of %v has the write %v", at, write)

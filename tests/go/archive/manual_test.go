@@ -43,7 +43,7 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 
 	f.put("/app/colour", "wrong")
 	f.waitUntilArchived()
-	matches(t, f.run("castctl rollback /app/colour --to-rev %d", revision), "left alone without --overwrite: 1\n.*: different from what was put")
+	matches(t, f.run("castctl rollback /app/colour --at %d", revision), "left alone without --overwrite: 1\n.*: different from what was put")
 	f.shell.Follow(t, f.guide("I overwrote keys", "1041", fmt.Sprint(revision))...)
 	harness.Equal(t, "rollback", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
 
@@ -69,9 +69,9 @@ func TestArchivesOfFormat1AreRead(t *testing.T) {
 	dir, err := filepath.Abs("testdata/format-1")
 	harness.Fatal(t, err)
 	for name, key := range map[string]string{"plain": "", "encrypted": dir + "/key"} {
-		f.set("URL=file://"+dir+"/"+name, "ETCDCTL_KEY_FILE="+key)
+		f.set("URL=file://"+dir+"/"+name, "ETCDCTL_ARCHIVE_KEY_FILE="+key)
 		matches(t, f.run("castctl archive verify $URL"), "same hash: 1")
-		f.restore("--rev 5")
+		f.restore("--at 5")
 		matches(t, f.run(`export ETCDCTL_ENDPOINTS=%s; castctl get '' --prefix | xargs; castctl user list
 castctl lease timetolive --keys "$(castctl lease list | tail -1)"`, f.serveBackup("castd").URL()), `^kept 1 leased 3\nalice\n.*TTL\(3600s\).*leased`)
 	}

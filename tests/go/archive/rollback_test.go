@@ -32,7 +32,7 @@ func TestHistoryAndDiffShowQuotedChanges(t *testing.T) {
 		harness.Equal(t, "compacted history", result.Stdout, strings.Join(lines[1:], "\n"))
 		matches(t, result.Stderr, "oldest revision left is 4")
 		f.fails("castctl diff a/1 --rev 2", "oldest revision left is 4")
-		f.fails("castctl rollback a/1 --to-rev 2", "oldest revision left is 4")
+		f.fails("castctl rollback a/1 --at 2", "oldest revision left is 4")
 		harness.Equal(t, "archived history", f.run("castctl history a/ --prefix --archive $URL | cut -d' ' -f1,3-"), strings.Join(lines, "\n"))
 		harness.Equal(t, "archived diff", f.run("castctl diff a/ --prefix --rev 2 --archive $URL"), diff)
 	})
@@ -52,7 +52,7 @@ func TestRollbackDoesOnlyWhatItsFlagsAllow(t *testing.T) {
 		live, ended := f.grant(600), f.grant(600)
 		f.put("changed", "old")
 		f.put("ended", "old", clientv3.WithLease(ended))
-		rollback := fmt.Sprint("castctl rollback '' --prefix --to-rev ", f.put("missing", "old", clientv3.WithLease(live)))
+		rollback := fmt.Sprint("castctl rollback '' --prefix --at ", f.put("missing", "old", clientv3.WithLease(live)))
 		f.run("castctl lease revoke %x", ended)
 		undo := f.commit(clientv3.OpPut("changed", "new"), clientv3.OpPut("newer", "new", clientv3.WithLease(live)), clientv3.OpDelete("missing"))
 		for _, step := range [][3]string{
@@ -77,7 +77,7 @@ func TestRollbackMeetsAWriterACompactionAndAnEndedLease(t *testing.T) {
 		lease := f.grant(600)
 		revision := f.put("leased", "", clientv3.WithLease(lease))
 		f.delete("")
-		cmd := exec.CommandContext(t.Context(), harness.ToolPath("castctl"), "rollback", "", "--prefix", "--apply", "--list-keys", fmt.Sprint("--to-rev=", revision))
+		cmd := exec.CommandContext(t.Context(), harness.ToolPath("castctl"), "rollback", "", "--prefix", "--apply", "--list-keys", fmt.Sprint("--at=", revision))
 		cmd.Env = f.shell.Env
 		output, err := cmd.StdoutPipe()
 		harness.Fatal(t, err)
@@ -122,7 +122,7 @@ func TestPlanThatExceedsTheQuotaIsRefused(t *testing.T) {
 				revision := f.fill("k", 500_000/(size+50), size, 100)
 				for round := 0; ; round++ {
 					deleted := f.delete("k")
-					result := f.shell.Try(t, fmt.Sprint("castctl rollback k --prefix --apply --to-rev ", revision))
+					result := f.shell.Try(t, fmt.Sprint("castctl rollback k --prefix --apply --at ", revision))
 					if result.Code == 0 {
 						f.put("other", "")
 						continue
@@ -158,7 +158,7 @@ func TestTimeInAnOutageOfTheArchiverDeletesNothing(t *testing.T) {
 	f.put("a", "v")
 	f.startArchiver("").stop()
 	f.put("b", "v")
-	rollback := "castctl rollback '' --prefix --archive $URL --apply --to-time " + time.Now().Format(time.RFC3339Nano)
+	rollback := "castctl rollback '' --prefix --archive $URL --apply --at " + time.Now().Format(time.RFC3339Nano)
 	f.shell.WaitFor(t, "! castctl archive status $URL --max-lag 3s")
 	f.delete("a")
 	f.startArchiver("")
@@ -176,7 +176,7 @@ func TestQuotaIsCheckedThroughAProxy(t *testing.T) {
 	f.shell.Start(t, "exec etcd grpc-proxy start --endpoints "+plain+" --{listen-addr,advertise-client-url}="+address)
 	f.set("ETCDCTL_ENDPOINTS=http://"+address, "ETCDCTL_CACERT=", "ETCDCTL_CERT=", "ETCDCTL_KEY=")
 	f.shell.WaitFor(t, "castctl get k")
-	f.fails(fmt.Sprint("castctl rollback k --prefix --apply --to-rev ", revision), "nothing was written")
+	f.fails(fmt.Sprint("castctl rollback k --prefix --apply --at ", revision), "nothing was written")
 }
 
 func TestPlanMayUseTheFreePagesOfEtcd(t *testing.T) {

@@ -103,7 +103,7 @@ func BenchmarkRestore(b *testing.B) {
 
 func BenchmarkRollback(b *testing.B) {
 	withEachBucket(b, func(b *testing.B, f *fixture) {
-		rollback := fmt.Sprint("castctl rollback k --prefix --apply --to-rev ", f.fill("k", 200_000, 1000, 128))
+		rollback := fmt.Sprint("castctl rollback k --prefix --apply --at ", f.fill("k", 200_000, 1000, 128))
 		f.startArchiver("")
 		f.delete("k")
 		b.ReportMetric(f.seconds(rollback+" | grep 'recreated: 200000'"), "from-history-s")

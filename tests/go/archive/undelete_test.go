@@ -194,7 +194,7 @@ func TestUndeleteFailsUnlessItFindsAllValues(t *testing.T) {
 		f.fails(undelete+"--archive $URL --to-rev 7 --chain "+f.chains()[0].ID, "beyond this chain")
 		f.delete("c")
 		f.fails(undelete+"--archive $URL --since "+since, "recreated: 1.*the history has a gap")
-		f.run("castctl rollback '' --prefix --to-rev 4 --archive $URL --apply")
+		f.run("castctl rollback '' --prefix --at 4 --archive $URL --apply")
 		f.holds("a old b old c old")
 	})
 }
@@ -229,7 +229,7 @@ func TestPlanShowsIntendedDeletionsApartFromTheMistake(t *testing.T) {
 		`"/a/00000"...: 28 keys, deleted at revision 6 \(2.*"/b/.x1b00000"...: 20 keys`)
 	harness.Equal(t, "listed keys", strings.Count(f.run("castctl undelete --list-keys%s", source+since), "deleted at"), 48)
 	harness.Equal(t, "changes", f.run("castctl history%s | cut -d' ' -f1 | uniq", source+since), "6\n")
-	matches(t, f.run("castctl rollback --to-rev 3%s", source), `30 keys, .* put at revision 2.*20 keys, .* put at revision 3`)
+	matches(t, f.run("castctl rollback --at 3%s", source), `30 keys, .* put at revision 2.*20 keys, .* put at revision 3`)
 	for _, source := range []string{source, " / --prefix"} {
 		matches(t, f.run("castctl history --from-rev 3 --keys-only%s", source), `^3 (- )?PUT "/b/.x1b0000000"\n`)
 	}
@@ -242,7 +242,7 @@ func TestUndeleteWritesNoValueOfAnAbandonedHistory(t *testing.T) {
 	f.put("k", "bad")
 	a.waitFor("revision", f.delete("k"))
 	a.stop()
-	f.restore("--rev 2 --no-bump")
+	f.restore("--at 2 --no-bump")
 	f.replaceCluster()
 	f.delete("k")
 	for range 3 {
@@ -271,7 +271,7 @@ func TestUndeletePrefersTheHistoryOfTheCluster(t *testing.T) {
 	f.run("castctl put k old; castctl del k; castctl put other 1; castctl put other 2")
 	a.waitFor("revision", 5)
 	a.stop()
-	f.restore("--rev 3 --no-bump")
+	f.restore("--at 3 --no-bump")
 	f.replaceCluster()
 	f.run("castctl put k new; castctl del k; castctl undelete k --archive $URL --apply")
 	f.holds("k new")
@@ -303,7 +303,7 @@ func TestUndeleteComparesTheDeletionsOfTheCompactedRevision(t *testing.T) {
 			f.startArchiver("").stop()
 			f.run("castctl put k abandoned; castctl %s", abandoned)
 			f.startArchiver("").stop()
-			f.restore("--rev 2 --no-bump")
+			f.restore("--at 2 --no-bump")
 			f.replaceCluster()
 			f.run("castctl put k right; castctl del k; castctl compaction 4; castctl put more v")
 			f.fails(map[string]string{"ends before": undelete, "covers it": "castctl undelete k "}[name]+"--archive $URL", "another history")

@@ -92,7 +92,7 @@ func (p *plane) undoDeletedNamespace() {
 	p.run(`kubectl delete namespace shop --timeout 4m; kubectl delete clusterrolebinding revoked
 kubectl create service clusterip rival --clusterip 10.96.0.77 --tcp 80`)
 	revision := p.must("POST", "/api/v1/namespaces/default/configmaps", part("later", "")).Metadata.ResourceVersion
-	p.shell.WaitFor(p.t, "castctl archive restore file://$PWD/main --output later.db --rev "+revision)
+	p.shell.WaitFor(p.t, "castctl archive restore file://$PWD/main --output later.db --at "+revision)
 	p.run("castctl compaction " + revision)
 	harness.Matches(p.t, p.run(p.guide("--kubernetes namespace/shop")), `configmaps: 1001.*widgets.example.com: 10.*controller replaces them: 2`+
 		`.*volume "disk".*"shop/web" needs a new load balancer.*10.96.0.77 .* "default/rival".*"shop/web" has NodePorts.*recreated: 10\d\d`)

@@ -74,7 +74,7 @@ func TestPageOfComparisonHasBothServers(t *testing.T) {
 	contains(t, open(t, page), "</i>castd</li>", "</i>etcd 3.")
 	text, err := os.ReadFile(results)
 	harness.Fatal(t, err)
-	keepsFields(t, "compare", text)
+	contains(t, string(text), `"medians":`, `"ratios":`, `"rounds":`, `"server CPU":`)
 
 	refused := start(t, nil, command, page, "--castd", os.Getenv("CASTD_BIN"), "--castd-arg", "--no-such-flag")
 	contains(t, refused.exit(2), "exited at start")
@@ -105,7 +105,6 @@ func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 		"--clients 2 --election-timeout 500 --heartbeat-interval 50 --keep --json --html"
 	run := start(t, nil, command, page, "--dir", dir, "--server", os.Getenv("CASTD_BIN"))
 	contains(t, run.exit(0), `"kept":"`+dir, "all guarantees held")
-	keepsFields(t, "chaos", run.stdout.Bytes())
 	contains(t, open(t, page), "pause-short\n</text>")
 }
 

@@ -253,8 +253,7 @@ async fn request_stream(
     let response = within(timeouts.answer, "response", connection.send(request)).await;
     let response = response.map_err(|error| LinkError::unanswered(url, &error))?;
     let version = text(response.headers(), VERSION).to_owned();
-    // Without etcd's version header, the server is not a member, or is an earlier release of castd
-    // that cannot serve this stream.
+    // Without etcd's version header, the server is not a member.
     if version.is_empty() {
         return Err(LinkError::NoMember);
     }

@@ -38,7 +38,7 @@ use crate::peer_transport::rafthttp::questions::{
     LeaseInternalRequest, LeaseInternalResponse, peer_error,
 };
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
-use crate::peer_transport::wire::{Refusal, claimed_key_budget, has_call_metadata, split_urls};
+use crate::peer_transport::wire::{Refusal, claimed_key_budget, split_urls};
 use crate::v2::format_time;
 
 /// This response header tells an nginx proxy to forward a stream's data immediately, without
@@ -117,11 +117,6 @@ impl PeerService {
 /// endless response body.
 async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> Response {
     let is_castd = headers.contains_key(CASTD_VERSION_HEADER);
-    if is_castd && !has_call_metadata(&headers) {
-        // The caller is an earlier release of castd. If the response had etcd's headers, the caller
-        // would conclude that this member runs etcd.
-        return StatusCode::NOT_FOUND.into_response();
-    }
     let opening = async {
         let (from, program) = if is_castd {
             (service.check_castd(&headers)?, Program::Castd)

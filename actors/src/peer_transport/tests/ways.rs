@@ -62,18 +62,6 @@ async fn ids_are_checked_in_etcds_protocol_too() {
 }
 
 #[actix::test]
-async fn castd_that_does_not_announce_etcds_protocol_gets_no_headers_of_etcd() {
-    tokio::time::pause();
-    let b = TestMember::start(settings(CLUSTER_ID, B)).await;
-    let request =
-        http::Request::get("/raft/stream/message/a").header(CASTD_VERSION_HEADER, "0.1.0");
-    let mut connection = b.settings.connect_http(&format!("http://{}", b.address)).await.unwrap();
-    let response =
-        connection.fetch(request.body(axum::body::Body::empty()).unwrap()).await.unwrap();
-    assert!(response.status() == 404 && !response.headers().contains_key("x-server-version"));
-}
-
-#[actix::test]
 async fn silent_url_and_wrong_member_delay_no_other_url() {
     tokio::time::pause();
     let hour = Duration::from_secs(3600);

@@ -23,7 +23,7 @@ const FASTER_FACTOR: u64 = 3;
 /// The target of a transfer needs up to three syncs to catch up, and one for its own vote.
 const TRANSFER_SYNCS: u64 = 4;
 
-/// What a follower says in a heartbeat response. etcd and releases up to 0.5 send the default.
+/// What a follower says in a heartbeat response. etcd sends the default.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Report {
     /// Whether the follower's disk or store is stalled.

@@ -28,9 +28,6 @@ pub struct HashKv {
     pub hash_revision: i64,
     /// The store's newest revision when the hash was computed.
     pub revision: i64,
-    /// Whether this hash may be compared with the hashes of other members. False if a member that
-    /// runs castd 0.1 would compute a different hash for the same history.
-    pub is_comparable: bool,
     /// Whether the store has at least one key at `hash_revision`.
     pub has_keys: bool,
 }
@@ -104,13 +101,11 @@ impl View {
                 hash = append(hash, &record);
             }
         }
-        let is_comparable = has_keys || !keeps_deletion;
         Ok(HashKv {
             hash,
             compact_revision,
             hash_revision: upto,
             revision: self.revision,
-            is_comparable,
             has_keys,
         })
     }

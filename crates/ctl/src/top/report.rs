@@ -39,7 +39,7 @@ pub(super) struct Member {
     pub(super) id: String,
     pub(super) endpoint: String,
     pub(super) program: Option<String>,
-    /// `None` for etcd, and for castd 0.1.
+    /// `None` for etcd.
     pub(super) castd_version: Option<String>,
     pub(super) role: Option<&'static str>,
     pub(super) term: Option<u64>,

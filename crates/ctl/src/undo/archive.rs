@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use castd_archive::{
-    Archive, Bucket, Chain, Metrics, Observer, Point, Restored, Schedule, Span, Target, Timestamp,
+    Archive, Chain, Metrics, Observer, Point, Restored, Schedule, Span, Target, Timestamp,
     Verification,
 };
 use castd_common::cli::{Failure, human_bytes};
@@ -43,8 +43,7 @@ async fn follow(global: &Global, options: &Run) -> Result<(), Failure> {
     }
     // An archive holds all secrets of the cluster.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let bucket = Bucket::open(&options.url, None, options.access.cloud_credentials)?;
-    let bucket = options.access.unlock(bucket, true).await?;
+    let bucket = options.access.open(&options.url)?;
     let cluster = connect(global).await?;
     let metrics = Metrics::default();
     if let Some(url) = &options.listen_metrics_url {
@@ -168,7 +167,7 @@ async fn verify(console: &Console, archive: &Archive<'_>) -> Result<(), Failure>
 }
 
 async fn restore(console: &Console, options: &Restore) -> Result<(), Failure> {
-    let target = target(options.at, options.rev, options.time)?;
+    let target = target(options.at)?;
     if options.bump.is_some_and(|bump| bump < 1) {
         return Err(Failure::bad_arguments(
             "--bump must be at least 1; --no-bump keeps the revision",

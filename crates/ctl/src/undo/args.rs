@@ -104,14 +104,8 @@ pub(crate) struct Restore {
     #[arg(long)]
     pub(super) output: PathBuf,
     /// Restore this revision or time: 1041, 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_moment, conflicts_with_all = ["time", "rev"])]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_moment)]
     pub(super) at: Option<Target>,
-    /// As --at with a time.
-    #[arg(long, hide = true, value_parser = parse_time, conflicts_with = "rev")]
-    pub(super) time: Option<Timestamp>,
-    /// As --at with a revision.
-    #[arg(long, hide = true)]
-    pub(super) rev: Option<i64>,
     /// Start at least this far above the highest archived revision. The usual start is ten times the Unix time in milliseconds.
     #[arg(long, value_name = "N", conflicts_with = "no_bump")]
     pub(super) bump: Option<i64>,
@@ -187,12 +181,6 @@ pub(crate) struct Past {
 pub(crate) struct Rollback {
     #[command(flatten)]
     pub(super) past: Past,
-    /// As --at with a revision.
-    #[arg(long, hide = true, conflicts_with_all = ["at", "snapshot"])]
-    pub(super) to_rev: Option<i64>,
-    /// As --at with a time.
-    #[arg(long, hide = true, value_parser = parse_time, conflicts_with_all = ["to_rev", "at", "snapshot"])]
-    pub(super) to_time: Option<Timestamp>,
     /// Also change keys that exist.
     #[arg(long)]
     pub(super) overwrite: bool,
@@ -216,9 +204,6 @@ pub(crate) struct Undelete {
     pub(super) namespace: Option<String>,
     #[command(flatten)]
     pub(super) past: Past,
-    /// As --at with a revision.
-    #[arg(long, hide = true, value_name = "N", conflicts_with_all = ["name", "at", "snapshot"])]
-    pub(super) rev: Option<i64>,
     /// With --kubernetes: also bring back objects that were deleted again after an undelete.
     #[arg(long, conflicts_with = "name")]
     pub(super) include_deleted_again: bool,
@@ -242,7 +227,7 @@ pub(crate) struct Writing {
     #[arg(long)]
     pub(super) apply: bool,
     /// Also write objects that Kubernetes' API server may be unable to read.
-    #[arg(long, visible_alias = "allow-unknown-encryption")]
+    #[arg(long)]
     pub(super) allow_unreadable: bool,
     /// The --etcd-prefix of Kubernetes' API server.
     #[arg(long, value_name = "PREFIX", default_value = "/registry/", value_parser = NonEmptyStringValueParser::new())]

@@ -103,7 +103,7 @@ async fn read_states(
     range: &KeyRange,
 ) -> Result<(State, State), Failure> {
     let first = check_revision(options.rev.unwrap_or_default())?;
-    let second = target(None, options.to_rev, None)?;
+    let second = target(options.to_rev.map(Target::Revision))?;
     if let Some(mut archive) = options.keys.open_archive(console).await? {
         let from = archive.state_at(range, first).await?;
         if let Target::Revision(revision) = second {

@@ -114,7 +114,7 @@ async fn moment(
             snapshot::read(file, range, &options.keys.source, console).await?,
         ));
     }
-    match target(options.past.at, options.rev, None)? {
+    match target(options.past.at)? {
         Target::Latest => Ok(Moment::BeforeDeletion),
         Target::Revision(revision) => Ok(Moment::Revision(revision)),
         Target::Time(time) => {

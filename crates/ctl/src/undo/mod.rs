@@ -3,7 +3,6 @@
 mod archive;
 mod args;
 mod history;
-mod key_file;
 mod kubernetes;
 mod plan_text;
 mod quota;
@@ -21,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_archive::{
-    Archive, Bucket, Cluster, Error, KeyRange, Observer, Start, Target, Timestamp,
+    Archive, Bucket, Cluster, Error, Key, KeyRange, Observer, Start, Target, Timestamp,
 };
 use castd_common::errln;
 use serde_json::Value;
@@ -33,7 +32,7 @@ use castd_common::cli::{self, BROKEN_PIPE, Failure, Format, Progress};
 use super::args::Global;
 use super::connect::{Servers, describe};
 use super::print::Printer;
-use args::{Keys, Since, Source};
+use args::{Access, Keys, Since, Source};
 
 /// For each response, unless `--command-timeout` is given. A page of keys can take seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -146,13 +145,9 @@ fn check_revision(revision: i64) -> Result<i64, Failure> {
     }
 }
 
-/// The value of `--at`, or of the older flags for a revision and a time.
-fn target(
-    at: Option<Target>,
-    revision: Option<i64>,
-    time: Option<Timestamp>,
-) -> Result<Target, Failure> {
-    match at.or(revision.map(Target::Revision)).or(time.map(Target::Time)) {
+/// Checks the value of `--at`.
+fn target(at: Option<Target>) -> Result<Target, Failure> {
+    match at {
         Some(Target::Revision(revision)) => check_revision(revision).map(Target::Revision),
         other => Ok(other.unwrap_or(Target::Latest)),
     }
@@ -167,11 +162,16 @@ fn report_outage(error: &Error) {
     REPORTED.call_once(|| errln!("Note: trying again for 45 s: {error}"));
 }
 
+impl Access {
+    fn open(&self, url: &str) -> Result<Bucket, Error> {
+        let key = self.key_file.as_deref().map(Key::read).transpose()?;
+        Bucket::open(url, key, self.cloud_credentials)
+    }
+}
+
 impl Source {
     async fn open<'a>(&self, url: &str, console: &'a Console) -> Result<Archive<'a>, Failure> {
-        let bucket =
-            Bucket::open(url, None, self.access.cloud_credentials)?.with_patience(report_outage);
-        let bucket = self.access.unlock(bucket, false).await?;
+        let bucket = self.access.open(url)?.with_patience(report_outage);
         Archive::open(bucket, self.chain.as_deref(), console).await.map_err(failure)
     }
 

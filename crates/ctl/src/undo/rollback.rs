@@ -89,7 +89,7 @@ async fn read_past(
     if let Some(file) = &options.past.snapshot {
         return snapshot::read(file, range, &options.keys.source, console).await;
     }
-    let target = target(options.past.at, options.to_rev, options.to_time)?;
+    let target = target(options.past.at)?;
     match (target, options.keys.open_archive(console).await?) {
         (Target::Latest, _) => Err(Failure::bad_arguments("rollback needs --at or --snapshot")),
         (Target::Time(_), None) => Err(time_needs_archive()),

@@ -32,7 +32,7 @@ pub(super) fn report(results: &ChaosReport) -> Report {
             ("watch events checked", sum(|round| round.check_report.watched)),
             ("longest time without a write", milliseconds(gap_ms)),
         ],
-        ..Report::new(results.has_succeeded(), &results.to_json())
+        ..Report::new(results.has_succeeded(), results)
     };
     for round in rounds.iter() {
         add_round(&mut report, round);

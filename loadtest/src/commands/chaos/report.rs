@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use castd_check::{CheckReport, Nanos, Problem, Tally};
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::load::usage::cpu_time;
-use crate::report::{WorkloadReport, with_aliases};
+use crate::report::WorkloadReport;
 
 /// A fault may affect writes for this long after its end.
 const AFTER_FAULT: Nanos = 3_000_000_000;
@@ -128,26 +127,6 @@ impl ChaosReport {
         });
         let generator_cpu_seconds = cpu_time(std::process::id()).unwrap_or_default().as_secs_f64();
         Self { server, kinds: kinds.collect(), rounds, generator_cpu_seconds }
-    }
-
-    pub(super) fn to_json(&self) -> Value {
-        const GAP: (&str, &str) = ("/longest_gap_ms", "/write_gap_ms");
-        const FAULT: [(&str, &str); 3] =
-            [GAP, ("/begin", "/begin_seconds"), ("/end", "/end_seconds")];
-        const KIND: [(&str, &str); 2] = [
-            ("/median_gap_ms", "/median_write_gap_ms"),
-            ("/longest_gap_ms", "/longest_write_gap_ms"),
-        ];
-        let rounds = self.rounds.iter().map(|round| {
-            let mut json = with_aliases(round, &[GAP, ("/judgement", "/check_report")]);
-            json["faults"] = round.faults.iter().map(|fault| with_aliases(fault, &FAULT)).collect();
-            json
-        });
-        let mut json = serde_json::json!(self);
-        json["rounds"] = rounds.collect();
-        json["kinds"] =
-            self.kinds.iter().map(|(name, it)| (name, with_aliases(it, &KIND))).collect();
-        json
     }
 
     pub(super) fn has_succeeded(&self) -> bool {

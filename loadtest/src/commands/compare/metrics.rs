@@ -12,98 +12,96 @@ use crate::report::{SingleReport, WorkloadReport};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Metric {
     column: u8,
-    /// The key in `figures` of the JSON report.
-    pub(super) id: &'static str,
     pub(super) name: &'static str,
     unit: &'static str,
 }
 
-const fn metric(column: u8, id: &'static str, name: &'static str, unit: &'static str) -> Metric {
-    Metric { column, id, name, unit }
+const fn metric(column: u8, name: &'static str, unit: &'static str) -> Metric {
+    Metric { column, name, unit }
 }
 
 /// Calls or events a second.
-pub(super) const RATE: Metric = metric(0, "rate", "rate", "/s");
-pub(super) const P50: Metric = metric(1, "p50_ms", "p50", "ms");
-pub(super) const P99: Metric = metric(2, "p99_ms", "p99", "ms");
-pub(super) const SERVER_CPU: Metric = metric(3, "server_cpu_us", "server CPU", "us/op");
-pub(super) const GENERATOR_CPU: Metric = metric(4, "generator_cpu_us", "generator CPU", "us/op");
-pub(super) const PEAK_RSS: Metric = metric(5, "peak_rss_bytes", "peak RSS", "MiB");
+pub(super) const RATE: Metric = metric(0, "rate", "/s");
+pub(super) const P50: Metric = metric(1, "p50", "ms");
+pub(super) const P99: Metric = metric(2, "p99", "ms");
+pub(super) const SERVER_CPU: Metric = metric(3, "server CPU", "us/op");
+pub(super) const GENERATOR_CPU: Metric = metric(4, "generator CPU", "us/op");
+pub(super) const PEAK_RSS: Metric = metric(5, "peak RSS", "MiB");
 /// Resident memory that is not backed by a file.
-pub(super) const ANON: Metric = metric(6, "anon_bytes", "anonymous", "MiB");
+pub(super) const ANON: Metric = metric(6, "anonymous", "MiB");
 /// Bytes written to storage.
-pub(super) const WRITTEN: Metric = metric(7, "written_bytes", "written", "B/op");
+pub(super) const WRITTEN: Metric = metric(7, "written", "B/op");
 /// Size of the data directories.
-pub(super) const DISK: Metric = metric(8, "disk_bytes", "disk", "MiB");
+pub(super) const DISK: Metric = metric(8, "disk", "MiB");
 /// From starting the process to its first response.
-pub(super) const READY: Metric = metric(9, "ready_seconds", "ready", "s");
+pub(super) const READY: Metric = metric(9, "ready", "s");
 /// The longest time without a successful write while members end or restart.
-pub(super) const WRITE_GAP: Metric = metric(10, "gap_ms", "write gap", "ms");
+pub(super) const WRITE_GAP: Metric = metric(10, "write gap", "ms");
 /// The longest time that a write waited for its response.
-pub(super) const SLOWEST: Metric = metric(11, "slowest_ms", "slowest", "ms");
-pub(super) const FAILED: Metric = metric(12, "failed", "failed", "writes");
+pub(super) const SLOWEST: Metric = metric(11, "slowest", "ms");
+pub(super) const FAILED: Metric = metric(12, "failed", "writes");
 /// Acknowledged writes that a member does not have.
-pub(super) const LOST: Metric = metric(13, "lost", "lost", "writes");
+pub(super) const LOST: Metric = metric(13, "lost", "writes");
 /// Until a member or a watcher had caught up.
-pub(super) const CAUGHT_UP: Metric = metric(14, "catch_up_seconds", "caught up", "s");
-pub(super) const P99_BEFORE: Metric = metric(15, "p99_before_ms", "p99 before", "ms");
-pub(super) const P99_GROWTH: Metric = metric(16, "p99_growth", "p99 growth", "times");
-pub(super) const P99_AFTER: Metric = metric(17, "p99_after_ms", "p99 after", "ms");
-pub(super) const PUTS: Metric = metric(18, "put_rate", "puts", "/s");
+pub(super) const CAUGHT_UP: Metric = metric(14, "caught up", "s");
+pub(super) const P99_BEFORE: Metric = metric(15, "p99 before", "ms");
+pub(super) const P99_GROWTH: Metric = metric(16, "p99 growth", "times");
+pub(super) const P99_AFTER: Metric = metric(17, "p99 after", "ms");
+pub(super) const PUTS: Metric = metric(18, "puts", "/s");
 /// Puts a second without watchers.
-pub(super) const PUTS_ALONE: Metric = metric(19, "put_rate_alone", "puts alone", "/s");
-pub(super) const PUTS_RATIO: Metric = metric(20, "put_share", "puts ratio", "times");
-pub(super) const PUT_CPU: Metric = metric(21, "put_cpu_us", "put CPU", "us/put");
-pub(super) const RSS: Metric = metric(22, "rss_bytes", "RSS", "MiB");
-pub(super) const WATCHER_RSS: Metric = metric(23, "watcher_rss_bytes", "RSS per watcher", "B");
+pub(super) const PUTS_ALONE: Metric = metric(19, "puts alone", "/s");
+pub(super) const PUTS_RATIO: Metric = metric(20, "puts ratio", "times");
+pub(super) const PUT_CPU: Metric = metric(21, "put CPU", "us/put");
+pub(super) const RSS: Metric = metric(22, "RSS", "MiB");
+pub(super) const WATCHER_RSS: Metric = metric(23, "RSS per watcher", "B");
 pub(super) const WATCHER_ANON: Metric =
-    metric(24, "watcher_anon_bytes", "anonymous per watcher", "B");
-pub(super) const RSS_BEFORE: Metric = metric(25, "rss_before_bytes", "RSS before", "MiB");
-pub(super) const RSS_STOPPED: Metric = metric(26, "rss_stopped_bytes", "RSS stopped", "MiB");
-pub(super) const RSS_AFTER: Metric = metric(27, "rss_after_bytes", "RSS after", "MiB");
+    metric(24, "anonymous per watcher", "B");
+pub(super) const RSS_BEFORE: Metric = metric(25, "RSS before", "MiB");
+pub(super) const RSS_STOPPED: Metric = metric(26, "RSS stopped", "MiB");
+pub(super) const RSS_AFTER: Metric = metric(27, "RSS after", "MiB");
 /// Until all stopped watchers had received what they missed.
-pub(super) const RECOVERY: Metric = metric(28, "made_up_seconds", "recovery", "s");
+pub(super) const RECOVERY: Metric = metric(28, "recovery", "s");
 /// Events that had not arrived when the wait ended.
-pub(super) const PENDING: Metric = metric(29, "pending", "pending", "events");
+pub(super) const PENDING: Metric = metric(29, "pending", "events");
 /// The write gap before any member ends.
-pub(super) const GAP_BEFORE: Metric = metric(30, "gap_before_ms", "gap before", "ms");
+pub(super) const GAP_BEFORE: Metric = metric(30, "gap before", "ms");
 /// Failed writes that are stored nevertheless.
-pub(super) const APPLIED: Metric = metric(31, "applied", "applied", "writes");
-pub(super) const LEADER_CPU: Metric = metric(32, "leader_cpu_us", "leader CPU", "us/op");
+pub(super) const APPLIED: Metric = metric(31, "applied", "writes");
+pub(super) const LEADER_CPU: Metric = metric(32, "leader CPU", "us/op");
 /// The mean of the followers.
-pub(super) const FOLLOWER_CPU: Metric = metric(33, "follower_cpu_us", "follower CPU", "us/op");
+pub(super) const FOLLOWER_CPU: Metric = metric(33, "follower CPU", "us/op");
 /// The largest simulated Kubernetes cluster that the server handled.
-pub(super) const CARRIES: Metric = metric(34, "carried_nodes", "carries", "nodes");
+pub(super) const CARRIES: Metric = metric(34, "carries", "nodes");
 /// The smallest simulated Kubernetes cluster that failed because of the server, or for an unknown reason.
-pub(super) const FAILS_AT: Metric = metric(35, "failed_nodes", "fails at", "nodes");
+pub(super) const FAILS_AT: Metric = metric(35, "fails at", "nodes");
 /// The latency of another client, and its ratio to that of the load.
-pub(super) const BYSTANDER_P99: Metric = metric(36, "bystander_p99_ms", "bystander p99", "ms");
+pub(super) const BYSTANDER_P99: Metric = metric(36, "bystander p99", "ms");
 pub(super) const BYSTANDER_SHARE: Metric =
-    metric(37, "bystander_share", "bystander ratio", "times");
+    metric(37, "bystander ratio", "times");
 /// Until the last watcher of a killed member had received an event from another member.
-pub(super) const RESUMED: Metric = metric(38, "resumed_seconds", "resumed", "s");
-pub(super) const ELECTIONS: Metric = metric(39, "elections", "elections", "terms");
+pub(super) const RESUMED: Metric = metric(38, "resumed", "s");
+pub(super) const ELECTIONS: Metric = metric(39, "elections", "terms");
 /// The part of [`READY`] that a restore takes.
-pub(super) const RESTORE: Metric = metric(40, "restore_seconds", "restore", "s");
+pub(super) const RESTORE: Metric = metric(40, "restore", "s");
 /// Name and CPU metric of each thread that castd starts at most once, however many cores it has.
 const SINGLE_THREADS: [(&str, Metric); 4] = [
-    ("consensus", metric(41, "consensus_cpu_us", "consensus CPU", "us/op")),
-    ("wal-writer", metric(42, "wal_cpu_us", "WAL CPU", "us/op")),
-    ("mvcc", metric(43, "mvcc_cpu_us", "Mvcc CPU", "us/op")),
-    ("peer-transport", metric(51, "peer_transport_cpu_us", "PeerTransport CPU", "us/op")),
+    ("consensus", metric(41, "consensus CPU", "us/op")),
+    ("wal-writer", metric(42, "WAL CPU", "us/op")),
+    ("mvcc", metric(43, "Mvcc CPU", "us/op")),
+    ("peer-transport", metric(51, "PeerTransport CPU", "us/op")),
 ];
-pub(super) const P999: Metric = metric(44, "p999_ms", "p99.9", "ms");
+pub(super) const P999: Metric = metric(44, "p99.9", "ms");
 /// CPU time of a command-line client.
-pub(super) const COMMAND_CPU: Metric = metric(45, "command_cpu_ms", "command CPU", "ms");
+pub(super) const COMMAND_CPU: Metric = metric(45, "command CPU", "ms");
 /// [`CARRIES`] and [`FAILS_AT`] for a profile whose unit is not nodes.
-pub(super) const CARRIED_SCALE: Metric = metric(46, "carried_scale", "carried", "scale");
-pub(super) const FAILED_SCALE: Metric = metric(47, "failed_scale", "failed at", "scale");
+pub(super) const CARRIED_SCALE: Metric = metric(46, "carried", "scale");
+pub(super) const FAILED_SCALE: Metric = metric(47, "failed at", "scale");
 
 pub(super) const LEADER_CPU_BEFORE: Metric =
-    metric(48, "leader_cpu_before_us", "leader CPU before", "us/op");
+    metric(48, "leader CPU before", "us/op");
 pub(super) const LEADER_CPU_GROWTH: Metric =
-    metric(49, "leader_cpu_growth", "leader CPU growth", "times");
-pub(super) const REPLICA_CPU: Metric = metric(50, "replica_cpu_us", "replica CPU", "us/op");
+    metric(49, "leader CPU growth", "times");
+pub(super) const REPLICA_CPU: Metric = metric(50, "replica CPU", "us/op");
 
 impl Metric {
     /// The heading of a column with values.

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::environment::Facts;
 use super::metrics::{Metric, Row};
@@ -17,46 +16,11 @@ pub(super) struct Comparison {
     pub(super) medians: Vec<Row>,
     pub(super) ratios: Vec<Row>,
     pub(super) rounds: Vec<Vec<Row>>,
-    /// The server whose results are divided by those of the others.
-    #[serde(skip)]
-    pub(super) first: String,
 }
 
 impl Comparison {
     fn failures(&self) -> u64 {
         self.medians.iter().map(|row| row.failures).sum()
-    }
-
-    /// `summary` and `rows` repeat the results with the ids of the metrics as keys.
-    fn to_json(&self) -> Value {
-        let figures = |row: &Row| -> Value {
-            row.metrics.iter().map(|(it, value)| (it.id, *value)).collect()
-        };
-        let medians = self.medians.iter().map(|row| {
-            json!({
-                "work": row.work, "server": row.server, "clients": row.clients,
-                "rounds": self.rounds.len(), "figures": figures(row), "errors": row.failures,
-            })
-        });
-        let ratios = self.ratios.iter().map(|row| {
-            json!({
-                "work": row.work, "of": self.first, "over": row.server, "figures": figures(row),
-            })
-        });
-        let rows = self.rounds.iter().zip(1..).flat_map(|(rows, round)| {
-            rows.iter().map(move |row| {
-                json!({
-                    "round": round, "work": row.work, "server": row.server, "clients": row.clients,
-                    "figures": figures(row), "errors": row.failures, "failures": row.errors,
-                })
-            })
-        });
-        let mut json = json!(self);
-        json["environment"] = json!(self.facts.lines());
-        json["summary"]["medians"] = medians.collect();
-        json["summary"]["ratios"] = ratios.collect();
-        json["rows"] = rows.collect();
-        json
     }
 
     pub(super) fn markdown(&self) -> String {
@@ -75,7 +39,7 @@ impl Comparison {
             ),
             details: self.facts.lines(),
             listing: Some(self.markdown() + "\n"),
-            ..Report::new(is_sound && self.failures() <= failures_max, &self.to_json())
+            ..Report::new(is_sound && self.failures() <= failures_max, self)
         };
         let mut works: Vec<&str> = self.medians.iter().map(|row| row.work.as_str()).collect();
         works.dedup();

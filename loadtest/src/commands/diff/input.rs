@@ -65,7 +65,7 @@ pub(crate) struct Run {
     pub(super) limit: Option<Limit>,
     pub(super) scale: Option<u64>,
     pub(super) stopped: Option<Stop>,
-    /// A single command has none, nor has a report of an earlier release.
+    /// A single command has none.
     pub(super) outages: Option<Vec<Outage>>,
     pub(super) seconds: f64,
     #[serde(default)]
@@ -81,7 +81,6 @@ pub(crate) struct Run {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Workload {
-    #[serde(alias = "work")]
     pub(super) name: String,
     pub(super) rate: Option<f64>,
     pub(super) unsent: u64,
@@ -131,7 +130,10 @@ impl Run {
 /// The calls of a single command, its kinds of calls, and its events.
 fn single_workloads(report: &Value) -> Vec<Value> {
     let work = report["work"].as_str().unwrap_or_default();
-    let mut workloads = vec![report.clone()];
+    let mut calls = report.clone();
+    calls["name"] = json!(work);
+    calls["rate"] = report["calls_per_second"].clone();
+    let mut workloads = vec![calls];
     // The rates of the kinds follow from that of all calls, and from chance.
     for (kind, calls) in report["kinds"].as_object().into_iter().flatten() {
         workloads.push(json!({ "name": format!("{work} ({kind})"), "latency": calls["latency"] }));
@@ -156,7 +158,7 @@ fn single_workloads(report: &Value) -> Vec<Value> {
             "undelivered": watch["history"]["pending"].as_u64().unwrap_or(0),
             "violations": violations,
             "latency": watch["latency"],
-            "series": series_of(watch),
+            "series": watch["series"],
         }));
     }
     workloads
@@ -170,12 +172,7 @@ fn disk_run(report: &Value) -> Value {
             "name": "fdatasync",
             "rate": report["syncs_per_second"],
             "latency": report["latency"],
-            "series": series_of(report),
+            "series": report["series"],
         }],
     })
-}
-
-/// Earlier releases wrote none for events and disks.
-fn series_of(part: &Value) -> Value {
-    part.get("series").cloned().unwrap_or(json!([]))
 }

@@ -11,16 +11,6 @@ use super::failure::Failure;
 use super::{SeedResult, seconds};
 use crate::error::LoadError;
 use crate::load::usage::cpu_time;
-use crate::report::with_aliases;
-
-const ALIASES: [(&str, &str); 6] = [
-    ("/seeds_wanted", "/seeds_requested"),
-    ("/worlds", "/profiles"),
-    ("/ratio_of_one_core", "/speed_on_one_core"),
-    ("/operations", "/calls"),
-    ("/judged", "/checked"),
-    ("/judged/events_watched", "/checked/watched_events"),
-];
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Summary {
@@ -95,14 +85,8 @@ impl Summary {
     }
 
     pub(super) fn to_json(&self, failures: &[Failure]) -> Value {
-        let mut json = with_aliases(self, &ALIASES);
-        for name in Profile::ALL.map(|profile| profile.to_string()) {
-            json["worlds"][&name] = json!(self.profiles.get(&name).unwrap_or(&0));
-        }
-        json["ratio"] = json!(seconds(self.virtual_time) / self.real_seconds.max(1e-3));
-        json["missing"] = json!(self.coverage.missing());
-        json["failures"] =
-            failures.iter().map(|it| with_aliases(it, &[("/transcript", "/trace")])).collect();
+        let mut json = json!(self);
+        json["failures"] = json!(failures);
         json
     }
 

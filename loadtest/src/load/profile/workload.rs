@@ -17,12 +17,9 @@ pub(crate) enum Kind {
     Get,
     Pages,
     Count,
-    #[serde(alias = "transaction")]
     Txn,
     Delete,
-    #[serde(alias = "lease")]
     Leases,
-    #[serde(alias = "lock")]
     Locks,
     Watch,
 }
