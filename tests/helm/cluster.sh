@@ -6,7 +6,7 @@ NODE=$SCRATCH/node1
 mkdir "$NODE"/root/{.kube,packaging,scripts}
 cp -a packaging/{helm,monitoring} "$NODE/root/packaging"
 mkdir -p "$NODE"/root/{old,merge/templates}
-git archive 8392b664 packaging/{helm,monitoring} | tar -x -C "$NODE/root/old"
+git archive 2ac9ce22 packaging/{helm,monitoring} | tar -x -C "$NODE/root/old"
 # This chart prints its values, and so merges files of values.
 echo '{apiVersion: v2, name: merge, version: 1.0.0}' >"$NODE/root/merge/Chart.yaml"
 echo '{{ toYaml .Values }}' >"$NODE/root/merge/templates/values.yaml"

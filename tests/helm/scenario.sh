@@ -76,7 +76,7 @@ for step in 1 2; do guide 'Use TLS' $step; done
 on 1 helm install castd packaging/helm -f castd.yaml --set founders=3,image=registry.example.com/mistyped:1
 kubectl wait --for create pvc/data-castd-2
 guide 'Begin again' 1
-# The release begins with the chart of castd 0.5, which has no policy.
+# The release begins with the chart of castd 0.6.0, and without a policy.
 sed -i '/^networkPolicy:/,+1d' "$NODE/root/castd.yaml"
 EDIT='s,packaging/helm,old/&,'
 guide Install 4

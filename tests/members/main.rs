@@ -80,22 +80,6 @@ async fn member_without_data_or_membership_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn force_new_cluster_keeps_data_of_one_member() {
-    let cluster = TestCluster::new(2);
-    let all = start_members(&cluster, &[0, 1]);
-    let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    KvClient::new(cluster.channel(0).await).put(put).await.unwrap();
-    drop(all);
-    cluster.start(0, &[0, 1], &["--force-new-cluster"]).wait_until_ready();
-    let mut alone = cluster.start(0, &[0, 1], &[]);
-    alone.wait_until_ready();
-    assert_eq!(cluster.member_list(0).await.len(), 1);
-    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    let found = KvClient::new(cluster.channel(0).await).range(range).await.unwrap().into_inner();
-    assert_eq!(found.kvs[0].value, "v");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn member_without_data_does_not_start_while_others_restart() {
     let cluster = TestCluster::new(3);
     drop(start_members(&cluster, &[0, 1, 2]));

@@ -113,28 +113,9 @@ inside apt purge '~c'
 fails inside pgrep -x castd
 ls "$data/member/snap/manifest" "$settings"
 
-# The server, unit and scripts of an earlier release on a machine without etcd.
+# This package on a machine without etcd.
 inside userdel etcd
 rm -r "$ROOT/var/lib/etcd" "$settings" "$units/castd.service.d"
-old=$SCRATCH/old
-dpkg-deb --raw-extract "$WORK"/packages/castd_*.deb "$old"
-install --strip "target/previous/$OLD_RELEASE/castd" "$old/usr/bin"
-git show "$OLD_RELEASE:packaging/castd.service" >"$old/usr/lib/systemd/system/castd.service"
-for script in postinst prerm; do git show "$OLD_RELEASE:packaging/debian/$script" >"$old/DEBIAN/$script"; done
-sed -i 's/^Version: .*/Version: 0.1.0-1/' "$old/DEBIAN/control"
-dpkg-deb -Znone --build "$old" "$ROOT/srv/old.deb"
-inside dpkg --install old.deb
-manual INSTALL 'Start a new member'
-keys=0
-serves castd
-manual INSTALL 'Upgrade the package'
-serves castd
-inside castctl --command-timeout 1m top --count 1 | grep -F "castd $version"
-
-# This package on a machine without etcd.
-manual INSTALL 'Remove castd'
-inside userdel etcd
-rm -r "$ROOT/var/lib/etcd"
 manual INSTALL 'Debian package'
 fails inside castd health
 manual INSTALL 'Start a new member'

@@ -28,7 +28,7 @@ grep 'of another cluster' "$SCRATCH/output"
 
 echo 'global: {scrape_interval: 2s, evaluation_interval: 1s}' >>prometheus.yml
 sed -Ei 's/for: [0-9]+m/for: 0s/' castd-alerts.yml
-"${CASTD_PROMETHEUS:?}" --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:9090 &>prometheus.log &
+"$REFERENCE/prometheus/usr/bin/prometheus" --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:9090 &>prometheus.log &
 prometheus=$!
 
 guide 'Add an application' 1 2

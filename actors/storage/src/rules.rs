@@ -11,7 +11,7 @@
 //! | negative revision in a transaction | refused below the compact revision | reads the newest revision | revision 0, or a revision that both refuse |
 //! | grant of a permission that is not the first with its key | adds a second permission | replaces the permission | a revocation, then the grant |
 //! | range in a transaction whose `range_end` sorts before its `key` | permitted for some sets of permissions; see `auth/inverted_range.rs` | permitted if access to `key` is permitted | the empty range at that key |
-//! | transaction nested deeper than 100 protobuf messages | applied | stops the member | nothing: the request is refused |
+//! | transaction nested deeper than 100 protobuf messages | applied | applied | nothing: the request is refused |
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -21,7 +21,8 @@ use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest
 /// the placeholder too, because it is a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
 
-/// Maximum nesting depth of protobuf messages in an entry that castd 0.1 can decode.
+/// Maximum nesting depth of protobuf messages that prost decodes. A client of gRPC cannot send
+/// more, and this limit gives the other interfaces the same rule.
 const MESSAGE_LEVELS_MAX: usize = 100;
 
 /// Whether a raft log entry is applied by castd's rules or by etcd's rules.
@@ -159,7 +160,7 @@ fn lowest_key<'a>(one: Option<&'a Bytes>, other: Option<&'a Bytes>) -> Option<&'
     }
 }
 
-/// Whether the transaction's nesting is shallow enough for every version of castd to decode it.
+/// Whether the transaction's nesting is shallow enough for prost to decode its entry.
 pub fn is_shallow(txn: &TxnRequest) -> bool {
     message_levels(txn) <= MESSAGE_LEVELS_MAX
 }

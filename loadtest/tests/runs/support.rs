@@ -39,9 +39,8 @@ pub(crate) fn empty_server() -> Server {
 
 /// The path of etcd.
 pub(crate) fn reference_etcd() -> PathBuf {
-    let path =
-        std::env::var_os("CASTD_REFERENCE_ETCD").map_or("/usr/bin/etcd".into(), PathBuf::from);
-    assert!(path.metadata().is_ok(), "no etcd at {}: set CASTD_REFERENCE_ETCD", path.display());
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/reference/etcd-3.7");
+    assert!(path.exists(), "no etcd at {}: run .ci/install-reference", path.display());
     path
 }
 

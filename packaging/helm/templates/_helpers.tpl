@@ -37,9 +37,8 @@ http{{ if .Values.tls.serverSecret }}s{{ end }}
 {{- end }}
 {{- end }}
 
-{{/* With --reuse-values, an older release lacks the newer values. */}}
 {{- define "castd.serviceAccount" -}}
-{{- $account := default dict .Values.serviceAccount -}}
+{{- $account := .Values.serviceAccount -}}
 {{ if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ include "castd.name" . }}{{ end }}
 {{- end }}
 

@@ -46,7 +46,6 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- $metadata | nindent 2 }}
-  annotations: {castd-chart: {{ quote $.Chart.Version }}}
 spec:
   replicas: {{ $group.count }}
   serviceName: {{ $name }}-members
@@ -56,12 +55,8 @@ spec:
   # new image. Without a partition, that can still happen to the next pod of the rollout.
   updateStrategy:
     type: RollingUpdate
-    {{- $live := lookup "apps/v1" "StatefulSet" $.Release.Namespace (fromYaml $metadata).name }}
     {{- if $.Values.canary }}
     rollingUpdate: {partition: {{ sub $group.count 1 }}}
-    {{- else if and $live (not (dig "metadata" "annotations" "castd-chart" "" $live)) }}
-    # The chart of castd 0.5 left that default. Helm must set it once, so that the next upgrade can remove it.
-    rollingUpdate: {partition: 0}
     {{- end }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:

@@ -1,4 +1,4 @@
-{{- $policy := default dict .Values.networkPolicy }}
+{{- $policy := .Values.networkPolicy }}
 {{- if $policy.enabled }}
 {{- $labels := include "castd.labels" . | fromYaml -}}
 apiVersion: networking.k8s.io/v1

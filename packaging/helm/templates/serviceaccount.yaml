@@ -1,4 +1,4 @@
-{{- $account := default dict .Values.serviceAccount }}
+{{- $account := .Values.serviceAccount }}
 {{- if $account.create -}}
 apiVersion: v1
 kind: ServiceAccount

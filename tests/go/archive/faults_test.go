@@ -88,7 +88,8 @@ func TestArchiverWithoutTheKeyAddsNothingToAnEncryptedArchive(t *testing.T) {
 	f.run("openssl rand -hex 32 >key")
 	f.startArchiver("--key-file " + f.path("key")).stop()
 	f.fails("timeout 60 castctl archive run $URL", "is encrypted")
-	f.replaceWithNewCluster()
+	f.restore("--key-file key")
+	f.replaceCluster()
 	f.fails("timeout 60 castctl archive run $URL", "is encrypted")
 	f.run("castctl archive verify $URL --key-file key")
 }

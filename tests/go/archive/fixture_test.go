@@ -36,7 +36,7 @@ type fixture struct {
 // program returns the path of castd, or of a version of etcd.
 func program(t testing.TB, name string) string {
 	if name == "castd" {
-		return os.Getenv("CASTD_BIN")
+		return harness.Binary()
 	}
 	return harness.Etcd(t, name)
 }
@@ -268,10 +268,7 @@ func (f *fixture) replaceCluster() {
 
 // useS3 moves $URL to a new Garage server, and returns the server's address.
 func (f *fixture) useS3() string {
-	garage := os.Getenv("CASTD_GARAGE")
-	if garage == "" {
-		f.t.Fatal("CASTD_GARAGE is not set: see .ci/run")
-	}
+	garage := harness.Reference(f.t, "garage/bin/garage")
 	id, secret, address, rpc := "GK"+strings.Repeat("1", 24), strings.Repeat("2", 64), harness.FreeAddr(), harness.FreeAddr()
 	shell := harness.NewShell(f.t, "GARAGE="+garage, "GARAGE_CONFIG_FILE=garage.toml", "RUST_LOG=warn", "ID="+id, "SECRET="+secret)
 	harness.Fatal(f.t, os.WriteFile(filepath.Join(shell.Dir, "garage.toml"), fmt.Appendf(nil, `metadata_dir = "meta"

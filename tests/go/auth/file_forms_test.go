@@ -171,7 +171,7 @@ func TestFormsOfKeyAndCertificateFilesAreReadAsByEtcd(t *testing.T) {
 			s.EnableAuth(t)
 			return fmt.Sprint(served, useToken(t, s, signToken(method, method, keys[method], rootClaims(""))))
 		}
-		got, want := outcome(os.Getenv(harness.BinaryEnv)), outcome(harness.Etcd(t, etcd))
+		got, want := outcome(harness.Binary()), outcome(harness.Etcd(t, etcd))
 		harness.Equal(t, "etcd refuses the files", want == "no TLS", isBroken)
 		if got != want {
 			t.Errorf("got %s, want %s, with %q and the JWT keys %q", got, want, files, pair)
@@ -181,7 +181,7 @@ func TestFormsOfKeyAndCertificateFilesAreReadAsByEtcd(t *testing.T) {
 
 func TestEmptyJWTSecretStopsTheStart(t *testing.T) {
 	t.Parallel()
-	if _, err := harness.TryStart(t, os.Getenv(harness.BinaryEnv), jwtFlag(t, "HS256", []byte{}, nil)); err == nil {
+	if _, err := harness.TryStart(t, harness.Binary(), jwtFlag(t, "HS256", []byte{}, nil)); err == nil {
 		t.Error("the server has started, and anyone can sign its tokens")
 	}
 }

@@ -41,7 +41,7 @@ func (n node) start(t *testing.T, pki certificates, initialCluster string, more 
 	log, err := os.Create(filepath.Join(dir, "log"))
 	harness.Fatal(t, err)
 	defer log.Close()
-	cmd := exec.Command(os.Getenv(harness.BinaryEnv), append([]string{
+	cmd := exec.Command(harness.Binary(), append([]string{
 		"--advertise-client-urls=" + n.clientURL(),
 		"--cert-file=" + pki.server.CertFile,
 		"--client-cert-auth=true",

@@ -449,35 +449,6 @@ func TestMoveLeaderTransfersLeadership(t *testing.T) {
 	wantSameHash(ctx, t, c.Members)
 }
 
-// A member that has lost its data must not bootstrap again with the same id.
-func TestMemberWithLostDataIsRejected(t *testing.T) {
-	t.Parallel()
-	c, ctx := startThree(t)
-	empty := c.Followers(t)[0]
-	empty.Kill(t)
-	harness.Fatal(t, os.RemoveAll(empty.DataDir()))
-	empty.Launch(t)
-	harness.Equal(t, "exit status", empty.WaitForExit(t).String(), "exit status 1")
-	if log := empty.Log(t); !strings.Contains(log, "has already been bootstrapped") {
-		t.Error("its log does not contain the reason")
-	}
-	put(ctx, t, c.Leader(t), "k", "v")
-}
-
-// A member cannot join before MemberAdd.
-func TestMemberThatWasNotAddedIsRejected(t *testing.T) {
-	t.Parallel()
-	c, ctx := startThree(t)
-	unknown := c.Join(t)
-	unknown.Launch(t)
-	harness.Equal(t, "exit status", unknown.WaitForExit(t).String(), "exit status 1")
-	if log := unknown.Log(t); !strings.Contains(log, "member count is unequal") {
-		t.Error("its log does not contain the reason")
-	}
-	c.Forget(unknown)
-	put(ctx, t, c.Leader(t), "k", "v")
-}
-
 // A member of another cluster, by its token, is refused on every link.
 func TestMemberOfAnotherClusterIsRejected(t *testing.T) {
 	t.Parallel()

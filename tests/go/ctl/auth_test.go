@@ -13,15 +13,12 @@ var authStepsText string
 
 func TestAuthOutputOfEtcdctl34EqualsThatOfEtcd(t *testing.T) {
 	t.Parallel()
-	compareAuth(t, find34(t, ctlEnv, "etcdctl", "version"))
+	compareAuth(t, harness.Reference(t, "etcdctl-3.4"))
 }
 
 func TestAuthOutputOfEtcdctl37EqualsThatOfEtcd(t *testing.T) {
 	t.Parallel()
-	if os.Getenv(ctl37Env) == "" {
-		t.Skipf("%s is not set", ctl37Env)
-	}
-	compareAuth(t, findVersion(t, "3.7", ctl37Env, "etcdctl", "version"))
+	compareAuth(t, harness.Reference(t, "etcdctl-3.7"))
 }
 
 func compareAuth(t *testing.T, etcdctl string) {

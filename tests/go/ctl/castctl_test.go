@@ -26,10 +26,7 @@ func TestOutputOfCastctlEqualsThatOfEtcdctl37(t *testing.T) {
 	if !harness.StartAlone(t).IsCastd() {
 		t.Skip("castctl comes with castd")
 	}
-	if os.Getenv(ctl37Env) == "" {
-		t.Skipf("%s is not set", ctl37Env)
-	}
-	etcdctl := findVersion(t, "3.7", ctl37Env, "etcdctl", "version")
+	etcdctl := harness.Reference(t, "etcdctl-3.7")
 	castctl := harness.ToolPath("castctl")
 	for file, text := range map[string]string{"steps.txt": stepsText, "steps_auth.txt": authStepsText} {
 		steps, err := parse(text)

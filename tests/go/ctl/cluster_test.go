@@ -15,25 +15,17 @@ import (
 //go:embed steps_cluster.txt
 var clusterStepsText string
 
-const (
-	// ctl37Env is the variable with the path of etcdctl 3.7. harness.ReferenceEnv names
-	// etcd 3.7.
-	ctl37Env       = "CASTD_REFERENCE_ETCDCTL_37"
-	prepareTimeout = 60 * time.Second
-)
+const prepareTimeout = 60 * time.Second
 
 func TestClusterOutputEqualsThatOfEtcd34(t *testing.T) {
 	t.Parallel()
-	compareClusters(t, find34(t, ctlEnv, "etcdctl", "version"), find34(t, etcdEnv, "etcd", "--version"))
+	compareClusters(t, harness.Reference(t, "etcdctl-3.4"), harness.Etcd(t, "3.4"))
 }
 
 func TestClusterOutputEqualsThatOfEtcd37(t *testing.T) {
 	t.Parallel()
-	if os.Getenv(ctl37Env) == "" {
-		t.Skipf("%s is not set", ctl37Env)
-	}
-	compareClusters(t, findVersion(t, "3.7", ctl37Env, "etcdctl", "version"),
-		findVersion(t, "3.7", harness.ReferenceEnv, "etcd", "--version"))
+	compareClusters(t, harness.Reference(t, "etcdctl-3.7"),
+		harness.Etcd(t, "3.7"))
 }
 
 func compareClusters(t *testing.T, etcdctl, etcd string) {

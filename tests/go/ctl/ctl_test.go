@@ -15,41 +15,7 @@ import (
 //go:embed steps.txt
 var stepsText string
 
-const (
-	// ctlEnv is the variable with the path of etcdctl 3.4. Default: the one on the PATH.
-	ctlEnv = "CASTD_REFERENCE_ETCDCTL_34"
-	// etcdEnv is the variable with the path of etcd 3.4. Default: the one on the PATH.
-	etcdEnv = "CASTD_REFERENCE_ETCD_34"
-)
-
 func TestMain(m *testing.M) { harness.Main(m) }
-
-// find34 returns the path of a program of version 3.4 or skips the test.
-func find34(t *testing.T, env, name string, versionArgs ...string) string {
-	t.Helper()
-	return findVersion(t, "3.4", env, name, versionArgs...)
-}
-
-// findVersion returns the path of a program of that version or skips the test.
-func findVersion(t *testing.T, version, env, name string, versionArgs ...string) string {
-	t.Helper()
-	path := os.Getenv(env)
-	if path == "" {
-		path = name
-	}
-	path, err := exec.LookPath(path)
-	if err != nil {
-		t.Skipf("no %s: install %s %s or name it in %s", name, name, version, env)
-	}
-	cmd := exec.Command(path, versionArgs...)
-	cmd.Env = append(os.Environ(), "ETCDCTL_API=3")
-	out, err := cmd.CombinedOutput()
-	harness.Fatal(t, err)
-	if !strings.Contains(strings.ToLower(string(out)), "version: "+version+".") {
-		t.Skipf("%s is not of version %s: %s", path, version, out)
-	}
-	return path
-}
 
 // runAll runs every step against one server.
 func runAll(t *testing.T, etcdctl string, s *harness.Server, steps []step) (*runner, []result) {
@@ -73,7 +39,7 @@ func (r *runner) runAll(t *testing.T, steps []step, on string) []result {
 
 func TestOutputEqualsThatOfEtcd34(t *testing.T) {
 	t.Parallel()
-	etcdctl, etcd := find34(t, ctlEnv, "etcdctl", "version"), find34(t, etcdEnv, "etcd", "--version")
+	etcdctl, etcd := harness.Reference(t, "etcdctl-3.4"), harness.Etcd(t, "3.4")
 	steps, err := parse(stepsText)
 	harness.Fatal(t, err)
 	reference := harness.StartBinary(t, etcd)
@@ -122,7 +88,7 @@ func TestCheckPerfReportsNoErrors(t *testing.T) {
 	if testing.Short() {
 		t.Skip("takes a minute")
 	}
-	cmd := exec.Command(find34(t, ctlEnv, "etcdctl", "version"), "check", "perf", "--load=s")
+	cmd := exec.Command(harness.Reference(t, "etcdctl-3.4"), "check", "perf", "--load=s")
 	cmd.Env = []string{"ETCDCTL_API=3", "ETCDCTL_ENDPOINTS=" + harness.StartAlone(t).Addr}
 	output, err := cmd.CombinedOutput()
 	if !throughput.Match(output) || strings.Contains(strings.ToLower(string(output)), "error") {

@@ -89,7 +89,7 @@ func TestCastctlReadsBooleansAsEtcdctlDoes(t *testing.T) {
 		for _, form := range []string{"ETCDCTL_HEX=$1 $0 get k", "$0 get k --hex=\"$1\""} {
 			script := form + " --command-timeout 1m"
 			got := shell.Exec(t, "bash", "-c", script, "castctl", word)
-			want := shell.Exec(t, "bash", "-c", script, os.Getenv(ctl37Env), word)
+			want := shell.Exec(t, "bash", "-c", script, harness.Reference(t, "etcdctl-3.7"), word)
 			harness.Equal(t, fmt.Sprintf("output of %s with %q", form, word), got.Stdout, want.Stdout)
 			harness.Equal(t, fmt.Sprintf("failure of %s with %q", form, word), got.Code != 0, want.Code != 0)
 		}
@@ -98,7 +98,7 @@ func TestCastctlReadsBooleansAsEtcdctlDoes(t *testing.T) {
 	unverified := shell.Try(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=yes castctl get k --command-timeout 2s --endpoints "+url)
 	harness.Matches(t, unverified.Stderr, "^Warning: ETCDCTL_INSECURE_SKIP_TLS_VERIFY counts as false.*\nError")
 	// This flag is true by default.
-	for _, program := range []string{"castctl", os.Getenv(ctl37Env)} {
+	for _, program := range []string{"castctl", harness.Reference(t, "etcdctl-3.7")} {
 		result := shell.Try(t, "ETCDCTL_INSECURE_TRANSPORT=yes "+program+" get k --dial-timeout 1s --command-timeout 1s")
 		harness.Equal(t, program+" insists on TLS", result.Code != 0, true)
 	}
@@ -117,7 +117,7 @@ func TestCommandsOfLockAndWatchGetWhatEtcdctlGivesThem(t *testing.T) {
 		`$0 lock a -- sh -c 'kill -9 $$'`,
 	} {
 		got := shell.Exec(t, "bash", "-c", script, "castctl")
-		want := shell.Exec(t, "bash", "-c", script, os.Getenv(ctl37Env))
+		want := shell.Exec(t, "bash", "-c", script, harness.Reference(t, "etcdctl-3.7"))
 		harness.Equal(t, "output of "+script, got.Stdout, want.Stdout)
 		harness.Equal(t, "exit code of "+script, got.Code, want.Code)
 	}

@@ -123,7 +123,7 @@ func TestCastctlChoosesTheProxyAsEtcdctlDoes(t *testing.T) {
 				}
 				return proxy.take()
 			}
-			want := route(os.Getenv(ctl37Env))
+			want := route(harness.Reference(t, "etcdctl-3.7"))
 			harness.Equal(t, fmt.Sprintf("route to %s with %q", endpoint, variables), route(harness.ToolPath("castctl")), want)
 			if want != "direct" {
 				tunnelled++

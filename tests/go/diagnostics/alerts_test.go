@@ -38,9 +38,6 @@ func startPrometheus(t *testing.T, members ...*harness.Server) prometheus {
 }
 
 func startScraping(t *testing.T, rules string, targets ...string) prometheus {
-	if os.Getenv("CASTD_PROMETHEUS") == "" {
-		t.Fatal("CASTD_PROMETHEUS is not set: see .ci/run")
-	}
 	shell, address := harness.NewShell(t), harness.FreeAddr()
 	for name, text := range map[string]string{
 		"rules.yml": regexp.MustCompile(`for: \d+m`).ReplaceAllString(rules, "for: 0s"),
@@ -49,7 +46,7 @@ func startScraping(t *testing.T, rules string, targets ...string) prometheus {
 	} {
 		harness.Fatal(t, os.WriteFile(filepath.Join(shell.Dir, name), []byte(text), 0o600))
 	}
-	shell.Start(t, "exec "+os.Getenv("CASTD_PROMETHEUS")+" --config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address="+address)
+	shell.Start(t, "exec "+harness.Reference(t, "prometheus/usr/bin/prometheus")+" --config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address="+address)
 	p := prometheus(address)
 	p.waitFor(t, fmt.Sprintf("count(sum_over_time(up[1m]) > 1) == %d", len(targets)))
 	return p
@@ -163,7 +160,7 @@ func TestRulesJudgeWrittenSeries(t *testing.T) {
 	t.Parallel()
 	series, err := filepath.Abs("testdata/series.yml")
 	harness.Fatal(t, err)
-	promtool := filepath.Join(filepath.Dir(os.Getenv("CASTD_PROMETHEUS")), "promtool")
+	promtool := harness.Reference(t, "prometheus/usr/bin/promtool")
 	harness.Fatal(t, harness.NewShell(t).Exec(t, promtool, "test", "rules", series).Err())
 }
 

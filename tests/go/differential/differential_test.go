@@ -22,8 +22,6 @@ const (
 
 func TestMain(m *testing.M) { harness.Main(m) }
 
-func castd() string { return os.Getenv(harness.BinaryEnv) }
-
 // A run makes steps on new servers. It returns the number of steps made, and the first difference.
 type run func(t *testing.T, steps []step) (int, error)
 
@@ -89,7 +87,7 @@ func TestGeneratedRequestsHaveTheOutcomesOfEtcd(t *testing.T) {
 	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(1, 10), func(t *testing.T, random *rand.Rand) {
 		check(t, generator{random}.sequence(stepsPerSeed), func(t *testing.T, steps []step) (int, error) {
-			ours, etcd := start(t, castd()), start(t, harness.Etcd(t, "3.7"))
+			ours, etcd := start(t, harness.Binary()), start(t, harness.Etcd(t, "3.7"))
 			for at, s := range slices.Concat(steps, stateSteps()) {
 				if at == len(steps) {
 					ours.Kill(t)
@@ -125,7 +123,7 @@ func replay(t *testing.T, version string, steps, reads []step) (*member, []outco
 	}
 	m.Kill(t)
 	harness.Fatal(t, os.WriteFile(path, database, 0o600))
-	m.UseBinary(castd())
+	m.UseBinary(harness.Binary())
 	m.Restart(t)
 	m.connect(t)
 	return m, outcomes

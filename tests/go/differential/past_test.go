@@ -54,7 +54,7 @@ func (h *history) use(s *harness.Server, release string) {
 	h.releases[s] = release
 	s.SetFlags(h.flags(release)...)
 	if release == ours {
-		s.UseBinary(castd())
+		s.UseBinary(harness.Binary())
 	} else {
 		s.UseBinary(harness.Etcd(h.t, release))
 	}

@@ -203,7 +203,7 @@ func TestGeneratedWatchRequestsHaveTheResponsesOfEtcd(t *testing.T) {
 	t.Parallel()
 	harness.EachSeed(t, harness.ShortOrFull(1, 3), func(t *testing.T, random *rand.Rand) {
 		isCpp := random.Intn(2) == 0
-		ours, etcd := openWatchStream(t, castd(), isCpp), openWatchStream(t, harness.Etcd(t, "3.7"), isCpp)
+		ours, etcd := openWatchStream(t, harness.Binary(), isCpp), openWatchStream(t, harness.Etcd(t, "3.7"), isCpp)
 		var steps []string
 		for range watchStepsPerSeed {
 			current, err := etcd.kv.Range(etcd.ctx, &pb.RangeRequest{Key: []byte("a")})

@@ -39,14 +39,14 @@ type Cluster struct {
 // them are ready. They are stopped when the test ends.
 func StartCluster(t testing.TB, n int, flags ...string) *Cluster {
 	t.Helper()
-	return startClusterForTest(t, binary(), n, flags)
+	return startClusterForTest(t, Binary(), n, flags)
 }
 
 // PrepareCluster creates n members of the server under test without starting
 // them, so that SetBootstrapFlags can change how they bootstrap.
 func PrepareCluster(t testing.TB, n int, flags ...string) *Cluster {
 	t.Helper()
-	c, err := prepareCluster(binary(), n, flags)
+	c, err := prepareCluster(Binary(), n, flags)
 	for _, s := range c.Members {
 		s.removeOnCleanup(t)
 	}
@@ -60,15 +60,10 @@ func StartClusterOf(t testing.TB, path string, n int, flags ...string) *Cluster 
 	return startClusterForTest(t, path, n, flags)
 }
 
-// StartReferenceCluster is like StartCluster, with the etcd binary in
-// CASTD_REFERENCE_ETCD. The test is skipped if the variable is unset.
+// StartReferenceCluster is like StartCluster, with etcd 3.7.
 func StartReferenceCluster(t testing.TB, n int, flags ...string) *Cluster {
 	t.Helper()
-	path := os.Getenv(ReferenceEnv)
-	if path == "" {
-		t.Skipf("%s is not set: no etcd to compare with", ReferenceEnv)
-	}
-	return startClusterForTest(t, path, n, flags)
+	return startClusterForTest(t, Etcd(t, "3.7"), n, flags)
 }
 
 func startClusterForTest(t testing.TB, path string, n int, flags []string) *Cluster {

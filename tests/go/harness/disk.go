@@ -29,7 +29,7 @@ func (s *Server) RestartThrough(t testing.TB, script string) {
 	}
 	s.Stop(t)
 	wrapper := filepath.Join(t.TempDir(), "castd")
-	text := fmt.Sprintf("#!/bin/sh\nset -- %q \"$@\"\n%s", binary(), script)
+	text := fmt.Sprintf("#!/bin/sh\nset -- %q \"$@\"\n%s", Binary(), script)
 	// Written by another process: a file that this one has open cannot be executed.
 	Fatal(t, exec.Command("sh", "-c", `echo "$1" >"$0" && chmod 755 "$0"`, wrapper, text).Run())
 	s.UseBinary(wrapper)

@@ -11,9 +11,6 @@ import (
 	"time"
 )
 
-// NginxEnv is the variable with the path of nginx.
-const NginxEnv = "CASTD_NGINX"
-
 // A Front stands at a member's peer URL, and passes connections on to the member, or does not.
 type Front string
 
@@ -132,12 +129,9 @@ func (f *Fronts) startNginx(t testing.TB, port, upstream string) {
 // runNginx takes the rest of the directive listen, and the further directives of the server.
 func runNginx(t testing.TB, dir, port, listen, directives string) {
 	t.Helper()
-	if os.Getenv(NginxEnv) == "" {
-		t.Skipf("%s is not set", NginxEnv)
-	}
 	config := filepath.Join(dir, "nginx.conf")
 	Fatal(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, port, listen, directives), 0o600))
-	nginx := exec.Command(os.Getenv(NginxEnv), "-p", dir, "-e", "error.log", "-c", config)
+	nginx := exec.Command(Reference(t, "nginx/usr/sbin/nginx"), "-p", dir, "-e", "error.log", "-c", config)
 	nginx.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	Fatal(t, startOnLockedThread(nginx))
 	t.Cleanup(func() { _, _ = nginx.Process.Kill(), nginx.Wait() })

@@ -17,7 +17,7 @@ func URLs(servers ...*Server) string {
 
 // UseJoin makes the next starts run `castd join`, with these variables.
 func (s *Server) UseJoin(endpoints string, env ...string) {
-	s.binary, s.joinWords, s.joinVariables = binary(), []string{"join", "--endpoints", endpoints}, append(security().variables(), env...)
+	s.binary, s.joinWords, s.joinVariables = Binary(), []string{"join", "--endpoints", endpoints}, append(security().variables(), env...)
 }
 
 // LeaveOutJoin makes the next starts run plain castd.

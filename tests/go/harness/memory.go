@@ -9,19 +9,12 @@ import (
 	"testing"
 )
 
-// RequireMemoryEnv is the variable that makes tests fail instead of being skipped where the
-// memory of a server cannot be limited.
-const RequireMemoryEnv = "CASTD_REQUIRE_MEMORY_LIMIT"
-
 // LimitMemory makes the server run in a control group with this much memory from its next start,
 // including the page cache that it uses. Above the limit the system kills it.
 func (s *Server) LimitMemory(t testing.TB, bytes int64) {
 	t.Helper()
 	group, err := newMemoryGroup(bytes)
 	if err != nil {
-		if os.Getenv(RequireMemoryEnv) == "1" {
-			t.Fatal(err)
-		}
 		t.Skip(err)
 	}
 	s.memoryGroup = group

@@ -4,8 +4,7 @@
 // Provides: running servers and clusters, clients, and version checks.
 // Never: uses anything but the public ports of a server.
 //
-// CASTD_BIN is the path of the server under test, which can be any etcd-compatible
-// binary. CASTD_REFERENCE_ETCD is the path of an etcd for tests that compare both.
+// The server under test is the castd of `.ci/run programs`, or any etcd-compatible binary in CASTD_BIN.
 // With CASTD_MEMBERS=3, Start returns one member of a cluster of three. With CASTD_TLS=1,
 // all servers use TLS and require client certificates.
 package harness
@@ -33,10 +32,6 @@ import (
 )
 
 const (
-	// BinaryEnv is the variable with the path of the server under test.
-	BinaryEnv = "CASTD_BIN"
-	// ReferenceEnv is the variable with the path of an etcd to compare with.
-	ReferenceEnv = "CASTD_REFERENCE_ETCD"
 	// MembersEnv is the variable with the number of members that Start creates.
 	MembersEnv = "CASTD_MEMBERS"
 
@@ -99,7 +94,7 @@ func Start(t testing.TB, flags ...string) *Server {
 // StartAlone is like Start, but always starts a single member.
 func StartAlone(t testing.TB, flags ...string) *Server {
 	t.Helper()
-	return startForTest(t, binary(), flags)
+	return startForTest(t, Binary(), flags)
 }
 
 // Members returns the number of members that Start creates.
@@ -111,15 +106,10 @@ func Members() int {
 	return n
 }
 
-// StartReference starts the etcd in CASTD_REFERENCE_ETCD. The test is skipped if the
-// variable is unset.
+// StartReference starts etcd 3.7.
 func StartReference(t testing.TB, flags ...string) *Server {
 	t.Helper()
-	path := os.Getenv(ReferenceEnv)
-	if path == "" {
-		t.Skipf("%s is not set: no etcd to compare with", ReferenceEnv)
-	}
-	return startForTest(t, path, flags)
+	return startForTest(t, Etcd(t, "3.7"), flags)
 }
 
 // StartAt is like StartAlone, with the ports of a killed server.
@@ -197,24 +187,20 @@ func Shared(t testing.TB) *Server {
 
 func startShared() (*Server, error) {
 	if Members() == 1 {
-		return start(binary(), nil)
+		return start(Binary(), nil)
 	}
-	cluster, err := startCluster(binary(), Members(), nil)
+	cluster, err := startCluster(Binary(), Members(), nil)
 	if err != nil {
 		return nil, err
 	}
 	return cluster.Members[0], nil
 }
 
-// Main is the body of each package's TestMain: it checks CASTD_BIN, runs the tests and
+// Main is the body of each package's TestMain: it checks the server's path, runs the tests and
 // removes the shared server.
 func Main(m *testing.M) {
-	if os.Getenv(BinaryEnv) == "" {
-		fmt.Fprintf(os.Stderr, "%s is not set: it must be the path of the server binary\n", BinaryEnv)
-		os.Exit(1)
-	}
-	if !filepath.IsAbs(binary()) {
-		fmt.Fprintf(os.Stderr, "%s=%s must be an absolute path: each package runs in its own directory\n", BinaryEnv, binary())
+	if _, err := os.Stat(Binary()); err != nil || !filepath.IsAbs(Binary()) {
+		fmt.Fprintf(os.Stderr, "no server at %s: run `.ci/run programs`, or set CASTD_BIN to an absolute path\n", Binary())
 		os.Exit(1)
 	}
 	code := m.Run()
@@ -226,11 +212,6 @@ func Main(m *testing.M) {
 	security().remove()
 	os.Exit(code)
 }
-
-func binary() string { return os.Getenv(BinaryEnv) }
-
-// ToolPath returns the path of castctl or castutl, which are beside the server under test.
-func ToolPath(name string) string { return filepath.Join(filepath.Dir(binary()), name) }
 
 // prepare creates a server without starting it.
 func prepare(path, name string, flags []string) (*Server, error) {

@@ -6,7 +6,7 @@ import "testing"
 // a read passes through it. $ADDR in a flag is its address.
 func StartServerProxy(t testing.TB, command string, flags ...string) *Server {
 	t.Helper()
-	return startServerProxy(t, binary(), command, flags)
+	return startServerProxy(t, Binary(), command, flags)
 }
 
 // StartOwnProxy starts a gRPC proxy in front of this server, with the server's own program.

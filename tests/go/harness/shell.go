@@ -44,8 +44,8 @@ func (r Result) Err() error {
 // NewShell creates a shell with these variables, each NAME=value.
 func NewShell(t testing.TB, env ...string) *Shell {
 	bin := t.TempDir()
-	for name, path := range map[string]string{"etcd": binary(), "etcdctl": ToolPath("castctl"), "etcdutl": ToolPath("castutl"),
-		"castd": binary(), "castctl": ToolPath("castctl"), "castutl": ToolPath("castutl")} {
+	for name, path := range map[string]string{"etcd": Binary(), "etcdctl": ToolPath("castctl"), "etcdutl": ToolPath("castutl"),
+		"castd": Binary(), "castctl": ToolPath("castctl"), "castutl": ToolPath("castutl")} {
 		Fatal(t, os.Symlink(path, filepath.Join(bin, name)))
 	}
 	return &Shell{Dir: t.TempDir(), Env: append(env, "PATH="+bin+":"+os.Getenv("PATH"))}

@@ -69,7 +69,7 @@ func (s *Server) WaitForOwnVersion(t testing.TB, timeout time.Duration) {
 func (s *Server) SwapToCastd(t testing.TB) {
 	t.Helper()
 	s.Stop(t)
-	s.UseBinary(binary())
+	s.UseBinary(Binary())
 	s.Restart(t)
 }
 

@@ -55,19 +55,19 @@ func versionLess(have, want string) bool {
 // started.
 func RequireBinaryVersion(t testing.TB, minimum string) {
 	t.Helper()
-	(&Server{binary: binary(), version: binaryVersion(t)}).RequireVersion(t, minimum)
+	(&Server{binary: Binary(), version: binaryVersion(t)}).RequireVersion(t, minimum)
 }
 
 // binaryVersion returns the etcd version that the binary under test prints.
 func binaryVersion(t testing.TB) string {
 	t.Helper()
-	out, err := exec.Command(binary(), "--version").Output()
+	out, err := exec.Command(Binary(), "--version").Output()
 	Fatal(t, err)
 	for line := range strings.Lines(string(out)) {
 		if version, found := strings.CutPrefix(line, "etcd Version: "); found {
 			return strings.TrimSpace(version)
 		}
 	}
-	t.Fatalf("%s --version prints no etcd version: %s", binary(), out)
+	t.Fatalf("%s --version prints no etcd version: %s", Binary(), out)
 	return ""
 }

@@ -53,7 +53,7 @@ const controllers = `kube-controller-manager --kubeconfig "$KUBECONFIG" --secure
 func startPlane(t testing.TB, store *harness.Cluster) *plane {
 	programs, dir, address := os.Getenv("CASTD_KUBERNETES"), t.TempDir(), harness.FreeAddr()
 	if programs == "" {
-		t.Fatal("CASTD_KUBERNETES is not set: see .ci/run")
+		programs = harness.Reference(t, "kubernetes/bin")
 	}
 	authority, err := harness.NewAuthority(dir)
 	harness.Fatal(t, err)

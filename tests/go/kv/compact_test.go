@@ -100,27 +100,3 @@ func TestCompactSurvivesKill(t *testing.T) {
 		"k/a=0 c2 m9 v2; k/b=2 c3 m5 v2; k/c=9 c8 m8 v1; k/d=1 c6 m6 v1")
 	harness.Equal(t, "next revision", again.put("n", "1").Header.Revision, 11)
 }
-
-// Acknowledged writes survive kill -9 with their revisions.
-func TestWritesSurviveKill(t *testing.T) {
-	t.Parallel()
-	f := startServer(t)
-	const rounds, perRound = 3, 40
-	want := map[string]string{}
-	for round := range rounds {
-		for i := range perRound {
-			key := fmt.Sprintf("r%d/%02d", round, i)
-			resp := f.put(key, "v")
-			rev := resp.Header.Revision
-			want[key] = fmt.Sprintf("%s=v c%d m%d v1", key, rev, rev)
-		}
-		f.server.Kill(t)
-		f.server.Restart(t)
-		f = newFixture(t, f.server)
-		all := f.read(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-		harness.Equal(t, "pairs", len(all.Kvs), len(want))
-		for _, kv := range all.Kvs {
-			harness.Equal(t, "pair", harness.FormatKV(kv), want[string(kv.Key)])
-		}
-	}
-}

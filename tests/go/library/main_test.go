@@ -23,7 +23,7 @@ func TestMain(m *testing.M) { harness.MainInOwnNetwork(m) }
 // eachServer runs a test in parallel with castd and with these versions of etcd.
 func eachServer(t *testing.T, versions []string, test func(t *testing.T, binary string)) {
 	t.Parallel()
-	binaries := map[string]string{"castd": os.Getenv(harness.BinaryEnv)}
+	binaries := map[string]string{"castd": harness.Binary()}
 	for _, version := range versions {
 		binaries["etcd-"+version] = harness.Etcd(t, version)
 	}

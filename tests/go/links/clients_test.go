@@ -25,7 +25,7 @@ func TestClientDoesNotWaitForSilentEndpoints(t *testing.T) {
 func startProxy(t *testing.T, endpoints ...string) *clientv3.Client {
 	address := harness.FreeAddr()
 	harness.NewShell(t).Start(t, fmt.Sprintf("%s grpc-proxy start --dial-keepalive-time 1h --listen-addr %s --endpoints %s",
-		os.Getenv(harness.BinaryEnv), address, strings.Join(endpoints, ",")))
+		harness.Binary(), address, strings.Join(endpoints, ",")))
 	harness.Fatal(t, harness.WaitReady(address))
 	return harness.ClientThrough(t, &harness.Proxy{Addr: address})
 }

@@ -38,7 +38,7 @@ func waitForKeys(t *testing.T, c *clientv3.Client, prefix string, want int64) {
 func TestWaitersAtACutOffMemberBlockNobody(t *testing.T) {
 	t.Parallel()
 	const lock, campaign = "/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"
-	n := harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 3, 1)
+	n := harness.StartNetwork(t, harness.Binary(), 3, 1)
 	c, ctx := n.Members[1].SingleClient(t), harness.Context(t, 3*time.Minute)
 	grant := func() clientv3.LeaseID {
 		lease, err := c.Grant(ctx, 600)
@@ -79,7 +79,7 @@ func TestWaitersAtACutOffMemberBlockNobody(t *testing.T) {
 
 func TestProxyLeavesACutOffMemberAfterAnOutageOfTheOthers(t *testing.T) {
 	t.Parallel()
-	n := harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 3, 1)
+	n := harness.StartNetwork(t, harness.Binary(), 3, 1)
 	var proxies []*clientv3.Client
 	for range 2 {
 		proxies = append(proxies, harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+harness.URLs(n.Members...)).Client(t))

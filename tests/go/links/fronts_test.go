@@ -78,7 +78,7 @@ func TestGeneratedFrontsCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 		seed := random.Int()
 		for i, name := range []string{"nginx", "slow tunnels", "mixed"} {
 			drawn := harness.Fronts{Host: hosts[(seed+i)%3], IsTLS: (seed/3+i)%2 == 0, Each: layouts[name]}
-			for program, path := range map[string]string{"etcd": harness.Etcd(t, "3.7"), "castd": os.Getenv(harness.BinaryEnv)} {
+			for program, path := range map[string]string{"etcd": harness.Etcd(t, "3.7"), "castd": harness.Binary()} {
 				t.Run(name+"/"+program, func(t *testing.T) {
 					t.Parallel()
 					fronts := drawn
@@ -108,7 +108,7 @@ func TestGeneratedFrontsCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 func TestConnectionsSurviveAShortOutage(t *testing.T) {
 	t.Parallel()
 	fronts := harness.Fronts{Host: "127.0.0.1", Each: []harness.Front{harness.Relay, harness.Relay, harness.Relay}}
-	c := harness.StartBehind(t, os.Getenv(harness.BinaryEnv), 3, &fronts)
+	c := harness.StartBehind(t, harness.Binary(), 3, &fronts)
 	follower := c.Followers(t)[0]
 	c.WaitHealthy(t)
 	disconnects := fmt.Sprintf(`etcd_network_disconnected_peers_total{Local="%x",Remote="%x"}`, follower.ID(t), c.Leader(t).ID(t))
@@ -123,7 +123,7 @@ func TestConnectionsSurviveAShortOutage(t *testing.T) {
 
 func TestRemainingMemberGoesOnWhenTheLeaderOfTwoIsRemovedBehindWrites(t *testing.T) {
 	t.Parallel()
-	n := harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 2, 1, "--strict-reconfig-check=false")
+	n := harness.StartNetwork(t, harness.Binary(), 2, 1, "--strict-reconfig-check=false")
 	leader, follower := n.Members[0], n.Members[1]
 	n.MakeLeader(t, leader)
 	n.SetPath(t, 0, 1, harness.Path{BitsPerSecond: 8_000_000})

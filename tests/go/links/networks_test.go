@@ -110,7 +110,7 @@ func exercise(t *testing.T, n *harness.Network, isJudge bool) int {
 // start returns a cluster that runs castd on the chosen members, and etcd on the others.
 func start(t *testing.T, seed int64, isCastd [3]bool, flags ...string) *harness.Network {
 	if isCastd == [3]bool{true, true, true} {
-		return harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 3, seed, flags...)
+		return harness.StartNetwork(t, harness.Binary(), 3, seed, flags...)
 	}
 	n := harness.StartNetwork(t, harness.Etcd(t, "3.7"), 3, seed, flags...)
 	n.WaitForVersion(t, "3.7")

@@ -125,7 +125,7 @@ func TestProxiesEndTheirConnectionsToAVanishedMember(t *testing.T) {
 	for command, flags := range map[string][]string{"gateway": nil, "grpc-proxy": {"--dial-keepalive-time=1h", "--dial-keepalive-timeout=5s"}} {
 		t.Run(command, func(t *testing.T) {
 			t.Parallel()
-			n := harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 1, 1)
+			n := harness.StartNetwork(t, harness.Binary(), 1, 1)
 			member := n.Members[0].Addr
 			proxy := harness.StartServerProxy(t, command, append(flags, "--endpoints="+member)...)
 			conn := proxy.Conn(t)

@@ -12,7 +12,7 @@ import (
 
 // startWithFarReplica turns the far member into a replica. The first member leads.
 func startWithFarReplica(t *testing.T, flags ...string) (n *harness.Network, leader, replica *harness.Server) {
-	n = harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 3, 1, flags...)
+	n = harness.StartNetwork(t, harness.Binary(), 3, 1, flags...)
 	leader, replica = n.Members[0], n.Members[far]
 	n.MakeLeader(t, leader)
 	client, id := leader.SingleClient(t), replica.ID(t)

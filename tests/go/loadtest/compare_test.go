@@ -14,7 +14,7 @@ import (
 func compare(t *testing.T, options string) map[string]map[string]float64 {
 	results := filepath.Join(t.TempDir(), "results.json")
 	start(t, nil, "compare --rounds 1 --warmup 0 --seconds 1 "+options+" --json-file", results,
-		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv)).exit(0)
+		"--castd", harness.Binary(), "--etcd", harness.Etcd(t, "3.7")).exit(0)
 	text, err := os.ReadFile(results)
 	harness.Fatal(t, err)
 	var comparison struct {
@@ -86,7 +86,7 @@ func TestComparisonMeasuresLargeValuesBusyCoresAndCommands(t *testing.T) {
 
 func TestComparisonThatCannotEndIsRefusedAtOnce(t *testing.T) {
 	t.Parallel()
-	shell := harness.NewShell(t, "CASTD="+os.Getenv("CASTD_BIN"), "LOADTEST="+harness.ToolPath("loadtest"))
+	shell := harness.NewShell(t, "CASTD="+harness.Binary(), "LOADTEST="+harness.ToolPath("loadtest"))
 	for script, cause := range map[string]string{
 		`ulimit -n 300; $LOADTEST compare --castd $CASTD --work put-1,watch-crowd-200`:  "needs 456 file descriptors",
 		`ln -s $CASTD alone; $LOADTEST compare --castd ./alone --work put-1,restore-10`: "cannot run ./castutl",

@@ -70,13 +70,13 @@ func TestPageOfComparisonHasBothServers(t *testing.T) {
 	page, results := filepath.Join(t.TempDir(), "report.html"), filepath.Join(t.TempDir(), "results.json")
 	command := "compare --rounds 1 --warmup 0 --seconds 1 --work put-2 --no-empty --connections 1 --html"
 	start(t, nil, command, page, "--json-file", results,
-		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv)).exit(0)
+		"--castd", harness.Binary(), "--etcd", harness.Etcd(t, "3.7")).exit(0)
 	contains(t, open(t, page), "</i>castd</li>", "</i>etcd 3.")
 	text, err := os.ReadFile(results)
 	harness.Fatal(t, err)
 	contains(t, string(text), `"medians":`, `"ratios":`, `"rounds":`, `"server CPU":`)
 
-	refused := start(t, nil, command, page, "--castd", os.Getenv("CASTD_BIN"), "--castd-arg", "--no-such-flag")
+	refused := start(t, nil, command, page, "--castd", harness.Binary(), "--castd-arg", "--no-such-flag")
 	contains(t, refused.exit(2), "exited at start")
 }
 
@@ -84,7 +84,7 @@ func TestComparisonRunsAProfileFromAFile(t *testing.T) {
 	t.Parallel()
 	work := profile(t, `name = "a|b", kind = "put", rate = 10`) + "-at-50"
 	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --auth --max-errors 2 --work", "put-1:rate=5,"+work,
-		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv))
+		"--castd", harness.Binary(), "--etcd", harness.Etcd(t, "3.7"))
 	contains(t, run.exit(0), work+`: a\|b`, "etcd 3.", "--work put-1:rate=5,profile.toml-at-50")
 }
 
@@ -92,7 +92,7 @@ func TestComparisonHasNoFiguresOfAStoppedRun(t *testing.T) {
 	t.Parallel()
 	work := profile(t, `name = "a", kind = "put", keys = 200, value_size = "500KB"`)
 	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --no-empty --castd-arg=--quota-backend-bytes=20000000 --work", work,
-		"--castd", os.Getenv("CASTD_BIN"))
+		"--castd", harness.Binary())
 	output := run.exit(1)
 	contains(t, output, "1 failures in "+work)
 	harness.Equal(t, "has figures", strings.Contains(output, "peak RSS"), false)
@@ -103,7 +103,7 @@ func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 	page, dir := filepath.Join(t.TempDir(), "report.html"), t.TempDir()
 	command := "chaos --network plain --members 1 --faults pause-short --seed 1 --duration 8s --rate 50 " +
 		"--clients 2 --election-timeout 500 --heartbeat-interval 50 --keep --json --html"
-	run := start(t, nil, command, page, "--dir", dir, "--server", os.Getenv("CASTD_BIN"))
+	run := start(t, nil, command, page, "--dir", dir, "--server", harness.Binary())
 	contains(t, run.exit(0), `"kept":"`+dir, "all guarantees held")
 	contains(t, open(t, page), "pause-short\n</text>")
 }

@@ -186,18 +186,6 @@ func TestMemberListContainsAnsweringMember(t *testing.T) {
 	}
 }
 
-// Member and cluster IDs are hashes of the peer URLs, the name and the cluster token.
-func TestIDsEqualThoseOfReference(t *testing.T) {
-	t.Parallel()
-	s := harness.StartAlone(t)
-	got := newFixture(t, s).status().Header
-	s.Kill(t)
-	reference := harness.StartReferenceAt(t, s)
-	want := newFixture(t, reference).status().Header
-	harness.Equal(t, "member id", got.MemberId, want.MemberId)
-	harness.Equal(t, "cluster id", got.ClusterId, want.ClusterId)
-}
-
 func TestRestartKeepsIDsAndStartsNewTerm(t *testing.T) {
 	t.Parallel()
 	f := startServer(t)

@@ -136,7 +136,7 @@ func TestCertificateScriptReplacesTheEmptyFilesOfAFullDisk(t *testing.T) {
 
 func TestRevocationCoversRenewedCertificatesInCastdAndEtcd(t *testing.T) {
 	t.Parallel()
-	for _, program := range []string{castd(), harness.Etcd(t, "3.7")} {
+	for _, program := range []string{harness.Binary(), harness.Etcd(t, "3.7")} {
 		shell, address, peer := certificateShell(t), harness.FreeAddr(), harness.FreeAddr()
 		shell.Run(t, `"$SCRIPT" certs `+strings.Split(address, ":")[0]+` --user shop --user mail --client web && cp -a certs first &&
 			rm certs/shop.pem && "$SCRIPT" certs --user shop && cp -a certs second`)

@@ -40,8 +40,6 @@ castctl put /app/leased v --lease "$(castctl lease grant 3600 | cut -d' ' -f2)";
 	return s
 }
 
-func castd() string { return os.Getenv(harness.BinaryEnv) }
-
 // guide returns the steps for the machine of a member.
 func (s *site) guide(page, heading string, on *harness.Server, replacements ...string) []harness.Step {
 	s.t.Helper()
@@ -65,7 +63,7 @@ func (s *site) restore(arguments string) {
 	s.t.Helper()
 	for _, member := range s.Members {
 		member.LoseDisk(s.t)
-		member.UseBinary(castd())
+		member.UseBinary(harness.Binary())
 	}
 	chosen := s.shell.Run(s.t, s.guide(operations, "Restore a lost cluster", s.Members[0])[0].Commands).Stdout
 	var steps []harness.Step
@@ -105,7 +103,7 @@ func TestMemberMovesFromEtcdAndBack(t *testing.T) {
 }
 
 func TestDowngradedClusterMovesToEtcd36MemberByMember(t *testing.T) {
-	s := start(t, castd())
+	s := start(t, harness.Binary())
 	want := s.keysAt(s.Members[0])
 	s.shell.WaitFor(t, "castctl downgrade enable 3.6")
 	s.WaitForVersion(t, "3.6")
@@ -121,7 +119,7 @@ func TestDowngradedClusterMovesToEtcd36MemberByMember(t *testing.T) {
 }
 
 func TestReplicaJoinsAndServes(t *testing.T) {
-	s := start(t, castd())
+	s := start(t, harness.Binary())
 	for _, member := range s.Members {
 		member.Stop(t)
 		member.RestartWith(t, "--max-learners=2")
@@ -134,7 +132,7 @@ func TestReplicaJoinsAndServes(t *testing.T) {
 }
 
 func TestFullStoreAcceptsPutsAgain(t *testing.T) {
-	s := start(t, castd(), "--quota-backend-bytes=2000000")
+	s := start(t, harness.Binary(), "--quota-backend-bytes=2000000")
 	want := s.keysAt(s.Members[0])
 	s.shell.Run(t, "while head -c 100000 /dev/zero | castctl put /backups/db; do :; done")
 	s.shell.WaitFor(t, "castctl alarm list | grep NOSPACE")
@@ -145,7 +143,7 @@ func TestFullStoreAcceptsPutsAgain(t *testing.T) {
 }
 
 func TestLostClusterReturnsFromItsBackup(t *testing.T) {
-	s := start(t, castd())
+	s := start(t, harness.Binary())
 	want := s.keysAt(s.Members[0])
 	s.shell.Follow(t, s.guide(operations, "Back up", s.Members[0])...)
 	s.shell.Run(t, "castctl del /app/ --prefix")

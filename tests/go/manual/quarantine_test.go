@@ -20,7 +20,7 @@ func (s *site) quarantineM3(damaged ...*harness.Server) *harness.Server {
 		member.Restart(s.t)
 	}
 	m3.Stop(s.t)
-	m3.UseBinary(castd())
+	m3.UseBinary(harness.Binary())
 	m3.Launch(s.t)
 	m3.WaitForLog(s.t, "quarantined:")
 	return m3
@@ -132,7 +132,7 @@ func TestWrongMajorityIsRepairedAndTheMemberReplaced(t *testing.T) {
 	stop := s.join(m3)
 	s.shell.WaitFor(t, "grep quarantined: server.log")
 	m1.Stop(t)
-	m1.UseBinary(castd())
+	m1.UseBinary(harness.Binary())
 	m1.Restart(t)
 	s.shell.WaitFor(t, fmt.Sprintf("castctl move-leader %x", m1.ID(t)))
 	stop()

@@ -14,7 +14,7 @@ func withClusterScript(t *testing.T, commands string) harness.Result {
 	t.Helper()
 	script, err := filepath.Abs("../../../scripts/cluster")
 	harness.Fatal(t, err)
-	shell := harness.NewShell(t, "CASTD_BIN="+castd(), "CASTD_CLUSTER_DIR="+t.TempDir(), "SCRIPT="+script)
+	shell := harness.NewShell(t, "CASTD_BIN="+harness.Binary(), "CASTD_CLUSTER_DIR="+t.TempDir(), "SCRIPT="+script)
 	return shell.Try(t, fmt.Sprintf(`unshare --map-root-user --net --pid --fork --mount-proc bash -c 'ip link set lo up
 		%s'`, commands))
 }

@@ -10,12 +10,12 @@ import (
 
 // CASTD_OTHER_BIN runs a build for another processor.
 func TestArchitecturesShareAClusterAndItsFiles(t *testing.T) {
-	other := tool(t, "CASTD_OTHER_BIN")
+	other := harness.Reference(t, "../arm/castd")
 	cluster := harness.StartClusterOf(t, other, 3, "--snapshot-count=10", "--snapshot-catchup-entries=10")
 	upgrade(t, cluster)
 
 	s, peer := cluster.Members[0], cluster.Members[1]
-	for _, program := range []string{other, castd()} {
+	for _, program := range []string{other, harness.Binary()} {
 		// It reads a checkpoint and a log of the other build, and then needs a snapshot.
 		_, err := client(t, s).Defragment(harness.Context(t, testTimeout), s.Addr)
 		harness.Fatal(t, err)

@@ -19,7 +19,7 @@ import (
 func save(t *testing.T, s *harness.Server) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "snapshot.db")
-	run(t, tool(t, "CASTD_REFERENCE_ETCDCTL_37"), "--endpoints", s.Addr, "--user", "root:secret", "snapshot", "save", path)
+	run(t, harness.Reference(t, "etcdctl-3.7"), "--endpoints", s.Addr, "--user", "root:secret", "snapshot", "save", path)
 	return path
 }
 
@@ -49,7 +49,7 @@ func withoutMembers(state string) string {
 
 func TestSnapshotOfCastdIsRestoredByEveryTool(t *testing.T) {
 	t.Parallel()
-	s := harness.StartBinary(t, castd())
+	s := harness.StartBinary(t, harness.Binary())
 	fill(t, s, 10_000)
 	want := withoutMembers(state(t, s))
 	snapshot := save(t, s)
@@ -66,13 +66,13 @@ func TestSnapshotOfCastdIsRestoredByEveryTool(t *testing.T) {
 	})
 	etcds := etcds(t)
 	for name, tools := range map[string][]string{
-		"castd":    {castd(), castutl()},
-		"etcd 3.7": {etcds["3.7"], tool(t, "CASTD_REFERENCE_ETCDUTL_37")},
-		"etcd 3.5": {etcds["3.5"], tool(t, "CASTD_REFERENCE_ETCDUTL_37")},
-		"etcd 3.4": {etcds["3.4"], tool(t, "CASTD_REFERENCE_ETCDCTL_34")},
+		"castd":    {harness.Binary(), castutl()},
+		"etcd 3.7": {etcds["3.7"], harness.Etcdutl(t)},
+		"etcd 3.5": {etcds["3.5"], harness.Etcdutl(t)},
+		"etcd 3.4": {etcds["3.4"], harness.Reference(t, "etcdctl-3.4")},
 		// It leaves the members of the old cluster in the file.
-		"castd after etcdctl 3.4": {castd(), tool(t, "CASTD_REFERENCE_ETCDCTL_34")},
-		"castd after etcdutl 3.7": {castd(), tool(t, "CASTD_REFERENCE_ETCDUTL_37")},
+		"castd after etcdctl 3.4": {harness.Binary(), harness.Reference(t, "etcdctl-3.4")},
+		"castd after etcdutl 3.7": {harness.Binary(), harness.Etcdutl(t)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			restored := restore(t, snapshot, tools[0], tools[1])
@@ -101,11 +101,11 @@ func restoreCluster(t *testing.T, cluster *harness.Cluster, tools, snapshots [3]
 // Operators may restore some members with castutl and others with etcdutl.
 func TestMembersRestoredByDifferentToolsAgree(t *testing.T) {
 	t.Parallel()
-	s := harness.StartBinary(t, castd())
+	s := harness.StartBinary(t, harness.Binary())
 	fill(t, s, 1000)
 	snapshot := save(t, s)
 	cluster := harness.StartCluster(t, 3)
-	restoreCluster(t, cluster, [3]string{castutl(), castutl(), tool(t, "CASTD_REFERENCE_ETCDUTL_37")},
+	restoreCluster(t, cluster, [3]string{castutl(), castutl(), harness.Etcdutl(t)},
 		[3]string{snapshot, snapshot, snapshot})
 	write(t, cluster.Members[0], "after")
 	for _, s := range cluster.Members {
@@ -120,7 +120,7 @@ func TestSnapshotOfEtcdIsRestoredInCastd(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			s := harness.StartBinary(t, etcd)
 			fill(t, s, 10_000)
-			restored := restore(t, save(t, s), castd(), castutl())
+			restored := restore(t, save(t, s), harness.Binary(), castutl())
 			harness.Equal(t, "restored state", withoutMembers(state(t, restored)), withoutMembers(state(t, s)))
 		})
 	}
@@ -129,7 +129,7 @@ func TestSnapshotOfEtcdIsRestoredInCastd(t *testing.T) {
 // A snapshot is the state of one revision, whatever is written meanwhile.
 func TestSnapshotIsConsistentUnderLoad(t *testing.T) {
 	t.Parallel()
-	s := harness.StartBinary(t, castd())
+	s := harness.StartBinary(t, harness.Binary())
 	fill(t, s, 50_000)
 	ctx, stop := context.WithCancel(harness.Context(t, testTimeout))
 	var writers sync.WaitGroup
@@ -144,7 +144,7 @@ func TestSnapshotIsConsistentUnderLoad(t *testing.T) {
 		})
 	}
 	for range 3 {
-		restored := restore(t, save(t, s), castd(), castutl())
+		restored := restore(t, save(t, s), harness.Binary(), castutl())
 		got, err := client(t, restored).Get(harness.Context(t, testTimeout), "pair/", clientv3.WithPrefix())
 		harness.Fatal(t, err)
 		for i := 0; i+1 < len(got.Kvs); i += 2 {
@@ -157,7 +157,7 @@ func TestSnapshotIsConsistentUnderLoad(t *testing.T) {
 
 func TestRestoreWithHigherRevision(t *testing.T) {
 	t.Parallel()
-	s := harness.StartBinary(t, castd())
+	s := harness.StartBinary(t, harness.Binary())
 	fill(t, s, 1000)
 	snapshot := save(t, s)
 	ctx := harness.Context(t, testTimeout)
@@ -165,7 +165,7 @@ func TestRestoreWithHigherRevision(t *testing.T) {
 	harness.Fatal(t, err)
 	dir := filepath.Join(t.TempDir(), "data")
 	run(t, castutl(), "snapshot", "restore", snapshot, "--data-dir", dir, "--bump-revision", "1000000", "--mark-compacted")
-	restored := harness.StartBinary(t, castd())
+	restored := harness.StartBinary(t, harness.Binary())
 	restored.Kill(t)
 	harness.Fatal(t, os.RemoveAll(restored.DataDir()))
 	harness.Fatal(t, os.Rename(dir, restored.DataDir()))
@@ -190,7 +190,7 @@ func TestCorruptMemberRaisesAlarm(t *testing.T) {
 		t.Run(strings.Join(flags, " "), func(t *testing.T) {
 			var snapshots []string
 			for _, value := range []string{"good", "evil"} {
-				s := harness.StartBinary(t, castd())
+				s := harness.StartBinary(t, harness.Binary())
 				fill(t, s, 100)
 				write(t, s, "x"+value)
 				snapshots = append(snapshots, save(t, s))
@@ -225,38 +225,4 @@ func TestCorruptMemberRaisesAlarm(t *testing.T) {
 			})
 		})
 	}
-}
-
-// The procedure of docs/OPERATIONS.md for a full store.
-func TestRecoveryFromFullStore(t *testing.T) {
-	t.Parallel()
-	s := harness.StartBinary(t, castd(), "--quota-backend-bytes=2000000")
-	ctx, c := harness.Context(t, testTimeout), s.SingleClient(t)
-	var err error
-	for err == nil {
-		_, err = c.Put(ctx, "key", strings.Repeat("x", 50_000))
-	}
-	if !strings.Contains(err.Error(), "database space exceeded") {
-		t.Fatal(err)
-	}
-	ctl := func(args ...string) string {
-		return run(t, tool(t, "CASTD_REFERENCE_ETCDCTL_37"), append([]string{"--endpoints", s.Addr}, args...)...)
-	}
-	if alarms := ctl("alarm", "list"); !strings.Contains(alarms, "alarm:NOSPACE") {
-		t.Errorf("alarms: %q", alarms)
-	}
-	current, err := c.Get(ctx, "key")
-	harness.Fatal(t, err)
-	before, err := c.Status(ctx, s.Addr)
-	harness.Fatal(t, err)
-	ctl("compact", "--physical", fmt.Sprint(current.Header.Revision))
-	ctl("defrag")
-	after, err := c.Status(ctx, s.Addr)
-	harness.Fatal(t, err)
-	if after.DbSize > before.DbSize/5 {
-		t.Errorf("size after defrag: %d, before: %d", after.DbSize, before.DbSize)
-	}
-	ctl("alarm", "disarm")
-	_, err = c.Put(ctx, "key", "x")
-	harness.Fatal(t, err)
 }

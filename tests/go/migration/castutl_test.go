@@ -27,7 +27,7 @@ func TestCastutlEqualsEtcdutl(t *testing.T) {
 	flipped := append([]byte{}, content...)
 	flipped[len(flipped)/2] ^= 1
 	files["flipped.db"] = flipped
-	etcdutl := tool(t, "CASTD_REFERENCE_ETCDUTL_37")
+	etcdutl := harness.Etcdutl(t)
 	for _, args := range []string{
 		"snapshot status good.db", "snapshot status good.db -w table", "snapshot status good.db -w json",
 		"snapshot status good.db -w fields", "snapshot status good.db -w protobuf", "snapshot status good.db -w other",
@@ -87,7 +87,7 @@ func normalise(out, errors string, code int, exists bool) string {
 // A bit flip anywhere in a file is an error of the restore, which then leaves no data directory.
 func TestDamagedSnapshotIsNotRestored(t *testing.T) {
 	t.Parallel()
-	s := harness.StartBinary(t, castd())
+	s := harness.StartBinary(t, harness.Binary())
 	fill(t, s, 1000)
 	content, err := os.ReadFile(save(t, s))
 	harness.Fatal(t, err)

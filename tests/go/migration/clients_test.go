@@ -65,7 +65,7 @@ func TestCheckNamesEachCallThatNeedsALoginAfterTheMove(t *testing.T) {
 			for call, path := range paths {
 				needed[call] = needsLogin(path)
 			}
-			report := run(t, castd(), append([]string{"check"}, s.Flags()...)...)
+			report := run(t, harness.Binary(), append([]string{"check"}, s.Flags()...)...)
 			harness.Equal(t, "Patroni is named", strings.Contains(report, "Patroni"), isOld)
 			s.SwapToCastd(t)
 			harness.Equal(t, "MemberList is newly refused", needsLogin(paths["MemberList"]) && !needed["MemberList"], isOld)

@@ -29,7 +29,7 @@ func newSite(t *testing.T, program string) site {
 	s := site{server, filepath.Dir(server.DataDir())}
 	_, err := s.SingleClient(t).Put(harness.Context(t, testTimeout), "key", "value")
 	harness.Fatal(t, err)
-	s.shell(t, fmt.Sprintf("cp %q %q .; cp %q etcd; cp %q backup", castd(), castutl(), harness.Etcd(t, "3.7"), s.Backup(t)))
+	s.shell(t, fmt.Sprintf("cp %q %q .; cp %q etcd; cp %q backup", harness.Binary(), castutl(), harness.Etcd(t, "3.7"), s.Backup(t)))
 	s.Stop(t)
 	s.shell(t, "chown -R 65534:65534 .")
 	s.wantKey(t, program)

@@ -192,8 +192,8 @@ func (p past) migrate(saved string, isDamaged bool, etcd, want string) {
 	what := layout.name + ", " + reset()
 	run(t, "sh", "-ec", variables+layout.arrange)
 	before, logged := files(t, first.DataDir(), other), len(first.Log(t))
-	p.UseBinary(castd())
-	first.UseBinary(layout.program(t, variables, castd()))
+	p.UseBinary(harness.Binary())
+	first.UseBinary(layout.program(t, variables, harness.Binary()))
 	for _, s := range slices.Backward(p.Members) {
 		s.Launch(t)
 	}

@@ -46,7 +46,7 @@ func TestExportInPlaceWorksInEachLayout(t *testing.T) {
 			run(t, "sh", "-ec", variables+layout.arrange)
 			inLayout := func(program string) string { return layout.program(t, variables, program) }
 			for range 2 {
-				restart(t, s, inLayout(castd()), &keys)
+				restart(t, s, inLayout(harness.Binary()), &keys)
 				wantText(t, run(t, inLayout(castutl()), "export", "--in-place", "--data-dir", s.DataDir()), "--quota-backend-bytes=")
 				restart(t, s, inLayout(etcd), &keys)
 			}
@@ -75,7 +75,7 @@ func TestDocumentedWayBackWorksAsTheUserOfTheMember(t *testing.T) {
 	s, keys := harness.StartBinary(t, harness.Etcd(t, "3.7"), harness.FastFlags...), int64(0)
 	s.Stop(t)
 	dir := filepath.Dir(s.DataDir())
-	run(t, "install", "-t", dir, castd(), castutl(), harness.Etcd(t, "3.7"))
+	run(t, "install", "-t", dir, harness.Binary(), castutl(), harness.Etcd(t, "3.7"))
 	run(t, "sh", "-ec", `chmod 755 "$0"; chown -R 65534:65534 "$1"`, dir, s.DataDir())
 	asUser := func(program string) string {
 		return script(t, dir, fmt.Sprintf(`PATH=%s:$PATH exec setpriv --reuid 65534 --regid 65534 --clear-groups %s "$@"`, dir, program))
@@ -98,7 +98,7 @@ func TestExportInPlaceSurvivesAKillAtEachStep(t *testing.T) {
 	export := []string{"export", "--in-place", "--data-dir", s.DataDir()}
 	for step := 1; ; step++ {
 		run(t, "sh", "-c", `rm -rf "$0"/member/*.castd*`, s.DataDir())
-		restart(t, s, castd(), &keys)
+		restart(t, s, harness.Binary(), &keys)
 		kill := []string{"-o", os.DevNull, fmt.Sprint("--inject=fsync:signal=KILL:when=", step), castutl()}
 		if _, _, code := try(t, "strace", append(kill, export...)...); code == 0 {
 			harness.Equal(t, "the export has many steps", step > 15, true)
@@ -129,7 +129,7 @@ func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
 		harness.Equal(t, "exit code", code, 1)
 		wantText(t, text, "No space left")
 		harness.Equal(t, "files", run(t, "find", s.DataDir(), filepath.Dir(output), "-name", "*.export*", "-o", "-name", "out*"), "")
-		restart(t, s, castd(), &keys)
+		restart(t, s, harness.Binary(), &keys)
 	}
 }
 
@@ -137,7 +137,7 @@ func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
 func TestForcedNewClusterOfEtcdHasTheLastWriteOfCastd(t *testing.T) {
 	t.Parallel()
 	for members, stop := range map[int]func(*harness.Server, testing.TB){1: (*harness.Server).Kill, 2: (*harness.Server).Stop} {
-		cluster := harness.StartClusterOf(t, castd(), members)
+		cluster := harness.StartClusterOf(t, harness.Binary(), members)
 		s, keys := cluster.Leader(t), int64(1)
 		_, err := s.SingleClient(t).Put(harness.Context(t, testTimeout), "last", "")
 		harness.Fatal(t, err)
@@ -166,27 +166,22 @@ func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
 // etcd creates the directories of users and roles by paths with a slash at the end.
 func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
 	t.Parallel()
-	for name, variable := range map[string]string{"castd": harness.BinaryEnv, "OldRelease": "CASTD_EA0ACC4_BIN"} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			etcd := harness.Etcd(t, "3.5")
-			s := harness.StartBinary(t, etcd, append([]string{"--enable-v2"}, harness.FastFlags...)...)
-			_, err := s.Request("PUT", "/v2/auth/roles/reader", `{"role":"reader"}`)
-			harness.Fatal(t, err)
-			s.Stop(t)
-			s.UseBinary(tool(t, variable))
-			s.Restart(t)
-			backup := save(t, s)
-			s.Stop(t)
-			run(t, castutl(), "snapshot", "restore", backup, "--data-dir", backup+".restored")
-			run(t, castutl(), "export", "--in-place", "--data-dir", s.DataDir())
-			s.UseBinary(etcd)
-			s.Restart(t)
-			roles, err := s.Get("/v2/auth/roles")
-			harness.Fatal(t, err)
-			wantText(t, roles.Body, `"role":"reader"`)
-		})
-	}
+	etcd := harness.Etcd(t, "3.5")
+	s := harness.StartBinary(t, etcd, append([]string{"--enable-v2"}, harness.FastFlags...)...)
+	_, err := s.Request("PUT", "/v2/auth/roles/reader", `{"role":"reader"}`)
+	harness.Fatal(t, err)
+	s.Stop(t)
+	s.UseBinary(harness.Binary())
+	s.Restart(t)
+	backup := save(t, s)
+	s.Stop(t)
+	run(t, castutl(), "snapshot", "restore", backup, "--data-dir", backup+".restored")
+	run(t, castutl(), "export", "--in-place", "--data-dir", s.DataDir())
+	s.UseBinary(etcd)
+	s.Restart(t)
+	roles, err := s.Get("/v2/auth/roles")
+	harness.Fatal(t, err)
+	wantText(t, roles.Body, `"role":"reader"`)
 }
 
 func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
@@ -224,6 +219,6 @@ func TestRestoreTakesAWALDirectoryInsideTheDataDirectory(t *testing.T) {
 		flag := "--wal-dir=" + s.DataDir() + "/" + dir
 		c.Restore(t, backup, []string{castutl()}, flag)
 		s.SetFlags(append([]string{flag}, harness.FastFlags...)...)
-		restart(t, s, castd(), new(int64))
+		restart(t, s, harness.Binary(), new(int64))
 	}
 }

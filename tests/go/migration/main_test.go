@@ -23,35 +23,17 @@ const testTimeout = 5 * time.Minute
 
 func TestMain(m *testing.M) { harness.Main(m) }
 
-// etcds returns the reference etcds by version. Tests are skipped without them, except in CI.
+// etcds returns the reference etcds by version.
 func etcds(t testing.TB) map[string]string {
 	t.Helper()
-	found := map[string]string{
-		"3.4": tool(t, "CASTD_REFERENCE_ETCD_34"),
-		"3.5": tool(t, "CASTD_REFERENCE_ETCD_35"),
-		"3.6": tool(t, "CASTD_REFERENCE_ETCD_36"),
-		"3.7": tool(t, harness.ReferenceEnv),
+	found := map[string]string{}
+	for _, version := range []string{"3.4", "3.5", "3.6", "3.7"} {
+		found[version] = harness.Etcd(t, version)
 	}
 	return found
 }
 
-// tool returns the path of a program in an environment variable.
-func tool(t testing.TB, variable string) string {
-	t.Helper()
-	path := os.Getenv(variable)
-	if path == "" && os.Getenv("CI") != "" {
-		t.Fatalf("%s is not set", variable)
-	}
-	if path == "" {
-		t.Skipf("%s is not set", variable)
-	}
-	return path
-}
-
-func castd() string { return os.Getenv(harness.BinaryEnv) }
-
-// castutl is built beside castd.
-func castutl() string { return filepath.Join(filepath.Dir(castd()), "castutl") }
+func castutl() string { return harness.ToolPath("castutl") }
 
 // run runs a program and returns its standard output. The test fails if the program does.
 func run(t testing.TB, name string, args ...string) string {

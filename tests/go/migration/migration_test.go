@@ -40,7 +40,7 @@ func moveToCastd(t *testing.T, cluster *harness.Cluster) {
 	before := state(t, cluster.Members[0])
 	// As after a power cut, the database is behind the log.
 	cluster.KillAll(t)
-	cluster.UseBinary(castd())
+	cluster.UseBinary(harness.Binary())
 	cluster.StartAll(t)
 	for _, s := range cluster.Members {
 		s.CatchUp(t)
@@ -76,7 +76,7 @@ func TestKilledMigrationStartsOverOrContinues(t *testing.T) {
 	before := state(t, s)
 	s.Stop(t)
 	original := hashFile(t, filepath.Join(s.DataDir(), "member/snap/db"))
-	s.UseBinary(castd())
+	s.UseBinary(harness.Binary())
 	kills := 0
 	for pause := 10 * time.Millisecond; ; pause += harness.ShortOrFull(pause/2, 7*time.Millisecond) {
 		s.Launch(t)
@@ -128,17 +128,17 @@ func TestKeysOfTheV2API(t *testing.T) {
 		}
 	}
 	s.Kill(t)
-	s.UseBinary(castd())
+	s.UseBinary(harness.Binary())
 	s.Restart(t)
 	check(t, s, want)
 
 	v2(t, s, "PUT", "keys/dir-1/é", "value=<ä>&ttl=1000000")
 	want = v2State(t, s)
 	snapshot := save(t, s)
-	check(t, restore(t, snapshot, castd(), castutl(), "--enable-v2"), want)
+	check(t, restore(t, snapshot, harness.Binary(), castutl(), "--enable-v2"), want)
 	// etcd's tool leaves them in the file, where they are outdated.
-	restored := restore(t, snapshot, etcds(t)["3.7"], tool(t, "CASTD_REFERENCE_ETCDUTL_37"))
-	again := restore(t, save(t, restored), castd(), castutl(), "--enable-v2")
+	restored := restore(t, snapshot, etcds(t)["3.7"], harness.Etcdutl(t))
+	again := restore(t, save(t, restored), harness.Binary(), castutl(), "--enable-v2")
 	if reply := v2(t, again, "GET", "keys/ttl", ""); !strings.Contains(reply, `"errorCode":100`) {
 		t.Errorf("a key from a backup before that of etcd: %s", reply)
 	}
@@ -191,7 +191,7 @@ func TestDataOfEtcdIsRefused(t *testing.T) {
 	t.Parallel()
 	start := func(t *testing.T, s *harness.Server) string {
 		t.Helper()
-		_, errors, code := try(t, castd(), "--data-dir", s.DataDir(), "--listen-client-urls", "http://"+harness.FreeAddr(),
+		_, errors, code := try(t, harness.Binary(), "--data-dir", s.DataDir(), "--listen-client-urls", "http://"+harness.FreeAddr(),
 			"--advertise-client-urls", s.URL(), "--listen-peer-urls", "http://"+harness.FreeAddr())
 		harness.Equal(t, "exit code", code, 1)
 		return errors
@@ -222,7 +222,7 @@ func TestDataOfEtcdIsRefused(t *testing.T) {
 // etcd creates its database before it knows whether it can join its cluster.
 func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 	t.Parallel()
-	s := harness.StartBinary(t, castd())
+	s := harness.StartBinary(t, harness.Binary())
 	s.Kill(t)
 	harness.Fatal(t, os.RemoveAll(s.DataDir()))
 	_, _, code := try(t, etcds(t)["3.7"], "--data-dir", s.DataDir(), "--name", s.Name, "--listen-client-urls", s.URL(),
@@ -236,50 +236,11 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 	s.Restart(t)
 }
 
-// Members of the previous version and of this one work together while a cluster is upgraded.
-func TestRollingUpgradeKeepsServing(t *testing.T) {
-	t.Parallel()
-	for name, variable := range map[string]string{
-		"OldRelease 0e5d8ca":  "CASTD_PREVIOUS_BIN",
-		"OldRelease ea0acc4":  "CASTD_EA0ACC4_BIN",
-		"OldRelease 54584dc":  "CASTD_54584DC_BIN",
-		"OldRelease 1515f20b": "CASTD_1515F20B_BIN",
-		"OldRelease 0ce6c31f": "CASTD_0CE6C31F_BIN",
-		"last release":        "CASTD_LAST_RELEASE_BIN",
-	} {
-		t.Run(name, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
-	}
-}
-
-// ea0acc4 has imported such data without the record of the bump, and so has a hash of its own.
-func TestRollingUpgradeOfAnOldReleaseAfterABumpPassesAllChecks(t *testing.T) {
-	t.Parallel()
-	cluster := harness.StartEtcds(t, "3.7", 3, harness.CorruptionChecks("3.7")...)
-	cluster.Restore(t, cluster.Members[0].Backup(t), []string{harness.Etcdutl(t)}, harness.BumpFlags...)
-	cluster.UseBinary(tool(t, "CASTD_EA0ACC4_BIN"))
-	cluster.StartAll(t)
-	upgrade(t, cluster)
-	checks := func() (count int) {
-		for _, s := range cluster.Members {
-			count += strings.Count(s.Log(t), "finished peer corruption check")
-		}
-		return count
-	}
-	before := checks()
-	harness.Eventually(t, testTimeout, "the leader has compared the members", func() error {
-		if checks() < before+2 {
-			return harness.ErrNotYet
-		}
-		return nil
-	})
-	write(t, cluster.Members[0], "no alarm")
-}
-
 func TestRestoreWithABumpHasTheHashOfEtcdutl(t *testing.T) {
 	t.Parallel()
 	cluster := harness.StartEtcds(t, "3.7", 2, harness.CorruptionChecks("3.7")...)
 	etcd, ours := cluster.Members[0], cluster.Members[1]
-	ours.UseBinary(castd())
+	ours.UseBinary(harness.Binary())
 	// The first backup is empty, and later ones have the record of an earlier bump.
 	for _, source := range []*harness.Server{etcd, ours, etcd} {
 		cluster.Restore(t, source.Backup(t), []string{harness.Etcdutl(t), castutl()}, harness.BumpFlags...)
@@ -291,12 +252,15 @@ func TestRestoreWithABumpHasTheHashOfEtcdutl(t *testing.T) {
 	}
 }
 
-func upgrade(t *testing.T, cluster *harness.Cluster) {
+// Members of the last release and of this one work together while a cluster is upgraded.
+func TestRollingUpgradeKeepsServing(t *testing.T) {
+	t.Parallel()
+	cluster := harness.StartClusterOf(t, harness.Reference(t, "castd-2ac9ce22"), 3)
 	fill(t, cluster.Members[0], 1000)
 	for i, s := range cluster.Members {
 		s.Stop(t)
 		write(t, cluster.Members[(i+1)%3], "written/without-"+s.Name)
-		s.UseBinary(castd())
+		s.UseBinary(harness.Binary())
 		s.Restart(t)
 		everyOperation(t, cluster, s.Name)
 		for _, other := range cluster.Members {

@@ -22,7 +22,7 @@ func TestMemberStartsAfterEtcdWasStartedByMistake(t *testing.T) {
 		s.Launch(t)
 		s.WaitForExit(t)
 		run(t, castutl(), "export", "--data-dir", s.DataDir(), "--output", filepath.Join(t.TempDir(), "export"))
-		s.UseBinary(castd())
+		s.UseBinary(harness.Binary())
 		s.Restart(t)
 		harness.Equal(t, "state after etcd "+version, state(t, s), want)
 	}
@@ -34,7 +34,7 @@ func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
 	for _, version := range []string{"3.4", "3.5"} {
 		for _, keys := range []int{0, 2} {
 			var states []string
-			for _, last := range []string{harness.Etcd(t, version), castd()} {
+			for _, last := range []string{harness.Etcd(t, version), harness.Binary()} {
 				s := harness.StartBinary(t, harness.Etcd(t, version), append([]string{"--enable-v2"}, harness.FastFlags...)...)
 				harness.Eventually(t, testTimeout, "the cluster version is set", func() error {
 					if !strings.Contains(s.Log(t), "set initial cluster version") {
@@ -56,7 +56,7 @@ func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
 				index := v2(t, s, "GET", "keys/none", "")
 				// The member, the version and each start of etcd.
 				want := 6 + keys
-				if last == castd() {
+				if last == harness.Binary() {
 					want--
 				}
 				if !strings.Contains(index, fmt.Sprintf(`"index":%d}`, want)) {
@@ -66,31 +66,4 @@ func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
 			harness.Equal(t, "keys of etcd "+version, states[1], states[0])
 		}
 	}
-}
-
-// 0e5d8ca commits this transaction, and then cannot apply it.
-func TestLogThatEndsAnOldReleaseIsApplied(t *testing.T) {
-	t.Parallel()
-	s := harness.StartBinary(t, tool(t, "CASTD_PREVIOUS_BIN"))
-	op := clientv3.OpPut("deep", "value")
-	for range 50 {
-		op = clientv3.OpTxn(nil, []clientv3.Op{op}, nil)
-	}
-	ctx := harness.Context(t, testTimeout)
-	_, _ = s.Client(t).Do(ctx, op)
-	s.WaitForExit(t)
-	s.UseBinary(castd())
-	s.Restart(t)
-	found, err := s.Client(t).Get(ctx, "deep")
-	harness.Fatal(t, err)
-	harness.Equal(t, "keys", harness.FormatKeys(found.Kvs), "deep")
-}
-
-// ea0acc4 logs this update, and then cannot apply it.
-func TestLogOfAnOldReleaseWithAnUpdateOfMemberZeroIsApplied(t *testing.T) {
-	t.Parallel()
-	s := harness.StartBinary(t, tool(t, "CASTD_EA0ACC4_BIN"), harness.FastFlags...)
-	_, _ = s.Client(t).MemberUpdate(harness.Context(t, testTimeout), 0, []string{harness.FreeURL()})
-	s.WaitForExit(t)
-	restart(t, s, castd(), new(int64))
 }

@@ -15,7 +15,7 @@ import (
 
 func check(t *testing.T, s *harness.Server, status int, flags ...string) string {
 	t.Helper()
-	return run(t, status, castd(), slices.Concat([]string{"check"}, s.Flags(), flags)...)
+	return run(t, status, harness.Binary(), slices.Concat([]string{"check"}, s.Flags(), flags)...)
 }
 
 // files lists the data directory of a stopped member, with sizes and times.
@@ -69,7 +69,7 @@ func TestStartBesideEtcd34IsRefusedBeforeAnyChange(t *testing.T) {
 	before := files(t, s)
 	// As for the first member of kubeadm, the flags do not name the peer.
 	s.SetBootstrapFlags("--initial-cluster=" + s.Name + "=" + s.PeerURL())
-	wantText(t, run(t, 1, castd(), s.Flags()...), "castd runs only beside 3.5 to 3.7")
+	wantText(t, run(t, 1, harness.Binary(), s.Flags()...), "castd runs only beside 3.5 to 3.7")
 	harness.Equal(t, "files", files(t, s), before)
 }
 

@@ -88,7 +88,7 @@ func TestCastdJoinsWithTheWholeLogOfEtcd(t *testing.T) {
 		// Several messages of the log come before the entry that adds the leader.
 		write(t, c.Members[0], 20, 200_000)
 		c.MakeLeader(t, join(t, c, harness.Etcd(t, version)))
-		ours := addLearner(t, c, castd())
+		ours := addLearner(t, c, harness.Binary())
 		wantText(t, ctl(t, c.Members[0], 1, "member add second --learner --peer-urls=https://"+harness.FreeAddr()), "too many learner")
 		start(t, c, ours)
 		harness.Equal(t, "snapshots", ours.SnapshotsReceived(t), 0)
@@ -108,7 +108,7 @@ func TestEachProgramJoinsAndCatchesUpBySnapshot(t *testing.T) {
 		first := c.Members[0]
 		enableAuth(t, first)
 		write(t, first, 130, 5000)
-		ours := join(t, c, castd())
+		ours := join(t, c, harness.Binary())
 		harness.Equal(t, "castd has joined by a snapshot", ours.SnapshotsReceived(t) > 0, true)
 		c.MakeLeader(t, ours)
 		etcd := join(t, c, harness.Etcd(t, version))
@@ -145,7 +145,7 @@ func TestLargeSnapshotsTakeLittleMemory(t *testing.T) {
 	}
 	c := harness.StartEtcds(t, "3.7", 1, shortLog("3.7")...)
 	write(t, c.Members[0], 2*megabytes, 500_000)
-	ours := addLearner(t, c, castd())
+	ours := addLearner(t, c, harness.Binary())
 	ours.LimitMemory(t, 400<<20)
 	start(t, c, ours)
 	c.MakeLeader(t, ours)

@@ -21,8 +21,6 @@ func TestMain(m *testing.M) {
 	harness.Main(m)
 }
 
-func castd() string { return os.Getenv(harness.BinaryEnv) }
-
 func ctx(t testing.TB) context.Context { return harness.Context(t, limit) }
 
 func eachVersion(t *testing.T, test func(t *testing.T, version string)) {

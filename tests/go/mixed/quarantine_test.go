@@ -37,7 +37,7 @@ func startWithDamage(t *testing.T, flags ...string) (c *harness.Cluster, wrong, 
 // startQuarantined returns a cluster whose first member runs castd, and differs from both others.
 func startQuarantined(t *testing.T, flags ...string) (c *harness.Cluster, ours, first, second *harness.Server) {
 	c, ours, first, second = startWithDamage(t, flags...)
-	ours.UseBinary(castd())
+	ours.UseBinary(harness.Binary())
 	launch(t, ours)
 	waitUntil(t, "castd is quarantined", func() bool { return ours.Metric(t, "castd_quarantined") == 1 })
 	return c, ours, first, second
@@ -63,7 +63,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	t.Parallel()
 	c, ours, etcd, second := startWithDamage(t)
 	second.Stop(t)
-	ours.UseBinary(castd())
+	ours.UseBinary(harness.Binary())
 	ours.Restart(t)
 	harness.Equal(t, "differing peers before serving", ours.Metric(t, "castd_peers_diverged"), 1)
 	wantStatus(t, ours, "/readyz", 200)
@@ -162,14 +162,14 @@ func TestInitialCheckWaitsForAMajorityOrTheOperator(t *testing.T) {
 	_, wrong, first, second := startWithDamage(t)
 	second.Stop(t)
 	// It catches up from etcd's log: a snapshot would repair it.
-	wrong.UseBinary(castd())
+	wrong.UseBinary(harness.Binary())
 	wrong.Restart(t)
 	first.SwapToCastd(t)
 	wrong.CatchUp(t)
 	first.Kill(t)
 	wrong.Kill(t)
 	for _, s := range []*harness.Server{wrong, first, second} {
-		s.UseBinary(castd())
+		s.UseBinary(harness.Binary())
 		s.SetFlags(initialCheck)
 	}
 	wrong.Launch(t)
@@ -199,7 +199,7 @@ func startWaiting(t *testing.T) (wrong, right, lagging *harness.Server) {
 		s.Stop(t)
 	}
 	for _, s := range []*harness.Server{wrong, right} {
-		s.UseBinary(castd())
+		s.UseBinary(harness.Binary())
 		s.SetFlags(initialCheck)
 		s.Launch(t)
 	}
@@ -216,7 +216,7 @@ func TestLaggingVoterEndsTheWaitForAMajority(t *testing.T) {
 			t.Parallel()
 			wrong, right, lagging := startWaiting(t)
 			if program == "castd" {
-				lagging.UseBinary(castd())
+				lagging.UseBinary(harness.Binary())
 			}
 			lagging.SetFlags(initialCheck)
 			lagging.Launch(t)
@@ -234,7 +234,7 @@ func TestWaitingMemberSendsNoSnapshotAfterARestart(t *testing.T) {
 	right.Kill(t)
 	wrong.Kill(t)
 	wrong.Launch(t)
-	lagging.UseBinary(castd())
+	lagging.UseBinary(harness.Binary())
 	lagging.Launch(t)
 	waitForLog(t, wrong, "not sending a snapshot")
 	right.Launch(t)
@@ -250,7 +250,7 @@ func TestMemberThatIsSwappedLastIsCompared(t *testing.T) {
 	c.Members[0].SwapToCastd(t)
 	c.Members[1].SwapToCastd(t)
 	last.Stop(t)
-	last.UseBinary(castd())
+	last.UseBinary(harness.Binary())
 	launch(t, last)
 	waitUntil(t, "the member is quarantined", func() bool { return last.Metric(t, "castd_quarantined") == 1 })
 }

@@ -178,7 +178,7 @@ func TestLargeRoleIsNamedWithCommandsThatMakeItSafe(t *testing.T) {
 	shell := harness.NewShell(t, "ETCDCTL_ENDPOINTS="+etcd.URL(), "ETCDCTL_CACERT="+files.CAFile, "ETCDCTL_CERT="+files.CertFile, "ETCDCTL_KEY="+files.KeyFile,
 		"ETCDCTL_COMMAND_TIMEOUT=30s", "ETCDCTL_DIAL_TIMEOUT=30s")
 	etcdctl := filepath.Join(shell.Dir, "etcdctl")
-	harness.Fatal(t, os.Symlink(os.Getenv("CASTD_REFERENCE_ETCDCTL_37"), etcdctl))
+	harness.Fatal(t, os.Symlink(harness.Reference(t, "etcdctl-3.7"), etcdctl))
 	shell.Run(t, "PATH=$PWD\n"+strings.Join(regexp.MustCompile(`(?m)^ +etcdctl .*`).FindAllString(report, -1), "\n"))
 	ctl(t, etcd, 0, "--user ann:x put /m 1")
 	ctl(t, etcd, 0, "--user ann:x get /z")

@@ -80,7 +80,7 @@ func TestV2APIIsSharedWithEtcd35(t *testing.T) {
 	t.Parallel()
 	c := harness.StartEtcds(t, "3.5", 2, "--enable-v2", "--strict-reconfig-check=false")
 	c.Members[0].SwapToCastd(t)
-	join(t, c, castd())
+	join(t, c, harness.Binary())
 	for _, leader := range c.Members {
 		c.MakeLeader(t, leader)
 		for _, s := range c.Members {
@@ -110,7 +110,7 @@ func TestRequestsThatEtcdCannotApplyAreRefused(t *testing.T) {
 	c := harness.StartEtcds(t, "3.7", 2)
 	ours := c.Members[0]
 	ours.Stop(t)
-	ours.UseBinary(castd())
+	ours.UseBinary(harness.Binary())
 	ours.RestartWith(t, "--enable-v2")
 	if reply := v2(t, ours, "PUT", "key?value=1"); strings.Contains(reply, "action") {
 		t.Errorf("the v2 request is applied: %s", reply)
@@ -154,6 +154,6 @@ func TestKeepAlivesLeaveConnectionsForRaft(t *testing.T) {
 func withFileLimit(t *testing.T, files int) string {
 	path := t.TempDir() + "/castd"
 	// Written by another process: a file that this one has open cannot be executed.
-	run(t, 0, "sh", "-c", `printf '#!/bin/sh\nulimit -n %s\nexec "%s" "$@"\n' "$1" "$2" >"$0" && chmod +x "$0"`, path, fmt.Sprint(files), castd())
+	run(t, 0, "sh", "-c", `printf '#!/bin/sh\nulimit -n %s\nexec "%s" "$@"\n' "$1" "$2" >"$0" && chmod +x "$0"`, path, fmt.Sprint(files), harness.Binary())
 	return path
 }

@@ -87,7 +87,7 @@ func TestMemberAtANewAddressServesAndRecordsIt(t *testing.T) {
 func TestPeersConnectOverUnixSockets(t *testing.T) {
 	// The name of a socket is the host and port of its URL.
 	t.Chdir(t.TempDir())
-	for scheme, founder := range map[string]string{"unix": harness.Etcd(t, "3.7"), "unixs": castd()} {
+	for scheme, founder := range map[string]string{"unix": harness.Etcd(t, "3.7"), "unixs": harness.Binary()} {
 		c := harness.PrepareCluster(t, 2)
 		c.UseBinary(founder)
 		urls := []string{scheme + "://127.0.0.1:1", scheme + "://127.0.0.1:2"}

@@ -205,7 +205,7 @@ func TestAuthorityThatIsNoHostNameIsServed(t *testing.T) {
 	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
 		for _, authority := range []string{
 			"http://" + s.Addr, "https://" + s.Addr, "#initially=[" + s.Addr + "]",
-			"#initially=[" + s.Addr + ";" + s.Addr + "]", "unix:/some/socket",
+			"#initially=[" + s.Addr + ";" + s.Addr + "]", "unix:/some/socket", "",
 		} {
 			kv := pb.NewKVClient(s.Conn(t, grpc.WithAuthority(authority)))
 			// The second call refers to the value in HPACK's dynamic table.

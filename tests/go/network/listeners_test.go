@@ -123,7 +123,7 @@ func TestSetMemberLocalAddrChoosesTheSourceOfPeerConnections(t *testing.T) {
 			peer := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
 			defer peer.Close()
 			const url = "http://192.0.2.1:2380"
-			member := exec.Command(os.Getenv(harness.BinaryEnv), "--name=a", "--data-dir="+t.TempDir(),
+			member := exec.Command(harness.Binary(), "--name=a", "--data-dir="+t.TempDir(),
 				"--listen-peer-urls="+url, "--initial-advertise-peer-urls="+url,
 				"--initial-cluster=a="+url+",b=http://"+peer.Addr().String(), "--feature-gates=SetMemberLocalAddr="+gate)
 			harness.Fatal(t, member.Start())

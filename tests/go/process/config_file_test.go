@@ -82,16 +82,13 @@ func observeSettings(t *testing.T, binary string, file []byte, addr string) stri
 
 func TestGeneratedFilesGiveTheSettingsOfEtcd(t *testing.T) {
 	t.Parallel()
-	etcd := os.Getenv(harness.ReferenceEnv)
-	if etcd == "" {
-		t.Fatalf("%s is not set: no etcd to compare with", harness.ReferenceEnv)
-	}
+	etcd := harness.Etcd(t, "3.7")
 	client, secure, peer := harness.FreeAddr(), harness.FreeAddr(), harness.FreeAddr()
 	harness.EachSeed(t, harness.ShortOrFull(15, 40), func(t *testing.T, random *rand.Rand) {
 		text, file := yamlWriter{random, map[string]bool{}}.file(randomSettings(random, client, secure, peer))
 		t.Logf("the file begins with % x:\n%q", file[:3], text)
 		want := observeSettings(t, etcd, file, client)
-		harness.Equal(t, "settings", observeSettings(t, os.Getenv(harness.BinaryEnv), file, client), want)
+		harness.Equal(t, "settings", observeSettings(t, harness.Binary(), file, client), want)
 	})
 }
 

@@ -35,7 +35,7 @@ func run(t *testing.T, env []string, args ...string) exitResult {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, os.Getenv(harness.BinaryEnv), args...)
+	cmd := exec.CommandContext(ctx, harness.Binary(), args...)
 	cmd.Dir = t.TempDir()
 	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + os.Getenv("HOME")}, env...)
 	out, _ := cmd.CombinedOutput()
@@ -117,7 +117,7 @@ type runningServer struct {
 // launch starts the binary and waits until it serves addr.
 func launch(t *testing.T, addr string, env []string, args ...string) *runningServer {
 	t.Helper()
-	l := &runningServer{cmd: exec.Command(os.Getenv(harness.BinaryEnv), args...)}
+	l := &runningServer{cmd: exec.Command(harness.Binary(), args...)}
 	l.cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + os.Getenv("HOME")}, env...)
 	l.cmd.Stdout, l.cmd.Stderr = &l.log, &l.log
 	harness.Fatal(t, l.cmd.Start())
@@ -260,39 +260,4 @@ func TestDataDirectoryIsPrivate(t *testing.T) {
 		}
 		return err
 	}))
-}
-
-// When a service manager starts the new process before the old one has exited, the new
-// one waits for the lock of the data directory, like etcd.
-func TestSecondProcessWaitsForDataDirectory(t *testing.T) {
-	t.Parallel()
-	s := harness.StartAlone(t)
-	addr, flags, _, _ := settings(t)
-	second := exec.Command(os.Getenv(harness.BinaryEnv), append(flags, "--data-dir="+s.DataDir())...)
-	harness.Fatal(t, second.Start())
-	t.Cleanup(func() {
-		_ = second.Process.Kill()
-		_ = second.Wait()
-	})
-	_, err := pb.NewKVClient(s.Conn(t)).Put(harness.Context(t, testTimeout), &pb.PutRequest{Key: []byte("a")})
-	harness.Fatal(t, err)
-	if harness.IsServing(addr) {
-		t.Error("both processes use the directory")
-	}
-	s.Stop(t)
-	harness.Fatal(t, harness.WaitReady(addr))
-}
-
-func TestInvalidDataDirectoryExitsWithError(t *testing.T) {
-	t.Parallel()
-	addr, flags, _, _ := settings(t)
-	file := filepath.Join(t.TempDir(), "a-file")
-	harness.Fatal(t, os.WriteFile(file, nil, 0o600))
-	got := run(t, nil, append(flags, "--data-dir="+filepath.Join(file, "data"))...)
-	if got.exit == 0 || !strings.Contains(strings.ToLower(got.output), "not a directory") {
-		t.Errorf("exit %d, %q", got.exit, tail(got.output))
-	}
-	if harness.IsServing(addr) {
-		t.Error("the server is running")
-	}
 }

@@ -341,7 +341,7 @@ func TestRenewalsEndTheirStreamsAndNoticeARevocation(t *testing.T) {
 
 func TestTrustedCAWithoutACertificateIsRefused(t *testing.T) {
 	t.Parallel()
-	command := exec.CommandContext(harness.Context(t, timeout), os.Getenv(harness.BinaryEnv),
+	command := exec.CommandContext(harness.Context(t, timeout), harness.Binary(),
 		"grpc-proxy", "start", "--listen-addr="+harness.FreeAddr(), "--trusted-ca-file=ca.pem")
 	output, _ := command.CombinedOutput()
 	harness.Equal(t, "exit code after "+string(output), command.ProcessState.ExitCode(), 1)

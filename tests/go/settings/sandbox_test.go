@@ -22,7 +22,7 @@ const (
 	sandboxEnv = "CASTD_SANDBOX"
 )
 
-var castd = os.Getenv(harness.BinaryEnv)
+var castd = harness.Binary()
 
 func TestMain(m *testing.M) {
 	if os.Getenv(sandboxEnv) != "" {

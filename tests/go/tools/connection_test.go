@@ -29,7 +29,7 @@ func TestEndpointsOfEtcdctlWork(t *testing.T) {
 		`$PLAIN --user name:secret --password= --dial-timeout=1m`,
 	} {
 		t.Run(flags, func(t *testing.T) {
-			for _, tool := range []string{reference(t, "ETCDCTL_37"), "etcdctl"} {
+			for _, tool := range []string{harness.Reference(t, "etcdctl-3.7"), "etcdctl"} {
 				harness.Equal(t, tool, shell.Run(t, tool+" --endpoints "+flags+" get k").Stdout, "k\nv\n")
 			}
 		})
@@ -69,7 +69,7 @@ func startMock(t *testing.T) *harness.Shell {
 
 func TestOldAuthRevisionIsRetriedUnlessTheTokenIsFixed(t *testing.T) {
 	t.Parallel()
-	for _, tool := range []string{reference(t, "ETCDCTL_37"), "etcdctl"} {
+	for _, tool := range []string{harness.Reference(t, "etcdctl-3.7"), "etcdctl"} {
 		shell := startMock(t)
 		wantText(t, shell.Try(t, tool+" put k v --auth-jwt-token fixed").Stderr, "Error: etcdserver: revision of auth store is old")
 		harness.Equal(t, tool, shell.Run(t, tool+" put k v").Stdout, "OK\n")
@@ -81,7 +81,7 @@ func TestDowngradePrintsWhatEtcdctlPrints(t *testing.T) {
 	shell := startMock(t)
 	for _, args := range []string{"validate 3.6", "enable 3.6", "cancel", "validate", "enable ''", "enable 3.6 3.5",
 		"cancel -w json", "cancel -w json --hex", "cancel -w fields", "cancel -w table", "enable 3.6 -w protobuf"} {
-		harness.Equal(t, args, shell.Try(t, "etcdctl downgrade "+args), shell.Try(t, reference(t, "ETCDCTL_37")+" downgrade "+args))
+		harness.Equal(t, args, shell.Try(t, "etcdctl downgrade "+args), shell.Try(t, harness.Reference(t, "etcdctl-3.7")+" downgrade "+args))
 	}
 }
 

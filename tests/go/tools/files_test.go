@@ -20,7 +20,7 @@ func TestSnapshotStatusOfCastctlEqualsThatOfEtcdctl34(t *testing.T) {
 	_, shell := startFilled(t)
 	for _, args := range []string{"backup.db", "backup.db -w table", "backup.db -w json", "backup.db -w fields", "missing.db", ""} {
 		command := " snapshot status " + args
-		harness.Equal(t, args, shell.Try(t, "etcdctl"+command), shell.Try(t, reference(t, "ETCDCTL_34")+command))
+		harness.Equal(t, args, shell.Try(t, "etcdctl"+command), shell.Try(t, harness.Reference(t, "etcdctl-3.4")+command))
 	}
 }
 
@@ -28,7 +28,7 @@ func TestRestorePrintsTheLinesThatScriptsExpect(t *testing.T) {
 	t.Parallel()
 	_, shell := startFilled(t)
 	shell.Run(t, `{ head -c -32 backup.db; head -c 32 /dev/zero; } >damaged.db`)
-	for _, tool := range []string{reference(t, "ETCDUTL_37"), "etcdutl", "etcdctl"} {
+	for _, tool := range []string{harness.Etcdutl(t), "etcdutl", "etcdctl"} {
 		restore := "rm -rf default.etcd; " + tool + " snapshot restore "
 		wantText(t, shell.Try(t, restore+"damaged.db").Stderr, "\nError: expected sha256")
 		wantText(t, shell.Run(t, restore+"backup.db").Stderr, "added member")
@@ -80,7 +80,7 @@ func TestSnapshotOfKilledMemberHasAllAcknowledgedWrites(t *testing.T) {
 	wantText(t, shell.Try(t, "mkdir empty; "+save+"empty").Stderr, "has no log of castd")
 	want := shell.Run(t, "etcdctl put k last >/dev/null; etcdctl get k --prefix").Stdout
 	s.Kill(t)
-	shell.Run(t, save+"$DATA; rm -r $DATA; "+reference(t, "ETCDUTL_37")+" snapshot restore stopped.db"+asSameMember)
+	shell.Run(t, save+"$DATA; rm -r $DATA; "+harness.Etcdutl(t)+" snapshot restore stopped.db"+asSameMember)
 	s.UseBinary(harness.Etcd(t, "3.7"))
 	s.Restart(t)
 	harness.Equal(t, "keys in etcd", shell.Run(t, "etcdctl get k --prefix").Stdout, want)
@@ -155,7 +155,7 @@ func TestMemberWithWalDirStartsAfterRestoreWithoutIt(t *testing.T) {
 	t.Parallel()
 	s, shell := startFilled(t)
 	want := shell.Run(t, "etcdctl get k --prefix").Stdout
-	for _, tool := range []string{"etcdutl", reference(t, "ETCDUTL_37")} {
+	for _, tool := range []string{"etcdutl", harness.Etcdutl(t)} {
 		log := t.TempDir()
 		s.Kill(t)
 		shell.Run(t, "rm -r $DATA; "+tool+" snapshot restore backup.db"+asSameMember)
@@ -173,7 +173,7 @@ func TestMemberWithWalDirStartsAfterInterruptedMigrationOfRestore(t *testing.T) 
 	s, shell := startFilled(t)
 	want := shell.Run(t, "etcdctl get k --prefix").Stdout
 	s.Kill(t)
-	shell.Run(t, "rm -r $DATA; "+reference(t, "ETCDUTL_37")+" snapshot restore backup.db"+asSameMember)
+	shell.Run(t, "rm -r $DATA; "+harness.Etcdutl(t)+" snapshot restore backup.db"+asSameMember)
 	// The files after step 2 of a migration.
 	shell.Run(t, `cd $DATA/member; mkdir snap/snap.import wal/wal.import wal/wal.etcd
 		mv wal/*.wal wal/wal.etcd; touch wal/castd-migration.wal`)
@@ -186,7 +186,7 @@ func TestUsedLogIsNotMovedToWalDir(t *testing.T) {
 	t.Parallel()
 	s, shell := startFilled(t)
 	s.Stop(t)
-	command := fmt.Sprint(os.Getenv("CASTD_BIN"), " '", strings.Join(s.Flags(), "' '"), "' --wal-dir empty")
+	command := fmt.Sprint(harness.Binary(), " '", strings.Join(s.Flags(), "' '"), "' --wal-dir empty")
 	wantText(t, shell.Try(t, "timeout 30 "+command).Stderr, "there is no log in")
 	wantText(t, shell.Try(t, "etcdutl snapshot status $DATA/member/snap/db").Stderr, "snapshot save --data-dir")
 	s.Restart(t)

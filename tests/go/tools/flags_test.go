@@ -56,13 +56,10 @@ func (u usage) generate(random *rand.Rand, count int) []string {
 // readHelp returns a usage for each flag of a command and of its subcommands.
 func readHelp(t *testing.T, shell *harness.Shell, tool, command string) (found []usage) {
 	help := shell.Exec(t, tool, append(strings.Fields(command), "--help")...).Stdout
-	help, _, _ = strings.Cut(help, "Global Flags:")
-	_, subcommands, _ := strings.Cut(help, "[command]\n")
-	for _, match := range helpCommand.FindAllStringSubmatch(subcommands, -1) {
-		if name := match[1]; name != "help" && !strings.HasPrefix(name, "etcd") {
-			found = append(found, readHelp(t, shell, tool, command+" "+name)...)
-		}
+	for _, name := range commandsOf(help) {
+		found = append(found, readHelp(t, shell, tool, command+" "+name)...)
 	}
+	help, _, _ = strings.Cut(help, "Global Flags:")
 	return append(found, listedFlags(help, command)...)
 }
 
@@ -75,11 +72,49 @@ func listedFlags(help, command string) (found []usage) {
 	return found
 }
 
+// commandsOf returns the names of the subcommands in a help of etcd's tools.
+func commandsOf(help string) (names []string) {
+	help, _, _ = strings.Cut(help, "Global Flags:")
+	_, subcommands, _ := strings.Cut(help, "[command]\n")
+	for _, match := range helpCommand.FindAllStringSubmatch(subcommands, -1) {
+		if name := match[1]; name != "help" && !strings.HasPrefix(name, "etcd") {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+func TestEveryAbbreviationOfEtcdsToolsSelectsTheSameCommand(t *testing.T) {
+	t.Parallel()
+	shell, accepted := harness.NewShell(t), 0
+	help := func(tool, command string) string {
+		return shell.Exec(t, tool, append(strings.Fields(command), "--help")...).Stdout
+	}
+	var compare func(ours, theirs, parent string)
+	compare = func(ours, theirs, parent string) {
+		for _, name := range commandsOf(help(theirs, parent)) {
+			ourHelp, theirHelp := help(ours, parent+name), help(theirs, parent+name)
+			for length := 1; length < len(name); length++ {
+				if short := parent + name[:length]; help(theirs, short) == theirHelp {
+					accepted++
+					if help(ours, short) != ourHelp {
+						t.Errorf("%s %s does not select %s", ours, short, name)
+					}
+				}
+			}
+			compare(ours, theirs, parent+name+" ")
+		}
+	}
+	compare(harness.ToolPath("castctl"), harness.Reference(t, "etcdctl-3.7"), "")
+	compare(harness.ToolPath("castutl"), harness.Etcdutl(t), "")
+	harness.Equal(t, "has found abbreviations", accepted > 150, true)
+}
+
 // With --help at its end, a command line is only parsed.
 func TestEveryFlagTakesTheValuesThatEtcdsToolsTake(t *testing.T) {
 	t.Parallel()
 	shell := harness.NewShell(t, "ETCDCTL_ENDPOINTS="+harness.FreeAddr())
-	etcdctl, etcdutl := reference(t, "ETCDCTL_37"), reference(t, "ETCDUTL_37")
+	etcdctl, etcdutl := harness.Reference(t, "etcdctl-3.7"), harness.Etcdutl(t)
 	options := shell.Exec(t, etcdctl, "options")
 	for _, tool := range []struct {
 		ours, theirs string
@@ -130,7 +165,7 @@ func TestGeneratedCommandLinesPrintWhatEtcdsToolsPrint(t *testing.T) {
 			script := `rm -rf out wal default.etcd; cp backup.db copy.db; "$0" "$@"; find . -name snap -o -name wal | sort`
 			return shell.Exec(t, "sh", append([]string{"-ec", script, tool}, args...)...)
 		}
-		if want := run(reference(t, theirs)); want.Code == 0 {
+		if want := run(harness.Reference(t, theirs)); want.Code == 0 {
 			succeeded++
 			got := run(harness.ToolPath(ours))
 			harness.Equal(t, fmt.Sprintf("%s %q", ours, args), fmt.Sprint(got.Stdout, got.Err()), fmt.Sprint(want.Stdout, nil))
@@ -138,10 +173,10 @@ func TestGeneratedCommandLinesPrintWhatEtcdsToolsPrint(t *testing.T) {
 	}
 	harness.EachSeed(t, 6, func(t *testing.T, random *rand.Rand) {
 		for _, u := range ctl {
-			compare(t, "castctl", "ETCDCTL_37", u.generate(random, 1+random.Intn(3)))
+			compare(t, "castctl", "etcdctl-3.7", u.generate(random, 1+random.Intn(3)))
 		}
 		for _, u := range utl {
-			compare(t, "castutl", "ETCDUTL_37", u.generate(random, 1+random.Intn(3)))
+			compare(t, "castutl", "etcdutl-3.7", u.generate(random, 1+random.Intn(3)))
 		}
 	})
 	if succeeded < 20 {

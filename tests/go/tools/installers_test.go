@@ -170,7 +170,7 @@ var installers = []installer{{
 // machines returns a shell for each member.
 func (i installer) machines(t *testing.T) (shells []*harness.Shell) {
 	scheme := "http://"
-	shared := []string{"DATA=data", "BACKUP=" + t.TempDir() + "/backup.db", "REAL_ETCDUTL=" + reference(t, "ETCDUTL_37")}
+	shared := []string{"DATA=data", "BACKUP=" + t.TempDir() + "/backup.db", "REAL_ETCDUTL=" + harness.Etcdutl(t)}
 	if i.tls {
 		scheme = "https://"
 		for _, variable := range certificates(t) {

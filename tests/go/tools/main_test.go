@@ -11,16 +11,6 @@ import (
 
 func TestMain(m *testing.M) { harness.Main(m) }
 
-// reference returns the path of one of etcd's tools, such as ETCDCTL_37.
-func reference(t *testing.T, name string) string {
-	t.Helper()
-	path := os.Getenv("CASTD_REFERENCE_" + name)
-	if path == "" {
-		t.Fatalf("CASTD_REFERENCE_%s is not set: see .ci/install-reference", name)
-	}
-	return path
-}
-
 // certificates returns the variables CA, CERT and KEY. The certificate is for servers, and for the user root.
 func certificates(t *testing.T) []string {
 	authority, err := harness.NewAuthority(t.TempDir())

@@ -18,11 +18,6 @@ import (
 var texts embed.FS
 
 const (
-	// etcdEnv is the variable with the path of etcd 3.4. Default: the one on the PATH.
-	etcdEnv = "CASTD_REFERENCE_ETCD_34"
-	// ctlEnv is the variable with the path of etcdctl 3.4. Default: the one on the PATH.
-	ctlEnv = "CASTD_REFERENCE_ETCDCTL_34"
-
 	versionTimeout = 20 * time.Second
 	// maxIndexGap is the number of writes that align adds at most.
 	maxIndexGap = 100
@@ -36,28 +31,12 @@ func TestMain(m *testing.M) {
 	harness.Main(m)
 }
 
-// find34 returns the path of a program of version 3.4 or skips the test.
-func find34(t *testing.T, env, name string) string {
-	t.Helper()
-	path := os.Getenv(env)
-	if path == "" {
-		path = name
-	}
-	cmd := exec.Command(path, "--version")
-	cmd.Env = append(os.Environ(), "ETCDCTL_API=2")
-	out, err := cmd.CombinedOutput()
-	if err != nil || !strings.Contains(strings.ToLower(string(out)), "version: 3.4.") {
-		t.Skipf("%s is not %s 3.4; name it in %s: %v: %s", path, name, env, err, out)
-	}
-	return path
-}
-
 // pair is the server under test and etcd 3.4, in this order.
 type pair [2]*runner
 
 func startPair(t *testing.T, flags ...string) pair {
 	t.Helper()
-	etcd, etcdctl := find34(t, etcdEnv, "etcd"), find34(t, ctlEnv, "etcdctl")
+	etcd, etcdctl := harness.Etcd(t, "3.4"), harness.Reference(t, "etcdctl-3.4")
 	flags = append(flags, "--enable-v2")
 	return newPair(t, harness.StartAlone(t, flags...), harness.StartBinary(t, etcd, flags...), etcdctl)
 }
@@ -149,7 +128,7 @@ func TestOutputOfEtcdctlEqualsThatOnEtcd(t *testing.T) {
 
 func TestMembershipEqualsThatOfEtcd(t *testing.T) {
 	t.Parallel()
-	etcd, etcdctl := find34(t, etcdEnv, "etcd"), find34(t, ctlEnv, "etcdctl")
+	etcd, etcdctl := harness.Etcd(t, "3.4"), harness.Reference(t, "etcdctl-3.4")
 	// The strict check would refuse changes in the first seconds.
 	flags := []string{"--enable-v2", "--strict-reconfig-check=false"}
 	ours, theirs := harness.StartCluster(t, 3, flags...), harness.StartClusterOf(t, etcd, 3, flags...)

@@ -227,10 +227,7 @@ func TestWebSocketAuthenticates(t *testing.T) {
 func TestHostsAndOriginsAreChecked(t *testing.T) {
 	t.Parallel()
 	flags := []string{"--cors=http://a.example:80", "--host-whitelist=a.example,127.0.0.1"}
-	servers := []*harness.Server{harness.StartAlone(t, flags...)}
-	if os.Getenv(harness.ReferenceEnv) != "" {
-		servers = append(servers, harness.StartReference(t, flags...))
-	}
+	servers := []*harness.Server{harness.StartAlone(t, flags...), harness.StartReference(t, flags...)}
 	for _, s := range servers {
 		for _, c := range []struct {
 			method, host, origin string

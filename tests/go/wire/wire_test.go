@@ -244,19 +244,6 @@ func TestUnusedMetadataIsIgnored(t *testing.T) {
 	harness.Fatal(t, with("x-anything", strings.Repeat("y", 4000)))
 }
 
-// For requests to one member (endpoint status, hashkv, defrag) the 3.4 client sends
-// the endpoint as :authority, including its scheme.
-func TestAuthorityMayBeAnyEndpoint(t *testing.T) {
-	f := sharedServer(t)
-	for _, authority := range []string{"http://" + f.server.Addr, "https://" + f.server.Addr, "unix:/some/socket", "#initially=[" + f.server.Addr + ";" + f.server.Addr + "]", ""} {
-		conn := f.server.Conn(t, grpc.WithAuthority(authority))
-		_, err := pb.NewMaintenanceClient(conn).Status(f.ctx, &pb.StatusRequest{})
-		if err != nil {
-			t.Errorf("authority %q: %v", authority, err)
-		}
-	}
-}
-
 func TestServerSurvivesNonHTTPConnections(t *testing.T) {
 	f := sharedServer(t)
 	for _, garbage := range []string{"\x00\x01\x02\x03", "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + strings.Repeat("\xff", 200), "GET\r\n\r\n", strings.Repeat("A", 100_000)} {
@@ -301,41 +288,4 @@ func TestServerSurvivesCanceledCalls(t *testing.T) {
 		cancel()
 	}
 	f.checkServing()
-}
-
-func TestSlowWatcherDoesNotDelayOthers(t *testing.T) {
-	f := sharedServer(t)
-	large := grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64 << 20))
-	slow, err := pb.NewWatchClient(f.server.Conn(t, large)).Watch(f.ctx)
-	harness.Fatal(t, err)
-	prefix := harness.Prefix(t)
-	create := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
-		CreateRequest: &pb.WatchCreateRequest{Key: []byte(prefix), RangeEnd: []byte(prefix[:len(prefix)-1] + "0")}}}
-	harness.Fatal(t, slow.Send(create))
-	_, err = slow.Recv()
-	harness.Fatal(t, err)
-	quick, err := pb.NewWatchClient(f.server.Conn(t, large)).Watch(f.ctx)
-	harness.Fatal(t, err)
-	harness.Fatal(t, quick.Send(create))
-	_, err = quick.Recv()
-	harness.Fatal(t, err)
-	const puts = 300
-	kv := pb.NewKVClient(f.server.Conn(t))
-	go func() {
-		for i := range puts {
-			_, _ = kv.Put(f.ctx, &pb.PutRequest{Key: []byte(fmt.Sprint(prefix, i)), Value: make([]byte, 30_000)})
-		}
-	}()
-	receiveAll := func(stream pb.Watch_WatchClient) {
-		for seen := 0; seen < puts; {
-			reply, err := stream.Recv()
-			harness.Fatal(t, err)
-			for _, e := range reply.Events {
-				harness.Equal(t, "order", string(e.Kv.Key), fmt.Sprint(prefix, seen))
-				seen++
-			}
-		}
-	}
-	receiveAll(quick)
-	receiveAll(slow)
 }

@@ -4,7 +4,7 @@
 //! How castd applies an entry must depend on the log alone, so the rules are stored in the log too.
 //! When the current rules do not match the releases that the peers run, a member proposes new
 //! rules, which hold from that entry on. The entry is disguised as a range request, so that etcd
-//! and castd 0.1 ignore it. A log without such entries replays as it did before the rules existed.
+//! ignores it. A log without such entries replays as it did before the rules existed.
 
 use castd_proto::etcdserverpb::RangeRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
