@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use procfs::{FromRead, ProcessCGroups};
+
 /// A cgroup: its directory, and the names of its memory files. The names differ between cgroup v1
 /// and v2.
 pub(crate) struct ControlGroup {
@@ -54,13 +56,10 @@ impl ControlGroup {
 /// The control groups of the process (version 1 or 2), and their ancestors.
 pub(crate) fn control_groups() -> Vec<ControlGroup> {
     let mut found = Vec::new();
-    let text = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    for line in text.lines() {
-        // A line is `id:controllers:path`. In cgroup v2, `controllers` is empty.
-        let Some((_id, rest)) = line.split_once(':') else { continue };
-        let Some((controllers, path)) = rest.split_once(':') else { continue };
-        let root = Path::new("/sys/fs/cgroup").join(controllers);
-        let group = root.join(path.trim_start_matches('/'));
+    for hierarchy in ProcessCGroups::from_file("/proc/self/cgroup").into_iter().flatten() {
+        let controllers = hierarchy.controllers.join(",");
+        let root = Path::new("/sys/fs/cgroup").join(&controllers);
+        let group = root.join(hierarchy.pathname.trim_start_matches('/'));
         let dirs = group.ancestors().take_while(|dir| dir.starts_with(&root));
         let is_version_2 = controllers.is_empty();
         found.extend(dirs.map(|dir| ControlGroup::new(dir, is_version_2)));

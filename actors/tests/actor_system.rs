@@ -232,7 +232,7 @@ async fn canceled_requests_do_not_fill_mvcc_mailbox() {
     write(&actors, put("k", "1")).await;
     for _ in 0..5000 {
         // Poll the request once and drop it, as happens when a client's short deadline expires.
-        let _ = futures::poll!(std::pin::pin!(actors.defragment()));
+        let _ = futures_util::poll!(std::pin::pin!(actors.defragment()));
     }
     assert_eq!(write(&actors, put("k", "2")).await, 3);
     stop(running);

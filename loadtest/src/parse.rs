@@ -4,8 +4,7 @@ use std::time::{Duration, SystemTime};
 
 pub(crate) use castd_common::cli::parse_bytes as bytes;
 use castd_common::go::parse_duration;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use jiff::Timestamp;
 
 /// Ten years. Sums of such durations cannot overflow.
 const SECONDS_MAX: f64 = 10.0 * 365.0 * 86_400.0;
@@ -92,10 +91,10 @@ pub(crate) fn share(text: &str) -> Result<f64, String> {
 /// Parses a time in the format of RFC 3339, or seconds since 1970.
 pub(crate) fn timestamp(text: &str) -> Result<SystemTime, String> {
     let time = match text.parse() {
-        Ok(seconds) => OffsetDateTime::from_unix_timestamp(seconds).ok(),
-        Err(_) => OffsetDateTime::parse(text, &Rfc3339).ok(),
+        Ok(seconds) => Timestamp::from_second(seconds).ok(),
+        Err(_) => text.parse().ok(),
     };
-    time.map(SystemTime::from)
+    time.and_then(|time| SystemTime::try_from(time).ok())
         .ok_or_else(|| format!("not like 2030-01-31T12:00:00Z, nor seconds since 1970: {text:?}"))
 }
 

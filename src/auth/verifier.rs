@@ -13,8 +13,8 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use castd_actors::Error;
 use castd_actors::auth::Secret;
-use futures::FutureExt;
-use futures::future::{BoxFuture, Shared, WeakShared};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
@@ -180,8 +180,8 @@ impl Drop for QueueEntry {
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
-    use futures::stream::FuturesUnordered;
+    use futures_util::StreamExt;
+    use futures_util::stream::FuturesUnordered;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use super::table::{self, FileKey, Flag};
 use super::units;
 use super::url::Url;
 use super::value::{Kind, Value};
-use super::yaml::{self, Content, Meaning, Node, Position, Scalar, YamlError};
+use super::yaml::{Content, Document, Node, Position, YamlError};
 use std::collections::HashMap;
 
 /// The reason why a configuration file is rejected.
@@ -48,14 +48,14 @@ pub(crate) fn apply(
     settings: &mut Settings,
     notices: &mut Vec<Notice>,
 ) -> Result<(), FileError> {
-    let document = yaml::parse(bytes)?;
+    let document = Document::parse(bytes)?;
     // A YAML file may contain several documents. Only the first is used.
     if let Some(position) = document.ignored {
         let notice = Notice::warn("further document in the configuration file, ignored");
         notices.push(notice.with("position", position.to_string()));
     }
-    match document.root {
-        Some(root) => apply_object("", &root, settings, notices),
+    match &document.root {
+        Some(root) => apply_object(&document, "", root, settings, notices),
         None => Ok(()),
     }
 }
@@ -163,36 +163,38 @@ const OBJECTS: [(&str, &str, &str); 9] = [
 /// Applies the keys of one object in the file to `settings`. `name` is the path of the object, and
 /// is empty for the top level.
 fn apply_object(
+    document: &Document,
     name: &'static str,
     node: &Node,
     settings: &mut Settings,
     notices: &mut Vec<Notice>,
 ) -> Result<(), FileError> {
-    let mut entries: Vec<_> = match &node.content {
+    let mut entries: Vec<_> = match &node.value {
         Content::Object(object) => object.iter().collect(),
+        Content::Null => return Ok(()),
         _ => {
-            if node.is_null() {
-                return Ok(());
-            }
+            let found = describe(document, node);
             if name.is_empty() {
-                return Err(FileError::NoObject(describe(node)));
+                return Err(FileError::NoObject(found));
             }
-            let error = ValueError::Type { found: describe(node), expected: "an object", name };
-            return Err(FileError::Value { key: name.to_owned(), error, position: node.position });
+            let error = ValueError::Type { found, expected: "an object", name };
+            let position = node.defined.into();
+            return Err(FileError::Value { key: name.to_owned(), error, position });
         }
     };
     // Visit the keys in the order of the file.
-    entries.sort_by_key(|(_, value)| value.position);
+    entries.sort_by_key(|(_, value)| Position::from(value.defined));
     // Maps each case-folded key to its spelling in the file, to find keys that differ only in case.
     let mut spellings = HashMap::new();
     for (key, value) in entries {
         let path = if name.is_empty() { key.clone() } else { format!("{name}.{key}") };
-        let refuse =
-            |error| FileError::Value { key: path.clone(), error, position: value.position };
+        let position = value.defined.into();
+        let refuse = |error| FileError::Value { key: path.clone(), error, position };
+        let is_null = matches!(value.value, Content::Null);
         // Ignore case as Go's JSON decoder does. It also treats the letter U+017F (long s) as `s`.
         let folded = key.to_lowercase().replace('\u{17f}', "s");
         if let Some(documented) = documented_restriction(name, &folded)
-            && !value.is_null()
+            && !is_null
         {
             return Err(refuse(ValueError::Undocumented(documented)));
         }
@@ -209,61 +211,61 @@ fn apply_object(
             }
             (_, Some(other)) => return Err(refuse(ValueError::Ambiguous(other.clone()))),
             // A key without a value is ignored. etcd's sample file has many such keys.
-            _ if value.is_null() => {}
-            (KeyTarget::Setting(flag), None) => match ValueReader::new(flag).read(value) {
-                Err(error) if flag.may_be_invalid() => {
-                    let notice = Notice::warn("invalid value of a removed setting, ignored");
-                    notices.push(notice.with("key", path).with("error", error.to_string()));
+            _ if is_null => {}
+            (KeyTarget::Setting(flag), None) => {
+                match (ValueReader { document, flag }).read(value) {
+                    Err(error) if flag.may_be_invalid() => {
+                        let notice = Notice::warn("invalid value of a removed setting, ignored");
+                        notices.push(notice.with("key", path).with("error", error.to_string()));
+                    }
+                    result => settings.set(flag, result.map_err(refuse)?, Source::File),
                 }
-                result => settings.set(flag, result.map_err(refuse)?, Source::File),
-            },
-            (KeyTarget::Object(nested), None) => apply_object(nested, value, settings, notices)?,
+            }
+            (KeyTarget::Object(nested), None) => {
+                apply_object(document, nested, value, settings, notices)?
+            }
         }
     }
     Ok(())
 }
 
 /// Describes the type and the value of `node` for an error message.
-fn describe(node: &Node) -> String {
-    match &node.content {
+fn describe(document: &Document, node: &Node) -> String {
+    let text = document.spelling(node);
+    match node.value {
         Content::List(_) => "sequence".to_owned(),
         Content::Object(_) => "map".to_owned(),
-        Content::Scalar(Scalar { text, meaning }) => match meaning {
-            Meaning::Null => "null".to_owned(),
-            Meaning::Bool(_) => format!("boolean `{text}`"),
-            Meaning::Integer(_) => format!("integer `{text}`"),
-            Meaning::Float(_) => format!("floating point `{text}`"),
-            Meaning::Text | Meaning::Merge => format!("string {text:?}"),
-        },
+        Content::Null => "null".to_owned(),
+        Content::Bool(_) => format!("boolean `{text}`"),
+        Content::Integer(_) => format!("integer `{text}`"),
+        Content::Float(_) => format!("floating point `{text}`"),
+        Content::Text(_) => format!("string {text:?}"),
     }
 }
 
-/// Whether a scalar is accepted for a setting that expects a string.
+/// Whether a scalar that is written as `text` is accepted for a setting that expects a string.
 ///
 /// Besides strings, this accepts values such as `off`, `007` and `1_000`. The parser reads them as
 /// booleans or numbers, as YAML 1.1 does, but the user may have meant them as text.
-fn is_text(Scalar { text, meaning }: &Scalar) -> bool {
-    match meaning {
-        Meaning::Bool(_) => yaml::parse_switch(text).is_some(),
-        Meaning::Integer(_) | Meaning::Float(_) => {
+fn is_text(scalar: &Content, text: &str) -> bool {
+    match scalar {
+        Content::Bool(is_on) => !text.eq_ignore_ascii_case(&is_on.to_string()),
+        Content::Integer(_) | Content::Float(_) => {
             let digits = text.trim_start_matches(['+', '-']);
             digits.contains('_') || (digits.len() > 1 && digits.starts_with('0'))
         }
-        Meaning::Null | Meaning::Text | Meaning::Merge => true,
+        _ => true,
     }
 }
 
 /// Converts a YAML node to the value of one setting. A result of `Ok(None)` means that the setting
 /// keeps its default.
-struct ValueReader {
+struct ValueReader<'a> {
+    document: &'a Document,
     flag: &'static Flag,
 }
 
-impl ValueReader {
-    fn new(flag: &'static Flag) -> Self {
-        Self { flag }
-    }
-
+impl ValueReader<'_> {
     /// Describes the type that the setting expects, for an error message.
     fn expected(&self) -> &'static str {
         match self.flag.kind {
@@ -309,48 +311,45 @@ impl ValueReader {
     /// Converts `node` to the setting's value. Returns `Ok(None)` if the setting keeps its default.
     fn read(&self, node: &Node) -> Result<Option<Value>, ValueError> {
         let is_list = matches!(self.flag.kind, Kind::List | Kind::UniqueList);
-        match &node.content {
+        match &node.value {
             Content::List(items) if is_list => {
                 let mut texts = Vec::new();
                 for item in items {
-                    let text = match &item.content {
-                        _ if item.is_null() => String::new(),
-                        Content::Scalar(scalar) => scalar.text.clone(),
-                        _ => return Err(self.type_error(item)),
-                    };
-                    texts.push(text);
+                    texts.push(match item.value {
+                        Content::Null => String::new(),
+                        Content::List(_) | Content::Object(_) => return Err(self.type_error(item)),
+                        _ => self.document.spelling(item),
+                    });
                 }
                 if texts.is_empty() { Ok(None) } else { Ok(Some(Value::List(texts))) }
             }
-            Content::Scalar(scalar) if !is_list => self.read_scalar(scalar, node),
-            _ => Err(self.type_error(node)),
+            Content::List(_) | Content::Object(_) => Err(self.type_error(node)),
+            _ if is_list => Err(self.type_error(node)),
+            _ => self.read_scalar(node),
         }
     }
 
-    /// Converts a YAML scalar to the setting's value. `node` holds the scalar, and is needed only
-    /// for the error message.
-    fn read_scalar(&self, scalar: &Scalar, node: &Node) -> Result<Option<Value>, ValueError> {
+    fn read_scalar(&self, node: &Node) -> Result<Option<Value>, ValueError> {
         // A float without a fraction, such as `1e3` or `100.0`, counts as an integer. This holds
         // only up to 2^53, because a larger float may have been rounded.
         const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
-        let value = match (self.flag.kind, scalar.meaning) {
-            (Kind::Bool, Meaning::Bool(on)) => Some(Value::Bool(on)),
-            // Also accept spellings such as `yes` and `off`.
-            (Kind::Bool, _) => yaml::parse_switch(&scalar.text).map(Value::Bool),
-            (Kind::Uint | Kind::Uint32 | Kind::Int | Kind::Duration, meaning) => match meaning {
-                Meaning::Integer(number) => Some(self.read_integer(number)?),
-                Meaning::Float(number) if number.fract() == 0.0 && number.abs() <= MAX_EXACT => {
-                    Some(self.read_integer(number as i128)?)
-                }
-                _ => None,
-            },
-            _ if is_text(scalar) => return self.read_text(&scalar.text).map_err(ValueError::Text),
-            _ => None,
-        };
-        match value {
-            Some(value) => Ok(Some(value)),
-            None => {
-                let hint = units::hint(self.flag, &scalar.text);
+        let text = self.document.spelling(node);
+        let is_number =
+            matches!(self.flag.kind, Kind::Uint | Kind::Uint32 | Kind::Int | Kind::Duration);
+        let is_bool = matches!(self.flag.kind, Kind::Bool);
+        match node.value {
+            Content::Bool(is_on) if is_bool => Ok(Some(Value::Bool(is_on))),
+            Content::Integer(number) if is_number => self.read_integer(number).map(Some),
+            Content::Float(number)
+                if is_number && number.fract() == 0.0 && number.abs() <= MAX_EXACT =>
+            {
+                self.read_integer(number as i128).map(Some)
+            }
+            _ if !is_bool && !is_number && is_text(&node.value, &text) => {
+                self.read_text(&text).map_err(ValueError::Text)
+            }
+            _ => {
+                let hint = units::hint(self.flag, &text);
                 Err(ValueError::Text(format!("{}{hint}", self.type_error(node))))
             }
         }
@@ -370,6 +369,10 @@ impl ValueReader {
     }
 
     fn type_error(&self, node: &Node) -> ValueError {
-        ValueError::Type { found: describe(node), expected: self.expected(), name: self.flag.name }
+        ValueError::Type {
+            found: describe(self.document, node),
+            expected: self.expected(),
+            name: self.flag.name,
+        }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) use holdings::holdings;
 pub(crate) use record::CallRecord;
 pub(crate) use stored::stored_by_prefix;
 pub(crate) use timeline::Stage;
-pub use traces::{TraceError, Traces};
+pub use traces::Traces;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

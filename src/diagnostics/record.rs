@@ -170,7 +170,7 @@ impl CallRecord {
     /// Counts messages that were sent to the client. `bytes` is their total size. `events` lists
     /// how many watch events they contain for each key prefix.
     fn sent_messages(&self, messages: u64, bytes: usize, events: &[(KeyPrefix, u32)]) {
-        self.metrics().calls.record_sent_batch(self.method, messages, bytes);
+        self.metrics().calls.record_sent(self.method, messages, bytes);
         let bytes = bytes as u64;
         self.update(|progress| {
             progress.response_bytes += bytes;

@@ -112,7 +112,7 @@ impl<G: Group, C: Counts> Tally<G, C> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

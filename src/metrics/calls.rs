@@ -132,13 +132,8 @@ impl CallMetrics {
         self.bytes_received.inc_by(bytes as u64);
     }
 
-    /// Counts a sent message.
-    pub fn record_sent(&self, method: Method, bytes: usize) {
-        self.record_sent_batch(method, 1, bytes);
-    }
-
-    /// Counts several sent messages. `bytes` is their total size.
-    pub fn record_sent_batch(&self, method: Method, messages: u64, bytes: usize) {
+    /// Counts sent messages. `bytes` is their total size.
+    pub fn record_sent(&self, method: Method, messages: u64, bytes: usize) {
         self.of(method).sent.inc_by(messages);
         self.bytes_sent.inc_by(bytes as u64);
     }

@@ -1,6 +1,8 @@
 //! Metrics of the process from the kernel: `process_*` and etcd's `os_fd_*`.
 
 use castd_common::logging::dropped_lines;
+use procfs::FromRead;
+use procfs::process::StatM;
 use prometheus::core::{Collector, Desc};
 use prometheus::process_collector;
 use prometheus::proto::{Counter, MetricFamily};
@@ -94,7 +96,7 @@ fn gauge_value(families: &[MetricFamily], name: &str) -> Option<f64> {
 }
 
 /// Finds the counter `name` in the text of `/proc/net/netstat`. The text has two `IpExt:` lines:
-/// the first lists the names, and the second lists the values.
+/// the first lists the names, and the second lists the values. `procfs` cannot read this file.
 fn ip_counter(netstat: &str, name: &str) -> Option<f64> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
     let names = lines.next()?.split(' ');
@@ -120,17 +122,9 @@ pub struct Memory {
 impl Memory {
     /// The current memory use; `None` if the kernel does not report it.
     pub fn now() -> Option<Self> {
-        Self::parse(&std::fs::read_to_string("/proc/self/status").ok()?)
-    }
-
-    /// Parses the text of `/proc/self/status`.
-    fn parse(status: &str) -> Option<Self> {
-        let bytes = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-            let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
-            kib.checked_mul(1024)
-        };
-        Some(Self { resident: bytes("VmRSS:")?, anonymous: bytes("RssAnon:")? })
+        let pages = StatM::from_file("/proc/self/statm").ok()?;
+        let resident = pages.resident * procfs::page_size();
+        Some(Self { resident, anonymous: resident - pages.shared * procfs::page_size() })
     }
 }
 
@@ -139,13 +133,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_parsed_from_proc_status() {
-        let status = "Name:\tcastd\nVmRSS:\t    2048 kB\nRssAnon:\t     512 kB\nThreads:\t7\n";
-        let memory = Memory { resident: 2 << 20, anonymous: 512 << 10 };
-        assert_eq!(Memory::parse(status), Some(memory));
-        assert_eq!(Memory::parse("VmRSS:\t 1 kB\n"), None);
+    fn anonymous_memory_includes_the_heap() {
+        let heap = std::hint::black_box(vec![1_u8; 8 << 20]);
         let now = Memory::now().unwrap();
-        assert!(now.anonymous > 0 && now.resident >= now.anonymous, "{now:?}");
+        assert!(now.anonymous > heap.len() as u64 && now.resident > now.anonymous, "{now:?}");
     }
 
     #[test]

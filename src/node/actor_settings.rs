@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_common::ETCD_VERSION;
 use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig, StartError};
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
@@ -17,6 +16,7 @@ use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
 use castd_actors::storage_monitor::StorageSettings;
 use castd_actors::wal_writer::WalOptions;
+use castd_common::ETCD_VERSION;
 use prometheus::Registry;
 
 use super::descriptors;

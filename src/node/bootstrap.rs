@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castd_common::ETCD_VERSION;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
 use castd_actors::cluster_monitor::Version;
 use castd_actors::peer_transport::{Dialer, Refusal};
 use castd_actors::{Identity, MemberId};
+use castd_common::ETCD_VERSION;
 
 use super::remote::{self, RemoteCluster, Requests};
 use super::resolve::Addresses;
@@ -124,7 +124,7 @@ async fn check_founders(
     let options =
         Requests { connect: FOUNDER_CONNECT_TIMEOUT, ..Requests::new(dialer, REQUEST_TIMEOUT) };
     let requests = urls.iter().map(|url| remote::cluster_at(url, options));
-    let clusters = futures::future::join_all(requests).await;
+    let clusters = futures_util::future::join_all(requests).await;
     let mut members = clusters.iter().flatten().flat_map(|cluster| &cluster.members);
     // A member publishes its client URLs when it starts for the first time.
     let has_run_before =
@@ -291,7 +291,7 @@ pub(super) async fn check_versions(
     let newest_supported = Version::parse(ETCD_VERSION).map(Version::without_patch);
     let requests = others.map(|member| remote::versions(&member.peer_urls, options));
     let mut has_any_version = false;
-    for versions in futures::future::join_all(requests).await.into_iter().flatten() {
+    for versions in futures_util::future::join_all(requests).await.into_iter().flatten() {
         let Some(version) = Version::parse(&versions.cluster) else { continue };
         if version < Version::OLDEST || Some(version) > newest_supported {
             tracing::warn!(

@@ -24,7 +24,7 @@ use castd_common::cli::human_bytes;
 use castd_common::expiry::{expiry_notice, unix_now};
 use castd_common::logging::{Level, Output};
 use castd_tls::Connector;
-use futures::future::join_all;
+use futures_util::future::join_all;
 use rustix::fs::{Access, access};
 
 use super::both_data::describe_both;

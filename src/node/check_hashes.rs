@@ -10,7 +10,7 @@ use castd_actors::{Error, MemberId, MemberInfo};
 use castd_client::{Client, ClientOptions};
 use castd_proto::castdpb::answer::HashKv;
 use castd_proto::etcdserverpb::HashKvRequest;
-use futures::future::try_join_all;
+use futures_util::future::try_join_all;
 use http::StatusCode;
 
 use super::remote::{self, Requests};

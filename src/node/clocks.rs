@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use castd_actors::peer_transport::Dialer;
 use castd_actors::{ActorSystem, MemberInfo};
 use castd_common::go::GoDuration;
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use super::remote::{self, Requests};
 use crate::config::Url;

@@ -203,7 +203,7 @@ mod tests {
         let member = dir.path().join("member");
         let first = DataDir::open(dir.path(), &member).unwrap();
         let mut second = Box::pin(DataDir::open_when_unlocked(dir.path(), &member));
-        assert!(futures::poll!(&mut second).is_pending());
+        assert!(futures_util::poll!(&mut second).is_pending());
         drop(first);
         second.await.unwrap();
     }

@@ -115,12 +115,7 @@ impl Directory {
 ///
 /// # Errors
 /// When etcd is still running, or its files are damaged, incomplete or of a newer version.
-pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
-    migrate_on(&RealDisk::default(), snap_dir, wal_dir)
-}
-
-/// As [`migrate`], and writes castd's files through the member's `disk`.
-pub(super) fn migrate_on(
+pub(super) fn migrate(
     disk: &RealDisk,
     snap_dir: &Path,
     wal_dir: &Path,

@@ -48,7 +48,7 @@ mod vitals;
 
 pub(crate) use bootstrap::restored_cluster;
 pub(crate) use both_data::describe_both;
-pub(crate) use check::{CheckReport, check};
+pub(crate) use check::check;
 pub(crate) use data_dir::DataDir;
 pub use data_dir::DataDirError;
 pub(crate) use data_dir::RESTORING;
@@ -62,13 +62,11 @@ pub(crate) use in_place_export::InPlaceExport;
 pub use join::JoinError;
 pub(crate) use member::Member;
 pub use migration::MigrationError;
-pub(crate) use migration::migrate;
 pub(crate) use migration::{has_etcd_data, log_program_to_start};
 pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
-pub(crate) use probe::{Unhealthy, probe, probe_container, probe_without_member};
+pub(crate) use probe::{probe, probe_container, probe_without_member};
 pub(crate) use process::{StopReason, run};
-pub(crate) use purge::PurgeSchedule;
 pub(crate) use purge::{disable_huge_pages, purge_memory, release_memory_across_threads};
 pub use tls::TlsError;
 

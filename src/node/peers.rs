@@ -6,7 +6,7 @@ use castd_actors::etcd::read_cluster;
 use castd_actors::mixed::{EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
 use castd_actors::{ClusterId, MemberId, MemberInfo};
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use super::migration::has_etcd_data;
 use super::remote::{self, Requests};

@@ -6,7 +6,7 @@ use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -16,6 +16,7 @@ use castd_tls::{Connector, TlsOptions};
 use http::header::HOST;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
+use procfs::process::{Process, all_processes};
 
 use super::startup;
 use crate::config::{self, Config, Outcome, Scheme, System, Url};
@@ -77,7 +78,7 @@ pub fn probe_container() -> Option<Result<String, String>> {
             return Some(Ok(text.into()));
         }
         // A failure is ignored: absolute paths in the member's settings still work.
-        let _ = std::env::set_current_dir(process.join("cwd"));
+        let _ = std::env::set_current_dir(format!("/proc/{}/cwd", process.pid));
         if let Some((config, has_config_file)) = member_config(&process) {
             return Some(probe_member(&config, has_config_file));
         }
@@ -91,10 +92,8 @@ pub fn probe_container() -> Option<Result<String, String>> {
 /// # Errors
 /// When a gRPC proxy in this container reports that it is unhealthy.
 pub fn probe_without_member() -> Result<String, Unhealthy> {
-    let proxy_address = castd_processes().find_map(|process| {
-        let args = read_nul_separated(&process, "cmdline")?;
-        proxy::grpc_address(args)
-    });
+    let proxy_address =
+        castd_processes().find_map(|process| proxy::grpc_address(arguments(&process)?));
     if let Some(address) = proxy_address
         && let Ok(response) = get_health(&address, &address, HEALTH_PATH, None)
         && let Some(health) = parse_health(&response)
@@ -104,45 +103,28 @@ pub fn probe_without_member() -> Result<String, Unhealthy> {
     Ok("no member is seen to run here".into())
 }
 
-/// Returns the `/proc/<pid>` directory of each process that has the same executable and the same
-/// network namespace as this process.
-fn castd_processes() -> impl Iterator<Item = PathBuf> {
-    // The targets of a process's links to its executable and to its network namespace.
-    let identity =
-        |process: &Path| ["exe", "ns/net"].map(|link| fs::read_link(process.join(link)).ok());
-    let own_identity = identity(Path::new("/proc/self"));
-    let [own_executable, _] = &own_identity;
-    let knows_own_executable = own_executable.is_some();
-    let processes = entry_paths(Path::new("/proc"));
-    processes.filter(move |process| knows_own_executable && identity(process) == own_identity)
-}
-
-/// Returns the path of each entry in `dir`. Skips whatever cannot be read.
-fn entry_paths(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(dir).into_iter().flatten();
-    entries.filter_map(Result::ok).map(|entry| entry.path())
+/// Returns each process that has the same executable and the same network namespace as this process.
+fn castd_processes() -> impl Iterator<Item = Process> {
+    let identity = |process: &Process| {
+        let network = process.namespaces().ok().and_then(|mut all| all.0.remove(OsStr::new("net")));
+        Some((process.exe().ok()?, network))
+    };
+    let own_identity = Process::myself().ok().as_ref().and_then(identity);
+    let processes = all_processes().into_iter().flatten().flatten();
+    processes.filter(move |process| own_identity.is_some() && identity(process) == own_identity)
 }
 
 /// Whether the process is a member that is still starting. Such a member has a thread named
 /// [`startup::THREAD_NAME`]. A process that is suspended by a signal does not count as starting.
-fn is_starting(process: &Path) -> bool {
-    // A thread's `stat` file reads `<id> (<name>) <state> ...`. The state `T` means suspended.
-    let name = format!("({}) ", startup::THREAD_NAME);
-    for thread in entry_paths(&process.join("task")) {
-        let Ok(stat) = fs::read_to_string(thread.join("stat")) else { continue };
-        if let Some((_, state)) = stat.split_once(&name)
-            && !state.starts_with('T')
-        {
-            return true;
-        }
-    }
-    false
+fn is_starting(process: &Process) -> bool {
+    let threads = process.tasks().into_iter().flatten().flatten();
+    let mut states = threads.filter_map(|thread| thread.stat().ok());
+    states.any(|stat| stat.comm == startup::THREAD_NAME && stat.state != 'T')
 }
 
-/// Reads a file of NUL-separated strings, such as `cmdline` or `environ`, from a process's
-/// directory in `/proc`.
-fn read_nul_separated(process: &Path, name: &str) -> Option<Vec<OsString>> {
-    let bytes = fs::read(process.join(name)).ok()?;
+/// [`Process::cmdline`] would drop empty arguments, and so shift the values of flags.
+fn arguments(process: &Process) -> Option<Vec<OsString>> {
+    let bytes = fs::read(format!("/proc/{}/cmdline", process.pid)).ok()?;
     let without_last_nul = bytes.strip_suffix(b"\0").unwrap_or(&bytes);
     let items = without_last_nul.split(|byte| *byte == 0);
     Some(items.map(|item| OsStr::from_bytes(item).to_owned()).collect())
@@ -151,7 +133,7 @@ fn read_nul_separated(process: &Path, name: &str) -> Option<Vec<OsString>> {
 /// Reconstructs the settings of a process from its command line and environment in `/proc`. Also
 /// returns whether the process uses a configuration file. Returns `None` if the process is not a
 /// member, or its settings cannot be read.
-fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
+fn member_config(process: &Process) -> Option<(Box<Config>, bool)> {
     let has_config_file = Cell::new(false);
     let read_file = |path: &Path| {
         has_config_file.set(true);
@@ -168,11 +150,7 @@ fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
         default_host: &|| Ok(Ipv4Addr::LOCALHOST.into()),
         has_wal: &config::has_wal,
     };
-    let variables = read_nul_separated(process, "environ")?;
-    let variables = variables.iter().filter_map(|variable| variable.to_str()?.split_once('='));
-    let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    let args = read_nul_separated(process, "cmdline")?;
-    match config::load_with(args, variables, &system) {
+    match config::load_with(arguments(process)?, process.environ().ok()?, &system) {
         Outcome::Run(config) => Some((config, has_config_file.get())),
         Outcome::Exit(_) => None,
     }

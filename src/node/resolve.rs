@@ -9,7 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::config::{Url, needs_lookup};

@@ -16,7 +16,7 @@ use castd_common::os::sync_parent;
 
 use super::RunError;
 use super::exchange::{FileError, exists, failed, list, move_entry, remove};
-use super::migration::{has_etcd_data, migrate_on, recover};
+use super::migration::{has_etcd_data, migrate, recover};
 
 /// The term of a freshly restored WAL. The first election raises the term, so a WAL with this term
 /// is unused.
@@ -46,7 +46,7 @@ pub(super) fn move_restored_log(
             if !is_unused {
                 return Ok(());
             }
-            migrate_on(disk, &snap_dir, &restored)?;
+            migrate(disk, &snap_dir, &restored)?;
         } else if read_castd_term(disk, &snap_dir, &restored) != Some(RESTORED_TERM) {
             return Ok(());
         }

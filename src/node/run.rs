@@ -10,8 +10,8 @@ use castd_actors::disk::RealDisk;
 use castd_actors::peer_transport::Dialer;
 use castd_actors::wal_writer;
 use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
-use futures::FutureExt;
-use futures::future::{join3, try_join};
+use futures_util::FutureExt;
+use futures_util::future::{join3, try_join};
 use prometheus::Registry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +22,7 @@ use super::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use super::disk_space::DiskSpace;
 use super::exchange::failed;
 use super::fatal::fatal_report;
-use super::migration::{has_etcd_data, log_program_to_start, migrate_on};
+use super::migration::{has_etcd_data, log_program_to_start, migrate};
 use super::options::server_options;
 use super::owner::AsOwner;
 use super::peers::check_before_migration;
@@ -274,7 +274,7 @@ async fn migrate_from_etcd(
         // If root runs the member, new files still get the owner of the existing data.
         let _owner = AsOwner::of(&snap_dir)?;
         super::restored_log::move_restored_log(&disk, &member_dir, &wal_dir)?;
-        Ok(migrate_on(&disk, &snap_dir, &wal_dir)?)
+        Ok(migrate(&disk, &snap_dir, &wal_dir)?)
     });
     match migrating.await {
         Ok(migrated) => migrated,

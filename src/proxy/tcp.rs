@@ -11,7 +11,7 @@ use castd_common::cli::{Failure, non_empty, parse_go_duration};
 use castd_common::logging::Json;
 use castd_tls::{Connector, TlsOptions};
 use clap::Args;
-use rand::Rng;
+use rand::RngExt;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};

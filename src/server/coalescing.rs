@@ -320,7 +320,7 @@ mod tests {
         socket.write_all(b"head").await.unwrap();
         socket.write_all(b"payload").await.unwrap();
         let mut buffer = [0; 64];
-        assert!(futures::poll!(Box::pin(client.read(&mut buffer))).is_pending());
+        assert!(futures_util::poll!(Box::pin(client.read(&mut buffer))).is_pending());
         socket.flush().await.unwrap();
         let read = client.read(&mut buffer).await.unwrap();
         assert_eq!(&buffer[..read], b"headpayload");
@@ -358,7 +358,7 @@ mod tests {
             socket.write_all(frame).await.unwrap();
         }
         assert_eq!(socket.buffer.len(), expected.len());
-        assert!(futures::poll!(Box::pin(socket.flush())).is_pending());
+        assert!(futures_util::poll!(Box::pin(socket.flush())).is_pending());
         assert!(socket.buffer.capacity() <= BUFFER_BYTES);
         let mut received = Vec::new();
         tokio::try_join!(socket.shutdown(), client.read_to_end(&mut received)).unwrap();
@@ -380,7 +380,7 @@ mod tests {
             socket.write_all(b"one").await.unwrap();
             socket.flush().await.unwrap();
             let mut buffer = [0; 64];
-            let read = futures::poll!(Box::pin(client.read(&mut buffer)));
+            let read = futures_util::poll!(Box::pin(client.read(&mut buffer)));
             assert_eq!(read.is_pending(), is_delayed, "{}", first.escape_ascii());
         }
     }
@@ -395,7 +395,7 @@ mod tests {
             socket.write_all(piece).await.unwrap();
             socket.flush().await.unwrap();
         }
-        assert!(futures::poll!(Box::pin(client.read(&mut buffer))).is_pending());
+        assert!(futures_util::poll!(Box::pin(client.read(&mut buffer))).is_pending());
         tokio::task::yield_now().await;
         socket.flush().await.unwrap();
         let read = client.read(&mut buffer).await.unwrap();
@@ -403,7 +403,7 @@ mod tests {
         grpc::end_fan_out();
         socket.write_all(b"three").await.unwrap();
         socket.flush().await.unwrap();
-        let read = futures::poll!(Box::pin(client.read(&mut buffer)));
+        let read = futures_util::poll!(Box::pin(client.read(&mut buffer)));
         assert!(matches!(read, Poll::Ready(Ok(5))), "flush waited without a fan-out");
     }
 
@@ -415,7 +415,7 @@ mod tests {
         for length in [FULL_FRAME_BYTES, FULL_FRAME_BYTES, 10] {
             socket.write_all(&vec![1; length]).await.unwrap();
             socket.flush().await.unwrap();
-            assert!(futures::poll!(Box::pin(client.read(&mut buffer))).is_pending());
+            assert!(futures_util::poll!(Box::pin(client.read(&mut buffer))).is_pending());
         }
         tokio::task::yield_now().await;
         socket.flush().await.unwrap();
@@ -449,10 +449,10 @@ mod tests {
         let mut buffer = vec![0; READ_BYTES];
         for _ in 0..3 {
             let read = Box::pin(socket.read_exact(&mut buffer));
-            assert!(futures::poll!(read).is_ready(), "less than the limit");
+            assert!(futures_util::poll!(read).is_ready(), "less than the limit");
             let mut one = [0];
             let more = Box::pin(socket.read(&mut one));
-            assert!(futures::poll!(more).is_pending(), "no pause");
+            assert!(futures_util::poll!(more).is_pending(), "no pause");
         }
         // Reading continues after the third pause too.
         drop(client);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use castd_actors::peer_transport::http2::{self, SilenceLimits};
 use castd_actors::peer_transport::{ASK_PATH, PeerSettings, SILENCE_TIMEOUT};
-use futures::TryFutureExt;
+use futures_util::TryFutureExt;
 use http::{Request, Response};
 use http_body_util::Either;
 use hyper::body::Incoming;

@@ -174,7 +174,7 @@ impl ConnectionPermit {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
+    use futures_util::FutureExt;
 
     use super::*;
 
@@ -215,7 +215,7 @@ mod tests {
         let clients = all(Role::Client);
         assert_eq!((peers.len(), clients.len()), (2 + 5, 5));
         let mut client = Box::pin(limiters.of(Role::Client).acquire());
-        assert!(futures::poll!(&mut client).is_pending());
+        assert!(futures_util::poll!(&mut client).is_pending());
         let is_wanted = |permit: &&ConnectionPermit| permit.wanted().now_or_never().is_some();
         assert_eq!(peers.iter().filter(is_wanted).count(), 5);
         drop(peers);

@@ -14,8 +14,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use castd_tls::{Acceptor, Certificate};
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use hickory_resolver::TokioResolver;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Mutex;
@@ -283,7 +283,7 @@ mod tests {
                 steps.lock().push(client);
             })
         });
-        futures::future::try_join_all(handshakes).await.unwrap();
+        futures_util::future::try_join_all(handshakes).await.unwrap();
         assert!(steps.lock().is_sorted(), "{steps:?}");
     }
 

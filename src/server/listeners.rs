@@ -10,7 +10,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures_util::future::join_all;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::options::{Endpoint, ServerOptions};
@@ -400,7 +400,7 @@ mod tests {
             never = listeners.reject_connections(|role| role == Role::Peer) => match never {},
         }
         let mut late = connect().await.unwrap();
-        assert!(futures::poll!(pin!(late.read_u8())).is_pending(), "not closed");
+        assert!(futures_util::poll!(pin!(late.read_u8())).is_pending(), "not closed");
     }
 
     #[test]

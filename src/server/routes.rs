@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use castd_actors::mvcc::Withdrawal;
-use futures::{FutureExt, TryFutureExt};
+use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response, Version};
 use http_body_util::Either;
 use hyper::body::Incoming;

@@ -16,7 +16,7 @@ use castd_proto::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
     InternalAuthenticateRequest, ResponseHeader,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::kv::unexpected_outcome;
 use super::{Call, ServiceError, ServiceResult, validate};

@@ -9,7 +9,7 @@ use castd_actors::watch_hub::CreatedRevision;
 use castd_actors::{Applied, Error, Term};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use futures::FutureExt;
+use futures_util::FutureExt;
 
 use super::Services;
 use crate::auth::Tokens;

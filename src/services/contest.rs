@@ -23,7 +23,7 @@ use castd_proto::etcdserverpb::{
     RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use castd_proto::mvccpb::{Event, KeyValue};
-use futures::TryStreamExt;
+use futures_util::TryStreamExt;
 use tokio::sync::mpsc;
 
 use super::{Call, ServiceError, Services, kv, lease, watch};

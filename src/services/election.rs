@@ -7,7 +7,7 @@ use castd_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use futures::stream::{self, StreamExt};
+use futures_util::stream::{self, StreamExt};
 
 use super::contest::{
     Entrant, Events, KeyRange, is_deletion, keys_of, leader as read_leader, lease_or_new,

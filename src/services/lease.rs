@@ -12,9 +12,9 @@ use castd_proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use futures::future::ready;
-use futures::stream::{self, Stream, StreamExt};
-use futures::{FutureExt, TryFutureExt};
+use futures_util::future::ready;
+use futures_util::stream::{self, Stream, StreamExt};
+use futures_util::{FutureExt, TryFutureExt};
 
 use super::kv::unexpected_outcome;
 use super::{Call, Requests, Responses, ServiceError, ServiceResult, validate};

@@ -2,7 +2,7 @@
 //!
 //! A handler takes a `Call` (the shared services, and information about the caller) and a request,
 //! and returns a response or a `ServiceError`. Messages are etcd's protobuf types, and streams are
-//! plain [`futures::Stream`]s.
+//! plain [`futures_util::Stream`]s.
 //!
 //! Owns: validation, size limits, the space quota, timeouts, response headers, and the metrics
 //! of requests. Receives: requests from [`grpc`](crate::api::grpc), health checks from
@@ -47,7 +47,7 @@ pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, grpc_message_header}
 pub(crate) use state::{LeaderMonitor, MESSAGE_OVERHEAD_BYTES, Phase};
 pub use state::{ServiceOptions, Services};
 
-use futures::stream::BoxStream;
+use futures_util::stream::BoxStream;
 
 /// The result of a handler that returns a single response, not a stream.
 pub(crate) type ServiceResult<M> = Result<Reply<M>, ServiceError>;

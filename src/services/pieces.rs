@@ -17,7 +17,7 @@ use bytes::Bytes;
 use castd_actors::compacted_views::KeptView;
 use castd_actors::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position};
 use castd_actors::{Chunk, Code, Error, View};
-use futures::StreamExt;
+use futures_util::StreamExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;

@@ -9,7 +9,7 @@ use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
 use castd_actors::{Chunk, View};
 use castd_proto::etcdserverpb::range_request::SortTarget;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use futures::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::read_threads::Cost;
 use super::{Call, Responses, ServiceError, pieces, validate};

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use castd_actors::{Chunk, Code};
-use futures::future::ready;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures_util::future::ready;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use super::budget::ResponseBudget;

@@ -14,7 +14,7 @@ use castd_actors::mvcc::{DamagedValues, View};
 use castd_actors::snapshot::Export;
 use castd_actors::{Code, EtcdVersion};
 use castd_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use futures::{StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -176,7 +176,7 @@ fn send(
 ) -> Result<u64, Interruption> {
     let send_response = |response: SnapshotResponse| {
         let sending = transfer.wait_for(chunks.send(Ok(response)));
-        match futures::executor::block_on(sending) {
+        match futures_executor::block_on(sending) {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(Interruption::Cancelled),
             None => Err(Interruption::Stalled),

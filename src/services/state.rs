@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use castd_actors::compacted_views::CompactedViews;
 use castd_actors::framework::ticks;
 use castd_actors::{ActorSystem, Error, MemberId};
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 

@@ -15,7 +15,7 @@ use castd_actors::watch_hub::{DeferredEvents, REQUEST_BATCH_MAX};
 use castd_actors::{Chunk, Error, StreamRequest, WatchStreamHandle};
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
-use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
+use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
@@ -257,7 +257,7 @@ impl Drop for WatchStream {
 mod tests {
     use castd_actors::Code;
     use castd_proto::etcdserverpb::WatchCancelRequest;
-    use futures::stream;
+    use futures_util::stream;
 
     use super::*;
 
@@ -282,7 +282,7 @@ mod tests {
         let (batch, state) = next_batch(&mut requests).await;
         assert_eq!(ids(&batch), [1, 2]);
         assert!(matches!(state, RequestState::Open));
-        assert!(futures::poll!(Box::pin(next_batch(&mut requests))).is_pending());
+        assert!(futures_util::poll!(Box::pin(next_batch(&mut requests))).is_pending());
     }
 
     #[tokio::test]

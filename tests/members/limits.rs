@@ -148,7 +148,7 @@ async fn followers_forward_keep_alives_despite_client_stream_limit() {
         let own = status.header.expect("a reply has a header").member_id;
         followers += usize::from(status.leader != own);
         let mut lease = LeaseClient::new(cluster.channel(n).await);
-        let requests = futures::stream::iter([LeaseKeepAliveRequest { id }]);
+        let requests = futures_util::stream::iter([LeaseKeepAliveRequest { id }]);
         let mut renewals = lease.lease_keep_alive(requests).await.unwrap().into_inner();
         let renewed = renewals.message().await.expect("the leader answers").expect("a response");
         assert_eq!(renewed.ttl, 60);

@@ -16,7 +16,7 @@ use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, StatusRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use futures::{StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use castd_proto::etcdserverpb::kv_client::KvClient;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
 
 use crate::support::Member;

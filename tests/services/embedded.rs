@@ -13,7 +13,7 @@ use castd_client::proto::etcdserverpb::{
     CompactionRequest, MemberListRequest, MemberRemoveRequest,
 };
 use castd_launcher::{MemberConfig, initial_cluster};
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tracing_subscriber::layer::SubscriberExt;
 
 /// The settings of a single member on free ports.

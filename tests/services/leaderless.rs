@@ -11,7 +11,7 @@ use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, MoveLeaderRequest, RangeRequest, StatusRequest, WatchCreateRequest,
     WatchRequest,
 };
-use futures::stream;
+use futures_util::stream;
 use tonic::{Code, Request};
 
 use super::assembled::{Node, absent_member, own_member, start_in_cluster};

@@ -244,7 +244,7 @@ async fn shutdown_ends_streams() {
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     // The client ends its requests, but still receives responses.
-    let requests = futures::stream::iter([request]);
+    let requests = futures_util::stream::iter([request]);
     let mut watch = WatchClient::new(node.channel.clone());
     let mut responses = watch.watch(requests).await.unwrap().into_inner();
     assert!(responses.message().await.unwrap().unwrap().created);

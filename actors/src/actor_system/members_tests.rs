@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::task::Waker;
 
-use futures::FutureExt;
+use futures_util::FutureExt;
 
 use super::{ActorSystemConfig, Assembled, Incarnation, InitialState, assemble};
 use crate::cluster::{ClusterState, MemberInfo};

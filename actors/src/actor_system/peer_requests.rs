@@ -2,8 +2,8 @@
 //! keep-alives and requests for a hash.
 
 use castd_proto::castdpb::{Answer, Question, answer, question};
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
 use super::handle::ActorSystem;
 use crate::cluster_monitor::Quarantine;

@@ -10,8 +10,8 @@
 
 use std::pin::pin;
 
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until};
 
 use crate::framework::{Inbox, Mailbox, MailboxRegistry};

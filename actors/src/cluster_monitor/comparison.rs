@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castd_proto::castdpb::answer;
-use futures::StreamExt;
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 
 use super::Quarantine;
 use super::checks::Checks;
@@ -272,13 +272,8 @@ impl Checks {
 mod tests {
     use super::*;
 
-    const OWN: HashKv = HashKv {
-        hash: 7,
-        compact_revision: 10,
-        hash_revision: 20,
-        revision: 20,
-        has_keys: true,
-    };
+    const OWN: HashKv =
+        HashKv { hash: 7, compact_revision: 10, hash_revision: 20, revision: 20, has_keys: true };
 
     fn compacted_at(compact_revision: i64) -> Revisions {
         Revisions { revision: 30, compact_revision }

@@ -89,13 +89,8 @@ pub(super) fn compare_compaction(own_id: MemberId, own: &HashKv, answers: &Answe
 mod tests {
     use super::*;
 
-    const OWN: HashKv = HashKv {
-        hash: 7,
-        compact_revision: 10,
-        hash_revision: 20,
-        revision: 25,
-        has_keys: true,
-    };
+    const OWN: HashKv =
+        HashKv { hash: 7, compact_revision: 10, hash_revision: 20, revision: 25, has_keys: true };
 
     const NEWEST: Revisions = Revisions { revision: 30, compact_revision: 12 };
 

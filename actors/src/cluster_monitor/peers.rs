@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::castdpb::{answer, question};
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tokio::sync::Notify;
 
 use crate::MemberId;

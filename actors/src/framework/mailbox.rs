@@ -15,8 +15,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel as crossbeam;
-use futures::Stream;
-use futures::task::AtomicWaker;
+use futures_util::Stream;
+use futures_util::task::AtomicWaker;
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 
@@ -475,7 +475,7 @@ impl<M> ThreadInbox<M> {
 mod tests {
     use std::pin::pin;
 
-    use futures::{FutureExt, StreamExt};
+    use futures_util::{FutureExt, StreamExt};
 
     use super::*;
 
@@ -511,7 +511,7 @@ mod tests {
             mailbox.try_send(n).unwrap();
         }
         assert_eq!(mailbox.try_send(4), Err(SendError::Full(4)));
-        let batch = futures::executor::block_on(inbox.next());
+        let batch = futures_executor::block_on(inbox.next());
         assert_eq!(batch, Some(vec![0, 1, 2, 3]));
         let stats = &registry.all()[0];
         assert_eq!((stats.depth(), stats.refused(), stats.batches()), (0, 1, 1));
@@ -522,11 +522,11 @@ mod tests {
         let registry = MailboxRegistry::default();
         let (mailbox, mut inbox) = registry.mailbox("test", 4);
         mailbox.try_send(1).unwrap();
-        assert_eq!(futures::executor::block_on(inbox.next()), Some(vec![1]));
+        assert_eq!(futures_executor::block_on(inbox.next()), Some(vec![1]));
         let stats = inbox.stats();
         assert_eq!(stats.busy(), Duration::ZERO);
         drop(mailbox);
-        assert_eq!(futures::executor::block_on(inbox.next()), None);
+        assert_eq!(futures_executor::block_on(inbox.next()), None);
         assert!(stats.busy() > Duration::ZERO);
     }
 

@@ -60,7 +60,7 @@
 //! assert!(mailbox.try_send(CounterMessage::Add(1)).is_err());
 //!
 //! driver.turn(Waker::noop());
-//! assert_eq!(futures::executor::block_on(total), Ok(5));
+//! assert_eq!(futures_executor::block_on(total), Ok(5));
 //! ```
 //!
 //! If many threads read a state, they do not send messages to ask for it. Instead, the actor that

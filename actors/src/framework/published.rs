@@ -83,7 +83,7 @@ impl<T> Published<T> {
 mod tests {
     use std::pin::pin;
 
-    use futures::FutureExt;
+    use futures_util::FutureExt;
 
     use super::*;
 

@@ -67,7 +67,7 @@ impl Drop for SharePermit {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
+    use futures_util::FutureExt;
 
     use super::*;
 

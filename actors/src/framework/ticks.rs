@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::stream::{Stream, StreamExt};
+use futures_util::stream::{Stream, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::IntervalStream;
 
@@ -17,7 +17,7 @@ pub fn ticks(interval: Duration) -> impl Stream<Item = ()> {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
+    use futures_util::FutureExt;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use castd_proto::castdpb::{Question, answer, question};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use super::holders::Holders;
 use super::keep_alives::{Action, Arrival, Effects, KeepAliveQueue, Role};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::castdpb::{answer, question};
-use futures::FutureExt;
+use futures_util::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
 use crossbeam_channel::{Receiver, Sender, bounded};
-use futures::{FutureExt, StreamExt};
+use futures_util::{FutureExt, StreamExt};
 use prometheus::Registry;
 use tokio::sync::Semaphore;
 
@@ -248,7 +248,7 @@ impl World {
 /// remaining messages for later calls.
 pub(super) fn next<M>(inbox: &mut Inbox<M>, batch: &mut Vec<M>) -> M {
     if batch.is_empty() {
-        batch.extend(futures::executor::block_on(inbox.next()).expect("Mvcc runs"));
+        batch.extend(futures_executor::block_on(inbox.next()).expect("Mvcc runs"));
     }
     batch.remove(0)
 }
@@ -386,7 +386,7 @@ fn snapshot_checkpoint_is_written_at_once_when_checkpointer_is_idle() {
 
     // The installed state can be exported again.
     let exporter = MvccHandle::new(world.mvcc.mvcc.clone(), Arc::new(Semaphore::new(1)));
-    let export = futures::executor::block_on(exporter.export()).unwrap();
+    let export = futures_executor::block_on(exporter.export()).unwrap();
     assert_eq!((export.index().get(), export.term().get()), (50, 4));
     world.mvcc.stop();
 }

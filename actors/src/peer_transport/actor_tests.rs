@@ -1,7 +1,7 @@
 //! Tests of when PeerTransport creates and removes a peer's link and metrics.
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use prometheus::Registry;
 
 use super::*;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::eraftpb::Message;
 use raft::{Raft, RawNode, StateRole};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 
 use super::campaign::{Health, Reason, may_campaign};

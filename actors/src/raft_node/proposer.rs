@@ -198,7 +198,7 @@ impl Proposer {
 #[cfg(test)]
 mod tests {
     use castd_proto::etcdserverpb::LeaseRevokeRequest;
-    use futures::FutureExt;
+    use futures_util::FutureExt;
 
     use super::*;
     use crate::framework::MailboxRegistry;

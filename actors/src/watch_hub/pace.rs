@@ -11,7 +11,7 @@
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tokio::runtime::Handle;
 
 /// Maximum time that a shard waits for the reader threads to take the chunks that it has sent. The

@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use castd_proto::etcdserverpb::{AlarmType, V2Request};
 use raft::eraftpb::ConfState;
-use sha1::{Digest, Sha1};
 
 use crate::auth::AuthState;
 use crate::mixed::PeerRules;
@@ -452,11 +452,11 @@ pub fn quorum(voters: usize) -> usize {
 pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.into_iter().collect();
     urls.sort_unstable();
-    let mut hash = Sha1::new();
+    let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     for url in urls {
-        hash.update(url);
+        hash.update(url.as_bytes());
     }
-    hash.update(salt);
+    hash.update(salt.as_bytes());
     MemberId::new(first_8_bytes(hash))
 }
 
@@ -465,17 +465,17 @@ pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -
 pub fn cluster_id(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
-    let mut hash = Sha1::new();
+    let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     for id in ids {
-        hash.update(id.get().to_be_bytes());
+        hash.update(&id.get().to_be_bytes());
     }
     ClusterId::new(first_8_bytes(hash))
 }
 
 /// Finishes the hash, and returns the first 8 bytes of the digest as a big-endian number.
-fn first_8_bytes(hash: Sha1) -> u64 {
-    let digest: [u8; 20] = hash.finalize().into();
-    let (head, _) = digest.split_first_chunk::<8>().expect("20 bytes are at least 8");
+fn first_8_bytes(hash: Context) -> u64 {
+    let digest = hash.finish();
+    let (head, _) = digest.as_ref().split_first_chunk::<8>().expect("20 bytes are at least 8");
     u64::from_be_bytes(*head)
 }
 

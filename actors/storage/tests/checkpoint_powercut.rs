@@ -17,7 +17,7 @@ use castd_storage::checkpoint::{
 };
 use castd_storage::mvcc::{HashKv, Store, StoreMeta};
 use castd_storage::{LogIndex, Term};
-use rand::Rng;
+use rand::RngExt;
 
 #[path = "support/powercut.rs"]
 mod powercut;

@@ -6,7 +6,7 @@ use castd_client::{Client, Rpc, is_connection_lost};
 use castd_proto::etcdserverpb::{
     LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, WatchCreateRequest,
 };
-use futures::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 

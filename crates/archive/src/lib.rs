@@ -50,9 +50,10 @@ pub use history::{Change, Start};
 pub use name::ChainId;
 pub use rollback::{Action, Outcome, Plan, Scope, Step};
 pub use runs::Run;
+pub use snapshot_file::snapshot_hashes;
 pub use snapshot_file::{Cause, Comparison};
 pub use state::{Difference, KeyRange, State};
-pub use timestamp::Timestamp;
+pub use timestamp::{ParseTimeError, Timestamp};
 pub use undelete::Deletions;
 pub use verify::Verification;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use castd_proto::mvccpb::KeyValue;
-use futures::{StreamExt, stream};
+use futures_util::{StreamExt, stream};
 
 use crate::format::{Lease, Trailer, digest};
 use crate::name::{Name, Object};

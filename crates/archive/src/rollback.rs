@@ -10,7 +10,7 @@ use castd_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use castd_proto::mvccpb::KeyValue;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use crate::cluster::LEASE_NOT_FOUND;

@@ -1,7 +1,7 @@
 //! A snapshot file as the past: its keys, and how they differ from those of a cluster.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
@@ -52,21 +52,30 @@ impl State {
 }
 
 /// True also for a file without a hash.
-fn has_right_hash(path: &Path) -> std::io::Result<bool> {
-    let mut file = File::open(path)?;
-    let size_bytes = file.metadata()?.len();
-    if size_bytes.is_multiple_of(SECTOR_BYTES) {
+fn has_right_hash(path: &Path) -> io::Result<bool> {
+    if path.metadata()?.len().is_multiple_of(SECTOR_BYTES) {
         return Ok(true);
     }
+    let (stored, computed) = snapshot_hashes(path)?;
+    Ok(stored == computed)
+}
+
+/// Returns the SHA-256 at the end of a snapshot file, and the SHA-256 of all bytes before it.
+///
+/// # Errors
+/// When the file cannot be read, or is shorter than a hash.
+pub fn snapshot_hashes(path: &Path) -> io::Result<(Vec<u8>, Vec<u8>)> {
+    let mut file = File::open(path)?;
+    let size_bytes = file.metadata()?.len();
     let mut digest = Context::new(&SHA256);
     let mut content = (&mut file).take(size_bytes.saturating_sub(SHA256_OUTPUT_LEN as u64));
     let mut buffer = vec![0; READ_BYTES];
     while let read_bytes @ 1.. = content.read(&mut buffer)? {
         digest.update(&buffer[..read_bytes]);
     }
-    let mut expected = [0; SHA256_OUTPUT_LEN];
-    file.read_exact(&mut expected)?;
-    Ok(digest.finish().as_ref() == expected)
+    let mut stored = vec![0; SHA256_OUTPUT_LEN];
+    file.read_exact(&mut stored)?;
+    Ok((stored, digest.finish().as_ref().to_vec()))
 }
 
 /// Why a key differs between a snapshot file and the cluster.

@@ -4,27 +4,19 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use time::OffsetDateTime;
-use time::format_description::parse_borrowed;
-use time::format_description::well_known::Rfc3339;
-
-const NANOS_PER_MS: i128 = 1_000_000;
-const WEEKDAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
-/// What `date` and `journalctl` print after the weekday, in the C locale and in English.
-const LAYOUTS: [&str; 5] = [
-    "[year]-[month]-[day]TCLOCK",
-    "[year]-[month]-[day] CLOCK",
-    "[month repr:short] [day padding:none] CLOCK [year]",
-    "[day padding:none] [month repr:short] [year] CLOCK",
-    "[day padding:none] [month repr:short] CLOCK [year]",
+/// What `date` and `journalctl` print besides ISO 8601, in the C locale and in English.
+const LAYOUTS: [&str; 8] = [
+    "%F %R ZONE",
+    "%F %T%.f ZONE",
+    "%a %F %T ZONE",
+    "%a, %d %b %Y %T ZONE",
+    "%a %b %e %T ZONE %Y",
+    "%a %e %b %T ZONE %Y",
+    "%a %b %e %I:%M:%S %p ZONE %Y",
+    "%a %d %b %Y %I:%M:%S %p ZONE",
 ];
-const CLOCKS: [&str; 4] = [
-    "[hour]:[minute]",
-    "[hour]:[minute]:[second]",
-    "[hour]:[minute]:[second].[subsecond]",
-    "[hour repr:12]:[minute]:[second] [period]",
-];
-const ZONE_MINUTES: [&str; 3] = ["", "[offset_minute]", ":[offset_minute]"];
+/// `+0530`, and `+05:30` or `-03`.
+const ZONES: [&str; 2] = ["%z", "%:::z"];
 
 /// Milliseconds since 1970. Its text follows RFC 3339.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +25,7 @@ pub struct Timestamp(pub i64);
 impl Timestamp {
     /// The time of this machine.
     pub fn now() -> Self {
-        OffsetDateTime::now_utc().into()
+        Self(jiff::Timestamp::now().as_millisecond())
     }
 
     /// The time that is `duration` earlier, but not before 1970.
@@ -48,49 +40,30 @@ impl Timestamp {
     }
 }
 
-impl From<OffsetDateTime> for Timestamp {
-    fn from(time: OffsetDateTime) -> Self {
-        Self((time.unix_timestamp_nanos() / NANOS_PER_MS) as i64)
-    }
-}
-
 impl FromStr for Timestamp {
-    type Err = time::error::Parse;
+    type Err = ParseTimeError;
 
-    /// Takes RFC 3339, and the output of `date` and `journalctl` if its zone is UTC or a number.
+    /// Takes ISO 8601, and the output of `date` and `journalctl` if its zone is UTC or a number.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        OffsetDateTime::parse(text, &Rfc3339)
-            .or_else(|error| parse_printed(text).ok_or(error))
-            .map(Self::from)
+        let text = text.trim().replace("UTC", "+00").replace("GMT", "+00");
+        let mut layouts = LAYOUTS.iter().flat_map(|it| ZONES.map(|zone| it.replace("ZONE", zone)));
+        let printed = || layouts.find_map(|layout| jiff::Timestamp::strptime(layout, &text).ok());
+        let time = text.parse().ok().or_else(printed).ok_or(ParseTimeError)?;
+        Ok(Self(time.as_millisecond()))
     }
 }
 
-fn parse_printed(text: &str) -> Option<OffsetDateTime> {
-    let words =
-        text.split_whitespace().skip_while(|word| WEEKDAYS.contains(&word.trim_end_matches(',')));
-    let mut text = words.collect::<Vec<&str>>().join(" ");
-    for (from, to) in
-        [("UTC", "+00"), ("GMT", "+00"), ("Z", "+00"), (" +", "+"), (" -", "-"), (",", ".")]
-    {
-        text = text.replace(from, to);
-    }
-    let clocks = CLOCKS.iter().flat_map(|clock| {
-        ZONE_MINUTES.map(|minutes| format!("{clock}[offset_hour sign:mandatory]{minutes}"))
-    });
-    let mut layouts =
-        clocks.flat_map(|clock| LAYOUTS.map(|layout| layout.replace("CLOCK", &clock)));
-    layouts
-        .find_map(|layout| OffsetDateTime::parse(&text, &parse_borrowed::<2>(&layout).ok()?).ok())
-}
+/// A text is no time, or lacks its zone.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a time with a zone")]
+pub struct ParseTimeError;
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Ok(time) = OffsetDateTime::from_unix_timestamp_nanos(i128::from(self.0) * NANOS_PER_MS)
-        else {
-            return write!(f, "{} ms after 1970", self.0);
-        };
-        let (hour, minute, second, ms) = time.to_hms_milli();
-        write!(f, "{}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", time.date())
+        match jiff::Timestamp::from_millisecond(self.0) {
+            Ok(time) => write!(f, "{time:.3}"),
+            Err(_) => write!(f, "{} ms after 1970", self.0),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks every object, and that each base with its segments gives the keys of the next base.
 
-use futures::{StreamExt, stream};
+use futures_util::{StreamExt, stream};
 
 use crate::name::{Kind, Object};
 use crate::replay::Replay;

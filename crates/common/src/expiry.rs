@@ -1,8 +1,6 @@
 //! How the end of a certificate is worded, in the log, in `castd check` and in `castctl top`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
-use time::OffsetDateTime;
+use jiff::Timestamp;
 
 const DAY_SECONDS: i64 = 24 * 3600;
 /// A certificate is named this long before its end.
@@ -10,13 +8,12 @@ const NOTICE_SECONDS: i64 = 30 * DAY_SECONDS;
 
 /// Seconds since 1970.
 pub fn unix_now() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed())
+    Timestamp::now().as_second()
 }
 
 /// A sentence about a file with a certificate that has ended or ends soon; otherwise `None`.
 pub fn expiry_notice(file: &str, end: i64, now: i64) -> Option<String> {
-    let at = OffsetDateTime::from_unix_timestamp(end).ok()?;
-    let date = format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute());
+    let date = Timestamp::from_second(end).ok()?.strftime("%F %R UTC");
     let event = match end - now {
         ..=0 => format!("has expired on {date}"),
         1..=DAY_SECONDS => format!("expires on {date}, within a day"),

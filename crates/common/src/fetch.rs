@@ -6,9 +6,11 @@ use bytes::Bytes;
 use castd_tls::{Connector, Dial};
 use http::header::HOST;
 use http::{HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+
+const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// Sends a GET request to an endpoint, which is `host:port` with or without a scheme.
 ///
@@ -45,6 +47,7 @@ pub async fn send(
     request.headers_mut().entry(HOST).or_insert(host);
     let response = sender.send_request(request).await;
     let (head, body) = response.map_err(io::Error::other)?.into_parts();
-    let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
+    let body =
+        Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(io::Error::other)?.to_bytes();
     Ok(Response::from_parts(head, body))
 }

@@ -5,6 +5,7 @@
 //! | [`cli`] | command lines as in etcd's tools, exit codes, tables, progress bars |
 //! | [`diagnose`] | hints for a wrong port or certificate, also for `loadtest` |
 //! | [`logging`] | logs in etcd's format |
+//! | [`metrics`] | a server's `/metrics`, also for `loadtest` |
 //! | [`restore`] | the revision at which a restored cluster starts |
 //! | [`go`] | Go's formats and error texts |
 //! | [`expiry`], [`holders`] | warnings that both a member and `castctl top` give |
@@ -20,6 +21,7 @@ pub mod fetch;
 pub mod go;
 pub mod holders;
 pub mod logging;
+pub mod metrics;
 pub mod os;
 pub mod restore;
 pub mod signals;

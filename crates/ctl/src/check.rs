@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use super::Context;
 use super::args::{Check, CheckOptions, Global};
 use super::connect::Connection;
-use super::metrics::Metrics;
 use super::txn::INVALID_INPUT;
 
 /// The exit code for values that a flag does not have.
@@ -299,7 +298,7 @@ async fn datascale(
 /// The memory of the first endpoint's process.
 async fn resident_bytes(context: &Context, when: &str) -> Result<f64, Failure> {
     let options = &context.servers.options;
-    let metrics = Metrics::read(&options.endpoints[0], &context.servers).await?;
+    let metrics = context.servers.metrics(&options.endpoints[0]).await?;
     let missing = || {
         let text =
             format!("could not read process_resident_memory_bytes {when} the put operations");

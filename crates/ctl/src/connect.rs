@@ -10,6 +10,7 @@ use castd_client::{
 use castd_common::cli::{Failure, Security};
 use castd_common::diagnose::NO_TLS_HINT;
 use castd_common::go::with_go_text;
+use castd_common::metrics::Metrics;
 use castd_common::{errln, outln};
 use castd_proto::etcdserverpb::{DefragmentRequest, Member};
 use castd_tls::{Dial, Direct, HandshakeFailure};
@@ -47,6 +48,10 @@ pub(super) struct Servers {
 }
 
 impl Servers {
+    pub(super) async fn metrics(&self, endpoint: &str) -> std::io::Result<Metrics> {
+        Metrics::read(endpoint, "/metrics", self.options.tls.as_deref(), &*self.dial).await
+    }
+
     pub(super) async fn new(global: &Global) -> Result<Self, Failure> {
         let endpoints = endpoints(global).await?;
         let files = [(&global.cert, "cert"), (&global.key, "key"), (&global.cacert, "cacert")];

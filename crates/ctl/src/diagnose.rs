@@ -3,7 +3,7 @@
 use castd_common::cli::Failure;
 use castd_common::diagnose::hint;
 use castd_common::errln;
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use super::args::{Cli, Command, Global, Snapshot};
 use super::connect::Servers;

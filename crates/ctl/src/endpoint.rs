@@ -10,7 +10,7 @@ use castd_proto::etcdserverpb::{
     AlarmRequest, HashKvRequest, HashKvResponse, Member, MemberListRequest, RangeRequest,
     StatusRequest, StatusResponse, alarm_request::AlarmAction,
 };
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use super::Context;
 use super::args::{Endpoint, Global};

@@ -21,7 +21,6 @@ mod lease;
 mod locks;
 mod maintenance;
 mod member;
-mod metrics;
 mod mirror;
 mod offline;
 mod print;

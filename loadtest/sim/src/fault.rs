@@ -1,7 +1,7 @@
 //! Faults: those of every message and clock, and those that begin and end.
 
 use castd_actors::sim::DirLoss;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::member::ActorKind;
 use crate::time::{MS, Nanos, US};
@@ -39,7 +39,7 @@ impl FaultProfile {
     }
 
     /// Draws the latency of a packet.
-    pub(crate) fn delay(&self, rng: &mut impl Rng) -> Nanos {
+    pub(crate) fn delay(&self, rng: &mut impl RngExt) -> Nanos {
         let delay = rng.random_range(50 * US..self.delay_max.max(100 * US));
         let is_long = self.long_delay_rate > 0.0 && rng.random_bool(self.long_delay_rate);
         if is_long { 10 * delay } else { delay }

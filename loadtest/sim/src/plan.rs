@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use castd_actors::sim::DirLoss;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::fault::{Fault, FaultProfile};

@@ -1,7 +1,9 @@
 //! The source of all random decisions in a world.
 
+use std::convert::Infallible;
+
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng, TryRng};
 
 /// The middle of every range; `random_bool` is true only with probability 1.
 const MIDPOINT: u64 = 1 << 63;
@@ -41,26 +43,29 @@ impl RandomSource {
     }
 }
 
-impl RngCore for RandomSource {
-    fn next_u32(&mut self) -> u32 {
+impl TryRng for RandomSource {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
         match self {
-            Self::Seeded(rng) => rng.next_u32(),
-            Self::Fixed(draw) => (*draw >> 32) as u32,
+            Self::Seeded(rng) => rng.try_next_u32(),
+            Self::Fixed(draw) => Ok((*draw >> 32) as u32),
         }
     }
 
-    fn next_u64(&mut self) -> u64 {
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
         match self {
-            Self::Seeded(rng) => rng.next_u64(),
-            Self::Fixed(draw) => *draw,
+            Self::Seeded(rng) => rng.try_next_u64(),
+            Self::Fixed(draw) => Ok(*draw),
         }
     }
 
-    fn fill_bytes(&mut self, to: &mut [u8]) {
+    fn try_fill_bytes(&mut self, to: &mut [u8]) -> Result<(), Infallible> {
         match self {
             Self::Seeded(rng) => rng.fill_bytes(to),
             Self::Fixed(draw) => to.fill((*draw >> 56) as u8),
         }
+        Ok(())
     }
 }
 

@@ -10,7 +10,7 @@ use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::raft_node::RaftBudgets;
 use castd_check::{CheckReport, Problem, Recording, Tally, check_recording};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::clients::{
     EXPIRY_DELAY_MAX, GuestClient, HistoryReader, KvClient, LeaseHolder, LockClient,

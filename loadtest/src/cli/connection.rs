@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castd_client::Credentials;
 use castd_tls::{Connector, KeyPairFiles, TlsOptions};
 use clap::{Arg, Args};
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use crate::client::{Endpoint, Security};
 use crate::error::LoadError;

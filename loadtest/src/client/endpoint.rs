@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_client::{ClientOptions, Credentials};
+use castd_common::metrics::Metrics;
 use castd_tls::{Connector, Socket};
 use http::HeaderValue;
 use http::uri::{Authority, Scheme};
@@ -96,6 +97,12 @@ impl Endpoint {
             .await
             .map_err(|_| failed(&CallError::Timeout))?
             .map_err(|error| failed(&error))
+    }
+
+    /// Reads the page of metrics at `path`.
+    pub(super) async fn metrics(&self, path: &str) -> std::io::Result<Metrics> {
+        let tls = self.security.tls.as_deref();
+        Metrics::read(&self.to_string(), path, tls, &castd_tls::Direct).await
     }
 
     /// Explains why the endpoint serves no call, if it is a peer URL or wants another certificate.

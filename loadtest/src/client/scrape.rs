@@ -1,30 +1,22 @@
 //! Reads a member's `/metrics`.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use http::Request;
-use http::header::HOST;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use castd_common::metrics::Metrics;
 
 use super::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-const BODY_BYTES_MAX: usize = 16 << 20;
 /// How often a balancer is asked, until it leads to the wanted member.
 const BALANCER_ATTEMPTS: usize = 8;
 const ID_METRICS: [&str; 3] =
-    ["etcd_server_id{", "etcd_network_active_peers{", "etcd_network_known_peers{"];
+    ["etcd_server_id", "etcd_network_active_peers", "etcd_network_known_peers"];
 
-/// The metrics at one time, by their names with labels.
+/// The metrics at one time.
 #[derive(Debug)]
 pub(crate) struct Scrape {
     pub(crate) time: Instant,
-    values: HashMap<String, f64>,
-    /// The ids of the member and of its peers.
-    member_ids: Vec<u64>,
+    pub(crate) metrics: Metrics,
 }
 
 impl Scrape {
@@ -47,12 +39,12 @@ impl Scrape {
     /// The own metrics of a gRPC proxy. `None` if no proxy answers at this address.
     pub(crate) async fn of_proxy(endpoint: &Endpoint) -> Option<Self> {
         let scrape = Self::of_page(endpoint, "/proxy/metrics").await;
-        scrape.filter(|scrape| scrape.names("etcd_grpc_proxy_").next().is_some())
+        scrape.filter(|scrape| scrape.metrics.has_prefix("etcd_grpc_proxy_"))
     }
 
     async fn of_page(endpoint: &Endpoint, path: &str) -> Option<Self> {
-        let body = tokio::time::timeout(TIMEOUT, get(endpoint, path)).await.ok()??;
-        Some(Self::parse(str::from_utf8(&body).ok()?, Instant::now()))
+        let metrics = tokio::time::timeout(TIMEOUT, endpoint.metrics(path)).await.ok()?.ok()?;
+        Some(Self { time: Instant::now(), metrics })
     }
 
     /// Keeps a proxy's process, memory and connections, and takes all other metrics from its member.
@@ -62,51 +54,37 @@ impl Scrape {
                 .iter()
                 .any(|own| name.starts_with(own))
         };
-        self.values.retain(|name, _| is_own(name));
-        if let Some(member) = member {
-            self.values.extend(member.values.into_iter().filter(|(name, _)| !is_own(name)));
-        }
+        let store = member.map(|member| member.metrics).unwrap_or_default();
+        self.metrics.replace_except(store, is_own);
         self
-    }
-
-    pub(crate) fn parse(text: &str, time: Instant) -> Self {
-        let values = text
-            .lines()
-            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_server_handl"))
-            .filter_map(|line| {
-                let mut words = line.split(' ');
-                Some((words.next()?.to_owned(), words.next()?.parse().ok()?))
-            });
-        let has_ids = |line: &&str| ID_METRICS.iter().any(|name| line.starts_with(name));
-        let labels = text.lines().filter(has_ids).flat_map(|it| it.split('"').skip(1).step_by(2));
-        let member_ids = labels.filter_map(|id| u64::from_str_radix(id, 16).ok()).collect();
-        Self { time, values: values.collect(), member_ids }
     }
 
     /// Whether the metrics are of a cluster that lacks this member.
     pub(crate) fn is_foreign_to(&self, member_id: u64) -> bool {
-        !self.member_ids.is_empty() && !self.member_ids.contains(&member_id)
+        let ids: Vec<u64> = ID_METRICS.iter().flat_map(|name| self.ids_in(name)).collect();
+        !ids.is_empty() && !ids.contains(&member_id)
+    }
+
+    /// The member ids in the labels of a metric.
+    fn ids_in(&self, name: &str) -> impl Iterator<Item = u64> {
+        let values = self.metrics.series(name).flat_map(|(labels, _)| labels.values());
+        values.filter_map(|id| u64::from_str_radix(id, 16).ok())
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<f64> {
-        self.values.get(name).copied().filter(|value| value.is_finite())
-    }
-
-    /// The names, with labels, that begin with `prefix`.
-    pub(crate) fn names(&self, prefix: &str) -> impl Iterator<Item = &str> {
-        self.values.keys().map(String::as_str).filter(move |name| name.starts_with(prefix))
+        self.metrics.get(name)
     }
 
     pub(crate) fn member_id(&self) -> Option<u64> {
-        u64::from_str_radix(self.names("etcd_server_id{").next()?.split('"').nth(1)?, 16).ok()
+        self.ids_in("etcd_server_id").next()
     }
 
     /// `castd` with its version, or `etcd`. `None` for the metrics of a proxy.
     pub(crate) fn program(&self) -> Option<String> {
-        let version = self.names("castd_build_info{").find_map(|name| name.split('"').nth(1));
-        match version {
+        self.member_id()?;
+        match self.metrics.by_label("castd_build_info", "version").keys().next() {
             Some(version) => Some(format!("castd {version}")),
-            None => self.member_id().map(|_| "etcd".to_owned()),
+            None => Some("etcd".to_owned()),
         }
     }
 
@@ -121,16 +99,6 @@ impl Scrape {
     }
 }
 
-async fn get(endpoint: &Endpoint, path: &str) -> Option<Bytes> {
-    let socket = TokioIo::new(endpoint.socket("http/1.1").await.ok()?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await.ok()?;
-    tokio::task::spawn_local(connection);
-    let request = Request::get(path).header(HOST, endpoint.authority().as_str());
-    let response = sender.send_request(request.body(Empty::<Bytes>::new()).ok()?).await.ok()?;
-    let body = response.status().is_success().then(|| response.into_body())?;
-    Some(Limited::new(body, BODY_BYTES_MAX).collect().await.ok()?.to_bytes())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,7 +108,7 @@ mod tests {
         let begin = Instant::now();
         let scrape = |second, cpu: u32| {
             let text = format!("# HELP x 1\ncpu {cpu}\nsize 2e+06\n");
-            Scrape::parse(&text, begin + Duration::from_secs(second))
+            Scrape { time: begin + Duration::from_secs(second), metrics: Metrics::parse(&text) }
         };
         assert_eq!(scrape(3, 11).rate_since(&scrape(1, 10), "cpu"), Some(0.5));
         assert_eq!(scrape(3, 1).rate_since(&scrape(1, 10), "cpu"), None);

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
+use procfs::process::Process;
 use rustix::net::{connect_unspec, getpeername, getsockname};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
@@ -12,9 +13,9 @@ pub(crate) fn reset_connections(pid: u32, ports: &[u16]) -> io::Result<usize> {
     let id = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
     let process = pidfd_open(id, PidfdFlags::empty())?;
     let mut count = 0;
-    for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
-        let Ok(number) = entry.file_name().to_string_lossy().parse() else { continue };
-        let socket = match pidfd_getfd(&process, number, PidfdGetfdFlags::empty()) {
+    let files = Process::new(id.as_raw_pid()).and_then(|process| process.fd());
+    for file in files.map_err(io::Error::other)?.flatten() {
+        let socket = match pidfd_getfd(&process, file.fd, PidfdGetfdFlags::empty()) {
             // It was closed meanwhile.
             Err(rustix::io::Errno::BADF) => continue,
             socket => socket?,

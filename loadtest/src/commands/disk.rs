@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use castd_common::errln;
 use clap::Args;
-use rand::Rng;
+use rand::RngExt;
 use serde::Serialize;
 
 use crate::error::LoadError;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use clap::ValueEnum;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
 
 use crate::error::LoadError;

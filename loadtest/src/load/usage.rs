@@ -6,6 +6,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use procfs::ProcResult;
+use procfs::process::Process;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 
@@ -25,12 +27,12 @@ impl Memory {
     pub(crate) fn of(pids: &[u32]) -> Result<Self, LoadError> {
         let mut sum = Self::default();
         for pid in pids {
-            let status = read(*pid, "status")?;
+            let status = read(*pid, Process::status)?;
             // Kernel threads and zombies have no memory.
-            let bytes = |field| number_after(&status, field).unwrap_or(0) * 1024;
-            sum.rss_bytes += bytes("VmRSS:");
-            sum.rss_peak_bytes += bytes("VmHWM:");
-            sum.anon_bytes += bytes("RssAnon:");
+            let bytes = |kib: Option<u64>| kib.unwrap_or(0) * 1024;
+            sum.rss_bytes += bytes(status.vmrss);
+            sum.rss_peak_bytes += bytes(status.vmhwm);
+            sum.anon_bytes += bytes(status.rssanon);
         }
         Ok(sum)
     }
@@ -101,7 +103,7 @@ impl ServerUsage {
     fn sample(pids: &[u32], cpu: Duration) -> Result<Self, LoadError> {
         let mut written_bytes = 0;
         for pid in pids {
-            written_bytes += number_after(&read(*pid, "io")?, "write_bytes:").unwrap_or(0);
+            written_bytes += read(*pid, Process::io)?.write_bytes;
         }
         Ok(Self { cpu, written_bytes, memory: Memory::of(pids)? })
     }
@@ -159,43 +161,25 @@ pub(crate) fn cpu_time(pid: u32) -> Result<Duration, LoadError> {
 fn thread_cpu(pids: &[u32]) -> BTreeMap<(u32, String), Duration> {
     let mut times = BTreeMap::new();
     for pid in pids {
-        for task in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-            let read = |file: &str| std::fs::read_to_string(task.path().join(file)).ok();
-            let ns = read("schedstat").and_then(|text| number_after(&text, ""));
+        for task in read(*pid, Process::tasks).into_iter().flatten().flatten() {
             // The thread may have ended.
-            if let Some((name, ns)) = read("comm").zip(ns) {
-                *times.entry((*pid, name.trim_end().to_owned())).or_default() +=
-                    Duration::from_nanos(ns);
-            }
+            let (Ok(stat), Ok(schedstat)) = (task.stat(), task.schedstat()) else { continue };
+            let time = Duration::from_nanos(schedstat.sum_exec_runtime);
+            *times.entry((*pid, stat.comm)).or_default() += time;
         }
     }
     times
 }
 
-fn read(pid: u32, file: &str) -> Result<String, LoadError> {
-    let path = format!("/proc/{pid}/{file}");
-    std::fs::read_to_string(&path)
-        .map_err(|error| LoadError::file("cannot read", Path::new(&path), error))
-}
-
-/// The number in a line such as `VmRSS:     123 kB`.
-fn number_after(text: &str, field: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
-    line.split_whitespace().next()?.parse().ok()
+fn read<T>(pid: u32, file: fn(&Process) -> ProcResult<T>) -> Result<T, LoadError> {
+    Process::new(pid.cast_signed()).and_then(|process| file(&process)).map_err(|error| {
+        LoadError::file("cannot read process", Path::new(&pid.to_string()), io::Error::other(error))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn proc_fields_are_parsed() {
-        let status = "Name:\tcastd\nVmHWM:\t  800 kB\nVmRSS:\t  700 kB\nThreads:\t9\n";
-        assert_eq!(number_after(status, "VmHWM:"), Some(800));
-        assert_eq!(number_after(status, "VmSwap:"), None);
-        let io = "read_bytes: 5\nwrite_bytes: 6\ncancelled_write_bytes: 7\n";
-        assert_eq!(number_after(io, "write_bytes:"), Some(6));
-    }
 
     #[test]
     fn usage_counts_cpu_time_and_memory() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use time::OffsetDateTime;
+use jiff::Timestamp;
 
 use super::{
     MemberSample, Report, RowResult, RunReport, Thresholds, WorkloadReport, load_charts,
@@ -53,8 +53,8 @@ impl RunReport {
         if self.prefixes.len() > 1 {
             text += &format!(", {} generators", self.prefixes.len());
         }
-        if let Ok(at) = OffsetDateTime::from_unix_timestamp((self.started_unix_ms / 1000) as i64) {
-            text += &format!(", {} {:02}:{:02} UTC", at.date(), at.hour(), at.minute());
+        if let Ok(at) = Timestamp::from_millisecond(self.started_unix_ms as i64) {
+            text += &format!(", {}", at.strftime("%F %R UTC"));
         }
         let programs: BTreeSet<&str> =
             self.members.iter().filter_map(|it| it.program.as_deref()).collect();

@@ -40,7 +40,7 @@ pub(crate) fn empty_server() -> Server {
 /// The path of etcd.
 pub(crate) fn reference_etcd() -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/reference/etcd-3.7");
-    assert!(path.exists(), "no etcd at {}: run .ci/install-reference", path.display());
+    assert!(path.metadata().is_ok(), "no etcd at {}: run .ci/install-reference", path.display());
     path
 }
 

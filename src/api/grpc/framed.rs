@@ -9,8 +9,8 @@ use std::vec;
 
 use bytes::Bytes;
 use castd_actors::{Chunk, Error};
-use futures::future::BoxFuture;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures_util::future::BoxFuture;
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, header};
 use http_body::Frame;
 use prost::Message;

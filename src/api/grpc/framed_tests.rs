@@ -2,10 +2,10 @@ use std::time::Duration;
 
 use castd_actors::mvcc::MvccMetrics;
 use castd_proto::etcdserverpb::WatchResponse;
-use futures::channel::oneshot;
-use futures::{FutureExt, poll, stream};
+use futures_util::{FutureExt, poll, stream};
 use http_body_util::BodyExt;
 use prometheus::Registry;
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::*;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use castd_common::go::too_large;
 use flate2::bufread::MultiGzDecoder;
-use futures::stream;
+use futures_util::stream;
 use http::{HeaderMap, HeaderName, Request};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};

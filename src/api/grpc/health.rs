@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use castd_actors::Code;
-use futures::{StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 

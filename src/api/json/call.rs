@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::ready;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures_util::future::ready;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use http::{HeaderMap, HeaderName};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};

@@ -160,7 +160,7 @@ impl Scan {
 mod tests {
     use std::convert::Infallible;
 
-    use futures::stream;
+    use futures_util::stream;
     use http_body::Frame;
     use http_body_util::StreamBody;
 

@@ -3,7 +3,8 @@
 use castd_common::logging::{Level, Output};
 
 use super::{Outcome, expect_config, expect_error, expect_exit, field, load, messages, notice};
-use crate::config::{AutoCompaction, Discovery, FileKey, all_flags};
+use crate::config::table::{FileKey, all as all_flags};
+use crate::config::{AutoCompaction, Discovery};
 use castd_client::Credentials;
 use std::time::Duration;
 
@@ -140,14 +141,14 @@ fn invalid_file_value_is_rejected_with_key_and_line() {
             "feature-gates: Foo=true",
             "feature-gates: unrecognized feature gate: Foo at line 1 column 16",
         ),
-        ("a: b\n\u{feff}name: c", "byte order mark in the middle of the file at line 2 column 1"),
-        ("a: b\r\nc: \x1a", "control character '\\u{1a}' is not allowed at line 2 column 4"),
+        ("a: b\n\u{feff}name: c", "a BOM must not appear inside a document at line 2, column 1"),
+        ("a: b\r\nc: \x1a", "unexpected character: `\\u{1a}' at line 2, column 4"),
         ("name: a\nName: b", "Name: the key differs only in case from name at line 2 column 7"),
-        ("a: &a [*a]", "unknown anchor a at line 1 column 8"),
-        ("<<: a", "the merge key << needs an object or a list of objects at line 1 column 5"),
-        ("[a]: b", "a list or an object is used as a key at line 1 column 1"),
-        ("max-wals: !!int a", "the value does not match its tag !!int at line 1 column 11"),
-        ("a: b: c", "mapping values are not allowed in this context at line 1 column 5"),
+        ("a: *a", "alias references unknown anchor at line 1, column 4"),
+        ("<<: a", "the merge key << needs an object or a list of objects"),
+        ("[a]: b", "expected string scalar at line 1, column 1"),
+        ("max-wals: !!int a", "invalid u128 at line 1, column 17"),
+        ("a: b: c", "mapping values are not allowed in this context at line 1, column 5"),
     ];
     for (file, error) in cases {
         assert_eq!(expect_error(load_file(file)), format!("/etc/castd.yml: {error}"), "{file}");
@@ -325,9 +326,9 @@ fn text_that_is_a_boolean_or_number_only_in_yaml_1_1_needs_no_quotes() {
 #[test]
 fn deep_nesting_is_rejected() {
     let by_aliases = format!("a: &a x\n{}", "b: &b [*a, *a]\na: &a [*b, *b]\n".repeat(1000));
-    for file in ["[".repeat(1000), by_aliases] {
-        assert!(expect_error(load_file(&file)).contains("nested too deeply"));
-    }
+    assert!(expect_error(load_file(&"[".repeat(1000))).contains("recursion limit exceeded"));
+    assert!(expect_error(load_file(&by_aliases)).contains("budget breached"));
+    assert!(expect_error(load_file("a: &a [*a]")).contains("recursive references"));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests that the settings table has exactly the flags of etcd 3.4 to 3.7, plus castd's own flags.
 
-use crate::config::{FileKey, Versions, all_flags, find_flag};
+use crate::config::table::{FileKey, Versions, all as all_flags, find as find_flag};
 use std::collections::BTreeSet;
 
 /// The flags of the latest patch releases of etcd 3.4 to 3.7. Each entry is (first minor version,

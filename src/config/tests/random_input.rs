@@ -1,7 +1,8 @@
 //! `load` never panics, whatever the input is.
 
 use super::load;
-use crate::config::{Outcome, all_flags};
+use crate::config::Outcome;
+use crate::config::table::all as all_flags;
 use proptest::prelude::*;
 
 fn name() -> impl Strategy<Value = String> {

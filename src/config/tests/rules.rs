@@ -3,7 +3,8 @@
 use castd_common::logging::{Format, Level, LogConfig, LogRotation, Output};
 
 use super::{HOST, config_from, expect_config, expect_error, load, messages, notice};
-use crate::config::{AutoCompaction, ClusterState, Config, MetricsDetail, all_flags};
+use crate::config::table::all as all_flags;
+use crate::config::{AutoCompaction, ClusterState, Config, MetricsDetail};
 use std::path::Path;
 use std::time::Duration;
 
@@ -182,7 +183,7 @@ fn setting_a_flag_to_its_default_changes_nothing() {
     let implicit = config_from(&[]);
     let args: Vec<String> = all_flags()
         .filter(|flag| flag.is_on_command_line() && !matches!(flag.name, "version" | "config-file"))
-        .filter(|flag| !matches!(flag.support, crate::config::Support::AliasOf(_)))
+        .filter(|flag| !matches!(flag.support, crate::config::table::Support::AliasOf(_)))
         .filter(|flag| flag.name != "v2-deprecation")
         .map(|flag| format!("--{}={}", flag.name, flag.default))
         .collect();

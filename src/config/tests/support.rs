@@ -4,7 +4,9 @@
 use castd_common::logging::Level;
 
 use super::{config_from, expect_config, expect_error, field, load, messages, notice};
-use crate::config::{Discovery, Kind, Support, all_flags};
+use crate::config::Discovery;
+use crate::config::table::{Support, all as all_flags};
+use crate::config::value::Kind;
 use castd_client::Credentials;
 use std::time::Duration;
 
@@ -210,7 +212,7 @@ fn deprecated_names_set_their_replacement() {
 fn deprecated_names_have_type_and_default_of_their_replacement() {
     for flag in all_flags() {
         if let Support::AliasOf(current) = flag.support {
-            let current = crate::config::find_flag(current).unwrap();
+            let current = crate::config::table::find(current).unwrap();
             assert_eq!((flag.kind, flag.default), (current.kind, current.default), "{}", flag.name);
         }
     }

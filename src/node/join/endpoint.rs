@@ -7,8 +7,8 @@ use std::time::Duration;
 use castd_actors::MemberId;
 use castd_client::{Client, ClientOptions, Rpc, connect_error};
 use castd_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
-use futures::stream::{self, FuturesUnordered};
-use futures::{FutureExt, StreamExt};
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 

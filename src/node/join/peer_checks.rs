@@ -7,8 +7,8 @@ use std::time::Duration;
 use castd_actors::mixed::{self, Difference, Program};
 use castd_actors::peer_transport::Dialer;
 use castd_actors::{ClusterId, MemberInfo};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, JoinError, LOOKUP_TIMEOUT, peer_urls};

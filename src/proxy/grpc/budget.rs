@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use castd_actors::unsent::UnsentBytes;
 use castd_client::relay::{SharedWindow, UNGATED_BYTES_MAX, WINDOW_BYTES_MAX};
-use futures::future::OptionFuture;
+use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, watch};
 
 use crate::server::ClientLimit;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use castd_client::Client;
 use castd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
-use futures::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::{Status, Streaming};
 
 use super::caller::Caller;

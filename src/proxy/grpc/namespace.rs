@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use castd_proto::v3electionpb::{LeaderRequest, ProclaimRequest, ResignRequest};
 use castd_proto::v3lockpb::UnlockRequest;
-use futures::TryStreamExt;
+use futures_util::TryStreamExt;
 use http::{Request, Response};
 use tonic::body::Body;
 use tonic::server::Grpc;

@@ -7,7 +7,7 @@ use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
-use futures::FutureExt;
+use futures_util::FutureExt;
 use http::Request;
 use parking_lot::Mutex;
 use prost::Message;

@@ -14,8 +14,8 @@ use castd_proto::etcdserverpb::{
 };
 use castd_proto::v3electionpb::CampaignRequest;
 use castd_proto::v3lockpb::LockRequest;
-use futures::future::ready;
-use futures::{FutureExt, TryFutureExt, TryStreamExt};
+use futures_util::future::ready;
+use futures_util::{FutureExt, TryFutureExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Either};

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use aws_lc_rs::digest::SHA256_OUTPUT_LEN;
 use castd_actors::actor_system::create;
 use castd_actors::block_file::{BlockFiles, MayWait};
 use castd_actors::disk::RealDisk;
@@ -303,29 +303,15 @@ fn has_hash(file_bytes: u64) -> bool {
 fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     let failed =
         |error: io::Error| Failure::new(1, format!("open {}: {}", path.display(), plain(&error)));
-    let mut file = File::open(path).map_err(failed)?;
-    let length = file.metadata()?.len();
+    let length = File::open(path).map_err(failed)?.metadata()?.len();
     if skip {
         return Ok(());
     }
     if !has_hash(length) {
         return Err(Failure::new(1, "snapshot missing hash but --skip-hash-check=false"));
     }
-    let mut digest = Context::new(&SHA256);
-    let mut buffer = vec![0; 1 << 20];
-    let mut content = (&mut file).take(length - SHA256_OUTPUT_LEN as u64);
-    loop {
-        let bytes = content.read(&mut buffer)?;
-        if bytes == 0 {
-            break;
-        }
-        digest.update(&buffer[..bytes]);
-    }
-    let mut expected = [0; SHA256_OUTPUT_LEN];
-    file.seek(SeekFrom::End(-(SHA256_OUTPUT_LEN as i64)))?;
-    file.read_exact(&mut expected)?;
-    let found = digest.finish();
-    if found.as_ref() == expected {
+    let (expected, found) = castd_archive::snapshot_hashes(path)?;
+    if found == expected {
         return Ok(());
     }
     // Formats bytes as Go does, for example `[1 2 3]`.
@@ -334,7 +320,7 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
         format!("[{}]", numbers.join(" "))
     };
     let expected = format_bytes(&expected);
-    let found = format_bytes(found.as_ref());
+    let found = format_bytes(&found);
     Err(Failure::new(1, format!("expected sha256 {expected}, got {found} in {}", path.display())))
 }
 

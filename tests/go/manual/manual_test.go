@@ -3,7 +3,6 @@ package manual
 
 import (
 	"fmt"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"

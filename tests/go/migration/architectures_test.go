@@ -8,7 +8,7 @@ import (
 	"castd.test/conformance/harness"
 )
 
-// CASTD_OTHER_BIN runs a build for another processor.
+// The other program is that of `.ci/run arm_programs`.
 func TestArchitecturesShareAClusterAndItsFiles(t *testing.T) {
 	other := harness.Reference(t, "../arm/castd")
 	cluster := harness.StartClusterOf(t, other, 3, "--snapshot-count=10", "--snapshot-catchup-entries=10")

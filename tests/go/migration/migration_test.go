@@ -255,7 +255,10 @@ func TestRestoreWithABumpHasTheHashOfEtcdutl(t *testing.T) {
 // Members of the last release and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
 	t.Parallel()
-	cluster := harness.StartClusterOf(t, harness.Reference(t, "castd-2ac9ce22"), 3)
+	upgrade(t, harness.StartClusterOf(t, harness.Reference(t, "castd-2ac9ce22"), 3))
+}
+
+func upgrade(t *testing.T, cluster *harness.Cluster) {
 	fill(t, cluster.Members[0], 1000)
 	for i, s := range cluster.Members {
 		s.Stop(t)

@@ -8,7 +8,6 @@ import (
 	"testing"
 
 	"castd.test/conformance/harness"
-	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 func TestMemberStartsAfterEtcdWasStartedByMistake(t *testing.T) {

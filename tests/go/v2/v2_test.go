@@ -4,8 +4,6 @@ import (
 	"embed"
 	"flag"
 	"fmt"
-	"os"
-	"os/exec"
 	"strings"
 	"sync"
 	"testing"

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
 use castd_client::{Cache, Client, Error, KeyValue, LockGuard, Op, Result, Session, Snapshot};
-use futures::TryStreamExt;
+use futures_util::TryStreamExt;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use castd_client::{Client, Error, KeyValue, Op, Result};
-use futures::TryStreamExt;
-use futures::future::try_join_all;
+use futures_util::TryStreamExt;
+use futures_util::future::try_join_all;
 
 use crate::support::{builder, builder_of, count, eventually};
 

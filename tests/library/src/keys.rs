@@ -7,8 +7,8 @@ use castd_client::{
     Change, Client, ClientOptions, Compare, CompareOp, Error, KeyValue, Namespace, Op, Result,
     SortOrder, SortTarget,
 };
-use futures::TryStreamExt;
-use futures::future::try_join_all;
+use futures_util::TryStreamExt;
+use futures_util::future::try_join_all;
 
 use crate::support::{
     LONG_TTL, builder, count, despite_cancellation, in_time, number, wait_for_count,

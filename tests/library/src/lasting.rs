@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use castd_client::proto::etcdserverpb::{CompactionRequest, WatchCreateRequest};
 use castd_client::{Error, Result};
-use futures::FutureExt;
+use futures_util::FutureExt;
 
 use crate::support::{LONG_TTL, ask, builder, builder_of, eventually, in_time};
 

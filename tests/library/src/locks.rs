@@ -5,7 +5,7 @@ use std::time::Duration;
 use castd_client::proto::etcdserverpb::LeaseRevokeRequest;
 use castd_client::proto::etcdserverpb::PutRequest;
 use castd_client::{Client, Compare, Error, LockGuard, Observe, Result, Session};
-use futures::FutureExt;
+use futures_util::FutureExt;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 

@@ -1,4 +1,4 @@
-//! Uses castd-client as an application does. The tests in `tests/go/library` start the servers, and run this
+//! Uses castd-client as an application does. The tests in `tests/go/rustclient` start the servers, and run this
 //! program with the name of a scenario. A scenario panics if the library breaks a promise.
 
 mod faults;

@@ -66,7 +66,7 @@ pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 pub async fn despite_cancellation<T>(mut call: impl AsyncFnMut() -> T) -> T {
     let polls = async {
         loop {
-            if let Some(output) = futures::FutureExt::now_or_never(call()) {
+            if let Some(output) = futures_util::FutureExt::now_or_never(call()) {
                 return output;
             }
             sleep(Duration::from_millis(1)).await;

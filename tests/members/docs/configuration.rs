@@ -1,6 +1,8 @@
 //! `CONFIGURATION.md`, from the tables of flags and feature gates.
 
-use castd::internal::{FileKey, Flag, GATES, Gate, SECTIONS, Section, Support, Versions, all_flags};
+use castd::internal::{
+    FileKey, Flag, GATES, Gate, SECTIONS, Section, Support, Versions, all_flags,
+};
 
 use super::{check_page, code, section};
 

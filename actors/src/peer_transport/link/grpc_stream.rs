@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Delivered, Parcel};
-use futures::StreamExt;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use http::header::CONTENT_TYPE;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};

@@ -277,9 +277,9 @@ mod tests {
         for index in 0..4 {
             sender.try_send(append(index, 600 << 10)).unwrap();
         }
-        let batch = futures::executor::block_on(receiver.recv()).unwrap();
+        let batch = futures_executor::block_on(receiver.recv()).unwrap();
         assert_eq!(batch.messages.iter().map(|m| m.index).collect::<Vec<_>>(), [0, 1]);
-        let batch = futures::executor::block_on(receiver.recv()).unwrap();
+        let batch = futures_executor::block_on(receiver.recv()).unwrap();
         assert_eq!(batch.messages.iter().map(|m| m.index).collect::<Vec<_>>(), [2, 3]);
         assert_eq!(batch.bytes, batch.messages.iter().map(Message::encoded_len).sum::<usize>());
         assert_eq!(receiver.counts.queued_bytes.load(Relaxed), 0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use castd_proto::castdpb::Parcel;
-use futures::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt};
 use http::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use prost::Message as _;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::Parcel;
-use futures::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;

@@ -9,7 +9,7 @@ use castd_proto::castdpb::{Answer, Question, answer, question};
 use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use futures::future::try_join_all;
+use futures_util::future::try_join_all;
 use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, StatusCode};
 use prost::Message;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
 use axum::body::Body;
 use axum::extract::Request;
-use futures::{StreamExt, stream};
+use futures_util::{StreamExt, stream};
 
 /// State of [`Arrivals`]: bytes have arrived, and the receiver is not waiting for more yet.
 const BUSY: u8 = 0;

@@ -14,7 +14,7 @@ use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
-use futures::StreamExt;
+use futures_util::StreamExt;
 use http::{HeaderMap, StatusCode};
 use prost::Message as _;
 use raft::eraftpb::Message;

@@ -10,9 +10,9 @@ use castd_proto::castdpb::peer_server::{Peer, PeerServer};
 use castd_proto::castdpb::{
     Answer, Delivered, Parcel, Question, SnapshotPiece, SnapshotReceived, question,
 };
-use futures::Stream;
-use futures::future::BoxFuture;
-use futures::stream;
+use futures_util::Stream;
+use futures_util::future::BoxFuture;
+use futures_util::stream;
 use prost::Message as _;
 use raft::eraftpb::Message;
 use tokio::sync::{Semaphore, mpsc, watch};

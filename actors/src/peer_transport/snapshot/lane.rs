@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
-use futures::future::BoxFuture;
-use futures::stream::{self, Stream, StreamExt};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, Stream, StreamExt};
 use raft::eraftpb::Message;
 use tokio::sync::mpsc;
 use tokio::time::{interval_at, sleep, timeout};
@@ -407,7 +407,7 @@ fn encode_on_thread(
             source.report_damage(damage);
             // Closing the channel would end the body, and etcd would take it for a whole snapshot.
             // So let the transfer stall, until it times out or the member ends.
-            futures::executor::block_on(pieces.closed());
+            futures_executor::block_on(pieces.closed());
         }
     });
     spawned.map_err(|error| LinkError::Disconnected(format!("cannot start a thread: {error}")))?;

@@ -3,8 +3,8 @@
 use axum::body::Body;
 use bytes::Bytes;
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
-use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;

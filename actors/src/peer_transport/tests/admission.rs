@@ -17,7 +17,7 @@ async fn calls_from_another_cluster_are_refused() {
     let notice = b.wait_for_notice(|notice| matches!(notice, Notice::CallRefused { .. })).await;
     let refusal = Refusal::ClusterMismatch;
     assert_eq!(notice, Notice::CallRefused { from: A, cluster_id: OTHER_CLUSTER_ID, refusal });
-    assert!(futures::poll!(b.inbound.next()).is_pending(), "raft does not receive anything");
+    assert!(futures_util::poll!(b.inbound.next()).is_pending(), "raft does not receive anything");
     a.flush().await;
     assert!(a.status.get().active_since.is_empty() && !a.status.get().removed);
 }
@@ -61,7 +61,10 @@ async fn removed_member_is_refused_on_its_open_stream() {
     assert_eq!(notice, Notice::Refused { peer: B, refusal: Refusal::Removed });
     a.flush().await;
     assert!(a.status.get().removed);
-    assert!(futures::poll!(b.inbound.next()).is_pending(), "raft does not receive the message");
+    assert!(
+        futures_util::poll!(b.inbound.next()).is_pending(),
+        "raft does not receive the message"
+    );
 }
 
 /// The last message to a removed member tells it that its removal is committed, so that message
@@ -155,7 +158,7 @@ async fn invalid_messages_of_a_caller_are_dropped() {
         ..Parcel::default()
     };
     let metadata = CallMetadata::new(&settings(CLUSTER_ID, A), B, &[]);
-    let request = metadata.request(futures::stream::iter([parcel]));
+    let request = metadata.request(futures_util::stream::iter([parcel]));
     let mut answers = b.client().await.deliver(request).await.unwrap().into_inner();
     let answer = with_timeout(answers.message()).await.unwrap();
     assert_eq!(answer.map(|delivered| delivered.probe), Some(5));

@@ -1,7 +1,7 @@
 //! Tests of links that are blocked in one or both directions.
 
 use castd_proto::castdpb::question;
-use futures::FutureExt;
+use futures_util::FutureExt;
 
 use super::relay::Mode;
 use super::*;

@@ -2,7 +2,7 @@
 //! lane must recover within a time limit.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, pause, resume, sleep, timeout};
 
 use super::snapshots::{snapshot, snapshot_result, state};
@@ -21,7 +21,7 @@ const WAYS: [(Mode, Mode); 3] =
 async fn while_discarding(a: &mut TestMember, b: &mut TestMember, work: impl Future) {
     tokio::select! {
         _ = work => {}
-        _ = futures::future::join(a.discard_inbound(), b.discard_inbound()) => unreachable!(),
+        _ = futures_util::future::join(a.discard_inbound(), b.discard_inbound()) => unreachable!(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
 use castd_proto::etcdserverpb::PutRequest;
-use futures::stream;
+use futures_util::stream;
 use raft::eraftpb::{Snapshot, SnapshotMetadata};
 use tonic::Code;
 
@@ -73,7 +73,10 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
     };
     let elapsed = start.elapsed();
     assert!(elapsed >= Duration::from_millis(700), "2 MiB at 2 MiB/s in {elapsed:?}");
-    assert!(futures::poll!(a.inbound.next()).is_pending(), "there is no report before the install");
+    assert!(
+        futures_util::poll!(a.inbound.next()).is_pending(),
+        "there is no report before the install"
+    );
     drop(hold);
     assert!(snapshot_result(&mut a).await);
     let metadata = message.get_snapshot().get_metadata();
@@ -84,7 +87,7 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
     assert_eq!(a.metric("etcd_network_snapshot_send_success"), 1);
     assert_eq!(b.metric("etcd_network_snapshot_receive_success"), 1);
     assert_eq!(a.metric("etcd_network_snapshot_send_inflights_total"), 0);
-    assert!(futures::poll!(a.inbound.next()).is_pending(), "there is a single report");
+    assert!(futures_util::poll!(a.inbound.next()).is_pending(), "there is a single report");
 }
 
 #[actix::test]
@@ -191,7 +194,7 @@ async fn snapshots_that_are_not_sent_are_reported_as_failed() {
     ];
     assert_eq!((first, rest), (false, [false; 3]));
     a.flush().await;
-    assert!(futures::poll!(a.inbound.next()).is_pending() && a.queued.is_empty());
+    assert!(futures_util::poll!(a.inbound.next()).is_pending() && a.queued.is_empty());
 }
 
 #[actix::test]
@@ -235,7 +238,7 @@ async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
     let RaftInbound::Snapshot { hold, .. } = b.next_inbound().await else {
         panic!("not a snapshot")
     };
-    assert!(futures::poll!(b.inbound.next()).is_pending(), "the second waits for the first");
+    assert!(futures_util::poll!(b.inbound.next()).is_pending(), "the second waits for the first");
     drop(hold);
     let RaftInbound::Snapshot { hold, .. } = b.next_inbound().await else {
         panic!("not a snapshot")

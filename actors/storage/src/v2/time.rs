@@ -1,19 +1,16 @@
 //! Timestamps in RFC 3339, as Go writes them.
 
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use jiff::Timestamp;
 
 /// Formats Unix time in nanoseconds, such as `2026-12-23T05:19:45.448257093Z`.
 pub fn format_time(nanos: i64) -> String {
-    let time = OffsetDateTime::from_unix_timestamp_nanos(nanos.into());
-    time.expect("64 bits are years from 1677 to 2262")
-        .format(&Rfc3339)
-        .expect("years with four digits have this format")
+    let time = Timestamp::from_nanosecond(nanos.into());
+    time.expect("64 bits are years from 1677 to 2262").to_string()
 }
 
 /// The inverse of [`format_time`]. A time outside the range of `i64` is clamped.
 pub fn parse_time(text: &str) -> Option<i64> {
-    let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
+    let nanos = text.parse::<Timestamp>().ok()?.as_nanosecond();
     let nearest = nanos.clamp(i64::MIN.into(), i64::MAX.into());
     Some(i64::try_from(nearest).expect("it was limited"))
 }

@@ -19,7 +19,7 @@
 //! | `retain` | protects the volumes that come back |
 //! | `result` | the final check, which decides the exit code |
 //! | `confirmation` | checks that the written objects stay |
-//! | `order` | an order of writes that running controllers accept |
+//! | `order`, `graph` | an order of writes that running controllers accept |
 
 mod bursts;
 mod checks;
@@ -27,6 +27,7 @@ mod confirmation;
 mod content;
 mod contents;
 mod edits;
+mod graph;
 mod history;
 mod incident;
 mod object;

@@ -14,11 +14,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use petgraph::algo::tarjan_scc;
-use petgraph::graph::{DiGraph, NodeIndex};
-use petgraph::visit::{Dfs, Reversed, Walker};
-
 use super::Registry;
+use super::graph::Graph;
 use super::object::Meta;
 use super::registry::NAMESPACES;
 use crate::{Error, State, Step};
@@ -53,65 +50,63 @@ pub(crate) fn sort_steps(
 fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<(usize, &'a [u8])> {
     let is_namespace = |put: &Put<'_>| registry.path(put.key).resource == NAMESPACES;
     puts.sort_by_cached_key(|put| (is_namespace(put), put.create_revision));
-    // An edge leads to a prerequisite.
-    let mut graph: DiGraph<&Put<'a>, ()> = DiGraph::new();
-    let nodes: Vec<(NodeIndex, &Put<'a>)> =
-        puts.iter().map(|it| (graph.add_node(it), it)).collect();
-    let by_key: HashMap<&[u8], NodeIndex> =
-        nodes.iter().map(|(node, it)| (it.key, *node)).collect();
-    let by_uid: HashMap<&str, NodeIndex> =
-        nodes.iter().filter_map(|(node, it)| Some((&*it.meta.as_ref()?.uid, *node))).collect();
-    for (node, put) in &nodes {
+    let mut graph = Graph::new(puts.len());
+    let by_key: HashMap<&[u8], usize> = puts.iter().map(|it| it.key).zip(0..).collect();
+    let by_uid: HashMap<&str, usize> = puts
+        .iter()
+        .zip(0..)
+        .filter_map(|(it, node)| Some((&*it.meta.as_ref()?.uid, node)))
+        .collect();
+    for (node, put) in puts.iter().enumerate() {
         let owners = put.meta.iter().flat_map(|meta| &meta.owner_references);
         let definition = by_key.get(&registry.definition_of(put.key)[..]);
         for earlier in owners.filter_map(|owner| by_uid.get(&*owner.uid)).chain(definition) {
-            graph.add_edge(*node, *earlier, ());
+            graph.add_edge(node, *earlier);
         }
     }
-    let mut namespaces: Vec<Option<NodeIndex>> =
+    let mut namespaces: Vec<Option<usize>> =
         puts.iter().map(|it| by_key.get(&registry.namespace_of(it.key)?[..]).copied()).collect();
-    for (namespace, _) in nodes.iter().filter(|(_, put)| is_namespace(put)) {
-        for owned in Dfs::new(&graph, *namespace).iter(Reversed(&graph)) {
-            namespaces[owned.index()].take_if(|it| it == namespace);
+    for namespace in (0..puts.len()).filter(|node| is_namespace(&puts[*node])) {
+        for owned in graph.all_dependents(namespace) {
+            namespaces[owned].take_if(|it| *it == namespace);
         }
     }
     // The search follows the newest edge first.
-    for (content, namespace) in graph.node_indices().zip(namespaces).rev() {
+    for (content, namespace) in namespaces.into_iter().enumerate().rev() {
         if let Some(namespace) = namespace {
-            graph.add_edge(namespace, content, ());
+            graph.add_edge(namespace, content);
         }
     }
-    // Each cycle, and each node outside of cycles, follows its prerequisites.
-    let mut cycles = tarjan_scc(&graph);
+    let mut cycles = graph.cycles();
     for cycle in cycles.iter_mut() {
-        cycle.sort_by_key(|node| graph[*node].create_revision);
+        cycle.sort_by_key(|node| puts[*node].create_revision);
     }
-    split_into_stages(registry, &graph, cycles.concat())
+    split_into_stages(registry, &puts, &graph, cycles.concat())
 }
 
 /// Assigns each object a stage, and sorts by stage. Within a stage, `order` is kept.
 fn split_into_stages<'a>(
     registry: &Registry,
-    graph: &DiGraph<&Put<'a>, ()>,
-    order: Vec<NodeIndex>,
+    puts: &[Put<'a>],
+    graph: &Graph,
+    order: Vec<usize>,
 ) -> Vec<(usize, &'a [u8])> {
-    let planned: HashSet<&[u8]> = graph.node_weights().map(|put| put.key).collect();
+    let planned: HashSet<&[u8]> = puts.iter().map(|put| put.key).collect();
     let uids: HashSet<&str> =
-        graph.node_weights().filter_map(|put| Some(&*put.meta.as_ref()?.uid)).collect();
-    let is_owned = |node: NodeIndex| {
-        graph[node].meta.as_ref().is_some_and(|meta| !meta.owner_references.is_empty())
+        puts.iter().filter_map(|put| Some(&*put.meta.as_ref()?.uid)).collect();
+    let is_owned = |node: usize| {
+        puts[node].meta.as_ref().is_some_and(|meta| !meta.owner_references.is_empty())
     };
-    let mut stages: HashMap<NodeIndex, usize> = HashMap::new();
+    let mut stages: HashMap<usize, usize> = HashMap::new();
     let mut keys: Vec<(usize, &'a [u8])> = Vec::new();
     let mut last_encrypted = 0_usize;
     let mut highest = 0_usize;
     for node in order {
-        let put = graph[node];
+        let put = &puts[node];
         let waits = registry.namespace_of(put.key).is_some_and(|it| planned.contains(&it[..]));
-        let after = |earlier: NodeIndex| {
-            Some(stages.get(&earlier)? + usize::from(waits && is_owned(earlier)))
-        };
-        let mut stage = graph.neighbors(node).filter_map(after).max().unwrap_or(0);
+        let after =
+            |earlier: &usize| Some(stages.get(earlier)? + usize::from(waits && is_owned(*earlier)));
+        let mut stage = graph.prerequisites[node].iter().filter_map(after).max().unwrap_or(0);
         // An encrypted object hides its owners, so it follows all earlier objects. It also hides its UID,
         // so an object with an unknown owner follows the last encrypted object.
         match &put.meta {

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::{fmt, io};
 
 use castd_tls::{Dial, connect_tcp};
-use futures::future::BoxFuture;
+use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use castd_common::metrics::{Labels, Metrics};
 use castd_proto::castdpb::{self, ActivityResponse};
 use castd_proto::etcdserverpb::StatusResponse;
 use serde::Serialize;
 
-use super::super::metrics::{Metrics, label};
 use super::agreement;
 use super::api_servers::merge_api_servers;
 use super::findings::findings;
@@ -180,8 +180,8 @@ impl Report {
 }
 
 impl Direction {
-    fn new(labels: &str) -> Option<Self> {
-        Some(Self { from: label(labels, "From")?, to: label(labels, "To")? })
+    fn new(labels: &Labels) -> Option<Self> {
+        Some(Self { from: labels.get("From")?.to_owned(), to: labels.get("To")?.to_owned() })
     }
 }
 
@@ -238,7 +238,7 @@ impl Member {
             Some("castd".to_owned())
         };
         self.castd_version = change.now.by_label("castd_build_info", "version").into_keys().next();
-        let blocked = change.now.family(BLOCKED_DIRECTION).filter(|(_, value)| *value > 0.0);
+        let blocked = change.now.series(BLOCKED_DIRECTION).filter(|(_, value)| *value > 0.0);
         self.blocked_directions =
             blocked.filter_map(|(labels, _)| Direction::new(labels)).collect();
         self.round_trip_seconds = change.now.by_label("castd_peer_latency_seconds", "To");
@@ -249,13 +249,13 @@ impl Member {
         self.quota_bytes = gauge("etcd_server_quota_backend_bytes");
         self.memory_bytes = gauge("process_resident_memory_bytes");
         self.watchers = gauge("etcd_debugging_mvcc_watcher_total");
-        let calls = |labels: &[&str]| change.rate(|metrics| metrics.sum(HANDLED, labels));
-        self.puts_per_second = calls(&["grpc_method=\"Put\""]);
-        self.ranges_per_second = calls(&["grpc_method=\"Range\""]);
-        self.txns_per_second = calls(&["grpc_method=\"Txn\""]);
+        let calls = |method: &str| change.rate(|it| it.sum(HANDLED, &[("grpc_method", method)]));
+        self.puts_per_second = calls("Put");
+        self.ranges_per_second = calls("Range");
+        self.txns_per_second = calls("Txn");
         self.errors_per_second = change.rate(|metrics| {
-            let unary = "grpc_type=\"unary\"";
-            metrics.sum(HANDLED, &[unary]) - metrics.sum(HANDLED, &[unary, "grpc_code=\"OK\""])
+            let unary = ("grpc_type", "unary");
+            metrics.sum(HANDLED, &[unary]) - metrics.sum(HANDLED, &[unary, ("grpc_code", "OK")])
         });
         self.request_p99_seconds = change.p99(REQUEST_SECONDS);
         self.fsync_p99_seconds = change.p99("etcd_disk_wal_fsync_duration_seconds");
@@ -330,23 +330,22 @@ impl<'a> Change<'a> {
     /// any nor ended an fsync.
     fn is_disk_stalled(&self) -> bool {
         let Some((before, _)) = self.before else { return false };
-        let is_waiting = |metrics: &Metrics| {
-            metrics.get("castd_mailbox_depth{mailbox=\"wal_writer\"}") > Some(0.0)
-        };
+        let wal_writer = [("mailbox", "wal_writer")];
+        let is_waiting = |metrics: &Metrics| metrics.sum("castd_mailbox_depth", &wal_writer) > 0.0;
         let progress = |metrics: &Metrics| {
-            let taken = metrics.get("castd_mailbox_messages_total{mailbox=\"wal_writer\"}");
+            let taken = metrics.sum("castd_mailbox_messages_total", &wal_writer);
             (taken, metrics.get("etcd_disk_wal_fsync_duration_seconds_count"))
         };
         is_waiting(before) && is_waiting(self.now) && progress(before) == progress(self.now)
     }
 
     fn mailboxes(&self) -> Vec<Mailbox> {
-        let mailbox = |(labels, depth): (&str, f64)| {
+        let mailbox = |(labels, depth): (&Labels, f64)| {
             let get = |metrics: &Metrics, name: &str| {
-                metrics.get(&format!("castd_mailbox_{name}{labels}")).unwrap_or_default()
+                metrics.get_with(&format!("castd_mailbox_{name}"), labels).unwrap_or_default()
             };
             Mailbox {
-                name: labels.split('"').nth(1).unwrap_or_default().to_owned(),
+                name: labels.get("mailbox").unwrap_or_default().to_owned(),
                 depth: depth as u64,
                 capacity: get(self.now, "capacity") as u64,
                 messages_per_second: self.rate(|metrics| get(metrics, "messages_total")),
@@ -354,7 +353,7 @@ impl<'a> Change<'a> {
                 busy: self.rate(|metrics| get(metrics, "busy_seconds_total")),
             }
         };
-        self.now.family("castd_mailbox_depth").map(mailbox).collect()
+        self.now.series("castd_mailbox_depth").map(mailbox).collect()
     }
 }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use castd_common::expiry::{expiry_notice, unix_now};
+use castd_common::metrics::Metrics;
 use serde::Serialize;
 
-use super::super::metrics::Metrics;
 use super::tables::{bytes, percent};
 
 /// A disk is almost full with less than this share free, but the bytes are kept within these limits, and

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use castd_client::Rpc;
 use castd_common::cli::Failure;
+use castd_common::metrics::Metrics;
 use castd_proto::castdpb::{ActivityRequest, ActivityResponse, Stored};
 use castd_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tonic::Code;
 
 use super::super::Context;
 use super::super::connect::{Connection, describe};
-use super::super::metrics::Metrics;
 
 /// How long an update waits for a member, unless `--command-timeout` is given.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -184,7 +184,7 @@ impl Sampler {
     }
 
     async fn read_metrics(&self, endpoint: &str) -> Result<Metrics, Unknown> {
-        let reading = Metrics::read(endpoint, &self.context.servers);
+        let reading = self.context.servers.metrics(endpoint);
         let read = tokio::time::timeout(self.context.connection.timeout, reading).await;
         read.map_err(|_| Unknown::Timeout)?.map_err(|error| {
             Unknown::Failed(format!(

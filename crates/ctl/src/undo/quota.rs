@@ -6,11 +6,10 @@ use std::time::Duration;
 use castd_archive::{Action, Observer, Step};
 use castd_common::cli::human_bytes;
 use castd_proto::etcdserverpb::{MemberListRequest, StatusRequest};
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::{Console, Servers};
-use crate::metrics::Metrics;
 
 pub(super) const RAISE: &str =
     "restart the members one at a time with a larger --quota-backend-bytes";
@@ -113,7 +112,7 @@ async fn read_space(servers: &Servers, endpoint: &str) -> Option<(u64, Space)> {
     let client = servers.connect_to(endpoint).ok()?.client;
     let (status, metrics) = tokio::join!(
         timeout(MEMBER_TIMEOUT, client.call(StatusRequest {})),
-        timeout(MEMBER_TIMEOUT, Metrics::read(endpoint, servers)),
+        timeout(MEMBER_TIMEOUT, servers.metrics(endpoint)),
     );
     let status = status.ok().and_then(Result::ok).unwrap_or_default();
     let metrics = metrics.ok().and_then(Result::ok).unwrap_or_default();
@@ -132,7 +131,7 @@ async fn read_space(servers: &Servers, endpoint: &str) -> Option<(u64, Space)> {
         size_bytes: known(status.db_size, "etcd_mvcc_db_total_size_in_bytes")?,
         in_use_bytes: known(status.db_size_in_use, "etcd_mvcc_db_total_size_in_use_in_bytes")?,
         program: match ["castd_build_info", "etcd_server_id"]
-            .map(|name| metrics.family(name).count())
+            .map(|name| metrics.series(name).count())
         {
             [_, 0] => Program::Unknown,
             [0, _] => Program::Etcd,

@@ -7,7 +7,7 @@
 //!
 //! The validators of webpki and AWS-LC do not fit. webpki ignores the validity and the usages of a
 //! trusted CA. AWS-LC tries one path only, and so refuses valid certificates while a CA is being
-//! replaced. After any change here, run `tests/go/trust`, which compares with Go.
+//! replaced. After any change here, run `tests/go/certchains`, which compares with Go.
 
 mod constraints;
 pub(crate) mod der;

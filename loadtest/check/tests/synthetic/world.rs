@@ -8,7 +8,7 @@ use castd_check::{
     Response, Seen, Value, WatchOptions, WatchSession,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const MEMBERS: usize = 3;
 const WATCHERS: u32 = 12;

@@ -13,7 +13,7 @@ use castd_proto::etcdserverpb::{
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     AuthUserRevokeRoleRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::Client;
 use crate::keys;

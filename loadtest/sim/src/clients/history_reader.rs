@@ -3,7 +3,7 @@
 use castd_actors::Error;
 use castd_check::{Key, RangeRead, Recording};
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use rand::Rng;
+use rand::RngExt;
 
 use super::Client;
 use super::kv::{call_number, member_number};

@@ -13,7 +13,7 @@ use castd_proto::etcdserverpb::{
     TxnResponse,
 };
 use castd_proto::mvccpb::KeyValue;
-use rand::Rng;
+use rand::RngExt;
 
 use super::Client;
 use crate::keys;

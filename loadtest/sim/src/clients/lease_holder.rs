@@ -8,7 +8,7 @@ use castd_actors::Outcome;
 use castd_check::{FIRST_LEASE_KEY, Key, LeaseRecord, Recording};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Client, lease_id};
 use crate::keys;

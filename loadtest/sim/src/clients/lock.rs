@@ -12,7 +12,7 @@ use castd_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp,
     TxnRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Client, lease_id};
 use crate::keys;

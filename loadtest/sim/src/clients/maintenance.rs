@@ -8,7 +8,7 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::Client;
 use crate::keys;

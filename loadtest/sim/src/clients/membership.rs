@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castd_actors::cluster::MemberChange;
 use castd_actors::{ClusterState, MemberId};
 use castd_check::Recording;
-use rand::Rng;
+use rand::RngExt;
 
 use super::Client;
 use crate::fault::Fault;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use castd_actors::framework::request_timeout;
 use castd_actors::{LogIndex, Term};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use self::schedule::{CatchUp, ONSET, Schedule};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castd_actors::MemberId;
 use castd_actors::cluster::MemberChange;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castd_actors::WatchStreamHandle;
 use castd_actors::mvcc::View;
 use castd_actors::watch_hub::StreamRequest;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::processes::Termination;

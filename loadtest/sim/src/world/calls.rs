@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use castd_actors::Error;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::events::Event;

@@ -3,7 +3,7 @@
 use castd_actors::raft_node::LogStore;
 use castd_actors::sim::{self, DirLoss, SimDisk};
 use raft::Storage;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::events::Event;

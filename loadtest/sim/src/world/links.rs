@@ -5,7 +5,7 @@ use std::sync::Arc;
 use castd_actors::MemberId;
 use castd_actors::peer_transport::PeerStatus;
 use castd_actors::raft_node::RaftInbound;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::events::Event;

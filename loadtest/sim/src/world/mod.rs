@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use castd_actors::actor_system::InitialState;
 use castd_actors::{ClusterId, ClusterState, Identity, MemberId, MemberInfo};
-use rand::Rng;
+use rand::RngExt;
 
 use self::calls::Calls;
 pub(crate) use self::events::Event;

@@ -13,7 +13,7 @@ use castd_actors::{Error, MemberId};
 use castd_proto::castdpb::{Answer, Question, question};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use castd_actors::sim::DirLoss;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::events::Event;

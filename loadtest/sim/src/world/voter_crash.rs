@@ -5,7 +5,7 @@
 //! An only voter sends no vote. It loses power instead while its vote for itself waits for the disk.
 
 use raft::eraftpb::{Message, MessageType};
-use rand::Rng;
+use rand::RngExt;
 
 use super::processes::Termination;
 use super::{Event, World};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use castd_proto::etcdserverpb::PutRequest;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use castd_proto::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
     RequestOp, TxnRequest, TxnResponse,
 };
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tokio::time::{Instant, interval, timeout};
 
 use super::{STEP_TIMEOUT, retry};

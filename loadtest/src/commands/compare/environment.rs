@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use procfs::{CpuInfo, Current, LoadAverage, Meminfo, MountEntry};
 use serde::Serialize;
 
 use super::binary::Binary;
@@ -33,14 +34,14 @@ fn without_directories(argument: &str) -> String {
 impl Facts {
     /// To be called at the end. `load_before` is the [`load_average`] of the start.
     pub(super) fn new(binaries: &[Binary], dir: &Path, load_before: String) -> Self {
-        let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
+        let cpu = CpuInfo::current().ok();
         let server = |binary: &Binary| (binary.name.clone(), binary.program.version.clone());
         Self {
-            cpu: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
+            cpu: cpu.as_ref().and_then(|cpu| cpu.model_name(0)).unwrap_or_default().to_owned(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
-            memory_kib: memory.trim_end_matches(" kB").parse().unwrap_or(0),
-            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            file_system: file_system(&read("/proc/self/mounts"), dir),
+            memory_kib: Meminfo::current().map_or(0, |memory| memory.mem_total / 1024),
+            kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
+            file_system: file_system(procfs::mounts().unwrap_or_default(), dir),
             load_before,
             load_after: load_average(),
             servers: binaries.iter().map(server).collect(),
@@ -68,43 +69,18 @@ impl Facts {
 
 /// The load average of the last minute: what else the machine does.
 pub(super) fn load_average() -> String {
-    read("/proc/loadavg").split(' ').next().unwrap_or_default().to_owned()
-}
-
-fn read(path: &str) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
-}
-
-/// The value in a line such as `name : value`.
-fn field(text: &str, name: &str) -> Option<String> {
-    let mut lines = text.lines().filter_map(|line| line.split_once(':'));
-    lines.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim().to_owned())
+    LoadAverage::current().map(|load| format!("{:.2}", load.one)).unwrap_or_default()
 }
 
 /// The type of the file system that contains `dir`.
-fn file_system(mounts: &str, dir: &Path) -> String {
-    let parsed = mounts.lines().filter_map(|line| {
-        let mut words = line.split(' ').skip(1);
-        Some((words.next()?, words.next()?))
-    });
-    parsed
-        .filter(|(mount_point, _)| dir.starts_with(mount_point))
-        .max_by_key(|(mount_point, _)| mount_point.len())
-        .map_or_else(|| "an unknown file system".into(), |(_, kind)| kind.to_owned())
+fn file_system(mounts: Vec<MountEntry>, dir: &Path) -> String {
+    let containing = mounts.into_iter().filter(|mount| dir.starts_with(&mount.fs_file));
+    let innermost = containing.max_by_key(|mount| mount.fs_file.len());
+    innermost.map_or_else(|| "an unknown file system".into(), |mount| mount.fs_vfstype)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn proc_files_are_parsed() {
-        let info = "processor\t: 0\nmodel name\t: A: CPU\nmodel name\t: second\n";
-        assert_eq!(field(info, "model name").as_deref(), Some("A: CPU"));
-        assert_eq!(field(info, "flags"), None);
-        let mounts = "/dev/a / ext4 rw 0 0\ntmpfs /tmp tmpfs rw 0 0\n/dev/b /tmp/x xfs rw 0 0\n";
-        assert_eq!(file_system(mounts, Path::new("/home")), "ext4");
-        assert_eq!(file_system(mounts, Path::new("/tmp/y")), "tmpfs");
-        assert_eq!(file_system(mounts, Path::new("/tmp/x/y")), "xfs");
-    }
+#[test]
+fn file_system_is_that_of_the_innermost_mount() {
+    assert_eq!(file_system(procfs::mounts().unwrap(), Path::new("/proc/1")), "proc");
 }

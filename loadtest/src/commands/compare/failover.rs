@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::PutRequest;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use super::binary::Binary;

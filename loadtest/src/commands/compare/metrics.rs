@@ -54,8 +54,7 @@ pub(super) const PUTS_RATIO: Metric = metric(20, "puts ratio", "times");
 pub(super) const PUT_CPU: Metric = metric(21, "put CPU", "us/put");
 pub(super) const RSS: Metric = metric(22, "RSS", "MiB");
 pub(super) const WATCHER_RSS: Metric = metric(23, "RSS per watcher", "B");
-pub(super) const WATCHER_ANON: Metric =
-    metric(24, "anonymous per watcher", "B");
+pub(super) const WATCHER_ANON: Metric = metric(24, "anonymous per watcher", "B");
 pub(super) const RSS_BEFORE: Metric = metric(25, "RSS before", "MiB");
 pub(super) const RSS_STOPPED: Metric = metric(26, "RSS stopped", "MiB");
 pub(super) const RSS_AFTER: Metric = metric(27, "RSS after", "MiB");
@@ -76,8 +75,7 @@ pub(super) const CARRIES: Metric = metric(34, "carries", "nodes");
 pub(super) const FAILS_AT: Metric = metric(35, "fails at", "nodes");
 /// The latency of another client, and its ratio to that of the load.
 pub(super) const BYSTANDER_P99: Metric = metric(36, "bystander p99", "ms");
-pub(super) const BYSTANDER_SHARE: Metric =
-    metric(37, "bystander ratio", "times");
+pub(super) const BYSTANDER_SHARE: Metric = metric(37, "bystander ratio", "times");
 /// Until the last watcher of a killed member had received an event from another member.
 pub(super) const RESUMED: Metric = metric(38, "resumed", "s");
 pub(super) const ELECTIONS: Metric = metric(39, "elections", "terms");
@@ -97,10 +95,8 @@ pub(super) const COMMAND_CPU: Metric = metric(45, "command CPU", "ms");
 pub(super) const CARRIED_SCALE: Metric = metric(46, "carried", "scale");
 pub(super) const FAILED_SCALE: Metric = metric(47, "failed at", "scale");
 
-pub(super) const LEADER_CPU_BEFORE: Metric =
-    metric(48, "leader CPU before", "us/op");
-pub(super) const LEADER_CPU_GROWTH: Metric =
-    metric(49, "leader CPU growth", "times");
+pub(super) const LEADER_CPU_BEFORE: Metric = metric(48, "leader CPU before", "us/op");
+pub(super) const LEADER_CPU_GROWTH: Metric = metric(49, "leader CPU growth", "times");
 pub(super) const REPLICA_CPU: Metric = metric(50, "replica CPU", "us/op");
 
 impl Metric {

@@ -238,7 +238,7 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     let facts = Facts::new(&binaries, &dir, load_before);
     let medians = summary::medians(&rounds);
     let ratios = summary::ratios(&medians, &binaries[0].name);
-    let comparison = Comparison { facts, medians, ratios, rounds };
+    let comparison = Comparison { facts, medians, ratios, rounds, first: binaries[0].name.clone() };
     let report = comparison.report(args.max_errors, args.seconds.as_secs_f64());
     let files = [
         (&args.markdown, comparison.markdown()),

@@ -16,6 +16,9 @@ pub(super) struct Comparison {
     pub(super) medians: Vec<Row>,
     pub(super) ratios: Vec<Row>,
     pub(super) rounds: Vec<Vec<Row>>,
+    /// The server whose results are divided by those of the others.
+    #[serde(skip)]
+    pub(super) first: String,
 }
 
 impl Comparison {

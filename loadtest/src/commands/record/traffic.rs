@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::MemberListRequest;
-use futures::future::join_all;
+use futures_util::future::join_all;
 use tonic::Code;
 
 use crate::client::{Endpoint, Scrape, Session};
@@ -17,6 +17,7 @@ const READINGS: u32 = 5;
 /// Each address is asked this often, because a balancer leads the requests to different members.
 const SEARCHES: usize = 8;
 const STARTED: &str = "grpc_server_started_total";
+const SENT: &str = "grpc_server_msg_sent_total";
 const KEEP_ALIVE: &str = "LeaseKeepAlive";
 /// About what a store needs for each key, besides the key and its value.
 pub(super) const RECORD_OVERHEAD_BYTES: f64 = 64.0;
@@ -139,11 +140,6 @@ async fn read(id: u64, address: &Endpoint, duration: Duration) -> Result<Vec<Scr
     }
 }
 
-/// The label `grpc_method` of a series.
-fn method_of(series: &str) -> Option<&str> {
-    series.split_once("grpc_method=\"")?.1.split('"').next()
-}
-
 impl Traffic {
     pub(super) fn rate_of(&self, method: &str) -> f64 {
         self.calls.get(method).copied().unwrap_or(0.0)
@@ -160,15 +156,15 @@ impl Traffic {
             values.get(values.len() / 2).copied().unwrap_or(0.0)
         };
         self.seconds = (last.time - first.time).as_secs_f64();
-        let started = last.names(STARTED).filter(|name| !name.contains(KEEP_ALIVE));
         // Renewals are counted by their responses, because etcd 3.7 counts each request of a stream twice.
-        let renewals =
-            last.names("grpc_server_msg_sent_total").filter(|name| name.contains(KEEP_ALIVE));
-        for name in started.chain(renewals) {
-            let Some(method) = method_of(name) else { continue };
-            // A series may begin with its first call.
-            let calls = last.get(name).unwrap_or(0.0) - first.get(name).unwrap_or(0.0);
-            *self.calls.entry(method.to_owned()).or_default() += calls / self.seconds;
+        for name in [STARTED, SENT] {
+            for (labels, calls) in last.metrics.growth(&first.metrics, name) {
+                let Some(method) = labels.get("grpc_method") else { continue };
+                let counter = if method == KEEP_ALIVE { SENT } else { STARTED };
+                if name == counter {
+                    *self.calls.entry(method.to_owned()).or_default() += calls / self.seconds;
+                }
+            }
         }
         self.events += rate("etcd_debugging_mvcc_events_total");
         self.sent_bytes += rate("etcd_network_client_grpc_sent_bytes_total");

@@ -1,7 +1,7 @@
 //! Checks after the clean-up that the cluster has no alarm, and takes writes.
 
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType};
-use futures::future::join_all;
+use futures_util::future::join_all;
 
 use super::monitor::Monitor;
 use super::sandbox::Sandbox;

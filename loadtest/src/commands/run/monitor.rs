@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::{self, MemberListRequest};
-use futures::future::{join_all, try_join_all};
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 
 use super::member::Member;

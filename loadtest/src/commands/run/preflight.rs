@@ -1,7 +1,7 @@
 //! Checks before the first write what a run and its clean-up rely on. The monitor checks the free resources.
 
 use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader};
-use futures::future::try_join_all;
+use futures_util::future::try_join_all;
 use tonic::Code;
 
 use super::{CALL_TIMEOUT, Settings, compaction};

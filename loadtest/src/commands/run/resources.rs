@@ -156,7 +156,8 @@ pub(super) fn free_connections(scrape: &Scrape) -> Option<u64> {
 }
 
 fn disk_room(scrape: &Scrape, disk: &str) -> Option<u64> {
-    let get = |name: &str| scrape.get(&format!("castd_disk_{name}{{disk=\"{disk}\"}}"));
+    let get =
+        |name: &str| scrape.metrics.by_label(&format!("castd_disk_{name}"), "disk").remove(disk);
     if get("free_inodes").is_some_and(|inodes| inodes < INODES_MIN) {
         return Some(0);
     }

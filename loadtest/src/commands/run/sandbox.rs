@@ -9,7 +9,7 @@ use bytes::Bytes;
 use castd_client::prefix_end;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest};
 use castd_proto::mvccpb::KeyValue;
-use futures::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt};
 use tonic::Code;
 
 use super::CALL_TIMEOUT;
@@ -88,7 +88,7 @@ impl Sandbox {
         session: &Session,
         removed: &mut Removed,
     ) -> Result<(), CallError> {
-        let ids = futures::stream::iter(self.id..self.id.saturating_add(self.leases));
+        let ids = futures_util::stream::iter(self.id..self.id.saturating_add(self.leases));
         let mut revoked = ids.map(|id| revoke(session, id)).buffer_unordered(CONCURRENT_REVOKES);
         while let Some(existed) = revoked.try_next().await? {
             removed.leases += u64::from(existed);

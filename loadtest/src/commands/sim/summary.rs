@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castd_sim::{Counts, Coverage, Nanos, Profile};
+use castd_sim::{Counts, Coverage, Nanos};
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use castd_check::{Input, Key, NEVER, Nanos, Operation, Output, Seen};
 use castd_client::Namespace;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 

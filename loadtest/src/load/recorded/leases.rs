@@ -11,7 +11,7 @@ use std::time::Duration;
 use castd_check::{FIRST_LEASE_KEY, Key, LeaseRecord};
 use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::encoding::{encode_key, encode_value};

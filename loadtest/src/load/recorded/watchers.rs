@@ -14,7 +14,7 @@ use castd_check::{
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 

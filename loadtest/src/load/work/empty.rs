@@ -105,7 +105,7 @@ struct EmptyService;
 impl Service<http::Request<hyper::body::Incoming>> for EmptyService {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = futures::future::BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Future = futures_util::future::BoxFuture<'static, Result<Self::Response, Infallible>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))

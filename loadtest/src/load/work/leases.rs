@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader,
 };
-use futures::future::join_all;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tonic::Code;
 

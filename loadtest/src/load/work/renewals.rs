@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use castd_proto::etcdserverpb::PutRequest;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::kv::prefill_with_leases;
 use super::leases::Leases;

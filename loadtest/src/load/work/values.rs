@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use castd_proto::etcdserverpb::ResponseHeader;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::watch::Journal;
 

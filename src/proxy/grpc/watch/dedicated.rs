@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::WatchResponse;
-use futures::future::OptionFuture;
+use futures_util::future::OptionFuture;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::Status;

@@ -13,9 +13,9 @@ use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use futures::FutureExt;
-use futures::future::OptionFuture;
-use futures::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt, abortable};
+use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
+use futures_util::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt, abortable};
 use prost::Message;
 
 use tokio::sync::Notify;

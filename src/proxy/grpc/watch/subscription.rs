@@ -240,7 +240,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
+    use futures_util::FutureExt;
 
     use super::*;
     use crate::proxy::grpc::budget::Source;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use castd_client::{Client, Watcher};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use castd_proto::mvccpb::Event;
-use futures::FutureExt;
+use futures_util::FutureExt;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;

@@ -1,7 +1,7 @@
 //! Tests in which members are told that their leader is gone. The report may be true or false.
 
 use raft::eraftpb::{Message, MessageType};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::{ELECTION_TICKS, RaftInbound, Sim};

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
-use rand::Rng;
+use rand::RngExt;
 
 use super::storage::State;
 use super::{ELECTION_TICKS, Sim};

@@ -11,7 +11,7 @@ use castd_actors::watch_hub::StreamRequest;
 use castd_actors::{Chunk, WatchStreamHandle};
 use castd_check::{Key, Recording, WatchSession};
 use castd_proto::etcdserverpb::WatchResponse;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::mpsc::error::TryRecvError;
 

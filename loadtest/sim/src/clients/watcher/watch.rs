@@ -4,7 +4,7 @@ use castd_check::{Event, FIRST_LEASE_KEY, Key, Response, WatchOptions, WatchSess
 use castd_proto::etcdserverpb::watch_create_request::FilterType;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use castd_proto::mvccpb::event::EventType;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::keys;
 use crate::random::RandomSource;

@@ -8,7 +8,7 @@ use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use tonic::Code;
 
 use super::requests::{mod_revision, next_page, op, update_request};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use castd_proto::etcdserverpb::WatchCreateRequest;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
 use super::Watchers;

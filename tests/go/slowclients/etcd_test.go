@@ -1,0 +1,51 @@
+package slowclients
+
+import (
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// watchThroughSmallProxy connects the fleet to a proxy in front of etcd. Its clients read once `read` is called.
+func watchThroughSmallProxy(t *testing.T, f fleet) (writer *clientv3.Client, read func() *group) {
+	member, ctx := harness.StartReference(t), harness.Context(t, limit)
+	s := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+member.Addr)
+	s.Stop(t)
+	s.LimitMemory(t, 160<<20)
+	s.RestartProxy(t, "--endpoints="+member.Addr)
+	var watchers []func(last int) error
+	for client := range f.clients {
+		watchers = append(watchers, f.watcher(t, ctx, s, client, 0))
+	}
+	return member.SingleClient(t), func() *group {
+		var readers group
+		for _, receive := range watchers {
+			readers.run(func() error { return receive(f.versions) })
+		}
+		return &readers
+	}
+}
+
+// etcd tells a quiet watch nothing after a compaction.
+func TestBurstBeyondTheProxysMemoryCancelsNoQuietWatcher(t *testing.T) {
+	f := fleet{120, 1, 1_000_000, "overlapping"}
+	writer, read := watchThroughSmallProxy(t, f)
+	readers := read()
+	compact(t, writer)
+	put(t, writer, f.key(0), f.value(1))
+	readers.wait(t)
+}
+
+// When the proxy asks for one event again, etcd sends all later events with it.
+func TestProxyOutlivesTheBatchesThatEtcdSendsForThawedWatchers(t *testing.T) {
+	f := fleet{60, 10, 1_000_000, "overlapping"}
+	writer, read := watchThroughSmallProxy(t, f)
+	for version := 1; version <= f.versions; version++ {
+		put(t, writer, f.key(0), f.value(version))
+	}
+	// The proxy drops the event of a client that has read nothing for a second.
+	time.Sleep(4 * time.Second)
+	read().wait(t)
+}
