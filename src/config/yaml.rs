@@ -93,8 +93,9 @@ impl Document {
 
 fn decode(bytes: &[u8]) -> Result<String, YamlError> {
     let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
-    // etcd reads YAML 1.1, in which U+0085 ends a line too.
-    let text = text.trim_start_matches('\u{feff}').replace('\u{85}', "\n");
+    // etcd reads YAML 1.1. There U+0085 ends a line too, and a line inside brackets may begin with a tab.
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let text = text.replace(['\r', '\u{85}'], "\n").replace("\n\t", "\n        ");
     let invalid = if has_errors { char::REPLACEMENT_CHARACTER } else { '\0' };
     for (line, number) in text.lines().zip(1..) {
         if let Some(index) = line.chars().position(|character| character == invalid) {

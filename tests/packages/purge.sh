@@ -78,6 +78,7 @@ rm -r "$home/archive"
 
 # The data stays protected after both packages are removed.
 cp -a "$saved" "$home/default"
+inside systemctl disable etcd
 inside apt remove etcd-server
 refuses apt purge etcd-server
 refuses apt purge '~c'

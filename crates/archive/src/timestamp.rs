@@ -15,8 +15,8 @@ const LAYOUTS: [&str; 8] = [
     "%a %b %e %I:%M:%S %p ZONE %Y",
     "%a %d %b %Y %I:%M:%S %p ZONE",
 ];
-/// `+0530`, and `+05:30` or `-03`.
-const ZONES: [&str; 2] = ["%z", "%:::z"];
+/// `+0530` and `+05:30`.
+const ZONES: [&str; 2] = ["%z", "%:z"];
 
 /// Milliseconds since 1970. Its text follows RFC 3339.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,11 +45,21 @@ impl FromStr for Timestamp {
 
     /// Takes ISO 8601, and the output of `date` and `journalctl` if its zone is UTC or a number.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = text.trim().replace("UTC", "+00").replace("GMT", "+00");
+        let words: Vec<String> = text.split_whitespace().map(with_minutes).collect();
+        let text = words.join(" ");
         let mut layouts = LAYOUTS.iter().flat_map(|it| ZONES.map(|zone| it.replace("ZONE", zone)));
         let printed = || layouts.find_map(|layout| jiff::Timestamp::strptime(layout, &text).ok());
         let time = text.parse().ok().or_else(printed).ok_or(ParseTimeError)?;
         Ok(Self(time.as_millisecond()))
+    }
+}
+
+/// Writes the zones `UTC` and `-03` as `+0000` and `-0300`. Other words stay.
+fn with_minutes(word: &str) -> String {
+    match word.as_bytes() {
+        b"UTC" | b"GMT" => "+0000".to_owned(),
+        [b'+' | b'-', _, _] => format!("{word}00"),
+        _ => word.to_owned(),
     }
 }
 

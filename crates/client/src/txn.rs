@@ -106,13 +106,14 @@ impl Txn {
         Ok(TxnResult(response))
     }
 
-    /// A transaction without a write or a linearizable read is served from the member's local data, which may
+    /// etcd serves a transaction without a write or a linearizable read from the member's local data, which may
     /// be stale. Adds a linearizable read if such a transaction has a fence, or only comparisons. Returns
     /// whether the read was added.
     fn make_linearizable(&mut self) -> bool {
         let Some(compared) = self.request.compare.first() else { return false };
         let has_ops = !self.request.success.is_empty() || !self.request.failure.is_empty();
-        if self.request.kind() != CallKind::Sticky || has_ops && !self.has_fence {
+        let is_stale_fence = self.has_fence && self.request.kind() == CallKind::Sticky;
+        if has_ops && !is_stale_fence {
             return false;
         }
         let read = RangeRequest { count_only: true, ..get_request(&compared.key) };

@@ -153,7 +153,7 @@ pub(super) enum Command {
     ///   put key1 "new value"
     ///
     ///   put key1 "first value"
-    #[command(verbatim_doc_comment)]
+    #[command(alias = "t", verbatim_doc_comment)]
     Txn {
         /// Print what is asked for.
         #[arg(short, long)]
@@ -497,7 +497,7 @@ pub(super) enum Member {
 #[derive(Debug, Subcommand)]
 pub(super) enum Endpoint {
     /// Check whether each endpoint can read with a quorum.
-    #[command(arg = ignored_arguments())]
+    #[command(alias = "he", arg = ignored_arguments())]
     Health,
     /// Print the status of each endpoint.
     #[command(arg = ignored_arguments())]

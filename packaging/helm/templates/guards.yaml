@@ -44,7 +44,7 @@
 {{- end }}
 
 {{- /* No default is safe: in a namespace that denies traffic by default, the policy opens the client port. */}}
-{{- if not (or .Values.tls.peerSecret (kindIs "bool" .Values.networkPolicy.enabled)) }}
+{{- if not (or .Values.tls.peerSecret (kindIs "bool" (.Values.networkPolicy).enabled)) }}
   {{- $path := ternary (printf "%s.networkPolicy" .Chart.Name) "networkPolicy" (contains "/charts/" .Template.BasePath) }}
   {{- $choice := printf "Set %s.enabled to true, which lets only members reach that port, or to false if you protect it yourself" $path }}
   {{- fail (printf "without TLS, any pod that reaches the peer port controls the cluster.\n%s.\nSee \"Limit the network\" in docs/HELM.md" $choice) }}

@@ -57,6 +57,14 @@ fn file_may_be_json() {
 }
 
 #[test]
+fn lines_inside_brackets_may_be_indented_with_tabs() {
+    let file =
+        "discovery-config:\n  token: t\n  client:\n    endpoints: [\n\t'd:1',\n\t\t'e:2'\n\t]\n";
+    let Discovery::V3(service) = expect_config(load_file(file)).discovery else { panic!() };
+    assert_eq!(service.endpoints, ["d:1", "e:2"]);
+}
+
+#[test]
 fn empty_file_keeps_all_defaults() {
     for file in ["", "\n# nothing\n", "---\n", "null"] {
         assert_eq!(expect_config(load_file(file)).name, "default", "{file:?}");

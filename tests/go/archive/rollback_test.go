@@ -61,7 +61,7 @@ func TestRollbackDoesOnlyWhatItsFlagsAllow(t *testing.T) {
 			{"--apply --overwrite -w json", `"action":"overwrite"[^}]*"done"`, "changed old missing old newer new"},
 			{"--apply --delete", "newer.* 1 with a lease, as a held lock has.*deleted: 1", "changed old missing old"},
 			{"--apply --overwrite --delete", "nothing to write", "changed old missing old"},
-			{fmt.Sprint("--apply --overwrite --delete --to-rev ", undo), "Result", "changed new newer new"},
+			{fmt.Sprint("--apply --overwrite --delete --at ", undo), "Result", "changed new newer new"},
 		} {
 			matches(t, f.run("%s %s 2>&1", rollback, step[0]), step[1])
 			harness.Equal(t, step[0], f.run("castctl get '' --prefix | xargs"), step[2]+"\n")
@@ -99,7 +99,7 @@ func TestRollbackListsTheKeysThatTheServerRefuses(t *testing.T) {
 		// The put fits into a request, but not together with its guard.
 		f.fill("a/"+strings.Repeat("k", 500), 1, 99_300, 1)
 		f.put("b/writable", "")
-		to := fmt.Sprint(" --prefix --apply --to-rev ", f.put("b/readable", ""))
+		to := fmt.Sprint(" --prefix --apply --at ", f.put("b/readable", ""))
 		f.delete("")
 		f.fails("castctl rollback a/"+to, `recreated: 3.*refused by the server: 1.*too large`)
 		f.run(`castctl user add u:x; castctl role add r; castctl user grant-role u r

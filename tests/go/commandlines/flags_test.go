@@ -95,11 +95,10 @@ func TestEveryAbbreviationOfEtcdsToolsSelectsTheSameCommand(t *testing.T) {
 		for _, name := range commandsOf(help(theirs, parent)) {
 			ourHelp, theirHelp := help(ours, parent+name), help(theirs, parent+name)
 			for length := 1; length < len(name); length++ {
-				if short := parent + name[:length]; help(theirs, short) == theirHelp {
+				if short := parent + name[:length]; help(ours, short) == ourHelp {
 					accepted++
-					if help(ours, short) != ourHelp {
-						t.Errorf("%s %s does not select %s", ours, short, name)
-					}
+				} else if help(theirs, short) == theirHelp {
+					t.Errorf("%s %s does not select %s", ours, short, name)
 				}
 			}
 			compare(ours, theirs, parent+name+" ")

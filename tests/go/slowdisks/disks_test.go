@@ -105,7 +105,10 @@ func TestLeaseThatExpiresDuringAStallIsNeverRenewed(t *testing.T) {
 	renewFor(t, s, kept, 5*time.Second)
 	renewal, call := make(chan error, 1), ctx(t)
 	go func() {
-		_, err := client.KeepAliveOnce(call, expiring)
+		err := rpctypes.ErrTimeout
+		for err == rpctypes.ErrTimeout {
+			_, err = client.KeepAliveOnce(call, expiring)
+		}
 		renewal <- err
 	}()
 	// The stall outlasts the timeout of the revocation.
@@ -143,6 +146,7 @@ func TestHungFollowerBesideADeadOneKeepsLeaderAndRenewals(t *testing.T) {
 	followers[0].Kill(t)
 	harness.SetFsyncTime(harness.Hung, followers[1])
 	startWrites(t, writeInterval, leader)
+	renewFor(t, followers[2], lease, requestTimeout)
 	followers[1].WaitForPage(t, "/readyz", http.StatusServiceUnavailable, "the disk is stalled")
 	renewFor(t, followers[2], lease, 5*time.Second)
 
