@@ -63,7 +63,7 @@ macro_rules! with_error_table {
             ValueProvided, InvalidArgument, "etcdserver: value is provided";
             LeaseProvided, InvalidArgument, "etcdserver: lease is provided";
             TooManyOps, InvalidArgument, "etcdserver: too many operations in txn request";
-            // Not in etcd.
+            // Only castd 0.6.0 sends this error.
             TxnTooDeep, InvalidArgument, "castd: transactions are nested too deeply";
             DuplicateKey, InvalidArgument, "etcdserver: duplicate key given in txn request";
             InvalidClientApiVersion, InvalidArgument, "etcdserver: invalid client api version";

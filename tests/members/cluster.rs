@@ -125,15 +125,3 @@ pub fn start_members(cluster: &TestCluster, members: &[usize]) -> Vec<ServerProc
     started.iter_mut().for_each(ServerProcess::wait_until_ready);
     started
 }
-
-/// Repeats a call while it fails with `FailedPrecondition`.
-pub async fn once_allowed<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        match call().await {
-            Err(status)
-                if status.code() == Code::FailedPrecondition && Instant::now() < deadline => {}
-            result => return result.unwrap().into_inner(),
-        }
-    }
-}

@@ -10,58 +10,9 @@ use castd_launcher::ServerProcess;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::kv_client::KvClient;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{
-    Compare, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest,
-};
-use tonic::Code;
+use castd_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use cluster::{TestCluster, once_allowed, start_members};
-
-#[tokio::test(flavor = "multi_thread")]
-async fn promoted_learner_replaces_removed_member() {
-    let cluster = TestCluster::new(4);
-    let mut all = start_members(&cluster, &[0, 1, 2]);
-    let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    KvClient::new(cluster.channel(0).await).put(put).await.unwrap();
-
-    let learner =
-        MemberAddRequest { peer_urls: vec![cluster.members[3].peer_url.clone()], is_learner: true };
-    let added =
-        cluster.cluster_client(1).await.member_add(learner.clone()).await.unwrap().into_inner();
-    let id = added.member.expect("a reply has the new member").id;
-    assert_eq!(added.members.len(), 4);
-    // With a second URL: the member id is a hash of the URLs and the time in seconds.
-    let urls = vec![learner.peer_urls[0].clone(), "http://127.0.0.1:1".to_owned()];
-    let other = MemberAddRequest { peer_urls: urls, is_learner: false };
-    let again = cluster.cluster_client(2).await.member_add(other).await.unwrap_err();
-    assert_eq!(again.message(), "etcdserver: Peer URLs already exists");
-    let mut client = cluster.cluster_client(2).await;
-    let early = client.member_promote(MemberPromoteRequest { id }).await.unwrap_err();
-    assert_eq!(early.code(), Code::FailedPrecondition);
-    assert!(early.message().ends_with("which is in sync with leader"), "{early}");
-
-    let mut joined = cluster.start(3, &[0, 1, 2, 3], &["--initial-cluster-state", "existing"]);
-    joined.wait_until_ready();
-    // The leader may not have the learner's last acknowledgement yet.
-    once_allowed(async || client.member_promote(MemberPromoteRequest { id }).await).await;
-    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    // The learner may apply its promotion later than the member that has answered.
-    let mut promoted = KvClient::new(cluster.channel(3).await);
-    let found = once_allowed(async || promoted.range(range.clone()).await).await;
-    assert_eq!(found.kvs[0].value, "v");
-
-    let leaving = cluster.member_id(3, 0).await;
-    let removed = client.member_remove(MemberRemoveRequest { id: leaving }).await.unwrap();
-    assert_eq!(removed.into_inner().members.len(), 3);
-    let (_, status) = all.remove(0).wait_for_exit();
-    assert_eq!(status.code(), Some(0));
-    let (log, status) = cluster.start(0, &[0, 1, 2], &[]).wait_for_exit();
-    assert!(log.contains("the member has been permanently removed from the cluster"), "{log}");
-    assert_eq!(status.code(), Some(1));
-    let put = PutRequest { key: "k".into(), value: "w".into(), ..PutRequest::default() };
-    KvClient::new(cluster.channel(3).await).put(put).await.unwrap();
-}
+use cluster::{TestCluster, start_members};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_without_data_or_membership_does_not_start() {

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest};
-use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::support::Member;
 
@@ -22,17 +21,6 @@ async fn get(member: &Member, key: &str) -> Option<Vec<u8>> {
     response.into_inner().kvs.into_iter().next().map(|kv| kv.value.to_vec())
 }
 
-/// Starts a member, writes some history, and kills it. Returns its data directory.
-async fn killed_member_data(dir: &Path) -> PathBuf {
-    let data = dir.join("data");
-    let member = Member::start(&data);
-    for n in 0..50 {
-        put(&member, &format!("k{}", n % 10), n.to_string().into_bytes()).await.expect("it writes");
-    }
-    member.kill();
-    data
-}
-
 fn files_with_suffix(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut all: Vec<PathBuf> = fs::read_dir(dir)
         .expect("the directory is there")
@@ -41,12 +29,6 @@ fn files_with_suffix(dir: &Path, suffix: &str) -> Vec<PathBuf> {
         .collect();
     all.sort();
     all
-}
-
-fn flip_bit(path: &Path, at: usize, bit: u8) {
-    let mut bytes = fs::read(path).expect("the file is there");
-    bytes[at] ^= 1 << bit;
-    fs::write(path, bytes).expect("it can be written");
 }
 
 fn expect_start_error(data: &Path) -> String {
@@ -71,66 +53,6 @@ async fn second_process_waits_until_first_exits() {
     first.kill();
     let second = second.join().unwrap().unwrap();
     assert_eq!(get(&second, "k").await, Some(b"still here".to_vec()));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn flipped_bit_in_wal_is_rejected_or_harmless() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = killed_member_data(dir.path()).await;
-    let segment = files_with_suffix(&data.join("member/wal"), ".wal").remove(0);
-    let whole = fs::read(&segment).unwrap();
-    let used = whole.iter().rposition(|byte| *byte != 0).unwrap();
-    let mut rng = StdRng::seed_from_u64(3);
-    let mut rejected = 0;
-    for _ in 0..12 {
-        // Not in the last group, where damage looks like an unfinished write.
-        let at = rng.random_range(0..used * 3 / 4);
-        flip_bit(&segment, at, rng.random_range(0..8));
-        match Member::try_start(&data, &[]) {
-            Err(error) => {
-                rejected += 1;
-                assert!(error.contains(".wal"), "the error does not name the file: {error}");
-            }
-            Ok(member) => {
-                // Padding between records may change without effect.
-                for n in 40..50 {
-                    let value = get(&member, &format!("k{}", n % 10)).await;
-                    assert_eq!(value, Some(n.to_string().into_bytes()), "flipped at {at}");
-                }
-                member.kill();
-            }
-        }
-        fs::write(&segment, &whole).unwrap();
-    }
-    assert!(rejected > 0, "damage to acknowledged records was never detected");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn truncated_wal_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = killed_member_data(dir.path()).await;
-    let segment = files_with_suffix(&data.join("member/wal"), ".wal").remove(0);
-    let file = fs::OpenOptions::new().write(true).open(&segment).unwrap();
-    file.set_len(8192).unwrap();
-    let error = expect_start_error(&data);
-    assert!(error.contains(".wal"), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn damaged_checkpoint_manifest_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = killed_member_data(dir.path()).await;
-    let manifest = data.join("member/snap/manifest");
-    let whole = fs::read(&manifest).unwrap();
-    for at in [0, 9, whole.len() / 2, whole.len() - 1] {
-        flip_bit(&manifest, at, 3);
-        let error = expect_start_error(&data);
-        assert!(error.contains("manifest"), "{error}");
-        fs::write(&manifest, &whole).unwrap();
-    }
-    fs::remove_file(&manifest).unwrap();
-    let error = expect_start_error(&data);
-    assert!(error.contains("no checkpoint"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

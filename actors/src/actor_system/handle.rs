@@ -21,7 +21,7 @@ use crate::compactor::CompactorMessage;
 use crate::damage::Damage;
 use crate::framework::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
 use crate::lease_manager::{LeaseHandle, LeaseMessage};
-use crate::log_entry::{is_shallow, prepare_txn};
+use crate::log_entry::prepare_txn;
 use crate::mixed::add_range_guards;
 use crate::mvcc::{
     Applied, CommitNotice, KeyBudget, MvccHandle, Outcome, StoreCounters, View, Withdrawal,
@@ -330,7 +330,6 @@ impl ActorSystem {
                 grant.ttl = grant.ttl.max(self.shared.lease_ttl_min_s);
                 Op::LeaseGrant(grant)
             }
-            Op::Txn(txn) if !is_shallow(&txn) => return Err(Error::TxnTooDeep),
             Op::Txn(mut txn) => {
                 let view = self.view();
                 prepare_txn(&mut txn, view.compact_revision());

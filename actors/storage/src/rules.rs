@@ -11,7 +11,6 @@
 //! | negative revision in a transaction | refused below the compact revision | reads the newest revision | revision 0, or a revision that both refuse |
 //! | grant of a permission that is not the first with its key | adds a second permission | replaces the permission | a revocation, then the grant |
 //! | range in a transaction whose `range_end` sorts before its `key` | permitted for some sets of permissions; see `auth/inverted_range.rs` | permitted if access to `key` is permitted | the empty range at that key |
-//! | transaction nested deeper than 100 protobuf messages | applied | applied | nothing: the request is refused |
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -20,10 +19,6 @@ use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest
 /// A placeholder in proposals for a negative revision that etcd would refuse. castd's rules refuse
 /// the placeholder too, because it is a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
-
-/// Maximum nesting depth of protobuf messages that prost decodes. A client of gRPC cannot send
-/// more, and this limit gives the other interfaces the same rule.
-const MESSAGE_LEVELS_MAX: usize = 100;
 
 /// Whether a raft log entry is applied by castd's rules or by etcd's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,27 +155,6 @@ fn lowest_key<'a>(one: Option<&'a Bytes>, other: Option<&'a Bytes>) -> Option<&'
     }
 }
 
-/// Whether the transaction's nesting is shallow enough for prost to decode its entry.
-pub fn is_shallow(txn: &TxnRequest) -> bool {
-    message_levels(txn) <= MESSAGE_LEVELS_MAX
-}
-
-/// The nesting depth of protobuf messages in `txn`, including `txn` itself.
-fn message_levels(txn: &TxnRequest) -> usize {
-    // The `RequestOp` is one level, and the request inside it is at least one more.
-    let levels = |op: &RequestOp| match &op.request {
-        Some(Request::RequestTxn(nested)) => 1 + message_levels(nested),
-        _ => 2,
-    };
-    let levels_below = match txn.success.iter().chain(&txn.failure).map(levels).max() {
-        Some(deepest) => deepest,
-        None if txn.compare.is_empty() => 0,
-        // There are no operations, but a `Compare` message is one level.
-        None => 1,
-    };
-    1 + levels_below
-}
-
 /// Applies `replace` to the revision of each range request, including those in nested transactions.
 fn replace_revisions(txn: &mut TxnRequest, replace: &impl Fn(i64) -> i64) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -194,12 +168,9 @@ fn replace_revisions(txn: &mut TxnRequest, replace: &impl Fn(i64) -> i64) {
 
 #[cfg(test)]
 mod tests {
-    use castd_proto::etcdserverpb::internal_raft_request::Op;
-    use castd_proto::etcdserverpb::{Compare, InternalRaftRequest, RangeRequest};
-    use prost::Message;
+    use castd_proto::etcdserverpb::RangeRequest;
 
     use super::*;
-    use crate::log_entry::encode_request;
 
     fn txn_of(request: Request) -> TxnRequest {
         TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() }
@@ -207,20 +178,6 @@ mod tests {
 
     fn read_at(revision: i64) -> TxnRequest {
         txn_of(Request::RequestRange(RangeRequest { revision, ..Default::default() }))
-    }
-
-    #[test]
-    fn txn_is_shallow_exactly_if_prost_decodes_it() {
-        let compare = vec![Compare { key: "k".into(), ..Default::default() }];
-        for mut txn in
-            [TxnRequest::default(), read_at(1), TxnRequest { compare, ..Default::default() }]
-        {
-            for depth in 0..55 {
-                let entry = encode_request(&RequestHeader::default(), Op::Txn(txn.clone()));
-                assert_eq!(is_shallow(&txn), InternalRaftRequest::decode(entry).is_ok(), "{depth}");
-                txn = txn_of(Request::RequestTxn(txn));
-            }
-        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The results of `loadtest run`, as its JSON has them. Fields that older reports lack have defaults.
+//! The results of `loadtest run`, as its JSON has them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,9 +32,7 @@ pub(crate) struct RunReport {
     /// After the clean-up.
     pub(crate) quota_use: Option<QuotaUse>,
     /// HTTP/2 in the window, without the overhead of TLS and TCP.
-    #[serde(default)]
     pub(crate) sent_bytes: u64,
-    #[serde(default)]
     pub(crate) received_bytes: u64,
     /// Failures outside the workloads: of the history check, or of the clean-up.
     pub(crate) problems: Vec<String>,
@@ -44,9 +42,7 @@ pub(crate) struct RunReport {
     pub(crate) limit: Option<Limit>,
     pub(crate) phases: Vec<Span>,
     /// Whether clients moved to other members while one was down.
-    #[serde(default)]
     pub(crate) fails_over: bool,
-    #[serde(default)]
     pub(crate) outages: Vec<Outage>,
     pub(crate) workloads: Vec<WorkloadReport>,
     pub(crate) members: Vec<MemberReport>,
@@ -85,7 +81,6 @@ pub(crate) struct Verdict {
     pub(crate) reasons: Vec<String>,
     pub(crate) limited_by: Option<Bottleneck>,
     /// What else was observed, and what follows from it.
-    #[serde(default)]
     pub(crate) findings: Vec<String>,
 }
 
@@ -147,10 +142,8 @@ pub(crate) struct WorkloadReport {
     pub(crate) name: String,
     /// Whether `calls` are events, and latencies are the times from a put to its event.
     pub(crate) is_watch: bool,
-    #[serde(default)]
     pub(crate) is_read: bool,
     /// The calls that were due in each whole second.
-    #[serde(default)]
     pub(crate) due_series: Vec<f64>,
     /// Calls a second that were due; only in the open loop.
     pub(crate) target_rate: Option<f64>,
@@ -164,30 +157,23 @@ pub(crate) struct WorkloadReport {
     pub(crate) violations: BTreeMap<String, u64>,
     /// Events that were still on their way when the wait for them ended, or that a compaction had
     /// removed. No threshold allows them.
-    #[serde(default)]
     pub(crate) undelivered: u64,
     /// The undelivered events that a compaction had removed.
-    #[serde(default)]
     pub(crate) compacted_events: u64,
     /// Watchers that were cancelled because their revision was compacted, and that watched again.
-    #[serde(default)]
     pub(crate) compacted: u64,
     /// The calls of a `txn` workload that put nothing, because their key had changed.
     pub(crate) conflicts: Option<u64>,
     /// The workload's settings, in TOML. A row of events has none.
-    #[serde(default)]
     pub(crate) settings: BTreeMap<String, String>,
     /// One for each of the run's phases.
-    #[serde(default)]
     pub(crate) phases: Vec<PhaseCalls>,
     pub(crate) latency: LatencySummary,
     pub(crate) thresholds: Thresholds,
     /// The largest share of its time in which a thread of the generator had work.
     pub(crate) generator_busy: f64,
-    #[serde(default)]
     pub(crate) evidence: Evidence,
     /// Part of the verdict.
-    #[serde(default)]
     pub(crate) result: RowResult,
     /// For an undecided row: the length of a run that has enough calls.
     pub(crate) needed_seconds: Option<u64>,
@@ -238,9 +224,7 @@ pub(crate) struct MemberReport {
     /// The limit of client connections.
     pub(crate) connections_max: Option<f64>,
     /// The time of the quickest `Status` call, which does no work. 0 if only metrics were read.
-    #[serde(default)]
     pub(crate) round_trip_ms: f64,
-    #[serde(default)]
     pub(crate) status_latency: LatencySummary,
     pub(crate) series: Vec<MemberSample>,
 }
@@ -284,7 +268,6 @@ pub(crate) struct LimitStep {
     pub(crate) p99_ms: f64,
     pub(crate) verdict: Verdict,
     /// The rows that have measured something.
-    #[serde(default)]
     pub(crate) workloads: Vec<StepWorkload>,
 }
 
@@ -321,9 +304,9 @@ impl RunReport {
             || self.workloads.iter().any(|it| !it.violations.is_empty())
     }
 
-    /// Older reports were stopped only for the quota.
+    /// The resource for which the run was stopped.
     pub(crate) fn exhausted(&self) -> String {
-        printable(self.exhausted.as_deref().unwrap_or("the quota"))
+        printable(self.exhausted.as_deref().unwrap_or_default())
     }
 
     /// Bytes of the window as a rate.

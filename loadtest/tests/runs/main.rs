@@ -5,8 +5,6 @@ mod chaos;
 #[cfg(test)]
 mod empty;
 #[cfg(test)]
-mod etcd;
-#[cfg(test)]
 mod sim;
 #[cfg(test)]
 mod support;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use castd_launcher::{MemberConfig, ServerProcess, initial_cluster};
+use castd_launcher::ServerProcess;
 use serde_json::Value;
 
 pub(crate) const LOADTEST: &str = env!("CARGO_BIN_EXE_loadtest");
@@ -13,7 +13,6 @@ pub(crate) const LOADTEST: &str = env!("CARGO_BIN_EXE_loadtest");
 pub(crate) struct Server {
     process: ServerProcess,
     pub(crate) endpoint: String,
-    _member: Option<(MemberConfig, tempfile::TempDir)>,
 }
 
 impl Server {
@@ -34,7 +33,7 @@ pub(crate) fn empty_server() -> Server {
     let mut line = String::new();
     BufReader::new(process.take_stdout().unwrap()).read_line(&mut line).unwrap();
     let port = line.split([':', ',']).nth(1).unwrap();
-    Server { process, endpoint: format!("127.0.0.1:{port}"), _member: None }
+    Server { process, endpoint: format!("127.0.0.1:{port}") }
 }
 
 /// The path of etcd.
@@ -42,17 +41,6 @@ pub(crate) fn reference_etcd() -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/reference/etcd-3.7");
     assert!(path.metadata().is_ok(), "no etcd at {}: run .ci/install-reference", path.display());
     path
-}
-
-/// Starts etcd and waits until its log says that it is ready.
-pub(crate) fn etcd(binary: &Path) -> Server {
-    let dir = tempfile::tempdir().unwrap();
-    let member = MemberConfig::new("default");
-    let mut command = Command::new(binary);
-    member.add_flags(&mut command, &dir.path().join("data"), &initial_cluster([&member]));
-    let mut process = ServerProcess::spawn(&mut command);
-    process.wait_until_ready();
-    Server { process, endpoint: member.client_url.clone(), _member: Some((member, dir)) }
 }
 
 pub(crate) fn loadtest(arguments: &str) -> Output {

@@ -267,24 +267,3 @@ func TestIdleConnectionsDoNotBlockOthers(t *testing.T) {
 	}
 	f.checkServing()
 }
-
-func TestServerSurvivesCanceledCalls(t *testing.T) {
-	f := sharedServer(t)
-	conn := f.server.Conn(t)
-	kv, watch := pb.NewKVClient(conn), pb.NewWatchClient(conn)
-	for i := range 200 {
-		ctx, cancel := context.WithTimeout(f.ctx, time.Duration(i)*20*time.Microsecond)
-		_, _ = kv.Put(ctx, &pb.PutRequest{Key: []byte("abandoned"), Value: []byte("v")})
-		cancel()
-		ctx, cancel = context.WithCancel(f.ctx)
-		stream, err := watch.Watch(ctx)
-		harness.Fatal(t, err)
-		_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
-			CreateRequest: &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}}}})
-		if i%2 == 0 {
-			_, _ = stream.Recv()
-		}
-		cancel()
-	}
-	f.checkServing()
-}

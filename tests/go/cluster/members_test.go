@@ -244,7 +244,10 @@ func TestRemovedMemberExits(t *testing.T) {
 	wantSameHash(ctx, t, c.Members)
 	// It finds its removal in its own data, or learns it from the others.
 	removed.Launch(t)
-	removed.WaitForExit(t)
+	if exit := removed.WaitForExit(t); through.IsCastd() {
+		harness.Equal(t, "exit status at a restart", exit.ExitCode(), 1)
+		harness.Matches(t, removed.Log(t), "the member has been permanently removed from the cluster")
+	}
 	harness.Equal(t, "pair", string(getAll(ctx, t, through, false).Kvs[0].Value), "without it")
 }
 

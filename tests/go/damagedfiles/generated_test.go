@@ -208,6 +208,10 @@ func TestGeneratedDamageGivesATrueStateOrAnError(t *testing.T) {
 					hitsLastFsync := damage(t, random, filepath.Join(s.DataDir(), file), kind)
 					p.checkSalvage(t, shell, hitsLastFsync && kind != "flip")
 					p.checkMember(t, s, hitsLastFsync)
+					isNamed := strings.HasSuffix(file, ".wal") || strings.HasSuffix(file, "manifest")
+					if isNamed && kind != "delete" && s.Exited() {
+						harness.Matches(t, s.Log(t), `"level":"fatal".*(\.wal|manifest)`)
+					}
 				})
 			}
 		}

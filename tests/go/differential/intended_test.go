@@ -21,7 +21,7 @@ import (
 var intended = map[string]func(etcd *member, s step, got outcome) bool{
 	"deep transactions": func(_ *member, s step, got outcome) bool {
 		txn, _ := s.request.(*pb.TxnRequest)
-		return depth(txn) > 48 && (strings.Contains(got.text, "nested too deeply") || strings.Contains(got.text, "recursion limit"))
+		return depth(txn) > 49 && strings.Contains(got.text, "recursion limit")
 	},
 	"puts that keep a deleted key": func(_ *member, s step, got outcome) bool {
 		return keepsDeletedKey(s) && strings.Contains(got.text, "duplicate key")

@@ -47,10 +47,24 @@ func TestComparisonHasThreadsAndBareWrites(t *testing.T) {
 	wantMeasured(t, rows, "watch-sparse-20 bare writes", "server CPU")
 }
 
+func TestComparisonRunsEachKindOfCallAndLeavesNoData(t *testing.T) {
+	t.Parallel()
+	dir, table := t.TempDir(), filepath.Join(t.TempDir(), "table.md")
+	rows := compare(t, "--work get-ser-4,get-lin-4,txn-4,mixed-4,pages,fill-2k,count,restart --dir "+dir+" --markdown "+table)
+	for _, work := range []string{"get-ser-4", "get-lin-4", "txn-4", "mixed-4", "pages", "fill", "count"} {
+		wantMeasured(t, rows, work+" castd", "rate")
+	}
+	wantMeasured(t, rows, "restart-kill castd", "ready")
+	wantMeasured(t, rows, "restart-clean castd", "ready")
+	harness.Matches(t, harness.NewShell(t).Run(t, "cat "+table+"; rmdir "+dir).Stdout, `\| txn-4 \| empty call \|`)
+}
+
 func TestComparisonResumesWatchersAndRestoresClusters(t *testing.T) {
 	t.Parallel()
-	rows := compare(t, "--members 3 --tls --auth --work watch-failover-20,restore-500")
+	rows := compare(t, "--members 3 --tls --auth --work watch-failover-20,restore-500,failover-stop,catch-up-2k")
 	for _, server := range []string{"castd", "etcd 3.7.5"} {
+		wantMeasured(t, rows, "failover-stop "+server, "write gap")
+		wantMeasured(t, rows, "catch-up-2k "+server, "caught up")
 		wantMeasured(t, rows, "watch-failover-20 "+server, "resumed", "server CPU")
 		wantMeasured(t, rows, "restore-500 "+server, "ready", "restore")
 	}

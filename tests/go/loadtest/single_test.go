@@ -1,6 +1,7 @@
 package loadtest
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -50,4 +51,24 @@ func TestSingleCommandsUseTheirKeysAndCountTheirCalls(t *testing.T) {
 	contains(t, start(t, nil, watch, s.URL()).exit(0), `"history":{"events":40,`, `"duplicated":0`, `"created":`, "overwrites")
 	start(t, nil, "get --total 3 --max-errors 3 --endpoints", s.URL()).exit(0)
 	contains(t, start(t, nil, "get --total 3 --max-errors 2 --endpoints", s.URL()).exit(1), "loadtest fill")
+}
+
+// A lost, repeated, late or split event fails the command.
+func TestEachWatchScenarioReceivesItsEvents(t *testing.T) {
+	t.Parallel()
+	const mixed = " --watchers 100 --keys 200 --clients 8 --total 400 --txn-keys 10"
+	for options, pattern := range map[string]string{
+		"fan-out --watchers 50 --streams 5 --clients 4 --total 200":  `"written_bytes_per_call":\d{3}.*"watchers":50.*"count":10000,.*"rss_bytes":[1-9]`,
+		"own-keys --watchers 50 --streams 5 --clients 4 --total 200": `"watch":.*"count":200,`,
+		"mixed" + mixed: `"missing":0`,
+		// If the streams reconnect more often, a busy etcd has no time to send the missed events.
+		"resume --streams 10 --cut-every 1s --rate 100 --grace 2m" + mixed:                                             `"cuts":\d\d`,
+		"past --watchers 3 --keys 50 --history 2k --rate 100 --total 50":                                               `"events":6000,.*"pending":0.*"count":150,`,
+		"slow --watchers 2 --streams 2 --stopped 10 --keys 5 --stop-for 2s --duration 1s --rate 500 --value-size 4096": `"during":\{"count":[1-9].*"recovery":\{"count":10,.*"peak_bytes":[1-9]`,
+	} {
+		s := harness.StartReference(t, harness.FastFlags...)
+		command := fmt.Sprintf("watch --json --pid %d --endpoints %s --scenario %s", s.Pid(), s.URL(), options)
+		harness.Matches(t, start(t, nil, command).exit(0), pattern)
+		s.Kill(t)
+	}
 }

@@ -7,7 +7,7 @@ mod lenient;
 mod packed;
 pub(crate) mod v2_request;
 
-pub use crate::rules::{Rules, has_put, is_shallow, prepare_txn, puts_deleted_key};
+pub use crate::rules::{Rules, has_put, prepare_txn, puts_deleted_key};
 pub use error::EntryError;
 pub(crate) use flat_txn::choose_flat_branches;
 pub use packed::PackedTxn;

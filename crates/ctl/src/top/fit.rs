@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 
 use castd_common::cli;
-use ratatui::text::Line;
+use console::measure_text_width;
 
 use super::tables::Table;
 
@@ -12,7 +12,7 @@ const WIDTH_MIN: usize = 8;
 
 /// The width of the terminal that shows the output, or else `COLUMNS`. `None` if lines may have any length.
 pub(super) fn line_width() -> Option<usize> {
-    let size = std::io::stdout().is_terminal().then(ratatui::crossterm::terminal::size);
+    let size = std::io::stdout().is_terminal().then(crossterm::terminal::size);
     let of_terminal = size.and_then(Result::ok).map(|(columns, _)| usize::from(columns));
     let of_variable = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
     of_terminal.into_iter().chain(of_variable).find(|width| *width > 0)
@@ -58,7 +58,7 @@ pub(super) fn wrap(line: &str, width: Option<usize>) -> String {
     let mut text = String::new();
     let mut used = 0;
     for (number, word) in line.split(' ').enumerate() {
-        let length = Line::raw(word).width();
+        let length = measure_text_width(word);
         if width.is_some_and(|width| used > INDENT.len() && used + 1 + length > width) {
             text.extend(["\n", INDENT]);
             used = INDENT.len();
@@ -75,7 +75,7 @@ pub(super) fn wrap(line: &str, width: Option<usize>) -> String {
 /// The width of each column. The widest ones are cut until all fit.
 pub(super) fn widths(table: &Table, available: usize) -> Vec<usize> {
     let width = |(column, title): (usize, &&str)| {
-        let cells = table.rows.iter().map(|row| Line::raw(&row[column]).width());
+        let cells = table.rows.iter().map(|row| measure_text_width(&row[column]));
         cells.fold(title.len(), usize::max).min(available)
     };
     let mut widths: Vec<usize> = table.titles.iter().enumerate().map(width).collect();

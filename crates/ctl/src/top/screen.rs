@@ -1,19 +1,22 @@
 //! The live view in a terminal.
 
-use std::io;
+use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
-use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::style::{Color, Style};
-use ratatui::text::Line;
-use ratatui::widgets::{self, Paragraph, Row, Tabs, Wrap};
-use ratatui::{DefaultTerminal, Frame};
+use console::{Alignment, pad_str};
+use crossterm::cursor::{Hide, MoveTo, Show};
+use crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use crossterm::style::{Print, Stylize};
+use crossterm::terminal::{
+    self, Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen,
+    LeaveAlternateScreen,
+};
+use crossterm::{execute, queue};
 use tokio::sync::watch;
 
 use super::super::args::TopView;
-use super::fit::{cut, widths};
+use super::fit::{cut, widths, wrap};
 use super::report::Report;
 use super::tables::{Table, printable, reasons, tables};
 
@@ -24,35 +27,52 @@ const HELP: &str = "q quit   1-6 or Tab view   Up/Down scroll";
 
 /// Shows the reports until the user quits or their sender is dropped.
 pub(super) fn show(reports: &watch::Receiver<Report>, view: TopView) -> io::Result<()> {
-    let mut terminal = ratatui::try_init()?;
-    let result = Screen { view, skipped_rows: 0 }.run(&mut terminal, reports);
-    ratatui::try_restore().and(result)
+    terminal::enable_raw_mode()?;
+    let mut screen = Screen { view, skipped_rows: 0 };
+    execute!(io::stdout(), EnterAlternateScreen, DisableLineWrap, Hide)?;
+    let mut shown = Vec::new();
+    while reports.has_changed().is_ok() {
+        let (width, height) = terminal::size()?;
+        let lines = screen.lines(&reports.borrow(), width.into(), height.into());
+        print_changes(&shown, &lines)?;
+        shown = lines;
+        if event::poll(KEY_TIMEOUT)? {
+            match event::read()? {
+                Event::Key(key) if !screen.handle_key(key) => break,
+                Event::Resize(..) => shown.clear(),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
 }
 
+fn print_changes(shown: &[String], lines: &[String]) -> io::Result<()> {
+    let mut output = io::stdout().lock();
+    for (line, row) in lines.iter().zip(0_u16..) {
+        if shown.get(usize::from(row)) != Some(line) {
+            queue!(output, MoveTo(0, row), Clear(ClearType::CurrentLine), Print(line))?;
+        }
+    }
+    output.flush()
+}
+
+/// Restores the terminal when it is dropped.
 struct Screen {
     view: TopView,
     /// Rows that are scrolled out at the top of each table.
     skipped_rows: usize,
 }
 
-impl Screen {
-    fn run(
-        mut self,
-        terminal: &mut DefaultTerminal,
-        reports: &watch::Receiver<Report>,
-    ) -> io::Result<()> {
-        while reports.has_changed().is_ok() {
-            terminal.draw(|frame| self.draw(frame, &reports.borrow()))?;
-            if event::poll(KEY_TIMEOUT)?
-                && let Event::Key(key) = event::read()?
-                && !self.handle_key(key)
-            {
-                break;
-            }
-        }
-        Ok(())
+impl Drop for Screen {
+    fn drop(&mut self) {
+        // These fail only if the terminal is gone.
+        let _ = execute!(io::stdout(), Show, EnableLineWrap, LeaveAlternateScreen);
+        let _ = terminal::disable_raw_mode();
     }
+}
 
+impl Screen {
     /// Returns false for a key that quits.
     fn handle_key(&mut self, key: KeyEvent) -> bool {
         let views = TopView::value_variants();
@@ -72,81 +92,73 @@ impl Screen {
         true
     }
 
-    fn draw(&mut self, frame: &mut Frame<'_>, report: &Report) {
-        let area = frame.area();
-        let styled = |text: &String, style: Style| Line::styled(printable(text), style);
-        let findings = report.findings.iter().map(|text| styled(text, Color::Yellow.into()));
+    /// Returns `height` lines: the tabs, the tables, the notes and the help.
+    fn lines(&mut self, report: &Report, width: usize, height: usize) -> Vec<String> {
+        let tabs = TopView::value_variants().iter().zip(1..).map(|(view, number)| {
+            let name = format!("{number} {view:?}");
+            if *view == self.view { name.reverse().to_string() } else { name }
+        });
+        let mut lines = vec![tabs.collect::<Vec<String>>().join(" │ "), String::new()];
+        let note = |text: &String, style: fn(&str) -> String| -> Vec<String> {
+            wrap(&printable(text), Some(width)).lines().map(style).collect()
+        };
+        let findings = report.findings.iter().map(|it| note(it, |it| it.dark_yellow().to_string()));
         let reasons = reasons(report, self.view);
-        let notes: Vec<Line<'_>> =
-            findings.chain(reasons.iter().map(|text| styled(text, Style::new().dim()))).collect();
-        // Wrapping at words leaves the ends of lines empty.
-        let line_width = usize::from(area.width).saturating_sub(12).max(1);
-        let (notes, lines) = fit_notes(notes, line_width, usize::from(area.height / 3));
-        let [tabs_area, tables_area, notes_area, help_area] = area.layout(&Layout::vertical([
-            Constraint::Length(2),
-            Constraint::Fill(1),
-            Constraint::Length(lines as u16),
-            Constraint::Length(1),
-        ]));
-        let names = TopView::value_variants().iter().zip(1..);
-        let tabs = Tabs::new(names.map(|(view, number)| format!("{number} {view:?}")));
-        frame.render_widget(tabs.select(self.view as usize), tabs_area);
-        self.draw_tables(frame, tables(report, self.view), tables_area);
-        frame.render_widget(Paragraph::new(notes).wrap(Wrap { trim: false }), notes_area);
-        frame.render_widget(Line::styled(HELP, Style::new().dim()), help_area);
+        let reasons = reasons.iter().map(|it| note(it, |it| it.dim().to_string()));
+        let mut footer = fit_notes(&findings.chain(reasons).collect::<Vec<_>>(), height / 3);
+        footer.push(HELP.dim().to_string());
+        let above_footer = height.saturating_sub(footer.len());
+        let tables_height = above_footer.saturating_sub(lines.len());
+        lines.extend(self.table_lines(&tables(report, self.view), width, tables_height));
+        lines.resize(above_footer, String::new());
+        lines.extend(footer);
+        lines
     }
 
-    /// The tables share the height if they do not fit.
-    fn draw_tables(&mut self, frame: &mut Frame<'_>, tables: Vec<Table>, area: Rect) {
-        let height = |table: &Table| u16::try_from(table.rows.len() + 1).unwrap_or(u16::MAX);
-        let share = area.height / tables.len() as u16;
-        let constraints = tables.iter().map(|table| match height(table) {
-            height if height < share => Constraint::Length(height),
-            _ => Constraint::Fill(1),
-        });
-        let areas = Layout::vertical(constraints).spacing(1).split(area);
-        let hidden = |(table, area): (&Table, &Rect)| height(table).saturating_sub(area.height);
-        let hidden: Vec<u16> = tables.iter().zip(areas.iter()).map(hidden).collect();
-        self.skipped_rows = self.skipped_rows.min(hidden.iter().max().map_or(0, |it| (*it).into()));
-        for ((table, area), hidden) in tables.into_iter().zip(areas.iter()).zip(hidden) {
-            let widths = widths(&table, usize::from(area.width));
-            let rows = table.rows.iter().skip(self.skipped_rows.min(hidden.into())).map(|cells| {
-                Row::new(cells.iter().zip(&widths).map(|(cell, width)| cut(cell, *width)))
-            });
-            let constraints = widths.iter().map(|width| Constraint::Length(*width as u16));
-            let header = Row::new(table.titles.clone()).style(Style::new().bold());
-            frame.render_widget(widgets::Table::new(rows, constraints).header(header), *area);
+    /// The tables share the height if they do not fit. An empty line follows each table.
+    fn table_lines(&mut self, tables: &[Table], width: usize, height: usize) -> Vec<String> {
+        let room = (height + 1).saturating_sub(2 * tables.len());
+        let needed = |rows_max| tables.iter().map(|it| it.rows.len().min(rows_max)).sum::<usize>();
+        let rows_max = (0..=room).rfind(|rows| needed(*rows) <= room).unwrap_or(0);
+        let hidden = |table: &Table| table.rows.len().saturating_sub(rows_max);
+        self.skipped_rows = self.skipped_rows.min(tables.iter().map(hidden).max().unwrap_or(0));
+        let mut lines = Vec::new();
+        for table in tables {
+            let widths = widths(table, width);
+            let rows = table.rows.iter().skip(self.skipped_rows.min(hidden(table)));
+            lines.push(row_text(&table.titles, &widths).bold().to_string());
+            lines.extend(rows.take(rows_max).map(|cells| row_text(cells, &widths)));
+            lines.push(String::new());
         }
+        lines
     }
 }
 
-/// The notes that fit into `lines_max`, with a line that counts the others, and their height.
-fn fit_notes(
-    mut notes: Vec<Line<'_>>,
-    line_width: usize,
-    lines_max: usize,
-) -> (Vec<Line<'_>>, usize) {
-    let height = |notes: &[Line<'_>]| -> usize {
-        notes.iter().map(|it| it.width().div_ceil(line_width)).sum()
-    };
-    if height(&notes) > lines_max {
-        let shown =
-            (1..notes.len()).take_while(|count| height(&notes[..*count]) < lines_max).count();
-        let text = format!("{} more: see top --count 1", notes.len() - shown);
-        notes.splice(shown.., [Line::styled(text, Style::new().yellow().bold())]);
+fn row_text(cells: &[impl AsRef<str>], widths: &[usize]) -> String {
+    let padded = cells.iter().zip(widths).map(|(cell, width)| {
+        pad_str(&cut(cell.as_ref(), *width), *width, Alignment::Left, None).into_owned()
+    });
+    padded.collect::<Vec<String>>().join(" ")
+}
+
+/// The lines of the notes that fit into `lines_max`, with a line that counts the other notes.
+fn fit_notes(notes: &[Vec<String>], lines_max: usize) -> Vec<String> {
+    if notes.concat().len() <= lines_max {
+        return notes.concat();
     }
-    let lines = height(&notes);
-    (notes, lines)
+    let shown =
+        (1..notes.len()).take_while(|count| notes[..*count].concat().len() < lines_max).count();
+    let mut lines = notes[..shown].concat();
+    let text = format!("{} more: see top --count 1", notes.len() - shown);
+    lines.push(text.dark_yellow().bold().to_string());
+    lines
 }
 
 #[cfg(test)]
 #[test]
 fn notes_that_do_not_fit_are_counted() {
-    let last = |lines_max| {
-        fit_notes(vec![Line::from("x".repeat(50)); 4], 40, lines_max).0.pop().unwrap().to_string()
-    };
-    assert_eq!(
-        [8, 7, 6, 1].map(|lines| last(lines)[..6].to_owned()),
-        ["xxxxxx", "1 more", "2 more", "4 more"]
-    );
+    let notes = vec![vec!["note".to_owned(); 2]; 4];
+    for (lines_max, last) in [(8, "note"), (7, "1 more"), (6, "2 more"), (1, "4 more")] {
+        assert!(fit_notes(&notes, lines_max).pop().unwrap().contains(last), "{lines_max}");
+    }
 }
