@@ -1,5 +1,5 @@
 # castd in a small image. Everything the build needs comes from crates.
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 # The commit for `castd --version`. The context has no .git.

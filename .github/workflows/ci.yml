@@ -10,7 +10,7 @@ permissions:
 
 env:
   # The rust-version of Cargo.toml. A newer clippy has new lints, which -D warnings turns into errors.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   quick:
@@ -30,7 +30,7 @@ jobs:
     timeout-minutes: 150
     container:
       # The scripts install Debian 12's packages: its etcd is 3.4, and its chromium is no snap.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests create network namespaces, cgroups, mounts and containers. --init reaps their orphans.
       options: --privileged --init --cgroupns host --volume /tmp
     env:

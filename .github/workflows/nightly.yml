@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 360
     # ci.yml explains these settings.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns host --volume /tmp
     env:
       CASTD_REQUIRE_ADVISORIES: 1

@@ -13,7 +13,7 @@ jobs:
     timeout-minutes: 240
     # ci.yml explains these settings. The programs then run on Debian 12's glibc, which the image has too.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns host --volume /tmp --volume /var/lib/containers
     steps:
       - uses: actions/checkout@v4

@@ -3,7 +3,6 @@
 //! Raft and leases do not depend on these clocks. Certificates, JSON web tokens and the TTLs of the
 //! v2 API do.
 
-use std::convert::Infallible;
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
@@ -20,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const DRIFT_MAX: Duration = Duration::from_secs(1);
 
-pub(super) async fn compare_periodically(actors: &ActorSystem, dialer: &Dialer) -> Infallible {
+pub(super) async fn compare_periodically(actors: &ActorSystem, dialer: &Dialer) -> ! {
     tokio::time::sleep(FIRST_DELAY).await;
     loop {
         let mut peers = actors.view().cluster().members.clone();

@@ -1,19 +1,10 @@
 //! Returns freed memory to the operating system.
 
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 use std::time::Duration;
 
 use crate::memory::limit_bytes;
 use crate::metrics::Memory;
-
-// Makes the linker include mimalloc, which provides `mi_collect`.
-use mimalloc as _;
-
-unsafe extern "C" {
-    /// mimalloc's function for returning freed memory to the operating system.
-    safe fn mi_collect(force: bool);
-    safe fn mi_option_set(option: c_int, value: c_long);
-}
 
 /// Disables transparent huge pages. With them, even a partially received request occupies 2 MiB,
 /// and the event loop is blocked while the kernel zeroes those pages. The call fails on old
@@ -27,10 +18,8 @@ pub(crate) fn disable_huge_pages() {
 /// the first thread then stays idle. Otherwise an idle proxy would keep the memory of a fleet that
 /// has left, and would take that memory for used.
 pub(crate) fn release_memory_across_threads() {
-    /// `mi_option_page_reclaim_on_free`, for which mimalloc's Rust crates have no constant.
-    const PAGE_RECLAIM_ON_FREE: c_int = 35;
     const NEVER: c_long = -1;
-    mi_option_set(PAGE_RECLAIM_ON_FREE, NEVER);
+    mimalloc::option_set(mimalloc::sys::mi_option_page_reclaim_on_free, NEVER);
 }
 
 /// Schedules purges, in which the allocator returns freed memory to the operating system.
@@ -83,7 +72,7 @@ pub(crate) async fn purge_memory() {
     let schedule = PurgeSchedule::of_process();
     loop {
         tokio::time::sleep(schedule.next_pause()).await;
-        mi_collect(true);
+        mimalloc::collect(true);
     }
 }
 
@@ -109,9 +98,9 @@ mod tests {
             buffers.iter().for_each(|buffer| unsafe { buffer.write_bytes(1, bytes) });
             let freed = || buffers.iter().step_by(2);
             freed().for_each(|buffer| unsafe { Allocator.dealloc(*buffer, layout) });
-            mi_collect(true);
+            mimalloc::collect(true);
             let kept = freed().filter(|buffer| is_resident(**buffer)).count();
-            assert_eq!(kept, 0, "buffers of {bytes} bytes: see .cargo/config.toml");
+            assert_eq!(kept, 0, "buffers of {bytes} bytes");
         }
     }
 

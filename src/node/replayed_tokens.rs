@@ -12,7 +12,6 @@
 //! To measure its absence, the member regularly writes the current time to its lock file, as long
 //! as it serves clients and knows a leader.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
@@ -75,7 +74,7 @@ impl Absence {
 
     /// Periodically writes the current time to the lock file. Skips the write while the member
     /// knows no leader.
-    pub(super) async fn record_time_periodically(&self, actors: &ActorSystem) -> Infallible {
+    pub(super) async fn record_time_periodically(&self, actors: &ActorSystem) -> ! {
         loop {
             if actors.raft_status().leader != MemberId::NONE {
                 let lock = Arc::clone(&self.lock);

@@ -1,6 +1,5 @@
 //! Starts a member, runs it, and stops it.
 
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::{StartError, start};
@@ -225,7 +224,7 @@ async fn run_member(
         () = control.stop.cancelled() => Ending::Requested,
         () = wait_until_removed(&actors, config) => Ending::Removed,
         Err(error) = serve_clients(&actors, config, &server, duties, on_ready) => return Err(error),
-        never = clocks::compare_periodically(&actors, &dialer) => match never {},
+        never = clocks::compare_periodically(&actors, &dialer) => never,
         exit = running.storage_exit() => return Err(exit.into()),
     };
 
@@ -321,7 +320,7 @@ async fn bootstrap_without_data(
     };
     tokio::select! {
         result = entering_cluster => result.map(Some),
-        never = listeners.reject_connections(is_rejected) => match never {},
+        never = listeners.reject_connections(is_rejected) => never,
     }
 }
 
@@ -370,7 +369,7 @@ async fn serve_clients(
     server: &ServerHandle,
     duties: Duties<'_>,
     on_ready: impl FnOnce(),
-) -> Result<Infallible, RunError> {
+) -> Result<!, RunError> {
     let Duties { sampler, absence, disk, check_hashes } = duties;
     let catching_up = async {
         // Publishing goes through the log. So when it returns, this member has applied all entries
@@ -409,8 +408,8 @@ async fn serve_clients(
     let tasks =
         join3(v2_expiry::expire_periodically(actors), sampler.sample_periodically(), joining);
     tokio::select! {
-        (never, ..) = tasks => Ok(never),
-        never = absence.record_time_periodically(actors) => Ok(never),
+        (never, ..) = tasks => never,
+        never = absence.record_time_periodically(actors) => never,
         error = actors.wait_for_failed_check() => Err(error.into()),
     }
 }

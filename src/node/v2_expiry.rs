@@ -1,7 +1,6 @@
 //! Removes expired keys of the v2 API. Only the leader checks for expired keys. It proposes their
 //! removal through raft, so that all members remove them at the same log index.
 
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_actors::ActorSystem;
@@ -13,7 +12,7 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Periodically proposes the removal of expired v2 keys, while this member is the leader.
-pub(super) async fn expire_periodically(actors: &ActorSystem) -> Infallible {
+pub(super) async fn expire_periodically(actors: &ActorSystem) -> ! {
     let store = actors.v2_store();
     loop {
         tokio::time::sleep(INTERVAL).await;

@@ -3,7 +3,6 @@
 //! The sockets are bound before anything else starts, so that a port in use is reported
 //! immediately. They are registered with an event loop later, when the member is able to serve.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -201,7 +200,7 @@ impl Listeners {
     /// Accepts and immediately closes connections on each listener whose role satisfies
     /// `is_rejected`, for as long as the future is polled. Otherwise the connecting clients or
     /// peers would wait for a response that this member cannot give yet.
-    pub async fn reject_connections(&self, is_rejected: impl Fn(Role) -> bool) -> Infallible {
+    pub async fn reject_connections(&self, is_rejected: impl Fn(Role) -> bool) -> ! {
         let listeners = self.0.iter().filter(|listener| is_rejected(listener.role));
         let rejecting = listeners.map(|listener| reject_connections(&listener.socket));
         for result in join_all(rejecting).await {
@@ -244,7 +243,7 @@ fn etcd_text(error: &io::Error) -> String {
 }
 
 /// Accepts each new connection on `socket` and closes it at once. Returns only on an error.
-async fn reject_connections(socket: &ListenerSocket) -> io::Result<Infallible> {
+async fn reject_connections(socket: &ListenerSocket) -> io::Result<!> {
     match socket {
         ListenerSocket::Tcp(Port(listener)) => {
             reject_all(tokio::net::TcpListener::from_std(listener.try_clone()?)?).await
@@ -256,7 +255,7 @@ async fn reject_connections(socket: &ListenerSocket) -> io::Result<Infallible> {
 }
 
 /// Accepts connections forever. Each connection is dropped at once, which closes it.
-async fn reject_all<L: Listener>(listener: L) -> io::Result<Infallible> {
+async fn reject_all<L: Listener>(listener: L) -> io::Result<!> {
     loop {
         if listener.accept_stream().await.is_err() {
             tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -397,7 +396,7 @@ mod tests {
         let closed = early.read_u8();
         tokio::select! {
             end = closed => assert!(end.is_err()),
-            never = listeners.reject_connections(|role| role == Role::Peer) => match never {},
+            never = listeners.reject_connections(|role| role == Role::Peer) => never,
         }
         let mut late = connect().await.unwrap();
         assert!(futures_util::poll!(pin!(late.read_u8())).is_pending(), "not closed");

@@ -139,11 +139,11 @@ async fn respond_to_client(
             actors.wait_until_leaderless().await;
             withdrawal.withdraw();
         }
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
     tokio::select! {
         biased;
-        never = withdrawing => match never {},
+        never = withdrawing => never,
         response = http.serve(services, is_encrypted, request) => response,
     }
 }

@@ -2,14 +2,12 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use castd_launcher::{MemberConfig, ServerProcess, initial_cluster};
 use castd_proto::etcdserverpb::cluster_client::ClusterClient;
 use castd_proto::etcdserverpb::{Member, MemberListRequest};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_castd");
 

@@ -9,12 +9,19 @@ runs:
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
         rustup component add clippy rustfmt
         apt-get update -qq
-        apt-get install -y -qq --no-install-recommends default-jdk-headless jq maven python3-dev python3-venv
+        apt-get install -y -qq --no-install-recommends jq maven
     - uses: actions/setup-go@v5
       with:
         go-version-file: tests/go/go.mod
         cache: false
     - uses: actions/setup-node@v4
       with:
-        node-version: 20
+        node-version: 26
+    - uses: actions/setup-python@v6
+      with:
+        python-version-file: .python-version
+    - uses: actions/setup-java@v5
+      with:
+        distribution: temurin
+        java-version: 25
     - uses: mamba-org/setup-micromamba@v2

@@ -91,7 +91,8 @@ impl RequestBatcher {
     /// Requests one read index for all waiting reads. The returned future waits for the result, and
     /// passes it to each of these reads.
     fn request_read_index(&mut self) -> impl Future<Output = ()> + use<> {
-        let reads: Vec<ReadWaiter> = self.waiting.drain(..).collect();
+        // `waiting` keeps its capacity.
+        let reads = self.waiting.split_off(0);
         let pending_answer = self.raft.try_ask(|reply| RaftMessage::ReadIndex(ReadReply(reply)));
         pending_answer.map(move |answer| {
             // Flatten the two errors: RaftNode was not reached, or RaftNode answered with an error.

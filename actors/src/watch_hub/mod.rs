@@ -116,7 +116,7 @@ pub struct Chunk {
 
 /// The number of events for each key prefix. Most chunks have only one prefix, which is stored
 /// inline.
-pub type EventCounts = SmallVec<[(KeyPrefix, u32); 1]>;
+pub type EventCounts = SmallVec<(KeyPrefix, u32), 1>;
 
 /// Describes events that the hub does not encode, because their total size is too large. They all
 /// belong to one watcher and one revision. The task that receives the stream's chunks reads these

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::core::{HubCore, Outbox, to_u32};
 use super::options::WatchOptions;
@@ -186,7 +186,7 @@ impl HubCore {
             is_queued: false,
             is_unsynced: false,
             is_reading_history: start <= hub_revision,
-            watchers: smallvec![watcher],
+            watchers: SmallVec::from([watcher]),
         });
         let stream = &mut self.streams[stream_slot];
         stream.watchers.insert(watcher.id, WatcherPosition { group: group_slot, index: 0 });

@@ -58,7 +58,7 @@ pub(super) struct WatcherGroup {
     /// Such a group gets the events of several revisions in one response.
     pub(super) is_reading_history: bool,
     /// The watchers in the group. Most groups have only one, which needs no heap allocation.
-    pub(super) watchers: SmallVec<[Watcher; 1]>,
+    pub(super) watchers: SmallVec<Watcher, 1>,
 }
 
 /// What the watchers of a group have in common, apart from their next revision.

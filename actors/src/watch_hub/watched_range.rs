@@ -208,7 +208,7 @@ impl EventLog {
 pub(super) struct WatchedRange {
     range: BoxedRange,
     /// The groups that watch this range, as indexes into the slab `HubCore::groups`.
-    pub(super) groups: SmallVec<[u32; 4]>,
+    pub(super) groups: SmallVec<u32, 4>,
     /// Number of groups that are queued at their streams because they have unsent events.
     queued_groups: u32,
     /// Number of watcher groups that have set the `prev_kv` option.

@@ -184,7 +184,8 @@ impl Endpoint {
             return;
         };
         let mut streams_max = u32::MAX;
-        for mut setting in settings.chunks_exact(SETTING_BYTES) {
+        for setting in settings.as_chunks::<SETTING_BYTES>().0 {
+            let mut setting = setting.as_slice();
             if setting.get_u16() == MAX_CONCURRENT_STREAMS {
                 streams_max = setting.get_u32();
             }

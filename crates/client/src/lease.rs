@@ -1,6 +1,5 @@
 //! Leases that stay alive.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -172,7 +171,7 @@ impl Client {
             attempts.push(self.on_healthy_member(CallKind::Sticky, |route| renew_at(route, ids)));
             tokio::select! {
                 Some(result) = attempts.next() => return result,
-                never = &mut hurrying => match never {},
+                never = &mut hurrying => never,
                 () = sleep(PATIENCE), if attempts.len() < balancer.endpoint_count() => {}
             }
             balancer.leave(dialer);
@@ -181,7 +180,7 @@ impl Client {
 }
 
 /// Keeps the back-off short from the time at which it could outlast a lease.
-async fn hurry_before(end: Instant, balancer: &Balancer) -> Infallible {
+async fn hurry_before(end: Instant, balancer: &Balancer) -> ! {
     sleep(end.duration_since(Instant::now() + DELAY_MAX)).await;
     loop {
         for endpoint in balancer.endpoints() {

@@ -122,7 +122,7 @@ impl Progress {
         if response.watch_id != ALL_WATCHES {
             return false;
         }
-        let counted = self.state.unanswered.fetch_update(Relaxed, Relaxed, |n| n.checked_sub(1));
+        let counted = self.state.unanswered.try_update(Relaxed, Relaxed, |n| n.checked_sub(1));
         // The answer to an earlier automatic request may have been counted instead.
         counted.is_ok() || !self.state.is_newest_automatic.load(Relaxed)
     }

@@ -1,6 +1,5 @@
 //! Passes encoded responses to a client's connection, within the proxy's [budget](super::budget).
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -225,7 +224,7 @@ async fn send_and_wait(sender: &Sender, bytes: Bytes) -> Result<(), Status> {
 /// Dropping these bytes wakes [`send_and_wait`].
 struct Awaited {
     bytes: Bytes,
-    _unsent: oneshot::Sender<Infallible>,
+    _unsent: oneshot::Sender<!>,
 }
 
 impl AsRef<[u8]> for Awaited {

@@ -126,7 +126,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
         () = advertised.register(client) => Ok(()),
         () = purge_memory() => Ok(()),
-        never = proxy.watches.evict_slow_clients() => match never {},
+        never = proxy.watches.evict_slow_clients() => never,
         ended = termination() => {
             proxy.watches.inform_watchers().await;
             Ok(ended?)

@@ -1,7 +1,6 @@
 //! A connection to a peer in etcd's peer protocol. The urgent lane (heartbeats) reads etcd's
 //! `message` stream, and the bulk lane (entries) reads etcd's `msgapp` stream.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -87,7 +86,6 @@ impl Http1Connection {
     /// Passes the incoming messages to raft until the stream breaks, and returns the reason.
     pub fn receive(&mut self) -> impl Future<Output = LinkError> + Send + use<> {
         let receiving = receive(Arc::clone(&self.client), self.kind, self.stream.take());
-        // The `Ok` type is `Infallible`, so the result is always an error.
         receiving.map(|Err(error)| error)
     }
 
@@ -104,9 +102,9 @@ impl Http1Connection {
         let is_urgent_lane = questions.is_some();
         tokio::select! {
             error = self.post_all(queue, stop) => error,
-            never = self.ask_all(questions) => match never {},
+            never = self.ask_all(questions) => never,
             // Only the urgent lane measures the round-trip time.
-            never = self.probe(), if is_urgent_lane => match never {},
+            never = self.probe(), if is_urgent_lane => never,
         }
     }
 
@@ -142,7 +140,7 @@ impl Http1Connection {
 
     /// Sends the queued questions (requests to the peer) concurrently. Never returns, even if
     /// `queue` is `None` or is closed.
-    async fn ask_all(&self, queue: Option<&mut mpsc::Receiver<PendingQuestion>>) -> Infallible {
+    async fn ask_all(&self, queue: Option<&mut mpsc::Receiver<PendingQuestion>>) -> ! {
         if let Some(queue) = queue {
             stream::poll_fn(|context| queue.poll_recv(context))
                 .for_each_concurrent(CALLS_MAX, |pending| questions::ask(&self.client, pending))
@@ -152,7 +150,7 @@ impl Http1Connection {
     }
 
     /// Periodically measures the round-trip time, and closes connections that are no longer needed.
-    async fn probe(&self) -> Infallible {
+    async fn probe(&self) -> ! {
         let LinkContext { settings, metrics, .. } = &self.client.context;
         let mut previous_round_trip = Duration::ZERO;
         loop {
@@ -173,7 +171,7 @@ async fn receive(
     client: Arc<Client>,
     kind: StreamKind,
     mut stream: Option<OpenStream>,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let Client { context, url, program, .. } = &*client;
     let LinkContext { peer, settings, raft, all_metrics, status, outages, .. } = context;
     let (_connection, body) = loop {

@@ -129,9 +129,9 @@ const ID_LEN: usize = size_of::<i64>();
 
 /// The index key that attaches `key` to lease `id`. The id comes first, so that the keys of one
 /// lease are adjacent.
-fn entry_name(id: i64, key: &[u8]) -> SmallVec<[u8; 128]> {
-    let mut name = SmallVec::from_slice(&id.to_be_bytes());
-    name.extend_from_slice(key);
+fn entry_name(id: i64, key: &[u8]) -> SmallVec<u8, 128> {
+    let mut name = SmallVec::from(id.to_be_bytes());
+    name.extend(key);
     name
 }
 

@@ -65,7 +65,7 @@ impl Record {
 
 impl Record {
     /// The key of the record in etcd's database: its revision, and a mark if it is a deletion.
-    pub(crate) fn database_key(&self) -> SmallVec<[u8; 24]> {
+    pub(crate) fn database_key(&self) -> SmallVec<u8, 24> {
         let Revision { main, sub } = self.revision;
         RecordKey { revision: main, number: sub, is_tombstone: self.is_tombstone() }.encode()
     }

@@ -61,7 +61,7 @@ impl Rank {
 fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     // For speed, compare whole chunks first, and only the rest byte by byte.
     const CHUNK_LEN: usize = 64;
-    let chunk_pairs = a.chunks_exact(CHUNK_LEN).zip(b.chunks_exact(CHUNK_LEN));
+    let chunk_pairs = std::iter::zip(a.as_chunks::<CHUNK_LEN>().0, b.as_chunks::<CHUNK_LEN>().0);
     let equal_chunks = chunk_pairs.take_while(|(a, b)| a == b).count();
     let rest_start = equal_chunks * CHUNK_LEN;
     let byte_pairs = a[rest_start..].iter().zip(&b[rest_start..]);

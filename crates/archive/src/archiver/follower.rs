@@ -1,6 +1,5 @@
 //! Feeds the recorder with the events of a watch, with marks and with the TTLs of leases.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -161,7 +160,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Runs one watch.
-    async fn follow(&mut self) -> Result<Infallible, End> {
+    async fn follow(&mut self) -> Result<!, End> {
         let archiver = self.archiver;
         let cluster = Some(self.recorder.chain().cluster);
         if !std::mem::take(&mut self.is_new) {

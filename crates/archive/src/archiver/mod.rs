@@ -108,7 +108,7 @@ pub async fn run(
     let result = tokio::select! {
         error = follower.run() => Err(error),
         error = bases::run(&archiver, confirmed) => Err(error),
-        never = archiver.expire_ended_chains(), if schedule.expires_ended_chains => match never {},
+        never = archiver.expire_ended_chains(), if schedule.expires_ended_chains => never,
         () = &mut uploads => unreachable!("the follower keeps the queue open"),
         () = stop => Ok(()),
     };

@@ -1,7 +1,6 @@
 //! Deletes the objects that the retention no longer needs. It writes nothing, not even a temporary file, so it
 //! makes room in a full bucket.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -46,7 +45,7 @@ impl Archiver {
         self.delete(&expired, kept).await
     }
 
-    pub(super) async fn expire_ended_chains(&self) -> Infallible {
+    pub(super) async fn expire_ended_chains(&self) -> ! {
         loop {
             let ids =
                 self.bucket.chain_ids().await.inspect_err(|error| self.report("retention", error));

@@ -45,7 +45,7 @@ impl HttpsProxy {
         // The last `@` ends the login, but the matcher would split at the first.
         let url = url.replacen('@', "%40", url.matches('@').count().saturating_sub(1));
         let scheme = if url.contains("://") { "" } else { "http://" };
-        let url = Matcher::builder().all(format!("{scheme}{url}")).build();
+        let url = Matcher::builder().all(format!("{scheme}{url}")).build_lossy();
         let exceptions = Exceptions::parse(&variable("NO_PROXY").unwrap_or_default());
         Some(Self { url, exceptions })
     }

@@ -2,7 +2,6 @@
 //! watcher has a connection of its own.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Command;
@@ -68,7 +67,7 @@ pub(crate) fn write_bare(address: SocketAddr, connections: u64) -> Result<bool, 
     Err(LoadError::server(NAME, error))
 }
 
-fn write_forever(address: SocketAddr, connections: u64) -> io::Result<Infallible> {
+fn write_forever(address: SocketAddr, connections: u64) -> io::Result<!> {
     let sockets = (0..connections).map(|_| TcpStream::connect(address));
     let mut sockets: Vec<TcpStream> = sockets.collect::<io::Result<_>>()?;
     sockets.iter().try_for_each(|socket| socket.set_nodelay(true))?;

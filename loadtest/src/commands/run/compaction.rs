@@ -1,6 +1,5 @@
 //! The compactions of `--compact`.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,7 +23,7 @@ pub(crate) async fn compact_every(
     session: &Session,
     interval: Duration,
     key: Bytes,
-) -> Result<Infallible, CallError> {
+) -> Result<!, CallError> {
     loop {
         let revision = revision(session, key.clone()).await;
         tokio::time::sleep(interval).await;

@@ -1,7 +1,6 @@
 //! Finds the times in which a member does not answer, and whether the member or the link is to blame.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
@@ -80,8 +79,8 @@ impl OutageLog {
         self.silence.set(Some(silence));
         let result = tokio::select! {
             result = self.repeat(call) => result,
-            never = self.count_steps() => match never {},
-            never = self.probe() => match never {},
+            never = self.count_steps() => never,
+            never = self.probe() => never,
         };
         let end = Instant::now();
         silence = self.silence.take().unwrap_or(silence);
@@ -158,7 +157,7 @@ impl OutageLog {
             .is_some_and(|it| matches!(it.kind, OutageKind::LinkCut | OutageKind::Down))
     }
 
-    async fn count_steps(&self) -> Infallible {
+    async fn count_steps(&self) -> ! {
         loop {
             let before = self.endpoint.traffic.received_bytes();
             sleep(STEP).await;
@@ -169,7 +168,7 @@ impl OutageLog {
         }
     }
 
-    async fn probe(&self) -> Infallible {
+    async fn probe(&self) -> ! {
         sleep(PROBE_DELAY).await;
         loop {
             let started = Instant::now();

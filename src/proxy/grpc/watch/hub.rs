@@ -2,7 +2,6 @@
 //! clients with the same watch request.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -110,7 +109,7 @@ impl WatchHub {
     }
 
     /// Takes the memory of slow clients for the responses that wait.
-    pub(in crate::proxy::grpc) async fn evict_slow_clients(&self) -> Infallible {
+    pub(in crate::proxy::grpc) async fn evict_slow_clients(&self) -> ! {
         tokio::select! {
             never = self.subscriptions.evict_slow_clients(&self.budget, Size::Small) => never,
             never = self.subscriptions.evict_slow_clients(&self.budget, Size::Large) => never,

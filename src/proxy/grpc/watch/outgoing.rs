@@ -38,7 +38,7 @@ pub(super) struct Outgoing {
 
 /// A response for several watches. It is encoded without a watch id.
 struct Entry {
-    ids: SmallVec<[i64; 1]>,
+    ids: SmallVec<i64, 1>,
     /// `None` stands for [`Outgoing::large`].
     response: Option<Bytes>,
 }

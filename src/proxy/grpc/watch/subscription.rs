@@ -5,7 +5,6 @@
 //! new dedicated watch.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -82,7 +81,7 @@ impl Subscriptions {
     }
 
     /// Whenever a response of this size waits for memory, discards the queues of the slowest clients.
-    pub(super) async fn evict_slow_clients(&self, budget: &Budget, size: Size) -> Infallible {
+    pub(super) async fn evict_slow_clients(&self, budget: &Budget, size: Size) -> ! {
         let pool = budget.pool(size);
         loop {
             pool.wanted().await;
@@ -316,7 +315,7 @@ mod tests {
         };
         tokio::select! {
             () = scenario => {}
-            never = subscriptions.evict_slow_clients(&budget, Size::Large) => match never {},
+            never = subscriptions.evict_slow_clients(&budget, Size::Large) => never,
         }
     }
 }

@@ -102,8 +102,8 @@ impl Node {
                     KeyRange::From(_) => inner.children.len() - 1,
                 };
                 let first_child = inner.child_of(range.start());
-                for at in first_child..=last_child {
-                    inner.children[at].find_changed(range, from, budget, found)?;
+                for child in inner.children[..=last_child].iter().skip(first_child) {
+                    child.find_changed(range, from, budget, found)?;
                 }
             }
         }
