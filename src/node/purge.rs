@@ -10,6 +10,8 @@ use crate::metrics::Memory;
 /// and the event loop is blocked while the kernel zeroes those pages. The call fails on old
 /// kernels, which is ignored.
 pub(crate) fn disable_huge_pages() {
+    // To keep huge pages whole, mimalloc would purge only free ranges of 2 MiB.
+    mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
@@ -92,6 +94,7 @@ mod tests {
 
     #[test]
     fn purge_returns_freed_large_buffers_between_live_ones() {
+        disable_huge_pages();
         for bytes in [100_000, 240_000, 500_000, 1_000_000] {
             let layout = Layout::array::<u8>(bytes).unwrap();
             let buffers = [(); 32].map(|()| unsafe { Allocator.alloc(layout) });

@@ -169,6 +169,8 @@ func (g *generator) subject(c *certificate) {
 	const visible, universal = 26, 28
 	tag := harness.Pick[byte](g.Rand, asn1.TagUTF8String, asn1.TagPrintableString, asn1.TagT61String,
 		asn1.TagIA5String, asn1.TagBMPString, asn1.TagNumericString, visible, universal)
+	// Go 1.26, which builds etcd's releases, refuses these types. Go 1.27 accepts them.
+	g.mayBeRefused = g.mayBeRefused || tag == visible || tag == universal
 	name := g.word("root", "root", "Root", "root\x00", "rööt", "r\xf6\xf6t", "", "1 2", "*&", "a_b", "localhost",
 		"\x00r\x00o\x00o\x00t", "\x00r\x00o\x00o\x00t\x00\x00", "\xd8\x00", "\xff\xfe")
 	c.subject = g.value(g.name(tag, name), g.name(tag, name), c.issuer.subject,
@@ -208,7 +210,7 @@ func (g *generator) oddName(*certificate) {
 		return []byte(g.word("db", "1", ".", ":", "/", "@", "%", "%41", "[", "]", "[::1]", "127.0.0.1", " ", "#", "?", "\"", "\\", "\n"))
 	}))
 	name := g.value(text(uriTag, pieces), text(uriTag, "a://"+pieces), text(emailTag, pieces+"@db"),
-		text(addressTag, pieces), address("::ffff:127.0.0.1"))
+		text(addressTag, pieces))
 	leaf := g.all[0]
 	leaf.set(alternativeNames, false, sequence(usualNames(), name))
 	if g.oneIn(2) {

@@ -253,6 +253,7 @@ func connectWithRoom(t *testing.T, s *harness.Server) *client {
 var ownAnswers = map[string]string{
 	"invalid timeout":          "grpc-status: 0",
 	"no request":               `"grpc-status: 13" "grpc-message: Missing request message."], last: true`,
+	"two requests":             `"grpc-status: 13" "grpc-message: More than one request message."], last: true`,
 	"range stream, no request": `"grpc-status: 13" "grpc-message: Missing request message."], last: true`,
 }
 

@@ -118,3 +118,10 @@ fn in_brackets(text: &str) -> Option<&str> {
 fn consists_of(text: &str, symbols: &str) -> bool {
     text.chars().all(|it| it.is_ascii_alphanumeric() || symbols.contains(it))
 }
+
+/// Go 1.27 refuses such a name, so the generated chains have none.
+#[test]
+fn ipv4_mapped_name_matches_its_ipv4_address() {
+    let address = std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().octets();
+    assert!(Name::Address(&address).matches_host("127.0.0.1"));
+}

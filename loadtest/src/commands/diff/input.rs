@@ -166,7 +166,12 @@ fn single_workloads(report: &Value) -> Vec<Value> {
 
 fn disk_run(report: &Value) -> Value {
     json!({
-        "verdict": { "passed": report["passed"], "summary": report["summary"], "reasons": [] },
+        "verdict": {
+            "passed": report["passed"],
+            "summary": report["summary"],
+            "reasons": [],
+            "findings": [],
+        },
         "seconds": report["seconds"].as_f64().unwrap_or(0.0),
         "workloads": [{
             "name": "fdatasync",
