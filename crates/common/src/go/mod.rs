@@ -13,6 +13,8 @@ pub use number::{ParseError, parse_bool, parse_int, parse_uint};
 
 use std::fmt::Write as _;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// JSON with the escapes of Go. The value has only texts, numbers and lists.
 pub fn to_json(value: &impl serde::Serialize) -> String {
     // Cannot fail for such values.
@@ -48,9 +50,12 @@ pub fn quote(text: &str) -> String {
     out
 }
 
-/// Rust and Go escape the same categories outside ASCII. Rust also escapes a combining mark that begins a text.
+/// Go's rule for characters outside ASCII.
 fn is_printable(c: char) -> bool {
-    format!("a{c}").escape_debug().count() == 2
+    !matches!(
+        c.general_category_group(),
+        GeneralCategoryGroup::Other | GeneralCategoryGroup::Separator
+    )
 }
 
 #[cfg(test)]
