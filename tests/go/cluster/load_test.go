@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"testing"
@@ -110,9 +111,7 @@ func (l *load) failureCounts() map[string]int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	copied := map[string]int{}
-	for text, n := range l.failures {
-		copied[text] = n
-	}
+	maps.Copy(copied, l.failures)
 	return copied
 }
 

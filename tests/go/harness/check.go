@@ -53,8 +53,7 @@ func WantError(t testing.TB, err error, code codes.Code, text string) {
 
 // ErrorParts returns the gRPC code and the text of an error.
 func ErrorParts(err error) (codes.Code, string) {
-	var known rpctypes.EtcdError
-	if errors.As(err, &known) {
+	if known, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return known.Code(), known.Error()
 	}
 	s, _ := status.FromError(err)

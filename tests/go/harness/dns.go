@@ -151,10 +151,8 @@ func (n *NameServer) answer(question []byte) ([]byte, error) {
 	known := len(addresses) > 0
 
 	reply := dnsmessage.Message{
-		Header: dnsmessage.Header{
-			ID: header.ID, Response: true, Authoritative: true,
-			RecursionDesired: header.RecursionDesired, RecursionAvailable: true,
-		},
+		ID: header.ID, Response: true, Authoritative: true,
+		RecursionDesired: header.RecursionDesired, RecursionAvailable: true,
 		Questions: []dnsmessage.Question{asked},
 	}
 	if !known && len(records) == 0 {
