@@ -105,6 +105,10 @@ fn hint_for(object: &str, key: &str) -> Option<String> {
     let suggest = |path: &str| format!("did you mean {path}?");
     let name = key.trim_start_matches('-').trim_start_matches("ETCD_");
     let name = name.to_lowercase().replace('_', "-");
+    let is_key_of_object = |flag: &Flag| matches!(flag.file, FileKey::Inside(parent, inner) if parent == object && inner == name);
+    if table::all().any(is_key_of_object) {
+        return Some(suggest(&format!("{object}.{name}")));
+    }
     // In `peer-transport-security`, a key has its flag's name without `peer-`.
     let side = object.trim_end_matches("transport-security");
     let Some(flag) = table::find(&format!("{side}{name}")).or_else(|| table::find(&name)) else {
@@ -250,6 +254,10 @@ fn describe(document: &Document, node: &Node) -> String {
 fn is_text(scalar: &Content, text: &str) -> bool {
     match scalar {
         Content::Bool(is_on) => !text.eq_ignore_ascii_case(&is_on.to_string()),
+        // A token such as `4e81724` is too large for a number. `.inf` has no digit.
+        Content::Float(number) if number.is_infinite() => {
+            text.contains(|it: char| it.is_ascii_digit())
+        }
         Content::Integer(_) | Content::Float(_) => {
             let digits = text.trim_start_matches(['+', '-']);
             digits.contains('_') || (digits.len() > 1 && digits.starts_with('0'))

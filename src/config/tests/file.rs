@@ -239,6 +239,7 @@ fn each_flag_that_the_file_ignores_gets_a_hint_how_to_set_it() {
         assert!(found.ends_with(&expected), "{}: {found}", flag.name);
     }
     assert!(hint("peer-transport-security: {crl-file: x}").ends_with(" PeerTLSInfo.CRLFile?"));
+    assert!(hint("client-transport-security: {key_file: x}").ends_with("security.key-file?"));
     assert!(hint("--client-crl-file: x").ends_with(" ClientTLSInfo.CRLFile?"));
     assert_eq!(hint("ETCD_QUOTA_BACKEND_BYTES: 1"), "did you mean quota-backend-bytes?");
     assert_eq!(hint("socket-options: {name: x}"), "did you mean name at the top level?");
@@ -326,7 +327,7 @@ fn key_without_value_does_not_conflict_with_discovery() {
 
 #[test]
 fn text_that_is_a_boolean_or_number_only_in_yaml_1_1_needs_no_quotes() {
-    for name in ["n", "off", "007", "1_2", "inf"] {
+    for name in ["n", "off", "007", "1_2", "inf", "4e81724"] {
         assert_eq!(expect_config(load_file(&format!("name: {name}"))).name, name);
     }
 }
