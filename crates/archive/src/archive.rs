@@ -101,7 +101,7 @@ impl<'a> Archive<'a> {
     /// Reads the header of an object. `None` if the archive has no intact object.
     ///
     /// # Errors
-    /// That of the bucket.
+    /// That of the bucket, or [`Error::WrongKey`].
     pub async fn is_encrypted(&self) -> Result<Option<bool>, Error> {
         self.bucket.are_encrypted(&self.chains).await
     }

@@ -78,8 +78,11 @@ impl Bucket {
         let objects = chains.iter().flat_map(Chain::objects).rev();
         for Object { name, .. } in objects.filter(|it| it.size_bytes >= HEADER_BYTES as u64) {
             let header = self.fetch(&name, 0..HEADER_BYTES as u64).await;
-            match header.and_then(|header| Decoder::new(name.to_string(), None, &header)) {
-                Ok(_) => return Ok(Some(false)),
+            match header
+                .and_then(|header| Decoder::new(name.to_string(), self.key.as_ref(), &header))
+            {
+                Ok(_) => return Ok(Some(self.key.is_some())),
+                Err(Error::NotEncrypted(_)) => return Ok(Some(false)),
                 Err(Error::KeyNeeded) => return Ok(Some(true)),
                 Err(Error::Damaged { .. }) => {}
                 Err(error) => return Err(error),

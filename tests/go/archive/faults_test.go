@@ -145,6 +145,8 @@ func TestDamagedObjectsAndWrongKeysAreErrors(t *testing.T) {
 	harness.Equal(t, "readable files", f.run("find archive -perm /077; grep -rl hunter2 archive || true"), "")
 	f.fails(restore+"--key-file other", "another key")
 	f.fails("castctl archive run $URL --key-file other", "another key")
+	f.fails("castctl archive status $URL --key-file other", "another key")
+	f.run("castctl archive status $URL --max-lag 1h; env -u ETCDCTL_ARCHIVE_KEY_FILE castctl archive status $URL --max-lag 1h")
 	f.fails("ETCDCTL_ARCHIVE_KEY_FILE= "+restore, "is encrypted")
 	f.run("cp -a archive intact")
 	for _, damage := range []string{"rm", "truncate -s -1", "truncate -s 0", "shred -xn1 -s 9", "cp archive/*/*01-2-*.segment"} {

@@ -90,13 +90,15 @@ async fn status(
         chains.iter().flat_map(Chain::spans).map(|span| span.last.time).collect();
     // A time from a wrong clock must not make the archive look fresh.
     let lag = ends.iter().filter(|end| end.since(now) <= max_lag).map(|end| now.since(*end)).min();
-    // The rest of the status needs only the permission to list.
-    let is_encrypted = archive
-        .is_encrypted()
-        .await
-        .inspect_err(|error| console.note(&error.to_string()))
-        .ok()
-        .flatten();
+    let is_encrypted = match archive.is_encrypted().await {
+        Ok(is_encrypted) => is_encrypted,
+        Err(error @ castd_archive::Error::WrongKey) => return Err(failure(error)),
+        // The rest of the status needs only the permission to list.
+        Err(error) => {
+            console.note(&error.to_string());
+            None
+        }
+    };
     console.print(
         || json!({ "encrypted": is_encrypted, "chains": chains.iter().map(chain_json).collect::<Value>(), "lag_seconds": lag.map(|it| it.as_secs_f64()) }),
         || {
