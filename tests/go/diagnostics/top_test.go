@@ -125,30 +125,37 @@ func TestTopInATerminalEscapesKeysAndQuits(t *testing.T) {
 	t.Parallel()
 	s := harness.StartAlone(t)
 	put(t, s.Client(t), "/\x1b]0;title\x07/key", 1)
-	screen, device := openTerminal(t)
-	command := exec.CommandContext(ctx(t), harness.ToolPath("castctl"), "top", "--interval=100ms", "--endpoints="+s.Addr)
-	command.Stdin, command.Stdout, command.Stderr = device, device, device
-	command.SysProcAttr = &unix.SysProcAttr{Setsid: true, Setctty: true}
-	harness.Fatal(t, command.Start())
-	device.Close()
-	output := ""
-	pressAndWait := func(key, text string) {
-		_, err := screen.WriteString(key)
-		harness.Fatal(t, err)
-		for buffer := make([]byte, 4096); !strings.Contains(output, text); {
-			size, err := screen.Read(buffer)
-			if err != nil {
-				t.Fatalf("no %q: %v\n%q", text, err, output)
+	for _, signal := range []unix.Signal{0, unix.SIGTERM, unix.SIGINT, unix.SIGHUP, unix.SIGQUIT} {
+		screen, device := openTerminal(t)
+		command := exec.CommandContext(ctx(t), harness.ToolPath("castctl"), "top", "--interval=100ms", "--endpoints="+s.Addr)
+		command.Stdin, command.Stdout, command.Stderr = device, device, device
+		command.SysProcAttr = &unix.SysProcAttr{Setsid: true, Setctty: true}
+		harness.Fatal(t, command.Start())
+		device.Close()
+		output := ""
+		pressAndWait := func(key, text string) {
+			_, err := screen.WriteString(key)
+			harness.Fatal(t, err)
+			for buffer := make([]byte, 4096); !strings.Contains(output, text); {
+				size, err := screen.Read(buffer)
+				if err != nil {
+					t.Fatalf("signal %d: no %q: %v\n%q", signal, text, err, output)
+				}
+				output += string(buffer[:size])
 			}
-			output += string(buffer[:size])
 		}
+		pressAndWait("", fmt.Sprintf("%x", s.ID(t)))
+		pressAndWait("3", `/\x1b]0;title\x07/`)
+		const leavesAlternateScreen = "\x1b[?1049l"
+		if signal == 0 {
+			pressAndWait("q", leavesAlternateScreen)
+		} else {
+			harness.Fatal(t, command.Process.Signal(signal))
+			pressAndWait("", leavesAlternateScreen)
+		}
+		harness.Fatal(t, command.Wait())
+		harness.Equal(t, "a raw key", strings.Contains(output, "\x1b]0"), false)
 	}
-	pressAndWait("", fmt.Sprintf("%x", s.ID(t)))
-	pressAndWait("3", `/\x1b]0;title\x07/`)
-	// The sequence that leaves the alternate screen.
-	pressAndWait("q", "\x1b[?1049l")
-	harness.Fatal(t, command.Wait())
-	harness.Equal(t, "a raw key", strings.Contains(output, "\x1b]0"), false)
 }
 
 func TestOneUpdateFitsTheTerminalAndLosesNoColumn(t *testing.T) {

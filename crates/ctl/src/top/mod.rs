@@ -48,6 +48,9 @@ pub(super) async fn run(global: &Global, options: &Top) -> Result<(), Failure> {
 /// The screen has a thread of its own, so that keys work while a member does not respond.
 async fn show_live(mut sampler: Sampler, view: TopView) -> Result<(), Failure> {
     let mut terminated = signal(SignalKind::terminate())?;
+    let mut interrupted = signal(SignalKind::interrupt())?;
+    let mut hung_up = signal(SignalKind::hangup())?;
+    let mut quit = signal(SignalKind::quit())?;
     let (reports, shown) = watch::channel(Report::default());
     let screen = tokio::task::spawn_blocking(move || screen::show(&shown, view));
     loop {
@@ -55,6 +58,9 @@ async fn show_live(mut sampler: Sampler, view: TopView) -> Result<(), Failure> {
             samples = sampler.next() => drop(reports.send_replace(Report::new(&samples))),
             () = reports.closed() => break,
             _ = terminated.recv() => break,
+            _ = interrupted.recv() => break,
+            _ = hung_up.recv() => break,
+            _ = quit.recv() => break,
         }
     }
     // This ends the screen, which restores the terminal.

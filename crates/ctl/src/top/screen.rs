@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use console::{Alignment, pad_str};
+use console::{Alignment, pad_str, truncate_str};
 use crossterm::cursor::{Hide, MoveTo, Show};
 use crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
 use crossterm::style::{Print, Stylize};
@@ -112,7 +112,7 @@ impl Screen {
         lines.extend(self.table_lines(&tables(report, self.view), width, tables_height));
         lines.resize(above_footer, String::new());
         lines.extend(footer);
-        lines
+        lines.iter().map(|line| truncate_str(line, width, "…").into_owned()).collect()
     }
 
     /// The tables share the height if they do not fit. An empty line follows each table.
@@ -161,4 +161,13 @@ fn notes_that_do_not_fit_are_counted() {
     for (lines_max, last) in [(8, "note"), (7, "1 more"), (6, "2 more"), (1, "4 more")] {
         assert!(fit_notes(&notes, lines_max).pop().unwrap().contains(last), "{lines_max}");
     }
+}
+
+#[cfg(test)]
+#[test]
+fn lines_fit_into_a_narrow_screen() {
+    let mut screen =
+        std::mem::ManuallyDrop::new(Screen { view: TopView::Members, skipped_rows: 0 });
+    let lines = screen.lines(&Report::default(), 10, 10);
+    assert_eq!(lines.iter().map(|line| console::measure_text_width(line)).max(), Some(10));
 }
