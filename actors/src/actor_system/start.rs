@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use actix::ArbiterHandle;
 use tokio::sync::oneshot;
 
-use super::assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
+use super::assemble::{HubParts, Incarnation, StartError, assemble};
 use super::config::ActorSystemConfig;
 use super::handle::ActorSystem;
 use crate::checkpointer::Checkpointer;
@@ -99,52 +99,34 @@ pub fn start(
     let hub_arbiters = arbiters.start(c"watch-hub", config.watch_threads.own())?;
 
     let incarnation = Incarnation::now();
-    let assembled = assemble(opened, config, &incarnation)?;
-    let Assembled {
-        actors,
-        raft_node,
-        apply_loop,
-        lease_manager,
-        compactor,
-        cluster_monitor,
-        storage_monitor,
-        storage_exit,
-        mvcc,
-        wal,
-        checkpoint_writer,
-        peers,
-        hub,
-        wal_handle,
-        checkpointer,
-    } = assembled;
+    let parts = assemble(opened, config, &incarnation)?;
 
     let runtime = Runtime { clock: incarnation.clock, fatal: FatalReport::clone(&config.fatal) };
     // These three actors each get an OS thread.
-    let wal_thread = runtime.spawn_on_thread("wal-writer", wal)?;
-    let started =
-        Checkpointer::run(checkpointer, checkpoint_writer, &runtime).and_then(|checkpointer| {
-            match runtime.spawn_on_thread("mvcc", mvcc) {
-                Ok(mvcc_thread) => Ok((checkpointer, mvcc_thread)),
-                Err(error) => {
-                    let _ = checkpointer.stop();
-                    Err(error)
-                }
+    let wal_thread = runtime.spawn_on_thread("wal-writer", parts.wal)?;
+    let started = Checkpointer::run(parts.checkpointer, parts.checkpoint_writer, &runtime)
+        .and_then(|checkpointer| match runtime.spawn_on_thread("mvcc", parts.mvcc) {
+            Ok(mvcc_thread) => Ok((checkpointer, mvcc_thread)),
+            Err(error) => {
+                let _ = checkpointer.stop();
+                Err(error)
             }
         });
     let (checkpointer, mvcc_thread) = match started {
         Ok(threads) => threads,
         Err(error) => {
-            wal_handle.send_blocking(WalMessage::Stop);
+            parts.wal_handle.send_blocking(WalMessage::Stop);
             let _ = wal_thread.join();
             return Err(error.into());
         }
     };
 
     // The other actors run on actix arbiters, most of them on the consensus arbiter.
+    let peers = parts.peers;
     let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
-        .with_service(actors.peer_service.clone());
+        .with_service(parts.actors.peer_service.clone());
     runtime.spawn_on_arbiter(peer_arbiter.as_ref().unwrap_or(&consensus), move || transport);
-    let HubParts { settings, edges, metrics, shards } = hub;
+    let HubParts { settings, edges, metrics, shards } = parts.hub;
     let progress = config.watch_progress;
     for (shard, inboxes) in shards.into_iter().enumerate() {
         let edges = edges.clone();
@@ -153,24 +135,24 @@ pub fn start(
             WatchHub::new(shard, settings, edges, progress, inboxes, metrics)
         });
     }
-    runtime.spawn_on_arbiter(&consensus, move || lease_manager);
-    runtime.spawn_on_arbiter(&consensus, move || compactor);
-    runtime.spawn_on_arbiter(&consensus, move || cluster_monitor);
-    runtime.spawn_on_arbiter(&consensus, move || apply_loop);
-    runtime.spawn_on_arbiter(&consensus, move || raft_node);
+    runtime.spawn_on_arbiter(&consensus, move || parts.lease_manager);
+    runtime.spawn_on_arbiter(&consensus, move || parts.compactor);
+    runtime.spawn_on_arbiter(&consensus, move || parts.cluster_monitor);
+    runtime.spawn_on_arbiter(&consensus, move || parts.apply_loop);
+    runtime.spawn_on_arbiter(&consensus, move || parts.raft_node);
     // The caller's thread outlives the arbiters, so failures during the stop have an owner too.
-    runtime.spawn_on_arbiter(actix::System::current().arbiter(), move || storage_monitor);
+    runtime.spawn_on_arbiter(actix::System::current().arbiter(), move || parts.storage_monitor);
 
-    let mvcc = actors.shared.mvcc.clone();
+    let mvcc = parts.actors.shared.mvcc.clone();
     let running = Running {
         consensus,
         arbiters: ManuallyDrop::new(arbiters),
-        wal: wal_handle,
+        wal: parts.wal_handle,
         wal_thread,
         mvcc,
         mvcc_thread,
         checkpointer,
-        storage_exit,
+        storage_exit: parts.storage_exit,
     };
-    Ok((actors, running))
+    Ok((parts.actors, running))
 }
