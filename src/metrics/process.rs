@@ -2,14 +2,22 @@
 
 use castd_common::logging::dropped_lines;
 use procfs::FromRead;
-use procfs::process::StatM;
+use procfs::process::{Process, StatM};
 use prometheus::core::{Collector, Desc};
-use prometheus::process_collector;
-use prometheus::proto::{Counter, MetricFamily};
+use prometheus::proto::MetricFamily;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::families::MetricDesc;
 
+const CPU: MetricDesc =
+    MetricDesc::counter("process_cpu_seconds_total", "User and system CPU time.");
+const STARTED: MetricDesc =
+    MetricDesc::gauge("process_start_time_seconds", "Unix time of the start.");
+const THREADS: MetricDesc = MetricDesc::gauge("process_threads", "Threads of the process.");
+const RESIDENT: MetricDesc = MetricDesc::gauge("process_resident_memory_bytes", "Resident memory.");
+const VIRTUAL: MetricDesc = MetricDesc::gauge("process_virtual_memory_bytes", "Virtual memory.");
+const OPEN_FDS: MetricDesc = MetricDesc::gauge("process_open_fds", "Open file descriptors.");
+const MAX_FDS: MetricDesc = MetricDesc::gauge("process_max_fds", "Limit of file descriptors.");
 const USED: MetricDesc = MetricDesc::gauge("os_fd_used", "Open file descriptors.");
 const LIMIT: MetricDesc =
     MetricDesc::gauge("os_fd_limit", "File descriptors the process may open.");
@@ -30,9 +38,11 @@ const DROPPED_LINES: MetricDesc = MetricDesc::counter(
     "Log lines that were dropped, because an output was blocked or has failed.",
 );
 
-/// Collects the metrics of this process on each scrape.
+/// Collects the metrics of this process on each scrape. The collector of the `prometheus` crate
+/// rounds the CPU time down to whole seconds, which is too coarse for rates over short intervals.
 pub struct ProcessCollector {
-    process: process_collector::ProcessCollector,
+    /// The kernel's boot time moves with the clock, so it is read only once.
+    boot_time_secs: Option<u64>,
     descs: Vec<Desc>,
 }
 
@@ -42,26 +52,35 @@ impl ProcessCollector {
     /// # Errors
     /// Never, as long as the metric names are valid.
     pub fn new() -> prometheus::Result<Self> {
-        let all = [USED, LIMIT, MEMORY_MAX, RECEIVED, TRANSMITTED, DROPPED_LINES];
-        let descs = all.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?;
-        Ok(Self { process: process_collector::ProcessCollector::for_self(), descs })
+        let usage = [CPU, STARTED, THREADS, RESIDENT, VIRTUAL, MEMORY_MAX];
+        let io = [OPEN_FDS, MAX_FDS, USED, LIMIT, RECEIVED, TRANSMITTED, DROPPED_LINES];
+        let descs =
+            usage.iter().chain(&io).map(MetricDesc::desc).collect::<prometheus::Result<_>>()?;
+        Ok(Self { boot_time_secs: procfs::boot_time_secs().ok(), descs })
     }
 }
 
 impl Collector for ProcessCollector {
     fn desc(&self) -> Vec<&Desc> {
-        self.process.desc().into_iter().chain(&self.descs).collect()
+        self.descs.iter().collect()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let mut families = self.process.collect();
-        set_exact_cpu_time(&mut families);
-        // etcd's `os_fd_*` metrics copy the values of `process_*_fds`, because counting the
-        // descriptors again would list a directory in `/proc` a second time.
-        for (name, desc) in [("process_open_fds", USED), ("process_max_fds", LIMIT)] {
-            if let Some(value) = gauge_value(&families, name) {
-                families.push(desc.with_value(value));
-            }
+        let cpu = clock_gettime(ClockId::ProcessCPUTime);
+        let mut families = vec![CPU.with_value(cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9)];
+        if let Ok(stat) = Process::myself().and_then(|process| process.stat()) {
+            let since_boot_secs = stat.starttime / procfs::ticks_per_second();
+            let started = self.boot_time_secs.map(|boot| boot + since_boot_secs);
+            families.extend(started.map(|secs| STARTED.with_value(secs as f64)));
+            families.push(THREADS.with_value(stat.num_threads as f64));
+            families.push(RESIDENT.with_value((stat.rss * procfs::page_size()) as f64));
+            families.push(VIRTUAL.with_value(stat.vsize as f64));
+        }
+        if let Ok(count) = Process::myself().and_then(|process| process.fd_count()) {
+            families.extend([OPEN_FDS, USED].map(|desc| desc.with_value(count as f64)));
+        }
+        if let Some(limit) = descriptor_limit() {
+            families.extend([MAX_FDS, LIMIT].map(|desc| desc.with_value(limit as f64)));
         }
         let memory_max = rustix::process::getrlimit(rustix::process::Resource::As).current;
         families.push(MEMORY_MAX.with_value(memory_max.unwrap_or(u64::MAX) as f64));
@@ -74,25 +93,6 @@ impl Collector for ProcessCollector {
         }
         families
     }
-}
-
-/// Replaces the value of `process_cpu_seconds_total` with the exact CPU time. The `prometheus`
-/// crate rounds it down to whole seconds, which is too coarse for rates over short intervals.
-fn set_exact_cpu_time(families: &mut [MetricFamily]) {
-    let cpu = families.iter_mut().find(|family| family.name() == "process_cpu_seconds_total");
-    if let Some(metric) = cpu.and_then(|family| family.mut_metric().first_mut()) {
-        let time = clock_gettime(ClockId::ProcessCPUTime);
-        let mut counter = Counter::default();
-        counter.set_value(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9);
-        metric.set_counter(counter);
-    }
-}
-
-/// The value of the gauge `name`, if `families` contains that gauge.
-fn gauge_value(families: &[MetricFamily], name: &str) -> Option<f64> {
-    let family = families.iter().find(|family| family.name() == name)?;
-    let metric = family.get_metric().first()?;
-    Some(metric.get_gauge().get_value())
 }
 
 /// Finds the counter `name` in the text of `/proc/net/netstat`. The text has two `IpExt:` lines:
