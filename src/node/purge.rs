@@ -1,9 +1,8 @@
 //! Returns freed memory to the operating system.
 
-use std::ffi::c_long;
 use std::time::Duration;
 
-use mimalloc::{Heap, sys};
+use mimalloc::sys;
 
 use crate::memory::limit_bytes;
 use crate::metrics::Memory;
@@ -18,18 +17,12 @@ pub(crate) fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Returns a function for a thread to call when it starts. The allocator then releases memory that
-/// this thread has allocated and another has freed, even if this thread stays idle. Otherwise an idle
-/// proxy would keep the memory of a fleet that has left, and would take that memory for used.
-pub(crate) fn release_memory_across_threads() -> impl Fn() + Send + Sync {
-    const NEVER: c_long = -1;
-    mimalloc::option_set(sys::mi_option_page_reclaim_on_free, NEVER);
-    // The option applies only to heaps that are created later.
-    let heap: &'static Heap = Box::leak(Box::new(Heap::new()));
-    move || {
-        // SAFETY: the heap is never deleted, and each thread uses its own part of the heap.
-        unsafe { sys::mi_theap_set_default(sys::mi_heap_get_theap(heap.as_ptr())) };
-    }
+/// Lets the allocator release memory that one thread has allocated and another has freed, even if
+/// the first thread then stays idle. Otherwise an idle proxy would keep the memory of a fleet that
+/// has left, and would take that memory for used.
+pub(crate) fn release_memory_across_threads() {
+    // A thread then takes a page back only if it has no other page for blocks of that size.
+    mimalloc::option_set(sys::mi_option_page_max_reclaim, 0);
 }
 
 /// Schedules purges, in which the allocator returns freed memory to the operating system.

@@ -118,9 +118,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     let open_files = castd_common::os::raise_open_files_limit();
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.enable_all().on_thread_start(crate::node::release_memory_across_threads());
-    let runtime = match builder.build() {
+    crate::node::release_memory_across_threads();
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return cli::finish(Err(Failure::from(error))),
     };
