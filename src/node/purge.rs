@@ -17,11 +17,12 @@ pub(crate) fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Lets the allocator release memory that one thread has allocated and another has freed, even if
-/// the first thread then stays idle. Otherwise an idle proxy would keep the memory of a fleet that
-/// has left, and would take that memory for used.
+/// Lets a purge release memory that one thread has allocated and another has freed, even if the
+/// first thread stays idle. Otherwise an idle proxy would keep the memory of clients that have
+/// disconnected, and would count that memory against its limit.
 pub(crate) fn release_memory_across_threads() {
-    // A thread then takes a page back only if it has no other page for blocks of that size.
+    // A purge cannot release a mimalloc page that an idle thread owns. With this limit, a thread
+    // reclaims an abandoned page only if it owns no other page of the same size class.
     mimalloc::option_set(sys::mi_option_page_max_reclaim, 0);
 }
 
