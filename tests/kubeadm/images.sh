@@ -1,11 +1,14 @@
 # shellcheck shell=bash
 # The images of the nodes, which reach no registry.
 
-# derive_image NAME PROGRAM ENTRYPOINT: the base image with one more program, under the name of the image.
+# derive_image NAME PROGRAM ENTRYPOINT: the base image with one more program and its libraries, under the name of the image.
 derive_image() {
-    local container
+    local container library
     container=$(buildah from --pull-never "$BASE_IMAGE")
     buildah copy --quiet "$container" "$2" "/usr/bin/$1"
+    for library in $(ldd "$2" | grep -oP '=> \K/\S+'); do
+        buildah copy --quiet "$container" "$library" "$library"
+    done
     buildah config --entrypoint "$3" "$container"
     buildah commit --quiet --rm "$container" "$1"
 }
