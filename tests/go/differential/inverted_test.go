@@ -63,10 +63,10 @@ func runInverted(t *testing.T, version string, random *rand.Rand) {
 	etcd := &member{Server: c.Members[1]}
 	ours.connect(t)
 	etcd.connect(t)
-	for _, user := range []string{"root", "ann"} {
-		etcd.send(call("Auth/UserAdd", &pb.AuthUserAddRequest{Name: user, Password: password}))
-	}
+	// If a user is added between these two steps, etcd 3.5 can later read root's outdated record, and deny root's requests.
+	etcd.send(call("Auth/UserAdd", &pb.AuthUserAddRequest{Name: "root", Password: password}))
 	etcd.send(call("Auth/UserGrantRole", &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))
+	etcd.send(call("Auth/UserAdd", &pb.AuthUserAddRequest{Name: "ann", Password: password}))
 	etcd.send(call("Auth/AuthEnable", &pb.AuthEnableRequest{}))
 	letter := func() []byte { return []byte{byte('A' + random.Intn(12))} }
 	outcomes := map[string]int{}
