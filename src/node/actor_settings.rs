@@ -23,6 +23,7 @@ use super::descriptors;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
 use crate::config::{self, Config};
+use crate::memory::Pools;
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
@@ -79,6 +80,7 @@ pub(super) fn directories(
 pub(super) fn actor_system_config(
     config: &Config,
     plan: &Plan,
+    pools: &Pools,
     registry: &Registry,
     peers: PeerConfig,
     monitor: MonitorSettings,
@@ -104,6 +106,7 @@ pub(super) fn actor_system_config(
         snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
         catchup_entries: config.snapshot_catchup_entries,
         budgets: plan.actors,
+        pending_writes: pools.pending_writes.clone(),
         checkpoint_policy: CHECKPOINT_POLICY,
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records: compaction_batch, pause: config.compaction_sleep_interval },

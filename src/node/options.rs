@@ -25,6 +25,7 @@ pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptio
             version: ETCD_VERSION.to_owned(),
             max_request_bytes: to_usize(config.max_request_bytes),
             budgets: plan.services,
+            pools: Arc::default(),
             max_txn_ops: to_usize(config.max_txn_ops),
             election_timeout: config.election_timeout(),
             slow_request: config.warning_unary_request_duration,

@@ -16,7 +16,7 @@ use rustix::process::{Resource, getrlimit};
 use super::descriptors::{self, TooFewDescriptors};
 use crate::auth::LoginLimits;
 use crate::config::Config;
-use crate::memory;
+use crate::memory::{self, PoolSizes};
 use crate::server::{ConnectionLimits, ServerOptions};
 use crate::services::{KeyBudget, ServiceBudgets};
 
@@ -120,6 +120,7 @@ pub(super) struct Plan {
     pub(super) page_cache_bytes: u64,
     pub(super) actors: Budgets,
     pub(super) services: ServiceBudgets,
+    pub(super) pools: PoolSizes,
     /// The HTTP/2 flow control window of each client stream.
     pub(super) stream_window_bytes: u32,
     /// Maximum number of block files that may be open at the same time. Block files hold the
@@ -174,7 +175,6 @@ impl Plan {
         let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let actors = Budgets {
             raft,
-            pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
             unsent_bytes: response_bytes / 2,
@@ -229,6 +229,9 @@ impl Plan {
                 backups,
                 compacted_views,
                 keys,
+            },
+            pools: PoolSizes {
+                pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
             },
             stream_window_bytes: window_bytes
                 .clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
@@ -427,7 +430,7 @@ mod tests {
         let rows = parts.map(|(at, (name, _))| row(name, plans.map(|plan| plan.parts()[at].1)));
         let further = [
             row("keys and history alone", plans.map(|plan| plan.services.keys.used_bytes)),
-            row("pending writes", plans.map(|plan| plan.actors.pending_bytes)),
+            row("pending writes", plans.map(|plan| plan.pools.pending_bytes)),
         ];
         let manual = include_str!("../../docs/LIMITS.md");
         let missing: Vec<String> =

@@ -1,5 +1,6 @@
 //! Starts a member, runs it, and stops it.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::{StartError, start};
@@ -120,6 +121,8 @@ async fn run_member(
 
     let member_dir = config.member_dir();
     let mut options = server_options(config, &plan).map_err(RunError::Listen)?;
+    let pools = Arc::clone(&options.services.pools);
+    pools.resize(plan.pools);
     let dialer = tls::configure(config, plan.handshake_threads, &mut options)?;
     // Ask the peers for their versions before binding the ports. Otherwise members that start at
     // the same time would accept each other's connections, and wait for answers that none of them
@@ -165,7 +168,8 @@ async fn run_member(
     let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
     let fatal = fatal_report(config, owns_process);
-    let mut actors_config = actor_system_config(config, &plan, &registry, peers, monitor, fatal);
+    let mut actors_config =
+        actor_system_config(config, &plan, &pools, &registry, peers, monitor, fatal);
     if is_temporary {
         actors_config.checkpoint_policy.save_interval = None;
     }

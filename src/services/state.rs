@@ -21,6 +21,7 @@ use super::stalls::Stalls;
 use super::uploads::Uploads;
 use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
+use crate::memory::Pools;
 use crate::metrics::{Metrics, V2Reads};
 
 /// A received gRPC message may exceed `--max-request-bytes` by this many bytes, as in etcd.
@@ -43,6 +44,8 @@ pub struct ServiceOptions {
     pub max_request_bytes: usize,
     /// The memory limits for requests, responses and keys.
     pub budgets: ServiceBudgets,
+    /// The memory that all clients share.
+    pub pools: Arc<Pools>,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: usize,
     /// How long a member waits for a heartbeat before it calls an election.
@@ -90,6 +93,7 @@ impl Default for ServiceOptions {
                 request_bytes: SEND_BYTES_MAX as u64,
                 keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
             },
+            pools: Arc::default(),
             max_txn_ops: 128,
             election_timeout: Duration::from_secs(1),
             slow_request: Duration::from_millis(300),

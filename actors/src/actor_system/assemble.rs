@@ -30,8 +30,8 @@ use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSet
 use crate::data_dir::Opened;
 use crate::disk::Disk;
 use crate::framework::{
-    Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
-    ThreadInbox, ThreadMailbox, request_timeout,
+    Clock, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher, ThreadInbox,
+    ThreadMailbox, request_timeout,
 };
 use crate::lease_manager::{
     KEEP_ALIVES_MAX, KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager,
@@ -196,10 +196,10 @@ pub fn assemble(
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
     let (failures, failure_inboxes) = FailureReporter::new(&mailbox_registry);
 
-    let credits = Credits::new(config.budgets.pending_bytes as usize);
+    let pending = config.pending_writes.clone();
     let member_id = identity.member_id;
     let first_id = first_proposal_id(member_id, incarnation.started_ms);
-    let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);
+    let proposer = Proposer::new(mailboxes.raft_requests.clone(), pending, member_id, first_id);
 
     // Each publisher goes to the actor that owns the state. The other actors get readers.
     let initial_view = store.view(applied, applied_term, cluster.clone().into());

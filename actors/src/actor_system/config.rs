@@ -8,7 +8,7 @@ use prometheus::Registry;
 
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
-use crate::framework::FatalReport;
+use crate::framework::{FatalReport, Pool};
 use crate::mvcc::{CheckpointPolicy, KeyBudget};
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
@@ -45,9 +45,6 @@ impl WatchThreads {
 pub struct Budgets {
     /// Memory limits for the log entries that RaftNode holds in memory.
     pub raft: RaftBudgets,
-    /// Memory limit for the unanswered writes of this member's clients. Must not exceed
-    /// [`Self::PENDING_BYTES_MAX`].
-    pub pending_bytes: u64,
     /// Memory limit for unsaved values. A value stays in memory until a checkpoint has written it
     /// to disk.
     pub unsaved_bytes: u64,
@@ -65,7 +62,7 @@ pub struct Budgets {
 }
 
 impl Budgets {
-    /// The highest allowed `pending_bytes`. RaftNode's mailbox is sized to hold this many bytes of
+    /// The largest pool of pending writes. RaftNode's mailbox is sized to hold this many bytes of
     /// writes.
     pub const PENDING_BYTES_MAX: u64 = 256 << 20;
 }
@@ -75,7 +72,6 @@ impl Default for Budgets {
     fn default() -> Self {
         Self {
             raft: RaftBudgets::with_backlog(128 << 20),
-            pending_bytes: Self::PENDING_BYTES_MAX,
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
             unsent_bytes: 1 << 30,
@@ -130,6 +126,8 @@ pub struct ActorSystemConfig {
     pub catchup_entries: u64,
     /// Memory limits of the actors' queues.
     pub budgets: Budgets,
+    /// The memory for unanswered writes; at most [`Budgets::PENDING_BYTES_MAX`].
+    pub pending_writes: Pool,
     /// When to write a checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
     /// Automatic compaction.
@@ -188,6 +186,7 @@ impl ActorSystemConfig {
             snapshot_count: 10_000,
             catchup_entries: 5000,
             budgets: Budgets::default(),
+            pending_writes: Pool::new(Budgets::PENDING_BYTES_MAX),
             checkpoint_policy: CheckpointPolicy {
                 log_bytes: u64::MAX,
                 entries: u64::MAX,

@@ -412,9 +412,7 @@ mod tests {
 
     use super::*;
     use crate::compactor::AutoCompaction;
-    use crate::framework::{
-        Clock, Credits, Driver, Mailbox, MailboxRegistry, Runtime, ThreadInbox,
-    };
+    use crate::framework::{Clock, Driver, Mailbox, MailboxRegistry, Pool, Runtime, ThreadInbox};
     use crate::mvcc::{ScrubProgress, Store};
     use crate::{LogIndex, Term};
 
@@ -438,7 +436,7 @@ mod tests {
             let view = Store::default().view(LogIndex::new(1), Term::new(1), Arc::default());
             let view = Published::new(view);
             let edges = CompactorEdges {
-                proposer: Proposer::new(raft, Credits::new(0), member_id, 1),
+                proposer: Proposer::new(raft, Pool::new(0), member_id, 1),
                 mvcc,
                 view: view.clone(),
                 raft: Published::new(RaftStatus::default()),

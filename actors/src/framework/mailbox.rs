@@ -5,7 +5,7 @@
 //! one `Vec`. An actor with a dedicated OS thread has a [`ThreadInbox`] instead.
 //!
 //! A full mailbox refuses messages or makes the sender wait; it never grows.
-//! [`Credits`](super::Credits) limit the number of pending requests, so the mailboxes that a write
+//! [Permits](super::Permit) limit the number of pending requests, so the mailboxes that a write
 //! passes through can be sized so that they never fill.
 
 use std::pin::Pin;

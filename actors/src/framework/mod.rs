@@ -70,9 +70,9 @@ mod arbiter;
 mod blocking;
 mod clock;
 mod context;
-mod credits;
 mod driver;
 mod mailbox;
+mod pool;
 mod published;
 mod runtime;
 mod share;
@@ -89,14 +89,14 @@ pub use blocking::run_blocking;
 pub use clock::Clock;
 pub(crate) use clock::timer_now;
 pub use context::Context;
-pub use credits::{Credits, Permit, REQUEST_OVERHEAD_BYTES};
 pub use driver::{Actor, Driver};
 pub use mailbox::{
     Answer, Inbox, Mailbox, MailboxRegistry, MailboxStats, SendError, ThreadInbox, ThreadMailbox,
 };
+pub use pool::{Held, Holder, Pool, Reclaimed, Registration, Stall};
 pub use published::{Published, Publisher};
 pub use runtime::Runtime;
-pub use share::Share;
+pub use share::{Permit, REQUEST_OVERHEAD_BYTES, Share};
 pub use supervise::{FatalReport, fail_stop, panic_text};
 pub use throttle::Throttle;
 pub use ticks::ticks;

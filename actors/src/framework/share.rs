@@ -1,10 +1,41 @@
-//! Limits the pending writes of one client connection, so that it cannot crowd out other
-//! connections.
+//! Limits the pending writes of a member, and those of one client connection, so that it cannot
+//! crowd out other connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::sync::Semaphore;
+
+use super::{Held, Pool};
+
+/// The memory that a pending request uses in addition to its data, for its stream, the state of its
+/// call and its log entry. The measured value was 7 KB per request, with 5,000 puts waiting for a
+/// leader.
+pub const REQUEST_OVERHEAD_BYTES: usize = 8192;
+
+/// The memory of one pending write. It is released on drop.
+#[derive(Debug)]
+pub struct Permit {
+    _memory: Held,
+    _share: Option<SharePermit>,
+}
+
+impl Permit {
+    /// Takes the memory for a write with `data_bytes` from `pool`, and from its connection's `share`.
+    /// Waits while the connection has too many writes proposed. Returns `None` if either is full.
+    pub async fn acquire(
+        pool: &Pool,
+        share: Option<&Arc<Share>>,
+        data_bytes: usize,
+    ) -> Option<Self> {
+        let bytes = data_bytes + REQUEST_OVERHEAD_BYTES;
+        let mut permit = Self { _memory: pool.try_take(bytes as u64)?, _share: None };
+        if let Some(share) = share {
+            permit._share = Some(share.acquire(bytes).await?);
+        }
+        Some(permit)
+    }
+}
 
 /// Maximum number of concurrent raft proposals per client connection. Further writes of that
 /// connection wait, so that writes of other connections can overtake them. If a commit takes 10 ms,
@@ -23,7 +54,7 @@ pub struct Share {
 
 /// Counts one pending write in a [`Share`] until the permit is dropped.
 #[derive(Debug)]
-pub struct SharePermit {
+struct SharePermit {
     share: Arc<Share>,
     bytes: usize,
     /// Whether the write holds a permit of `Share::proposed`, which must be returned on drop.
@@ -40,7 +71,7 @@ impl Share {
 
     /// Waits until a write of `bytes` may be proposed. Callers are served in order. Returns `None`
     /// at once if the connection's pending writes already exceed the byte limit.
-    pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Option<SharePermit> {
+    async fn acquire(self: &Arc<Self>, bytes: usize) -> Option<SharePermit> {
         let bytes_before = self.pending_bytes.fetch_add(bytes, Relaxed);
         // The permit is created first, so that its drop subtracts `bytes` again if the write is
         // refused or the wait is cancelled.

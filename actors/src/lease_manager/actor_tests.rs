@@ -8,7 +8,7 @@ use prometheus::Registry;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Publisher, Runtime};
+use crate::framework::{Clock, Driver, MailboxRegistry, Pool, Publisher, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
 use crate::mvcc::LeaseMeta;
 
@@ -20,7 +20,7 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
     let (peers, _) = registry.mailbox("peers", 64);
     let settings = LeaseSettings { leases_per_step, ..LeaseSettings::default() };
     let edges = LeaseEdges {
-        proposer: Proposer::new(raft_requests.clone(), Credits::new(1 << 20), MemberId::new(7), 1),
+        proposer: Proposer::new(raft_requests.clone(), Pool::new(1 << 20), MemberId::new(7), 1),
         raft: Published::new(RaftStatus::default()),
         raft_requests,
         peers,

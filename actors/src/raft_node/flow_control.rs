@@ -35,7 +35,7 @@ const INFLIGHT_MIN: u64 = 16;
 /// because the first copy may still be in transit on a slow link.
 const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 /// Maximum bytes of entries that a leader has proposed but not committed. Further proposals wait.
-/// The memory limit for pending requests (`Credits`) is not sufficient here, because it does not
+/// The pool of pending writes is not sufficient here, because it does not
 /// cover the proposals that other members forward.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 

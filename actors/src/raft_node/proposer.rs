@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::auth::Caller;
 use crate::cluster::MemberChange;
-use crate::framework::{Credits, Error, Mailbox, Permit, Share};
+use crate::framework::{Error, Mailbox, Permit, Pool, Share};
 use crate::log_entry::{conf_change, encode_request};
 use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
@@ -25,9 +25,9 @@ pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;
 pub struct Proposer {
     raft: Mailbox<RaftMessage>,
     /// Limits the memory of all pending proposals.
-    credits: Credits,
+    pending: Pool,
     /// Limits the pending writes of one client connection, so that it uses only a part of
-    /// `credits`. `None` if this proposer is not tied to a connection.
+    /// `pending`. `None` if this proposer is not tied to a connection.
     share: Option<Arc<Share>>,
     member_id: MemberId,
     next_id: Arc<AtomicU64>,
@@ -43,19 +43,19 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates a proposer for the member `member_id`. `credits` limits the memory of the pending
+    /// Creates a proposer for the member `member_id`. `pending` limits the memory of the pending
     /// proposals. `first_id` is the first proposal id. It must be higher than all ids that this
     /// member used before its last restart.
     pub fn new(
         raft: Mailbox<RaftMessage>,
-        credits: Credits,
+        pending: Pool,
         member_id: MemberId,
         first_id: u64,
     ) -> Self {
         let next_id = Arc::new(AtomicU64::new(first_id));
         Self {
             raft,
-            credits,
+            pending,
             share: None,
             member_id,
             next_id,
@@ -80,10 +80,11 @@ impl Proposer {
         Self { withdrawal: Some(withdrawal), ..self }
     }
 
-    /// Returns a proposer for one client connection. Its pending writes may use only a [`Share`] of
-    /// the memory that all proposals are allowed.
+    /// Returns a proposer for one client connection. Its pending writes may use three quarters
+    /// of the memory of all proposals.
     pub fn for_connection(&self) -> Self {
-        Self { share: Some(self.credits.new_share()), ..self.clone() }
+        let share = Share::new(self.pending.size() as usize / 4 * 3);
+        Self { share: Some(share), ..self.clone() }
     }
 
     /// Proposes `op` and waits until this member has applied it. The caller's permissions are
@@ -106,11 +107,8 @@ impl Proposer {
         committed: Option<CommitNotice>,
     ) -> Result<Applied, Error> {
         let (id, data) = self.encode(caller, op);
-        let mut permit = self.acquire_permit(data.len())?;
-        if let Some(share) = &self.share {
-            // Also count the write against the limits of its client connection.
-            permit = permit.within(share, data.len()).await.ok_or(Error::TooManyRequests)?;
-        }
+        let permit = Permit::acquire(&self.pending, self.share.as_ref(), data.len()).await;
+        let permit = permit.ok_or(Error::TooManyRequests)?;
         self.send(Some(permit), |reply| {
             let reply = reply.with_commit_notice(committed);
             RaftMessage::Propose(Propose { id, data, only_in_term: None, reply })
@@ -145,7 +143,8 @@ impl Proposer {
     /// The same as for [`Self::propose`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<Applied, Error> {
         let change = conf_change(self.next_id(), change);
-        let permit = self.acquire_permit(change.encoded_len())?;
+        let permit = Permit::acquire(&self.pending, None, change.encoded_len()).await;
+        let permit = permit.ok_or(Error::TooManyRequests)?;
         self.send(Some(permit), |reply| {
             RaftMessage::ChangeMembers(ProposeMembers { change, reply })
         })
@@ -179,10 +178,6 @@ impl Proposer {
         (id, encode_request(&header, op))
     }
 
-    fn acquire_permit(&self, bytes: usize) -> Result<Permit, Error> {
-        self.credits.try_acquire(bytes).ok_or(Error::TooManyRequests)
-    }
-
     /// Builds a request with `build_message`, sends it to RaftNode, and waits for the outcome.
     async fn send(
         &self,
@@ -206,7 +201,7 @@ mod tests {
     #[test]
     fn write_is_admitted_while_another_connection_floods() {
         let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 10_000);
-        let proposer = Proposer::new(raft, Credits::new(16 << 20), MemberId::new(7), 1);
+        let proposer = Proposer::new(raft, Pool::new(16 << 20), MemberId::new(7), 1);
         let flooding = proposer.for_connection();
         let other = proposer.for_connection();
         let caller = Caller::default();
@@ -222,9 +217,9 @@ mod tests {
     }
 
     #[test]
-    fn leader_proposal_needs_no_credits() {
+    fn leader_proposal_needs_no_permit() {
         let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 2);
-        let proposer = Proposer::new(raft, Credits::new(0), MemberId::new(7), 1);
+        let proposer = Proposer::new(raft, Pool::new(0), MemberId::new(7), 1);
         let revoke = || Op::LeaseRevoke(LeaseRevokeRequest { id: 7 });
         let refused = proposer.propose(&Caller::default(), revoke()).now_or_never();
         assert_eq!(refused, Some(Err(Error::TooManyRequests)));
