@@ -11,4 +11,5 @@ pub mod grpc;
 pub mod http;
 pub mod json;
 mod plain;
+mod received;
 pub(crate) mod v2;

@@ -1,6 +1,9 @@
 //! The table of the pools. [`Pool`] states their rule, and docs/LIMITS.md shows the table to users.
 
+use std::time::Duration;
+
 use castd_actors::framework::Pool;
+use castd_actors::unsent::UnsentBytes;
 
 /// The pools of a server. The comment of each says what a holder does when the pool reclaims its
 /// share.
@@ -8,23 +11,43 @@ use castd_actors::framework::Pool;
 pub struct Pools {
     /// Bytes of unanswered writes. They wait for raft, so none is reclaimed.
     pub pending_writes: Pool,
+    /// Bytes of large gRPC requests. A stalled request ends with `Unavailable`.
+    pub grpc_requests: Pool,
+    /// Bytes of large JSON requests. A stalled request ends with `Unavailable`.
+    pub json_requests: Pool,
+    /// Bytes of the pieces of large responses. A stalled response reads its piece again later.
+    pub pieces: Pool,
+    /// Bytes that were passed to connections. They cannot be taken back.
+    pub unsent: UnsentBytes,
 }
 
 /// The parts of a member's plan from which the sizes of its pools follow.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PoolSizes {
     pub(crate) pending_bytes: u64,
+    pub(crate) request_bytes: u64,
+    pub(crate) response_bytes: u64,
 }
 
 impl Default for Pools {
     /// Unlimited pools, each with its patience.
     fn default() -> Self {
-        Self { pending_writes: Pool::new(u64::MAX) }
+        Self {
+            pending_writes: Pool::new(u64::MAX),
+            grpc_requests: Pool::with_patience(Duration::from_secs(5)),
+            json_requests: Pool::with_patience(Duration::from_secs(1)),
+            pieces: Pool::with_patience(Duration::from_millis(100)),
+            unsent: UnsentBytes::new(u64::MAX),
+        }
     }
 }
 
 impl Pools {
     pub(crate) fn resize(&self, sizes: PoolSizes) {
         self.pending_writes.resize(sizes.pending_bytes);
+        self.grpc_requests.resize(sizes.request_bytes);
+        self.json_requests.resize(sizes.request_bytes);
+        self.pieces.resize(sizes.response_bytes / 2);
+        self.unsent.0.resize(sizes.response_bytes / 2);
     }
 }

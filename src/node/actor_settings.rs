@@ -107,6 +107,7 @@ pub(super) fn actor_system_config(
         catchup_entries: config.snapshot_catchup_entries,
         budgets: plan.actors,
         pending_writes: pools.pending_writes.clone(),
+        unsent: pools.unsent.clone(),
         checkpoint_policy: CHECKPOINT_POLICY,
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records: compaction_batch, pause: config.compaction_sleep_interval },

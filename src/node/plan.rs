@@ -177,7 +177,6 @@ impl Plan {
             raft,
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
-            unsent_bytes: response_bytes / 2,
             compacted_views,
             learner_queues_bytes: share(LEARNERS_WEIGHT, 64),
             mailbox_capacity_max: usize::MAX,
@@ -223,15 +222,11 @@ impl Plan {
             cache_bytes,
             page_cache_bytes: memory / 2,
             actors,
-            services: ServiceBudgets {
-                response_bytes,
-                request_bytes,
-                backups,
-                compacted_views,
-                keys,
-            },
+            services: ServiceBudgets { backups, compacted_views, keys },
             pools: PoolSizes {
                 pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
+                request_bytes,
+                response_bytes,
             },
             stream_window_bytes: window_bytes
                 .clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
@@ -249,8 +244,8 @@ impl Plan {
         [
             ("the program and its threads", self.program_bytes),
             ("keys and history, with room to delete all keys", services.keys.deleting_bytes),
-            ("large requests", services.request_bytes),
-            ("large responses", services.response_bytes),
+            ("large requests", self.pools.request_bytes),
+            ("large responses", self.pools.response_bytes),
             ("proposals of other members", raft.forwarded_bytes),
             ("the raft log", raft.log_bytes),
             ("entries on their way to learners", self.actors.learner_queues_bytes),
@@ -376,7 +371,8 @@ mod tests {
                 let memory = mib * MIB;
                 assert!(plan.fits(), "{plan}");
                 let raft = plan.actors.raft;
-                let ServiceBudgets { keys, request_bytes, response_bytes, .. } = plan.services;
+                let PoolSizes { request_bytes, response_bytes, .. } = plan.pools;
+                let keys = plan.services.keys;
                 let installing = [
                     2 * keys.used_bytes + plan.program_bytes + request_bytes + response_bytes,
                     raft.applied_log_bytes + plan.cache_bytes,

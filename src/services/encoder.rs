@@ -2,8 +2,8 @@
 
 use bytes::buf::UninitSlice;
 use bytes::{Buf, BufMut, Bytes};
-
-use super::budget::ResponseBudget;
+use castd_actors::mvcc::BLOCK_BYTES;
+use castd_actors::unsent::UnsentBytes;
 
 /// Values of at least this size are sent directly from the store's memory, without a copy. Smaller
 /// values are copied, because each uncopied value forces an HTTP/2 frame to end.
@@ -24,20 +24,22 @@ impl Encoder {
         Self { copied: prefix, shared: Vec::new() }
     }
 
-    /// Returns the encoded message as consecutive buffers. The buffers count against `budget` until
+    /// Returns the encoded message as consecutive buffers. The buffers count in `unsent` until
     /// they are sent.
-    pub(super) fn into_parts(self, budget: &ResponseBudget) -> Vec<Bytes> {
+    pub(super) fn into_parts(self, unsent: &UnsentBytes) -> Vec<Bytes> {
         if self.shared.is_empty() {
-            return vec![budget.hold(self.copied)];
+            return vec![unsent.count(self.copied.capacity(), self.copied)];
         }
         // `self.copied` was allocated for the whole message, including the large values. Copy it
         // into a buffer of the exact size, in order to free the unused capacity.
-        let copied = budget.hold(self.copied.as_slice().to_vec());
+        let copied = unsent.count(self.copied.len(), self.copied.as_slice().to_vec());
         let mut start = 0;
         let mut parts = Vec::new();
         // Alternate between slices of the copied bytes and the large values.
         for (position, value) in self.shared {
-            parts.extend([copied.slice(start..position), budget.hold_value(value)]);
+            // A stored value keeps its whole block of records in memory.
+            let value = unsent.count(value.len() + BLOCK_BYTES, value);
+            parts.extend([copied.slice(start..position), value]);
             start = position;
         }
         parts.push(copied.slice(start..));
@@ -81,7 +83,6 @@ unsafe impl BufMut for Encoder {
 
 #[cfg(test)]
 mod tests {
-    use castd_actors::unsent::UnsentBytes;
     use castd_proto::etcdserverpb::RangeResponse;
     use castd_proto::mvccpb::KeyValue;
     use prost::Message;
@@ -97,7 +98,7 @@ mod tests {
             ..KeyValue::default()
         };
         let message = RangeResponse { kvs: lengths.map(pair).into(), ..RangeResponse::default() };
-        let budget = ResponseBudget::new(0, UnsentBytes::new(2 * SHARED_BYTES_MIN as u64));
+        let budget = UnsentBytes::new(2 * SHARED_BYTES_MIN as u64);
         let mut encoder = Encoder::new(Vec::new());
         message.encode_raw(&mut encoder);
         let mut parts = encoder.into_parts(&budget);
@@ -106,8 +107,8 @@ mod tests {
         let last = parts.pop().unwrap();
         assert_eq!(last.as_ptr(), message.kvs[4].value.as_ptr());
         drop(parts);
-        assert!(!budget.has_room_to_send());
+        assert!(!budget.has_room());
         drop(last);
-        assert!(budget.has_room_to_send());
+        assert!(budget.has_room());
     }
 }

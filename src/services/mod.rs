@@ -33,7 +33,6 @@ mod reply;
 pub(crate) mod snapshot;
 pub(crate) mod stalls;
 mod state;
-pub(crate) mod uploads;
 mod validate;
 pub(crate) mod version;
 pub(crate) mod watch;

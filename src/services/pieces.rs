@@ -1,8 +1,8 @@
-//! Sends a large response piece by piece, within the member's [budget](super::budget).
+//! Sends a large response piece by piece, within the member's [pools](crate::memory::Pools).
 //!
 //! Each response is produced by its own task, because a connection stops polling a response while
 //! its client does not read. During such a wait, the task frees memory in two ways:
-//! - It drops the piece that it has read, and reads that piece again later.
+//! - It drops its piece when other responses need the memory, and reads that piece again later.
 //! - It switches to the newest view of the store, because an old view keeps old values in memory
 //!   and deleted files on the disk.
 //!
@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_actors::compacted_views::KeptView;
+use castd_actors::framework::Held;
 use castd_actors::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position};
 use castd_actors::{Chunk, Code, Error, View};
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::budget::Reservation;
 use super::read_threads::Cost;
 use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, grpc_message_header};
 use super::{Responses, ServiceError, Services};
@@ -32,11 +32,6 @@ use crate::threads::acquire;
 /// JSON gateway computes the length. The mark is the gRPC prefix of an empty message, with a flag
 /// bit that gRPC does not use.
 pub(crate) const PREVIEW_MARK: [u8; PREFIX_BYTES] = [0x80, 0, 0, 0, 0];
-
-/// How long a piece of a response is kept for a slow client while the budget for unsent bytes is
-/// full. After this time the piece is dropped and later read again, because other requests may be
-/// waiting for its memory.
-const PIECE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The interval at which a waiting response switches to the newest view of the store.
 const VIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -142,18 +137,17 @@ impl Task {
         let mut sent_bytes = 0;
         while let Some(position) = next.clone() {
             let permit = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
-            let (piece, _reservation) = self.read(position).await?;
-            if services.budget.has_room_to_send() {
-                let unsent = services.budget.hold(piece.bytes).slice(sent_bytes..);
-                permit.send(Ok(self.chunk(unsent)));
+            let (piece, memory) = self.read(position).await?;
+            let unsent = &services.pools().unsent;
+            if unsent.has_room() {
+                let bytes = unsent.count(piece.bytes.capacity(), piece.bytes);
+                permit.send(Ok(self.chunk(bytes.slice(sent_bytes..))));
             } else {
-                // The budget has no room for a whole piece, so send it in small frames.
                 drop(permit);
-                sent_bytes += self.send_frames(sender, &piece.bytes[sent_bytes..]).await;
-                if sent_bytes < piece.bytes.len() {
-                    // The client is slow. Drop the piece, and read it again when there is room.
-                    continue;
-                }
+                // Only a whole piece is progress, so that slow readers take turns with the pool.
+                let sending = self.send_frames(sender, &piece.bytes, &mut sent_bytes);
+                let Some(sent) = memory.wait_for(sending).await else { continue };
+                sent?;
             }
             next = piece.next;
             sent_bytes = 0;
@@ -161,40 +155,39 @@ impl Task {
         Ok(())
     }
 
-    /// Reads the piece at `position` on a read thread. Returns the piece and the reservation for
-    /// its memory.
-    async fn read(&mut self, position: Position) -> Result<(Piece, Reservation), ServiceError> {
+    /// Reads the piece at `position` on a read thread. Returns the piece and its memory.
+    async fn read(&mut self, position: Position) -> Result<(Piece, Held), ServiceError> {
         let services = Arc::clone(&self.services);
         // A piece can exceed `PIECE_BYTES` by its last item. At worst, that item is a watch event
         // with a value and a previous value, each as large as a request.
         let piece_bytes_max =
             services.options.max_request_bytes.saturating_mul(2).saturating_add(PIECE_BYTES);
-        let mut reservation = self.wait(services.budget.reserve(piece_bytes_max)).await?;
+        let mut memory = self.wait(services.pools().pieces.take(piece_bytes_max as u64)).await?;
         let thread_permit = self.wait(services.read_threads.permit(Cost::Page)).await?;
         let plan = Arc::clone(&self.plan);
         let view = Arc::clone(&self.view);
         let read = move |wait| {
             let piece = plan.read_piece(&view, position, wait)?;
-            reservation.shrink_to(piece.bytes.capacity());
-            Ok((piece, reservation))
+            memory.shrink_to(piece.bytes.capacity() as u64);
+            Ok((piece, memory))
         };
         let read = services.read_threads.run_with(thread_permit, read).await?;
         read.map_err(|damage| services.damaged(damage))
     }
 
-    /// Sends `bytes` as small, copied chunks, until all are sent or [`PIECE_TIMEOUT`] has passed.
-    /// Returns the number of bytes sent.
-    async fn send_frames(&mut self, sender: &Sender, bytes: &[u8]) -> usize {
-        let deadline = Instant::now() + PIECE_TIMEOUT;
-        let mut sent_bytes = 0;
-        for frame in bytes.chunks(SMALL_RESPONSE_BYTES) {
-            // Stop if the deadline passes, or if the client has gone.
-            let Ok(Ok(permit)) = timeout_at(deadline, sender.reserve()).await else { break };
-            let chunk = self.chunk(Bytes::copy_from_slice(frame));
-            permit.send(Ok(chunk));
-            sent_bytes += frame.len();
+    /// Sends `bytes` as small, copied chunks, and advances `sent_bytes` with each.
+    async fn send_frames(
+        &mut self,
+        sender: &Sender,
+        bytes: &[u8],
+        sent_bytes: &mut usize,
+    ) -> Result<(), ServiceError> {
+        for frame in bytes[*sent_bytes..].chunks(SMALL_RESPONSE_BYTES) {
+            let permit = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
+            permit.send(Ok(self.chunk(Bytes::copy_from_slice(frame))));
+            *sent_bytes += frame.len();
         }
-        sent_bytes
+        Ok(())
     }
 
     /// Wraps `part` in a chunk. Only the first chunk carries the count of responses.

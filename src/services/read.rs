@@ -119,7 +119,7 @@ impl Call {
             let response = response.map_err(|error| services.read_failed(error))?;
             let mut deferred_ranges = allowance.into_deferred();
             if deferred_ranges.is_empty() {
-                return Reply::counted(response, &services.budget).map(Read::Whole);
+                return Reply::counted(response, &services.pools().unsent).map(Read::Whole);
             }
             // Some pairs did not fit into the response, so it is sent piece by piece.
             let plan = view.plan_response(kind(response), &mut deferred_ranges, wait);
@@ -141,7 +141,7 @@ impl Call {
         deferred: Option<Box<DeferredPairs>>,
     ) -> ServiceResult<M> {
         let Some(mut deferred) = deferred else {
-            return Reply::counted(response, &self.services.budget);
+            return Reply::counted(response, &self.services.pools().unsent);
         };
         let cost = Cost::of(&deferred.view, deferred.ranges.requests()).max(Cost::Page);
         let services = Arc::clone(&self.services);
@@ -162,11 +162,11 @@ impl Call {
         message: M,
         keys: usize,
     ) -> ServiceResult<M> {
-        let budget = self.services.budget.clone();
+        let unsent = self.services.pools().unsent.clone();
         if keys <= SMALL_RESPONSE_KEYS {
-            return Reply::counted(message, &budget);
+            return Reply::counted(message, &unsent);
         }
-        self.on_read_thread(Cost::Page, move |_| Reply::counted(message, &budget).map(Read::Whole))
+        self.on_read_thread(Cost::Page, move |_| Reply::counted(message, &unsent).map(Read::Whole))
             .await
     }
 
@@ -206,6 +206,6 @@ fn read_from_memory<M>(
 /// Returns the size limit for the key-value pairs of a response that is built as a whole. The limit
 /// is lower while the memory budget for unsent bytes is full.
 fn allowance(services: &Services) -> Allowance {
-    let has_room = services.budget.has_room_to_send();
+    let has_room = services.pools().unsent.has_room();
     Allowance::new(if has_room { WHOLE_RESPONSE_BYTES } else { SMALL_RESPONSE_BYTES })
 }

@@ -1,19 +1,19 @@
 //! The result type of handlers, and the encoding of large responses.
 
 use bytes::Bytes;
+use castd_actors::unsent::UnsentBytes;
 use castd_actors::{Chunk, Code};
 use futures_util::future::ready;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use super::budget::ResponseBudget;
 use super::encoder::Encoder;
 use super::{Responses, ServiceError};
 
 /// The maximum size of a response message. gRPC clients cannot receive longer messages.
 pub(crate) const SEND_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Responses up to this size are not counted in the response budget, because their HTTP/2 stream
+/// Responses up to this size are not counted as unsent, because their HTTP/2 stream
 /// needs about as much memory anyway.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
@@ -34,11 +34,11 @@ pub(crate) enum Reply<M> {
 
 impl<M: Message + Default> Reply<M> {
     /// Turns `message` into a reply. A small message stays as it is. A large message is encoded
-    /// now, and its bytes count against `budget` until they are sent.
+    /// now, and its bytes count in `unsent` until they are sent.
     ///
     /// # Errors
     /// `ResourceExhausted` when the message is too long for gRPC.
-    pub(super) fn counted(message: M, budget: &ResponseBudget) -> Result<Self, ServiceError> {
+    pub(super) fn counted(message: M, unsent: &UnsentBytes) -> Result<Self, ServiceError> {
         let length = message.encoded_len();
         if length <= SMALL_RESPONSE_BYTES {
             return Ok(Self::Message(message));
@@ -48,7 +48,7 @@ impl<M: Message + Default> Reply<M> {
         let mut encoder = Encoder::new(frame);
         message.encode_raw(&mut encoder);
         let response_count = 1;
-        let chunk = Chunk::new(encoder.into_parts(budget), response_count);
+        let chunk = Chunk::new(encoder.into_parts(unsent), response_count);
         Ok(Self::Encoded(stream::once(ready(Ok(chunk))).boxed()))
     }
 

@@ -13,12 +13,10 @@ use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 
 use super::KeyBudget;
-use super::budget::{ResponseBudget, ServiceBudgets};
+use super::budget::ServiceBudgets;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
-use super::reply::SEND_BYTES_MAX;
 use super::stalls::Stalls;
-use super::uploads::Uploads;
 use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
 use crate::memory::Pools;
@@ -89,8 +87,6 @@ impl Default for ServiceOptions {
             budgets: ServiceBudgets {
                 backups: 4,
                 compacted_views: 3,
-                response_bytes: SEND_BYTES_MAX as u64,
-                request_bytes: SEND_BYTES_MAX as u64,
                 keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
             },
             pools: Arc::default(),
@@ -130,8 +126,6 @@ pub struct Services {
     pub(crate) observer: Arc<Observer>,
     pub(super) lease_ids: Arc<LeaseIds>,
     pub(super) read_threads: Arc<ReadThreads>,
-    pub(super) budget: ResponseBudget,
-    pub(crate) uploads: Uploads,
     pub(super) backups: Stalls,
     pub(super) compacted_views: CompactedViews,
     /// Limits the number of large responses that one connection sends at the same time.
@@ -180,11 +174,6 @@ impl Services {
                 metrics.services.long_reads.clone(),
                 options.budgets.backups,
             )),
-            uploads: Uploads::new(options.budgets.request_bytes),
-            budget: ResponseBudget::new(
-                options.budgets.response_bytes / 2,
-                actors.unsent().clone(),
-            ),
             backups: Stalls::default(),
             compacted_views: CompactedViews::default(),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
@@ -229,6 +218,10 @@ impl Services {
     pub(crate) fn certificate_is_user(&self) -> bool {
         let has_name = self.common_name.as_deref().is_some_and(|name| !name.is_empty());
         has_name && self.actors.view().cluster().auth.is_enabled()
+    }
+
+    pub(crate) fn pools(&self) -> &Pools {
+        &self.options.pools
     }
 
     pub(crate) fn phase(&self) -> watch::Receiver<Phase> {

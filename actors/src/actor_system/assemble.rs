@@ -54,7 +54,6 @@ use crate::raft_node::{
 use crate::storage_monitor::{
     FailureInboxes, FailureReporter, StorageEdges, StorageExit, StorageMonitor,
 };
-use crate::unsent::UnsentBytes;
 use crate::v2::V2Store;
 use crate::wal_writer::{
     self, Identity, Wal, WalError, WalEvents, WalHandle, WalMetrics, WalWriter,
@@ -225,18 +224,8 @@ pub fn assemble(
     };
     let query_permits = Arc::new(Semaphore::new(MVCC_QUERIES_MAX));
     let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), query_permits);
-    let unsent = UnsentBytes::new(config.budgets.unsent_bytes);
-    let assembler = Assembler {
-        identity,
-        config,
-        incarnation,
-        mailboxes,
-        published,
-        proposer,
-        mvcc,
-        failures,
-        unsent,
-    };
+    let assembler =
+        Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc, failures };
 
     // Create each actor with its inboxes and its publishers.
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
@@ -295,7 +284,6 @@ struct Assembler<'a> {
     proposer: Proposer,
     mvcc: MvccHandle,
     failures: FailureReporter,
-    unsent: UnsentBytes,
 }
 
 impl Assembler<'_> {
@@ -518,7 +506,7 @@ impl Assembler<'_> {
         let edges = HubEdges {
             view: self.published.view.clone(),
             failures: self.failures.clone(),
-            unsent: self.unsent.clone(),
+            unsent: self.config.unsent.clone(),
         };
         let metrics = HubMetrics::new(self.metrics_registry())?;
         Ok(HubParts { settings, edges, metrics, shards })
@@ -602,7 +590,6 @@ impl Assembler<'_> {
             v2: self.published.v2,
             mailbox_registry,
             block_files: peers.settings.block_files.clone(),
-            unsent: self.unsent,
             rules: self.config.rules,
             serves_as_learner: self.config.serves_as_learner,
             quota: self.config.quota,

@@ -14,6 +14,7 @@ use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, RaftBudgets};
 use crate::storage_monitor::StorageSettings;
+use crate::unsent::UnsentBytes;
 
 /// Where WatchHub's shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +51,6 @@ pub struct Budgets {
     pub unsaved_bytes: u64,
     /// Memory limit for WatchHub's buffers of recent events, summed over all shards.
     pub watch_log_bytes: u64,
-    /// Memory limit for the events and the large responses that wait for their clients.
-    pub unsent_bytes: u64,
     /// Number of views from before a compaction that WatchHub may keep for its watchers.
     pub compacted_views: usize,
     /// Memory limit for the log entries that are queued for learners, summed over all learners.
@@ -74,7 +73,6 @@ impl Default for Budgets {
             raft: RaftBudgets::with_backlog(128 << 20),
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
-            unsent_bytes: 1 << 30,
             compacted_views: 3,
             learner_queues_bytes: 64 << 20,
             mailbox_capacity_max: usize::MAX,
@@ -128,6 +126,8 @@ pub struct ActorSystemConfig {
     pub budgets: Budgets,
     /// The memory for unanswered writes; at most [`Budgets::PENDING_BYTES_MAX`].
     pub pending_writes: Pool,
+    /// The memory for the events and the large responses that wait for their clients.
+    pub unsent: UnsentBytes,
     /// When to write a checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
     /// Automatic compaction.
@@ -187,6 +187,7 @@ impl ActorSystemConfig {
             catchup_entries: 5000,
             budgets: Budgets::default(),
             pending_writes: Pool::new(Budgets::PENDING_BYTES_MAX),
+            unsent: UnsentBytes::new(u64::MAX),
             checkpoint_policy: CheckpointPolicy {
                 log_bytes: u64::MAX,
                 entries: u64::MAX,

@@ -32,7 +32,6 @@ use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, PromotionMetrics, RaftHandle, RaftMessage, RaftStatus};
 use crate::snapshot::Export;
 use crate::storage_monitor::FailureReporter;
-use crate::unsent::UnsentBytes;
 use crate::v2::V2Store;
 use crate::wal_writer::Identity;
 use crate::wal_writer::WalHandle;
@@ -59,7 +58,6 @@ pub(super) struct Shared {
     pub(super) mvcc: MvccHandle,
     pub(super) wal: WalHandle,
     pub(super) failures: FailureReporter,
-    pub(super) unsent: UnsentBytes,
     /// Has one permit, so that only one `Settle` message waits for Mvcc or WalWriter.
     pub(super) settle_permit: Arc<Semaphore>,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
@@ -466,11 +464,6 @@ impl ActorSystem {
         client: Arc<str>,
     ) -> Result<(WatchStreamHandle, mpsc::Receiver<Box<Chunk>>), Error> {
         self.watch_hub.open(client).await
-    }
-
-    /// The budget that WatchHub's events share with the other responses.
-    pub fn unsent(&self) -> &UnsentBytes {
-        &self.shared.unsent
     }
 
     /// Tells the synced watchers their progress, so that they can resume from there after a stop.

@@ -1,15 +1,17 @@
 //! Decompresses requests before tonic reads them. Responses are never compressed.
 //!
 //! tonic's own gzip support is not used. It would decompress on the network thread, and would
-//! bypass the memory budget of [`Uploads`]. A compressed request of 2 KiB can expand to 2 MiB, and
+//! bypass the pool of requests. A compressed request of 2 KiB can expand to 2 MiB, and
 //! take several milliseconds to decompress.
 
 use std::io::Read;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use castd_actors::framework::Pool;
 use castd_common::go::too_large;
 use flate2::bufread::MultiGzDecoder;
+use futures_util::future::OptionFuture;
 use futures_util::stream;
 use http::{HeaderMap, HeaderName, Request};
 use http_body::Frame;
@@ -19,7 +21,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::services::uploads::{Received, Uploads};
+use crate::api::received::{Received, stalled};
 use crate::services::{PREFIX_BYTES, ServiceError, grpc_message_header};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
@@ -39,7 +41,7 @@ pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
 }
 
 /// Returns `request` with a body that decompresses each message. `max_bytes` limits a message's
-/// size both before and after decompression. The stream is charged to the memory budget `uploads`,
+/// size both before and after decompression. The stream counts in `pool`,
 /// with the size of its longest message. The reservation is stored in `received`.
 ///
 /// # Errors
@@ -47,7 +49,7 @@ pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
 pub(crate) fn decompress(
     mut request: Request<Body>,
     max_bytes: usize,
-    uploads: &Uploads,
+    pool: &Pool,
     received: Arc<Mutex<Received>>,
 ) -> Result<Request<Body>, Status> {
     let Some(encoding) = request.headers_mut().remove(&ENCODING) else { return Ok(request) };
@@ -63,8 +65,8 @@ pub(crate) fn decompress(
     request.headers_mut().remove(http::header::CONTENT_LENGTH);
     Ok(request.map(|body| {
         let buffer = BytesMut::new();
-        let uploads = uploads.clone();
-        let messages = Messages { body, buffer, max_bytes, uploads, received, counted_bytes: 0 };
+        let pool = pool.clone();
+        let messages = Messages { body, buffer, max_bytes, pool, received, counted_bytes: 0 };
         Body::new(StreamBody::new(stream::try_unfold(messages, |mut messages| async {
             let message = messages.next().await?;
             Ok::<_, Status>(message.map(|message| (Frame::data(message), messages)))
@@ -78,7 +80,7 @@ struct Messages {
     /// Bytes that were received, and not yet returned as a message.
     buffer: BytesMut,
     max_bytes: usize,
-    uploads: Uploads,
+    pool: Pool,
     received: Arc<Mutex<Received>>,
     /// Bytes charged to the memory budget for requests so far. This is the largest size that
     /// `buffer` or a decompressed message has reached. The charge never shrinks, because tonic
@@ -121,7 +123,14 @@ impl Messages {
                     return Ok(Some(self.buffer.split_to(PREFIX_BYTES + length).freeze()));
                 }
             }
-            match self.body.frame().await.transpose()? {
+            // Between two messages, a stream may be silent for any time.
+            let stall = if self.buffer.is_empty() { None } else { self.received.lock().stall() };
+            let frame = tokio::select! {
+                biased;
+                frame = self.body.frame() => frame,
+                Some(()) = OptionFuture::from(stall) => return Err(stalled()),
+            };
+            match frame.transpose()? {
                 Some(frame) => {
                     if let Ok(data) = frame.into_data() {
                         self.buffer.extend_from_slice(&data);
@@ -139,7 +148,7 @@ impl Messages {
     fn count(&mut self, bytes: usize) -> Result<(), ServiceError> {
         let more_bytes = bytes.saturating_sub(self.counted_bytes);
         self.counted_bytes += more_bytes;
-        Ok(self.uploads.count(&mut self.received.lock(), more_bytes)?)
+        Ok(self.received.lock().count(&self.pool, more_bytes as u64)?)
     }
 }
 

@@ -1,7 +1,7 @@
-//! Limits the memory of large requests. As a request's bytes arrive, they are charged to a memory
-//! budget that all gRPC requests share (the upload budget).
+//! Limits the memory of large requests. As a request's bytes arrive, they are counted in a pool
+//! that all gRPC requests share.
 //!
-//! A request that does not fit into the budget is refused instead of waiting. All streams of a
+//! A request that does not fit into the pool is refused instead of waiting. All streams of a
 //! connection share one flow control window. A waiting request could use up that window, and so
 //! block the requests that must finish to free the memory.
 //!
@@ -14,26 +14,22 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::framework::Reclaimed;
+use futures_util::FutureExt;
 use http_body::{Body, Frame};
 use parking_lot::Mutex;
-use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::codegen::StdError;
 
-use crate::services::stalls::STALL_TIMEOUT;
-use crate::services::uploads::{Received, Uploads};
+use crate::api::received::{Received, stalled};
 use crate::services::{ServiceError, Services};
 
 /// gRPC's prefix of a message: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
 const BLOCK_BYTES: usize = 32 << 10;
-
-const STALLED: &str =
-    "castd: the client has stopped sending its request, and others need its memory";
 
 /// Collects the first message of a body in small blocks, until the message is complete.
 #[derive(Default)]
@@ -73,7 +69,7 @@ fn is_ready(start: &[u8], arrived_bytes: usize, length_max: usize) -> bool {
     length > length_max || arrived_bytes - PREFIX_BYTES >= length
 }
 
-/// Wraps the request body of a unary call. Charges its bytes to the memory budget for requests, and
+/// Wraps the request body of a unary call. Counts its bytes in the pool of requests, and
 /// holds the message back from tonic until the message is complete.
 pub(super) struct Upload<B> {
     body: B,
@@ -84,37 +80,8 @@ pub(super) struct Upload<B> {
     is_holding: bool,
     /// Whether the body ended in the middle of the first message.
     is_cut_short: bool,
-    stall: Option<Stall>,
-}
-
-/// A timer for a stalled client: a client that has stopped sending in the middle of a large
-/// request, which still holds memory.
-struct Stall {
-    timer: Pin<Box<Sleep>>,
-    /// Number of requests that had been refused for lack of memory when the client stopped sending;
-    /// see [`Uploads::refusals`].
-    refusals: u64,
-}
-
-impl Stall {
-    const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-    fn begin(uploads: &Uploads) -> Self {
-        Self { timer: Box::pin(sleep(STALL_TIMEOUT)), refusals: uploads.refusals() }
-    }
-
-    /// Returns `Ready` once the stalled client is blocking other requests. That means that it has
-    /// sent nothing for `STALL_TIMEOUT`, and another request has been refused for lack of memory in
-    /// the meantime.
-    fn poll_blocking_others(&mut self, uploads: &Uploads, context: &mut Context<'_>) -> Poll<()> {
-        loop {
-            ready!(self.timer.as_mut().poll(context));
-            if uploads.refusals() > self.refusals {
-                return Poll::Ready(());
-            }
-            self.timer.set(sleep(Self::CHECK_INTERVAL));
-        }
-    }
+    /// Set while a counted request waits for its client.
+    stall: Option<Reclaimed>,
 }
 
 impl<B> Upload<B> {
@@ -150,20 +117,18 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
                 return Poll::Ready(None);
             }
             let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
-                // No data is available. If this request has reserved memory from the budget, fail
-                // it once its client has stalled and other requests need that memory.
-                if !received.lock().is_counted() {
-                    return Poll::Pending;
+                if stall.is_none() {
+                    *stall = received.lock().stall();
                 }
-                let stall = stall.get_or_insert_with(|| Stall::begin(&services.uploads));
-                ready!(stall.poll_blocking_others(&services.uploads, context));
-                return Poll::Ready(Some(Err(Status::unavailable(STALLED).into())));
+                let Some(reclaimed) = stall else { return Poll::Pending };
+                ready!(reclaimed.poll_unpin(context));
+                return Poll::Ready(Some(Err(stalled().into())));
             };
             *stall = None;
             let frame = frame.transpose().map_err(Into::into)?;
             let data = frame.as_ref().and_then(Frame::data_ref);
-            let data_bytes = data.map_or(0, Bytes::len);
-            let charged = services.uploads.count(&mut received.lock(), data_bytes);
+            let data_bytes = data.map_or(0, Bytes::len) as u64;
+            let charged = received.lock().count(&services.pools().grpc_requests, data_bytes);
             charged.map_err(|error| Status::from(ServiceError::from(error)))?;
             if !*is_holding {
                 return Poll::Ready(frame.map(Ok));

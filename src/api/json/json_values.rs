@@ -4,8 +4,14 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use castd_actors::framework::{Held, Pool};
 use http_body_util::BodyExt;
 use tonic::Status;
+
+use crate::api::received::{SMALL_REQUEST_BYTES, stalled};
+
+/// About this many copies of a body are in memory while it is parsed and proposed.
+const COPIES: u64 = 3;
 
 /// After the last JSON value, the rest of the body is read and discarded. Discarding stops after
 /// this many bytes, or after `REST_TIMEOUT`.
@@ -20,18 +26,47 @@ pub(super) struct JsonValues<B> {
     scan: Scan,
     /// The maximum size of one value, in bytes.
     max_bytes: usize,
+    /// The pool from which a large body takes `memory`. `None` once it has done so.
+    pool: Option<Pool>,
+    memory: Option<Held>,
 }
 
 impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
     pub(super) fn new(body: B, max_bytes: usize) -> Self {
-        Self { body: Box::pin(body), buffer: BytesMut::new(), scan: Scan::default(), max_bytes }
+        Self {
+            body: Box::pin(body),
+            buffer: BytesMut::new(),
+            scan: Scan::default(),
+            max_bytes,
+            pool: None,
+            memory: None,
+        }
+    }
+
+    /// Makes a large body wait for its memory in `pool`. It keeps the memory until `self` is dropped.
+    pub(super) fn count_in(&mut self, pool: Pool) {
+        self.pool = Some(pool);
+    }
+
+    /// Takes the memory for the whole body, once the body is known to be large. Meanwhile the rest of
+    /// the body stays in its socket.
+    async fn take_memory(&mut self) {
+        let unread = self.body.size_hint();
+        let known_bytes = unread.lower().saturating_add(self.buffer.len() as u64);
+        let Some(pool) = self.pool.take_if(|_| known_bytes > SMALL_REQUEST_BYTES) else { return };
+        let max_bytes = self.max_bytes as u64;
+        let bytes = match unread.exact() {
+            Some(_) => known_bytes.min(max_bytes).saturating_mul(COPIES),
+            None => max_bytes,
+        };
+        self.memory = Some(Box::pin(pool.take(bytes)).await);
     }
 
     /// The next value; `None` at the end of the body.
     ///
     /// # Errors
     /// `ResourceExhausted` for a value that is too long, `InvalidArgument` for an incomplete value,
-    /// `Aborted` if the client has gone before the end of the body.
+    /// `Aborted` if the client has gone before the end of the body, `Unavailable` if it has stalled.
     pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             if let Some(end) = self.scan.find_end(&self.buffer) {
@@ -42,7 +77,13 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
                 let text = format!("castd: a JSON value is longer than {} bytes", self.max_bytes);
                 return Some(Err(Status::resource_exhausted(text)));
             }
-            match self.body.frame().await {
+            self.take_memory().await;
+            let frame = match &self.memory {
+                Some(memory) => memory.wait_for(self.body.frame()).await,
+                None => Some(self.body.frame().await),
+            };
+            let Some(frame) = frame else { return Some(Err(stalled())) };
+            match frame {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.buffer.extend_from_slice(&data);

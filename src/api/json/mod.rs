@@ -26,20 +26,18 @@ pub(crate) use routes::{is_gateway_path, is_open_ended};
 pub(crate) use websocket::WebSocketTask;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body_util::{Full, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 
-use crate::services::{Services, uploads};
+use crate::services::Services;
 use call::{Framing, Responses};
 use errors::{ErrorFormat, http_status, stream_error};
 use json_values::JsonValues;
@@ -71,15 +69,6 @@ where
     }
     let errors = ErrorFormat::of(&services);
     let (head, body) = request.into_parts();
-    // Count the received bytes, so that `release_after` can detect a stalled body.
-    let body_bytes = body.size_hint().exact();
-    let received = Arc::new(AtomicU64::new(0));
-    let counter = Arc::clone(&received);
-    let body = body.map_frame(move |frame| {
-        counter.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
-        frame
-    });
-    let missing_bytes = || body_bytes.unwrap_or(0).saturating_sub(received.load(Relaxed));
     let mut values = JsonValues::new(body, max_json_bytes(&services));
     let route = match route {
         Some(route) if head.method == Method::POST => route,
@@ -92,17 +81,14 @@ where
             return reject(errors, &status);
         }
     };
-    // Reserve memory for the request's body, unless the body is a stream of requests.
-    let reservation = if route.method.is_client_streaming() {
-        None
-    } else {
-        services.uploads.reserve(body_bytes, max_json_bytes(&services)).await
-    };
+    if !route.method.is_client_streaming() {
+        values.count_in(services.pools().json_requests.clone());
+    }
     // Only HTTP/1.1 requests have a `ChunkWriter`.
     let chunk_writer = head.extensions.get::<ChunkWriter>().cloned();
     let framing = if chunk_writer.is_some() { Framing::Chunks } else { Framing::None };
     let starting = Responses::start(route, services, &head.headers, values, framing);
-    let mut responses = match uploads::release_after(reservation, missing_bytes, starting).await {
+    let mut responses = match starting.await {
         Ok(responses) => responses,
         Err(status) if route.is_stream() => return reject_stream(&status),
         Err(status) => return reject(errors, &status),

@@ -11,13 +11,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::framework::{Held, Pool as MemoryPool};
 use castd_actors::unsent::UnsentBytes;
 use castd_client::relay::{SharedWindow, UNGATED_BYTES_MAX, WINDOW_BYTES_MAX};
 use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, watch};
 
 use crate::server::ClientLimit;
-use crate::services::budget::{MemoryPool, Reservation};
 
 const MIB: u64 = 1 << 20;
 
@@ -84,7 +84,7 @@ impl Room {
 
     /// By how many bytes `unsent` exceeds its budget, at most [`Self::response_bytes_max`].
     pub(super) fn excess_unsent_bytes(&self, unsent: &UnsentBytes) -> u64 {
-        let share = unsent.excess_bytes() as f64 / self.memory_bytes as f64;
+        let share = unsent.0.excess() as f64 / self.memory_bytes as f64;
         ((share * self.bytes() as f64) as u64).min(self.response_bytes_max())
     }
 
@@ -186,13 +186,13 @@ impl Pool {
         self.reserves.iter().find(fits).map(|reserve| &reserve.memory)
     }
 
-    pub(super) fn try_take(&self, source: Source, bytes: usize) -> Option<Reservation> {
-        let weight = self.room.weigh(bytes);
-        let from_reserve = || self.reserve_for(source, bytes)?.try_reserve(weight);
-        self.memory.try_reserve(weight).or_else(from_reserve)
+    pub(super) fn try_take(&self, source: Source, bytes: usize) -> Option<Held> {
+        let weight = self.room.weigh(bytes) as u64;
+        let from_reserve = || self.reserve_for(source, bytes)?.try_take(weight);
+        self.memory.try_take(weight).or_else(from_reserve)
     }
 
-    pub(super) async fn take(&self, source: Source, bytes: usize) -> Reservation {
+    pub(super) async fn take(&self, source: Source, bytes: usize) -> Held {
         match self.try_take(source, bytes) {
             Some(reservation) => reservation,
             None => Box::pin(self.wait_for(source, bytes)).await,
@@ -200,7 +200,7 @@ impl Pool {
     }
 
     /// While a response waits for unsent bytes, it reserves no memory. So it blocks no smaller response.
-    async fn wait_for(&self, source: Source, bytes: usize) -> Reservation {
+    async fn wait_for(&self, source: Source, bytes: usize) -> Held {
         loop {
             while !self.fits_beside_unsent(bytes) {
                 tokio::time::sleep(EXCESS_CHECK_PAUSE).await;
@@ -218,14 +218,14 @@ impl Pool {
         taken_bytes == 0 || bytes as u64 + taken_bytes <= self.room.response_bytes_max()
     }
 
-    async fn wait_for_pool(&self, source: Source, bytes: usize) -> Reservation {
+    async fn wait_for_pool(&self, source: Source, bytes: usize) -> Held {
         self.waiting.send_modify(|waiting| *waiting += 1);
         let _waiting = Waiting(self);
-        let weight = self.room.weigh(bytes);
-        let from_reserve = self.reserve_for(source, bytes).map(|memory| memory.reserve(weight));
+        let weight = self.room.weigh(bytes) as u64;
+        let from_reserve = self.reserve_for(source, bytes).map(|memory| memory.take(weight));
         tokio::select! {
             biased;
-            reservation = self.memory.reserve(weight) => reservation,
+            reservation = self.memory.take(weight) => reservation,
             Some(reservation) = OptionFuture::from(from_reserve) => reservation,
         }
     }
@@ -237,7 +237,7 @@ impl Pool {
     }
 
     pub(super) fn is_half_free(&self) -> bool {
-        self.memory.is_half_free()
+        self.memory.free() >= self.memory.size() / 2
     }
 }
 

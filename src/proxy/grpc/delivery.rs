@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::framework::Held;
 use castd_actors::unsent::COUNTED_BYTES_MIN;
 use castd_common::go::with_go_text;
 use futures_util::future::BoxFuture;
@@ -19,7 +20,6 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::budget::{Budget, Size, Source};
-use crate::services::budget::Reservation;
 
 /// Capacity of the channel to a client's connection.
 const CHUNKS_MAX: usize = 2;
@@ -58,12 +58,12 @@ pub(super) struct Encoded {
     size: Size,
     /// `bytes` once a connection has got them. They count once, however many connections follow.
     unsent: OnceLock<Bytes>,
-    memory: Arc<Reservation>,
+    memory: Arc<Held>,
 }
 
 impl Encoded {
     /// `large` is the memory that the response has got at its gate.
-    pub(super) async fn new(budget: &Budget, bytes: Bytes, large: Option<Reservation>) -> Self {
+    pub(super) async fn new(budget: &Budget, bytes: Bytes, large: Option<Held>) -> Self {
         /// What the proxy keeps beside the bytes of a response.
         const OVERHEAD_BYTES: usize = 400;
         let size = if large.is_some() { Size::Large } else { Size::Small };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use castd_actors::framework::Held;
 use castd_client::relay;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -16,7 +17,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::budget::{Budget, Size, Source};
-use crate::services::budget::Reservation;
 
 /// The memory of a decoded key-value pair, with the spare room of its list.
 const DECODED_ITEM_BYTES: u64 = 256;
@@ -46,7 +46,7 @@ enum Kind {
 
 #[derive(Debug, Default)]
 struct State {
-    reservation: Option<Reservation>,
+    reservation: Option<Held>,
     /// Responses up to this size need no further reservation.
     covered_bytes: usize,
     refused_bytes: Option<usize>,
@@ -89,7 +89,7 @@ impl Gate {
     }
 
     /// The memory of the last response, if it was large.
-    pub(super) fn take(&self) -> Option<Reservation> {
+    pub(super) fn take(&self) -> Option<Held> {
         std::mem::take(&mut *self.state.lock()).reservation
     }
 

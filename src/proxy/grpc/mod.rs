@@ -35,7 +35,6 @@ use crate::api::http::profile_routes;
 use crate::memory;
 use crate::node::{max_proxy_connections, purge_memory};
 use crate::server::{ClientLimit, Listeners, Role, ServerOptions, Tls, serve_with};
-use crate::services::uploads::Uploads;
 use budget::Budget;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
@@ -78,6 +77,8 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         ..ServerOptions::default()
     };
     let budget = Budget::new(memory::limit_bytes());
+    let pools = &server_options.services.pools;
+    pools.grpc_requests.resize(budget.upload_bytes.max(2 * options.max_send_bytes as u64));
     let proxy = Arc::new(Proxy {
         keys: Keys::new(
             client.wait_for_connection(CONNECTION_WAIT),
@@ -102,7 +103,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         namespace,
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
-        uploads: Uploads::new(budget.upload_bytes.max(2 * options.max_send_bytes as u64)),
+        uploads: pools.grpc_requests.clone(),
         budget,
     });
 

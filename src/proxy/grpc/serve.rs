@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use castd_actors::framework::Pool;
 use castd_client::relay::SmallCodec;
 use castd_client::{Client, ClientOptions, Namespace, Rpc};
 use castd_common::go::with_go_text;
@@ -46,7 +47,6 @@ use crate::api::grpc::{
 };
 use crate::server::{Connection, Handler, HandlerResponse};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
-use crate::services::uploads::Uploads;
 
 /// Limits the request tasks that a connection has spawned, but that have not started yet. Above
 /// this limit, the connection yields to other tasks instead of reading more requests. Without the
@@ -75,7 +75,7 @@ pub(super) struct Proxy {
     pub(super) advertised: Advertised,
     pub(super) max_request_bytes: usize,
     /// The memory budget for decompressed requests.
-    pub(super) uploads: Uploads,
+    pub(super) uploads: Pool,
 }
 
 impl Handler for Proxy {
