@@ -39,7 +39,7 @@ impl Threads {
     /// `Internal` when `work` panics or the member stops.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        permit: OwnedSemaphorePermit,
+        permit: impl Send + 'static,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
         let failed = |error: &dyn std::fmt::Display| {

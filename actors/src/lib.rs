@@ -16,7 +16,7 @@
 //!
 //! Five modules have no actor. [`data_dir`] opens a member's data. [`actor_system`] starts the
 //! actors, and is the API for the network services. [`framework`] has the mailboxes, and the driver
-//! that runs an actor. [`unsent`] and [`compacted_views`] limit the memory that slow clients hold.
+//! that runs an actor. [`unsent`] and [`kept_views`] limit the memory that slow clients hold.
 //!
 //! The store, the file formats and the other code that needs no actors are in [`castd_storage`].
 //! Each module here re-exports the related items of that crate.
@@ -31,10 +31,10 @@ pub mod actor_system;
 pub mod apply_loop;
 pub mod checkpointer;
 pub mod cluster_monitor;
-pub mod compacted_views;
 pub mod compactor;
 pub mod data_dir;
 pub mod framework;
+pub mod kept_views;
 pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use castd_actors::framework::Pool;
+use castd_actors::kept_views::KeptViews;
 use castd_actors::unsent::UnsentBytes;
 
 /// The pools of a server. The comment of each says what a holder does when the pool reclaims its
@@ -19,6 +20,13 @@ pub struct Pools {
     pub pieces: Pool,
     /// Bytes that were passed to connections. They cannot be taken back.
     pub unsent: UnsentBytes,
+    /// Bytes of the views from before a compaction. The watchers of the oldest view get the
+    /// compaction error, and its responses end with `Unavailable`.
+    pub compacted_views: KeptViews,
+    /// Places for backups, each with a thread. A stalled backup ends with `Unavailable`.
+    pub backups: Pool,
+    /// Bytes of the views of backups. A backup keeps its view for as long as its place.
+    pub backup_views: KeptViews,
 }
 
 /// The parts of a member's plan from which the sizes of its pools follow.
@@ -27,6 +35,7 @@ pub(crate) struct PoolSizes {
     pub(crate) pending_bytes: u64,
     pub(crate) request_bytes: u64,
     pub(crate) response_bytes: u64,
+    pub(crate) view_bytes: u64,
 }
 
 impl Default for Pools {
@@ -38,6 +47,9 @@ impl Default for Pools {
             json_requests: Pool::with_patience(Duration::from_secs(1)),
             pieces: Pool::with_patience(Duration::from_millis(100)),
             unsent: UnsentBytes::new(u64::MAX),
+            compacted_views: KeptViews::default(),
+            backups: Pool::with_patience(Duration::from_secs(5)),
+            backup_views: KeptViews::default(),
         }
     }
 }
@@ -49,5 +61,7 @@ impl Pools {
         self.json_requests.resize(sizes.request_bytes);
         self.pieces.resize(sizes.response_bytes / 2);
         self.unsent.0.resize(sizes.response_bytes / 2);
+        self.compacted_views.pool.resize(sizes.view_bytes);
+        self.backup_views.pool.resize(sizes.view_bytes);
     }
 }

@@ -108,6 +108,7 @@ pub(super) fn actor_system_config(
         budgets: plan.actors,
         pending_writes: pools.pending_writes.clone(),
         unsent: pools.unsent.clone(),
+        kept_views: pools.compacted_views.clone(),
         checkpoint_policy: CHECKPOINT_POLICY,
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records: compaction_batch, pause: config.compaction_sleep_interval },

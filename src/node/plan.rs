@@ -172,12 +172,10 @@ impl Plan {
             forwarded_bytes,
         };
         let response_bytes = share(RESPONSES_WEIGHT, 256);
-        let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let actors = Budgets {
             raft,
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
-            compacted_views,
             learner_queues_bytes: share(LEARNERS_WEIGHT, 64),
             mailbox_capacity_max: usize::MAX,
         };
@@ -222,11 +220,13 @@ impl Plan {
             cache_bytes,
             page_cache_bytes: memory / 2,
             actors,
-            services: ServiceBudgets { backups, compacted_views, keys },
+            services: ServiceBudgets { backups, keys },
             pools: PoolSizes {
                 pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
                 request_bytes,
                 response_bytes,
+                // The plan has room for a second store.
+                view_bytes: keys.used_bytes,
             },
             stream_window_bytes: window_bytes
                 .clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),

@@ -123,6 +123,7 @@ async fn run_member(
     let mut options = server_options(config, &plan).map_err(RunError::Listen)?;
     let pools = Arc::clone(&options.services.pools);
     pools.resize(plan.pools);
+    pools.backups.resize(plan.services.backups as u64);
     let dialer = tls::configure(config, plan.handshake_threads, &mut options)?;
     // Ask the peers for their versions before binding the ports. Otherwise members that start at
     // the same time would accept each other's connections, and wait for answers that none of them

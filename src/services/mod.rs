@@ -31,7 +31,6 @@ mod read_threads;
 mod read_time;
 mod reply;
 pub(crate) mod snapshot;
-pub(crate) mod stalls;
 mod state;
 mod validate;
 pub(crate) mod version;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_actors::compacted_views::KeptView;
 use castd_actors::framework::Held;
+use castd_actors::kept_views::KeptView;
 use castd_actors::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position};
 use castd_actors::{Chunk, Code, Error, View};
 use futures_util::StreamExt;
@@ -100,7 +100,7 @@ struct Task {
     view: Arc<View>,
     /// Set once a compaction may have removed some of the response's key-value pairs from the
     /// store. The task then has to keep its old `view`, which is allowed only for a limited time.
-    kept: Option<KeptView>,
+    kept: Option<Arc<KeptView>>,
     /// The value for the `responses` field of the next chunk: the number of messages for the first
     /// chunk, and 0 for all later chunks.
     responses: u32,
@@ -209,17 +209,16 @@ impl Task {
 
     /// Switches to the newest view of the store, unless a compaction may have removed some of the
     /// response's key-value pairs. In that case keeps the old view, and fails once that view has
-    /// been kept for too long.
+    /// expired.
     fn renew_view(&mut self) -> Result<(), ServiceError> {
         let newest = self.services.actors.view();
         if self.plan.is_readable_in(&newest) {
             self.view = newest;
             return Ok(());
         }
-        let views = &self.services.compacted_views;
+        let views = &self.services.pools().compacted_views;
         let now = Instant::now().into_std();
-        let kept = self.kept.get_or_insert_with(|| views.keep(self.view.intact_revision(), now));
-        let views_max = self.services.options.budgets.compacted_views;
-        if views.has_expired(kept, views_max, now) { Err(compacted()) } else { Ok(()) }
+        let kept = self.kept.get_or_insert_with(|| views.keep(&self.view, now));
+        if kept.has_expired(now) { Err(compacted()) } else { Ok(()) }
     }
 }

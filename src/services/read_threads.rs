@@ -51,8 +51,6 @@ pub(super) enum Cost {
     Page,
     /// A read of many keys.
     Scan,
-    /// A backup. It reads the whole store, at the pace at which the client receives it.
-    Snapshot,
     /// A diagnostic report that reads all keys. One report runs at a time, and it does not queue
     /// behind the scans of clients.
     Report,
@@ -121,25 +119,23 @@ pub(super) struct ReadThreads {
     short_reads: Arc<Semaphore>,
     pages: Arc<Semaphore>,
     scans: Arc<Semaphore>,
-    snapshots: Arc<Semaphore>,
     reports: Arc<Semaphore>,
     running: IntGauge,
 }
 
 impl ReadThreads {
-    pub(super) fn new(running: IntGauge, snapshots_max: usize) -> Self {
+    pub(super) fn new(running: IntGauge, backups_max: usize) -> Self {
         Self {
             running,
-            // The pool has one thread for each permit of the semaphores below.
+            // The pool has one thread for each backup, and for each permit of the semaphores below.
             threads: Threads::new(
                 "read",
-                SHORT_READS_MAX + PAGES_MAX + SCANS_MAX + snapshots_max + REPORTS_MAX,
+                SHORT_READS_MAX + PAGES_MAX + SCANS_MAX + backups_max + REPORTS_MAX,
             ),
             short_reads: Arc::new(Semaphore::new(SHORT_READS_MAX)),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             reports: Arc::new(Semaphore::new(REPORTS_MAX)),
-            snapshots: Arc::new(Semaphore::new(snapshots_max)),
         }
     }
 
@@ -162,20 +158,20 @@ impl ReadThreads {
             Cost::Lookup | Cost::Short => &self.short_reads,
             Cost::Page => &self.pages,
             Cost::Scan => &self.scans,
-            Cost::Snapshot => &self.snapshots,
             Cost::Report => &self.reports,
         })
         .await
     }
 
-    /// Runs `work` on a read thread. The caller has already got `permit` from [`Self::permit`].
+    /// Runs `work` on a read thread. The caller has a `permit` from [`Self::permit`], or a place
+    /// in the pool of backups. `permit` is dropped when the work ends.
     ///
     /// # Errors
     /// `Internal` when `work` panics or the member stops.
     #[expect(clippy::disallowed_methods, reason = "the threads run no async tasks")]
     pub(super) async fn run_with<T: Send + 'static>(
         &self,
-        permit: OwnedSemaphorePermit,
+        permit: impl Send + 'static,
         work: impl FnOnce(MayWait) -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
         self.running.inc();

@@ -10,17 +10,17 @@ use aws_lc_rs::digest::{Context, SHA256};
 use castd_actors::damage::Damage;
 use castd_actors::data_dir::Salvaged;
 use castd_actors::etcd::EtcdDatabase;
-use castd_actors::mvcc::{DamagedValues, View};
+use castd_actors::framework::Held;
+use castd_actors::mvcc::DamagedValues;
 use castd_actors::snapshot::Export;
 use castd_actors::{Code, EtcdVersion};
 use castd_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use futures_util::{StreamExt, stream};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::read_threads::Cost;
-use super::stalls::Transfer;
 use super::{Call, Responses, ServiceError, Services};
+use crate::memory::Pools;
 
 /// The number of bytes of the backup file that each response carries. The value is etcd's.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -37,9 +37,8 @@ const CHUNKS_WITHOUT_PAUSE: u32 = 8;
 /// long, the thread was already idle while it waited for a slow client, so a short pause is enough.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
-/// While a new backup waits to start, it checks at this interval whether the client of a running
-/// backup has stopped reading. If so, the running backup is aborted.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A backup that has waited this long for others is logged.
+const WAIT_WARNING_AFTER: Duration = Duration::from_secs(1);
 
 /// The interval at which a waiting backup checks whether enough memory is free.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,7 +65,7 @@ pub(crate) async fn snapshot(
     let services = Arc::clone(&call.services);
     // Wait for a thread before starting the export, because an export keeps a view of the store in
     // memory for as long as it exists.
-    let permit = wait_for_thread(&services).await;
+    let place = wait_for_place(&services).await;
     let export = services.actors.export().await?;
     if services.actors.quarantine().withholds_data() {
         tracing::warn!("sending a backup of a quarantined member, whose data may be wrong");
@@ -76,17 +75,14 @@ pub(crate) async fn snapshot(
     // to send.
     let sending = async move {
         let started = Instant::now();
-        let view = export.view();
-        // A view is 'scrubbed' if its compaction has finished freeing records.
-        let finished_compact_revision = view.is_scrubbed().then(|| view.compact_revision());
-        let transfer = services.backups.begin(finished_compact_revision, key_bytes(view));
+        let kept = services.pools().backup_views.keep(export.view(), started);
         let is_last_copy = services.actors.raft_status().is_directory_lost;
         let work = move |_| {
             let (export, damaged) =
                 if is_last_copy { salvage(&export) } else { (export, DamagedValues::default()) };
-            send(export, damaged, &chunks, &transfer)
+            send(export, damaged, &chunks, &place)
         };
-        let result = services.read_threads.run_with(permit, work).await;
+        let result = services.read_threads.run_with(kept, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
         match result {
             Ok(Ok(bytes)) => tracing::info!(
@@ -126,44 +122,22 @@ fn salvage(export: &Export) -> (Export, DamagedValues) {
     (salvaged.export, salvaged.damaged)
 }
 
-/// Waits until there is a free thread and enough memory for another backup. While it waits, it ends
-/// running backups whose clients have stopped reading.
-async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
-    let mut acquiring = pin!(async {
-        let permit = services.read_threads.permit(Cost::Snapshot).await;
-        while !has_memory(services) {
+/// Waits for a place in the pool of backups, and for memory to keep the newest view.
+async fn wait_for_place(services: &Services) -> Held {
+    let Pools { backups, backup_views, .. } = services.pools();
+    let mut waiting = pin!(async {
+        let place = backups.take(1).await;
+        while !backup_views.has_room_for(&services.actors.view()) {
+            backups.reclaim(1, Instant::now());
             tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
         }
-        permit
+        place
     });
-    if let Ok(permit) = tokio::time::timeout(STALL_CHECK_INTERVAL, &mut acquiring).await {
-        return permit;
+    if let Ok(place) = tokio::time::timeout(WAIT_WARNING_AFTER, &mut waiting).await {
+        return place;
     }
     tracing::warn!("a snapshot waits for other snapshots");
-    loop {
-        match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut acquiring).await {
-            Ok(permit) => return permit,
-            Err(_) => services.backups.end_longest_stalled(),
-        }
-    }
-}
-
-/// Whether another backup fits into memory. A running backup keeps keys in memory that a compaction
-/// would otherwise free. The member sets aside memory for one extra copy of the keys, and all
-/// backups share that memory.
-fn has_memory(services: &Services) -> bool {
-    let view = services.actors.view();
-    let kept_bytes = services.backups.compacted_bytes(view.compact_revision());
-    let limit_bytes = services.options.budgets.keys.used_bytes;
-    kept_bytes == 0 || kept_bytes + key_bytes(&view) <= limit_bytes
-}
-
-/// An upper bound for the memory that the keys of `view` take. While a compaction is still freeing
-/// records (the view is not 'scrubbed'), those records hold long keys that `key_memory` no longer
-/// counts. The size of the database is then added to cover these keys.
-fn key_bytes(view: &View) -> u64 {
-    let used_bytes = view.key_memory().used_bytes;
-    if view.is_scrubbed() { used_bytes } else { used_bytes + view.db_size() }
+    waiting.await
 }
 
 /// Converts `export` to an etcd database file, and sends the file in chunks, followed by its
@@ -172,10 +146,10 @@ fn send(
     export: Export,
     damaged: DamagedValues,
     chunks: &Chunks,
-    transfer: &Transfer,
+    place: &Held,
 ) -> Result<u64, Interruption> {
     let send_response = |response: SnapshotResponse| {
-        let sending = transfer.wait_for(chunks.send(Ok(response)));
+        let sending = place.wait_for(chunks.send(Ok(response)));
         match futures_executor::block_on(sending) {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(Interruption::Cancelled),

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use castd_actors::compacted_views::CompactedViews;
 use castd_actors::framework::ticks;
 use castd_actors::{ActorSystem, Error, MemberId};
 use futures_util::StreamExt;
@@ -16,7 +15,6 @@ use super::KeyBudget;
 use super::budget::ServiceBudgets;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
-use super::stalls::Stalls;
 use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
 use crate::memory::Pools;
@@ -86,7 +84,6 @@ impl Default for ServiceOptions {
             max_request_bytes: 1536 * 1024,
             budgets: ServiceBudgets {
                 backups: 4,
-                compacted_views: 3,
                 keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
             },
             pools: Arc::default(),
@@ -126,8 +123,6 @@ pub struct Services {
     pub(crate) observer: Arc<Observer>,
     pub(super) lease_ids: Arc<LeaseIds>,
     pub(super) read_threads: Arc<ReadThreads>,
-    pub(super) backups: Stalls,
-    pub(super) compacted_views: CompactedViews,
     /// Limits the number of large responses that one connection sends at the same time.
     pub(super) large_responses: Arc<Semaphore>,
     /// The common name in the client's TLS certificate, which serves as a user name. `None` without
@@ -174,8 +169,6 @@ impl Services {
                 metrics.services.long_reads.clone(),
                 options.budgets.backups,
             )),
-            backups: Stalls::default(),
-            compacted_views: CompactedViews::default(),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,
             sends_previews: false,

@@ -499,7 +499,6 @@ impl Assembler<'_> {
         let settings = HubSettings {
             response_bytes_max: self.config.watch_response_bytes_max,
             log_bytes: log_bytes_per_shard,
-            compacted_views: self.config.budgets.compacted_views,
             informs_all: self.config.watch_progress_for_all,
             ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
         };
@@ -507,6 +506,7 @@ impl Assembler<'_> {
             view: self.published.view.clone(),
             failures: self.failures.clone(),
             unsent: self.config.unsent.clone(),
+            kept_views: self.config.kept_views.clone(),
         };
         let metrics = HubMetrics::new(self.metrics_registry())?;
         Ok(HubParts { settings, edges, metrics, shards })

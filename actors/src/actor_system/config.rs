@@ -9,6 +9,7 @@ use prometheus::Registry;
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::framework::{FatalReport, Pool};
+use crate::kept_views::KeptViews;
 use crate::mvcc::{CheckpointPolicy, KeyBudget};
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
@@ -51,8 +52,6 @@ pub struct Budgets {
     pub unsaved_bytes: u64,
     /// Memory limit for WatchHub's buffers of recent events, summed over all shards.
     pub watch_log_bytes: u64,
-    /// Number of views from before a compaction that WatchHub may keep for its watchers.
-    pub compacted_views: usize,
     /// Memory limit for the log entries that are queued for learners, summed over all learners.
     pub learner_queues_bytes: u64,
     /// Maximum capacity of a mailbox, in messages; at least 2. Only the simulator lowers this
@@ -73,7 +72,6 @@ impl Default for Budgets {
             raft: RaftBudgets::with_backlog(128 << 20),
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
-            compacted_views: 3,
             learner_queues_bytes: 64 << 20,
             mailbox_capacity_max: usize::MAX,
         }
@@ -128,6 +126,8 @@ pub struct ActorSystemConfig {
     pub pending_writes: Pool,
     /// The memory for the events and the large responses that wait for their clients.
     pub unsent: UnsentBytes,
+    /// The memory for the views that watchers and responses keep after a compaction.
+    pub kept_views: KeptViews,
     /// When to write a checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
     /// Automatic compaction.
@@ -188,6 +188,7 @@ impl ActorSystemConfig {
             budgets: Budgets::default(),
             pending_writes: Pool::new(Budgets::PENDING_BYTES_MAX),
             unsent: UnsentBytes::new(u64::MAX),
+            kept_views: KeptViews::default(),
             checkpoint_policy: CheckpointPolicy {
                 log_bytes: u64::MAX,
                 entries: u64::MAX,

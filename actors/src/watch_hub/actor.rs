@@ -24,6 +24,7 @@ use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId};
 use crate::damage::Damage;
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
+use crate::kept_views::KeptViews;
 use crate::mvcc::View;
 use crate::storage_monitor::FailureReporter;
 use crate::unsent::UnsentBytes;
@@ -45,6 +46,15 @@ pub struct HubEdges {
     pub failures: FailureReporter,
     /// The budget in which the events count until their clients have read them.
     pub unsent: UnsentBytes,
+    /// Counts the views that watchers still need after a compaction.
+    pub kept_views: KeptViews,
+}
+
+impl HubEdges {
+    fn new_core(&self, settings: HubSettings, metrics: HubMetrics) -> HubCore {
+        let Self { view, unsent, kept_views, .. } = self;
+        HubCore::new(settings, view.get(), unsent.clone(), kept_views.clone(), metrics)
+    }
 }
 
 /// A stream that is no longer blocked. If it was waiting for a disk read, the second field holds
@@ -217,7 +227,7 @@ impl WatchHub {
         metrics: HubMetrics,
     ) -> Self {
         Self {
-            core: HubCore::new(settings, edges.view.get(), edges.unsent.clone(), metrics.clone()),
+            core: edges.new_core(settings, metrics.clone()),
             settings,
             edges,
             streams: StreamChannels::default(),
@@ -310,9 +320,7 @@ impl WatchHub {
         let streams = self.streams.channels.len();
         tracing::error!(shard, streams, panic, "watch shard panicked; closing its streams");
         self.streams.channels.clear();
-        let unsent = self.edges.unsent.clone();
-        self.core =
-            HubCore::new(self.settings, self.edges.view.get(), unsent, self.metrics.clone());
+        self.core = self.edges.new_core(self.settings, self.metrics.clone());
     }
 
     /// Runs [`Self::serve_round`], unless the shard is waiting for a scheduled round. Then

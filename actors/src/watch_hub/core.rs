@@ -21,6 +21,7 @@ use super::stream::{RequiredRoom, Stream, WatcherGroup};
 use super::views::Views;
 use super::watched_range::WatchedRanges;
 use super::{Chunk, StreamId};
+use crate::kept_views::KeptViews;
 use crate::mvcc::{EventBatch, PieceLimits, View};
 use crate::unsent::UnsentBytes;
 use crate::{ClusterId, MemberId, Term};
@@ -56,8 +57,6 @@ pub struct HubSettings {
     /// than this number of such responses to catch up, several revisions are merged into each
     /// response.
     pub unmerged_responses_max: usize,
-    /// Number of views from before a compaction that the shard may keep for a long time.
-    pub compacted_views: usize,
     /// Whether watchers without `progress_notify` are also told their progress after a compaction
     /// and before a stop.
     pub informs_all: bool,
@@ -82,7 +81,6 @@ impl HubSettings {
             // etcd merges revisions once the stream's channel (128 responses) is full and gRPC's
             // buffers are full too.
             unmerged_responses_max: 1024,
-            compacted_views: 3,
             informs_all: false,
         }
     }
@@ -154,6 +152,7 @@ impl HubCore {
         settings: HubSettings,
         view: Arc<View>,
         unsent: UnsentBytes,
+        kept_views: KeptViews,
         metrics: HubMetrics,
     ) -> Self {
         let metrics = ShardMetrics::new(metrics, view.revision());
@@ -166,7 +165,7 @@ impl HubCore {
             run_queues: RunQueues::default(),
             recent_reads: RecentReads::default(),
             deferred_progress: Vec::new(),
-            views: Views::new(Arc::clone(&view)),
+            views: Views::new(Arc::clone(&view), kept_views),
             compaction_rounds: CompactionRounds::new(view.compact_revision()),
             unsent,
             compact_revision: view.compact_revision(),
@@ -220,8 +219,7 @@ impl HubCore {
         self.views.advance(previous, &self.view);
     }
 
-    /// Drops the views from before a compaction that no synced watcher needs, or that were kept
-    /// for too long.
+    /// Drops the views from before a compaction that no synced watcher needs, or that have expired.
     pub fn release_views(&mut self, now: Instant) {
         let Some(oldest_kept) = self.views.oldest_revision() else { return };
         let queued = self.streams.iter().flat_map(|(_, stream)| stream.queued_groups());
@@ -230,7 +228,7 @@ impl HubCore {
             .filter(|group| !group.is_reading_history && group.next_revision >= oldest_kept)
             .map(|group| group.next_revision)
             .min();
-        self.views.release(needed_from.unwrap_or(i64::MAX), self.settings.compacted_views, now);
+        self.views.release(needed_from.unwrap_or(i64::MAX), now);
     }
 
     /// Publishes the shard's metrics.

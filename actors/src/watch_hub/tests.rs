@@ -30,6 +30,7 @@ use super::{Chunk, DeferredEvents, HubMetrics, HubSettings, StreamId, StreamRequ
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, Reclaim};
 use crate::cluster::ClusterState;
+use crate::kept_views::KeptViews;
 use crate::mvcc::{
     EventBatch, EventFilter, KeyRange, MayWait, PieceLimits, Record, Store, StoreMeta, View,
 };
@@ -99,6 +100,7 @@ impl Outbox for TestChannels {
 /// The test fixture: a store, a hub that the test drives directly instead of through an actor, and
 /// the hub's streams.
 struct World {
+    kept_views: KeptViews,
     store: Store,
     hub: HubCore,
     metrics: HubMetrics,
@@ -185,8 +187,10 @@ impl World {
         let store = Store::default();
         let metrics = HubMetrics::new(&prometheus::Registry::new()).unwrap();
         let unsent = UnsentBytes::new(UNSENT_BYTES as u64);
-        let hub = HubCore::new(settings, view(&store), unsent, metrics.clone());
+        let kept_views = KeptViews::default();
+        let hub = HubCore::new(settings, view(&store), unsent, kept_views.clone(), metrics.clone());
         Self {
+            kept_views,
             store,
             hub,
             metrics,

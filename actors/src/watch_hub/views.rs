@@ -1,14 +1,14 @@
 //! The views of the store from which a shard reads events.
 //!
 //! A synced watcher that still has events to read must not be cancelled by a compaction. So the
-//! shard keeps its last view from before the compaction, within the limits of [`CompactedViews`].
+//! shard keeps its last view from before the compaction, within the limits of [`KeptViews`].
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::compacted_views::{CompactedViews, KeptView};
+use crate::kept_views::{KeptView, KeptViews};
 use crate::mvcc::View;
 
 /// Has the newest view with the events of certain revisions. Events that wait for a client refer to
@@ -21,7 +21,7 @@ impl ViewSlot {
         Self(Arc::new(Mutex::new(Some(view))))
     }
 
-    /// The view; `None` if it was kept for too long after a compaction.
+    /// The view; `None` if it has expired after a compaction.
     pub fn get(&self) -> Option<Arc<View>> {
         self.0.lock().clone()
     }
@@ -44,7 +44,7 @@ struct OldView {
     /// The later views have all changes from this revision on.
     superseded_from: i64,
     /// Set by the first [`Views::release`].
-    kept: Option<KeptView>,
+    kept: Option<Arc<KeptView>>,
 }
 
 #[derive(Debug)]
@@ -52,12 +52,12 @@ pub(super) struct Views {
     newest: ViewSlot,
     /// Oldest first.
     old: Vec<OldView>,
-    limits: CompactedViews,
+    limits: KeptViews,
 }
 
 impl Views {
-    pub(super) fn new(view: Arc<View>) -> Self {
-        Self { newest: ViewSlot::new(view), old: Vec::new(), limits: CompactedViews::default() }
+    pub(super) fn new(view: Arc<View>, limits: KeptViews) -> Self {
+        Self { newest: ViewSlot::new(view), old: Vec::new(), limits }
     }
 
     /// Switches from the view `previous` to `next`.
@@ -93,18 +93,16 @@ impl Views {
         self.old.last().is_some_and(|old| old.kept.is_none())
     }
 
-    /// Drops the old views that were kept for too long, or that are not needed. Watchers still need
-    /// the events from `needed_from` on.
-    pub(super) fn release(&mut self, needed_from: i64, views_max: usize, now: Instant) {
-        self.old.retain_mut(|old| {
-            let is_needed = needed_from < old.superseded_from || old.slot.has_other_holders();
-            let keep = || self.limits.keep(old.view.intact_revision(), now);
-            let kept = old.kept.get_or_insert_with(keep);
-            let stays = is_needed && !self.limits.has_expired(kept, views_max, now);
-            if !stays {
-                old.slot.set(None);
-            }
-            stays
-        });
+    /// Drops the old views that have expired, or that are not needed. Watchers still need the events
+    /// from `needed_from` on.
+    pub(super) fn release(&mut self, needed_from: i64, now: Instant) {
+        self.old.retain(|old| needed_from < old.superseded_from || old.slot.has_other_holders());
+        for old in &mut self.old {
+            old.kept.get_or_insert_with(|| self.limits.keep(&old.view, now));
+        }
+        let has_expired = |old: &mut OldView| old.kept.iter().any(|kept| kept.has_expired(now));
+        for old in self.old.extract_if(.., has_expired) {
+            old.slot.set(None);
+        }
     }
 }

@@ -39,6 +39,27 @@ fn synced_watcher_outlasts_a_compaction_for_a_minute() {
 }
 
 #[test]
+fn oldest_view_goes_only_when_the_views_exceed_their_bytes() {
+    for (pool_bytes, expected) in [(1, Some(25)), (10 << 20, None)] {
+        let (mut world, [id]) = lagging_watchers();
+        world.kept_views.pool.resize(pool_bytes);
+        world.compact(6);
+        world.tick(1);
+        assert!(world.hub.views.find(2).is_some(), "one view always fits");
+        for revision in 7..=25 {
+            world.put("k");
+            world.compact(revision);
+            world.tick(1);
+            assert_eq!(world.kept_views.pool.excess(), 0);
+        }
+        world.drain(1);
+        assert_eq!(world.canceled_at(1, id), expected);
+        world.tick(1);
+        assert_eq!(world.kept_views.pool.used(), 0);
+    }
+}
+
+#[test]
 fn view_of_deferred_events_is_kept_until_they_are_read_or_too_old() {
     let (mut world, [_]) = lagging_watchers();
     world.set_budget_full(true);

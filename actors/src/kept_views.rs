@@ -1,0 +1,77 @@
+//! Counts the old views of the store that watchers, responses and backups keep. After a compaction,
+//! such a view keeps keys and values in memory, and deleted files on the disk.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::framework::{Held, Pool, Reclaimed};
+use crate::mvcc::View;
+
+/// A watcher or a response keeps a view at most this long, so that the view's files are freed.
+const LIFETIME: Duration = Duration::from_secs(60);
+
+/// The kept views. Clones share them.
+#[derive(Clone, Debug)]
+pub struct KeptViews {
+    /// Counts their bytes. It has no patience, because a view cannot wait for room.
+    pub pool: Pool,
+    /// Views with the same intact revision count once, because they share almost all their memory.
+    by_revision: Arc<Mutex<BTreeMap<i64, Weak<KeptView>>>>,
+}
+
+/// Counts a view in [`KeptViews`] until it is dropped.
+#[derive(Debug)]
+pub struct KeptView {
+    since: Instant,
+    reclaimed: Reclaimed,
+    _memory: Held,
+}
+
+impl Default for KeptViews {
+    fn default() -> Self {
+        Self { pool: Pool::with_patience(Duration::ZERO), by_revision: Arc::default() }
+    }
+}
+
+impl KeptViews {
+    /// Counts `view`. If the pool has no room for it, the oldest views expire.
+    pub fn keep(&self, view: &View, now: Instant) -> Arc<KeptView> {
+        let mut all = self.by_revision.lock();
+        all.retain(|_, kept| kept.strong_count() > 0);
+        if let Some(kept) = all.get(&view.intact_revision()).and_then(Weak::upgrade) {
+            return kept;
+        }
+        let memory = self.pool.hold(self.bytes_of(view));
+        self.pool.reclaim(self.pool.excess(), now);
+        let kept = Arc::new(KeptView { since: now, reclaimed: memory.stall(now), _memory: memory });
+        all.insert(view.intact_revision(), Arc::downgrade(&kept));
+        kept
+    }
+
+    /// Whether `view` fits beside the views that are kept.
+    pub fn has_room_for(&self, view: &View) -> bool {
+        let all = self.by_revision.lock();
+        let is_kept = all.get(&view.intact_revision()).is_some_and(|kept| kept.strong_count() > 0);
+        is_kept || self.bytes_of(view) <= self.pool.free()
+    }
+
+    /// The memory of `view` once it shares nothing with the store. One view always fits the pool.
+    fn bytes_of(&self, view: &View) -> u64 {
+        let mut bytes = view.key_memory().used_bytes + view.unsaved_bytes();
+        if !view.is_scrubbed() {
+            // Compacted records hold long keys that `key_memory` no longer counts.
+            bytes += view.db_size() - view.db_size_in_use();
+        }
+        bytes.min(self.pool.size())
+    }
+}
+
+impl KeptView {
+    /// Whether a watcher or a response must drop the view.
+    pub fn has_expired(&self, now: Instant) -> bool {
+        self.reclaimed.has_happened() || now - self.since > LIFETIME
+    }
+}
