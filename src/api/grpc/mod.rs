@@ -10,6 +10,7 @@
 
 mod codec;
 mod deadline;
+mod decoded_size;
 mod framed;
 mod gzip;
 mod handler;
@@ -25,6 +26,7 @@ mod wire;
 
 pub use crate::methods::{Kind, Method};
 pub(crate) use deadline::{deadline_exceeded, with_deadline};
+pub(crate) use decoded_size::Bounded;
 #[cfg(test)]
 pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};

@@ -2,7 +2,6 @@
 //! bytes in base64, 64-bit numbers as strings, and no fields with default values.
 
 use bytes::Bytes;
-use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 use tonic::Status;
@@ -16,7 +15,7 @@ use super::request;
 pub(super) fn parse(json: &[u8], descriptor: MessageDescriptor) -> Result<Bytes, Status> {
     let message = request::read(json, descriptor);
     let message = message.map_err(|error| Status::invalid_argument(format!("json: {error}")))?;
-    Ok(message.encode_to_vec().into())
+    Ok(message.into())
 }
 
 /// Decodes a protobuf response, and returns it as JSON.
@@ -107,6 +106,7 @@ pub(super) fn field_head(bytes: &[u8]) -> Option<FieldHead> {
 mod tests {
     use castd_proto::mvccpb::{Event, KeyValue};
     use proptest::prelude::*;
+    use prost::Message;
 
     use super::super::routes::ROUTES;
     use super::*;
@@ -141,7 +141,8 @@ mod tests {
             let descriptor = ROUTES[route].method.input();
             if let Ok(message) = parse(text.as_bytes(), descriptor.clone()) {
                 let json = write(message.clone(), descriptor.clone()).unwrap();
-                prop_assert_eq!(parse(&json, descriptor).unwrap(), message);
+                let decode = |encoded| DynamicMessage::decode(descriptor.clone(), encoded).unwrap();
+                prop_assert_eq!(decode(parse(&json, descriptor.clone()).unwrap()), decode(message));
             }
         }
     }

@@ -84,6 +84,12 @@ where
     }
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
     let body = body.ok().map(http_body_util::Collected::to_bytes);
+    // The other bodies are JSON, whose lists take up to sixteen times their size once decoded.
+    let is_too_large = body.as_ref().is_none_or(|it| it.len() > services.options.max_request_bytes);
+    if is_too_large && !matches!(route, Route::Keys) {
+        let text = Error::RequestTooLarge.to_string();
+        return error_response(StatusCode::PAYLOAD_TOO_LARGE, &text);
+    }
     let call = Call { services, parts, path, body };
     match route {
         Route::Keys => keys::serve(&call).await,

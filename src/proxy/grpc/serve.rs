@@ -42,8 +42,8 @@ use super::replies::LargeBody;
 use super::watch::WatchHub;
 use super::{pages, watch};
 use crate::api::grpc::{
-    Method, OneRequest, WireForm, announce_created_revision, created_revision, decompress, is_grpc,
-    timeout, with_deadline, with_go_status,
+    Bounded, Method, OneRequest, WireForm, announce_created_revision, created_revision, decompress,
+    is_grpc, timeout, with_deadline, with_go_status,
 };
 use crate::server::{Connection, Handler, HandlerResponse};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
@@ -234,7 +234,11 @@ impl Proxy {
         Resp: Message + Default + 'static,
         F: Future<Output = Result<tonic::Response<Resp>, Status>> + Send + 'static,
     {
-        let mut grpc = Grpc::new(ProstCodec::<Resp, Req>::default())
+        let method = Method::find(request.uri().path());
+        // The decoded request counts until it is answered.
+        let received = Arc::default();
+        let codec = ProstCodec::<Resp, Req>::default();
+        let mut grpc = Grpc::new(Bounded::new(codec, method, &self.uploads, &received))
             .max_decoding_message_size(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES)
             .max_encoding_message_size(usize::MAX);
         // `service_fn` needs an `FnMut`, but `handler` can be called only once.

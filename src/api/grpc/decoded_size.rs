@@ -1,0 +1,175 @@
+//! Counts the memory of a decoded request before the request is decoded. An item of a list can take
+//! two bytes on the wire, and a hundred times as much in memory.
+
+use std::sync::Arc;
+
+use bytes::Buf;
+use castd_actors::Error;
+use castd_actors::framework::Pool;
+use castd_proto::etcdserverpb::{Compare, RequestOp};
+use parking_lot::Mutex;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tonic::Status;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
+
+use crate::api::received::Received;
+use crate::methods::Method;
+use crate::services::ServiceError;
+
+// Protobuf field numbers in `TxnRequest` and `RequestOp`.
+const COMPARE: u32 = 1;
+const SUCCESS: u32 = 2;
+const FAILURE: u32 = 3;
+const NESTED_TXN: u32 = 4;
+
+/// prost refuses a request before it reaches transactions that are nested deeper.
+const NESTING_MAX: usize = 100;
+
+/// A codec, or its decoder, that first counts the lists of a request in the pool of requests.
+pub(crate) struct Bounded<C> {
+    inner: C,
+    /// `None` for a request without lists.
+    account: Option<(Method, Pool, Arc<Mutex<Received>>)>,
+}
+
+impl<C> Bounded<C> {
+    pub(crate) fn new(
+        codec: C,
+        method: Option<Method>,
+        pool: &Pool,
+        received: &Arc<Mutex<Received>>,
+    ) -> Self {
+        let has_lists =
+            |it: &Method| matches!(it, Method::Txn | Method::MemberAdd | Method::MemberUpdate);
+        let account = method.filter(has_lists).map(|it| (it, pool.clone(), Arc::clone(received)));
+        Self { inner: codec, account }
+    }
+
+    fn count(&self, request: &[u8]) -> Result<(), Error> {
+        let Some((method, pool, received)) = &self.account else { return Ok(()) };
+        let (bytes, refusal) = match method {
+            Method::Txn => (txn_bytes(request, NESTING_MAX), Error::TooManyOps),
+            _ => (list_bytes::<String>(fields(request).count()), Error::RequestTooLarge),
+        };
+        if (bytes + request.len()) as u64 > pool.size() {
+            return Err(refusal);
+        }
+        received.lock().count(pool, bytes as u64)
+    }
+}
+
+impl<C: Codec> Codec for Bounded<C> {
+    type Encode = C::Encode;
+    type Decode = C::Decode;
+    type Encoder = C::Encoder;
+    type Decoder = Bounded<C::Decoder>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        self.inner.encoder()
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        Bounded { inner: self.inner.decoder(), account: self.account.take() }
+    }
+}
+
+impl<D: Decoder<Error = Status>> Decoder for Bounded<D> {
+    type Item = D::Item;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
+        self.count(buffer.chunk()).map_err(ServiceError::from)?;
+        self.inner.decode(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.inner.buffer_settings()
+    }
+}
+
+/// The memory of the lists of an encoded transaction, and of its nested transactions.
+fn txn_bytes(txn: &[u8], levels: usize) -> usize {
+    let mut compares = 0;
+    let mut successes = 0;
+    let mut failures = 0;
+    let mut nested_bytes = 0;
+    for (number, content) in fields(txn) {
+        match number {
+            COMPARE => compares += 1,
+            SUCCESS => successes += 1,
+            FAILURE => failures += 1,
+            _ => {}
+        }
+        if matches!(number, SUCCESS | FAILURE) && levels > 0 {
+            for (_, nested) in fields(content).filter(|(number, _)| *number == NESTED_TXN) {
+                nested_bytes += txn_bytes(nested, levels - 1);
+            }
+        }
+    }
+    let branches_bytes = list_bytes::<RequestOp>(successes) + list_bytes::<RequestOp>(failures);
+    list_bytes::<Compare>(compares) + branches_bytes + nested_bytes
+}
+
+/// The memory of a `Vec` that has grown to this many items.
+fn list_bytes<T>(items: usize) -> usize {
+    if items == 0 { 0 } else { items.next_power_of_two().max(4) * size_of::<T>() }
+}
+
+/// The number and the content of each field. Only a length-delimited field has content. Ends at the
+/// first malformed field, as prost does.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        if message.is_empty() {
+            return None;
+        }
+        let (number, wire_type) = decode_key(&mut message).ok()?;
+        if wire_type != WireType::LengthDelimited {
+            skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
+            return Some((number, &[][..]));
+        }
+        let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+        Some((number, message.split_off(..length)?))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::etcdserverpb::TxnRequest;
+    use castd_proto::etcdserverpb::request_op::Request;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use prost::Message;
+
+    use super::*;
+
+    fn txn() -> impl Strategy<Value = TxnRequest> {
+        Just(TxnRequest::default()).prop_recursive(3, 64, 6, |nested| {
+            let op = prop::option::of(nested.prop_map(Request::RequestTxn));
+            let ops = vec(op.prop_map(|request| RequestOp { request }), 0..7);
+            (0..20_usize, ops.clone(), ops).prop_map(|(compares, success, failure)| TxnRequest {
+                compare: vec![Compare::default(); compares],
+                success,
+                failure,
+            })
+        })
+    }
+
+    fn allocated_bytes(txn: &TxnRequest) -> usize {
+        let nested = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+            Some(Request::RequestTxn(nested)) => allocated_bytes(nested),
+            _ => 0,
+        });
+        let ops = txn.success.capacity() + txn.failure.capacity();
+        let own = txn.compare.capacity() * size_of::<Compare>() + ops * size_of::<RequestOp>();
+        own + nested.sum::<usize>()
+    }
+
+    proptest! {
+        #[test]
+        fn counted_size_is_what_prost_allocates(txn in txn()) {
+            let encoded = txn.encode_to_vec();
+            let decoded = TxnRequest::decode(&encoded[..]).unwrap();
+            prop_assert_eq!(txn_bytes(&encoded, NESTING_MAX), allocated_bytes(&decoded));
+        }
+    }
+}
