@@ -16,7 +16,7 @@ const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 pub fn run() -> ExitCode {
     // As process 1 of a container, the program would otherwise ignore SIGINT and SIGTERM.
     castd_common::signals::end_process_one_on_signals();
-    node::disable_huge_pages();
+    crate::memory::disable_huge_pages();
     let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
     match args.next().as_deref() {
         Some("health") => return health(args.next().as_deref().unwrap_or(DEFAULT_URL)),
@@ -100,13 +100,9 @@ fn serve(config: Config) -> ExitCode {
     }
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
-    let run = async {
-        actix::spawn(node::purge_memory());
-        node::run(config).await
-    };
     // The system outlives the exit by a signal, because dropping it waits for blocking tasks.
     let system = actix::System::new();
-    let stopped = system.block_on(run);
+    let stopped = system.block_on(node::run(config));
     logger.flush();
     match stopped {
         Ok(StopReason::Signal(signal)) => exit_by_signal(signal),

@@ -10,8 +10,6 @@ use pprof::{ProfilerGuard, Report};
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use crate::metrics::Memory;
-
 /// Number of samples per second of CPU time. Go uses the same rate.
 const FREQUENCY_HZ: i32 = 100;
 
@@ -41,11 +39,10 @@ pub(crate) enum ProfileError {
 /// the sampling.
 pub(crate) async fn cpu_profile(
     duration: Duration,
-    memory_limit_bytes: Option<u64>,
+    free_bytes: u64,
 ) -> Result<Vec<u8>, ProfileError> {
     let permit = PROFILER.try_acquire().map_err(|_| ProfileError::InUse)?;
-    let used = Memory::now().map_or(0, |memory| memory.anonymous);
-    if memory_limit_bytes.is_some_and(|limit| limit < used + FREE_BYTES_MIN) {
+    if free_bytes < FREE_BYTES_MIN {
         return Err(ProfileError::NoMemory);
     }
     // A tuple drops its fields in order. So dropping `running` first stops the profiler, and only

@@ -1,11 +1,18 @@
 //! The memory of a member or a proxy.
 //!
-//! Owns: the limit, the measured use, and the pools from which clients take memory. Never does:
-//! decide what a holder gives up.
+//! Owns: the limit, the measured use, and the [`Pools`] from which clients take memory. Each pool is
+//! bounded, but together they may promise more than the limit, because few are full at once. So the
+//! [`MemoryMonitor`] measures the total. Never does: decide what a holder gives up.
 
+mod clients;
+mod monitor;
 mod pools;
+mod purge;
 mod system;
 
+pub(crate) use clients::{CONNECTION_BYTES, ClientBudget, PROXY_CONNECTION_BYTES};
+pub use monitor::MemoryMonitor;
 pub(crate) use pools::PoolSizes;
 pub use pools::Pools;
-pub(crate) use system::{available_bytes, limit_bytes};
+pub(crate) use purge::{disable_huge_pages, release_memory_across_threads};
+pub(crate) use system::Memory;

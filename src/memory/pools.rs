@@ -6,6 +6,9 @@ use castd_actors::framework::Pool;
 use castd_actors::kept_views::KeptViews;
 use castd_actors::unsent::UnsentBytes;
 
+/// The patience with backlogs while the memory is not yet full, but new connections wait for it.
+pub(super) const ADMISSION_PATIENCE: Duration = Duration::from_secs(5);
+
 /// The pools of a server. The comment of each says what a holder does when the pool reclaims its
 /// share.
 #[derive(Debug)]
@@ -27,6 +30,15 @@ pub struct Pools {
     pub backups: Pool,
     /// Bytes of the views of backups. A backup keeps its view for as long as its place.
     pub backup_views: KeptViews,
+    /// Places for the connections of clients. A connection that has sent nothing yet is closed.
+    pub clients: Pool,
+    /// Places for the connections of scrapers and probes. Any of them is closed.
+    pub metrics: Pool,
+    /// Places for the connections of peers. A silent one, or one for leases, is closed.
+    pub peers: Pool,
+    /// The responses that wait for each client, also in its socket. This pool has no size: it is
+    /// wanted when the measured memory is short. The client's connection is then reset.
+    pub backlogs: Pool,
 }
 
 /// The parts of a member's plan from which the sizes of its pools follow.
@@ -50,6 +62,10 @@ impl Default for Pools {
             compacted_views: KeptViews::default(),
             backups: Pool::with_patience(Duration::from_secs(5)),
             backup_views: KeptViews::default(),
+            clients: Pool::with_patience(Duration::from_secs(1)),
+            metrics: Pool::with_patience(Duration::from_secs(1)),
+            peers: Pool::with_patience(Duration::from_secs(1)),
+            backlogs: Pool::with_patience(Duration::from_millis(20)),
         }
     }
 }

@@ -4,7 +4,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 
 use super::families::MetricDesc;
-use crate::memory;
+use crate::memory::MemoryMonitor;
 
 const LIMIT: MetricDesc = MetricDesc::gauge(
     "castd_memory_limit_bytes",
@@ -15,14 +15,14 @@ const AVAILABLE: MetricDesc = MetricDesc::gauge(
     "Memory still available within the machine's and the cgroups' limits, including page cache.",
 );
 
-/// Reads the limits on each scrape.
 pub(crate) struct MemoryCollector {
+    memory: MemoryMonitor,
     descs: Vec<Desc>,
 }
 
 impl MemoryCollector {
-    pub(crate) fn new() -> prometheus::Result<Self> {
-        Ok(Self { descs: vec![LIMIT.desc()?, AVAILABLE.desc()?] })
+    pub(crate) fn new(memory: MemoryMonitor) -> prometheus::Result<Self> {
+        Ok(Self { memory, descs: vec![LIMIT.desc()?, AVAILABLE.desc()?] })
     }
 }
 
@@ -32,7 +32,8 @@ impl Collector for MemoryCollector {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let values = [(LIMIT, memory::limit_bytes()), (AVAILABLE, memory::available_bytes())];
+        let values =
+            [(LIMIT, self.memory.limit_bytes()), (AVAILABLE, self.memory.available_bytes())];
         values
             .into_iter()
             .filter_map(|(desc, bytes)| Some(desc.with_value(bytes? as f64)))

@@ -1,8 +1,7 @@
 //! Metrics of the process from the kernel: `process_*` and etcd's `os_fd_*`.
 
 use castd_common::logging::dropped_lines;
-use procfs::FromRead;
-use procfs::process::{Process, StatM};
+use procfs::process::Process;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use rustix::time::{ClockId, clock_gettime};
@@ -110,34 +109,9 @@ pub fn descriptor_limit() -> Option<u64> {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
 
-/// Memory use of the process, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
-    /// Resident memory.
-    pub resident: u64,
-    /// Resident memory that is not backed by files: the heap and the stacks.
-    pub anonymous: u64,
-}
-
-impl Memory {
-    /// The current memory use; `None` if the kernel does not report it.
-    pub fn now() -> Option<Self> {
-        let pages = StatM::from_file("/proc/self/statm").ok()?;
-        let resident = pages.resident * procfs::page_size();
-        Some(Self { resident, anonymous: resident - pages.shared * procfs::page_size() })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn anonymous_memory_includes_the_heap() {
-        let heap = std::hint::black_box(vec![1_u8; 8 << 20]);
-        let now = Memory::now().unwrap();
-        assert!(now.anonymous > heap.len() as u64 && now.resident > now.anonymous, "{now:?}");
-    }
 
     #[test]
     fn descriptor_metrics_have_equal_values_under_both_names() {

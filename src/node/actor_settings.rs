@@ -169,7 +169,7 @@ pub(super) fn peer_config(
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
         requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
-        client_descriptors: Some(Arc::clone(&options.client_permits)),
+        client_descriptors: Some(options.services.memory.pools().clients.clone()),
     };
     PeerConfig {
         dialer,

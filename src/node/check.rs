@@ -38,7 +38,7 @@ use super::plan::{OVERDRAWN, Plan, Resources};
 use super::remote::{self, RemoteCluster, Requests};
 use super::tls;
 use crate::config::{ClusterState, Config, Url};
-use crate::server::ClientLimit;
+use crate::memory::MemoryMonitor;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of attempts to read etcd's database. A read can fail while etcd is writing to the file.
@@ -146,8 +146,9 @@ impl fmt::Display for CheckReport {
 pub async fn check(config: &Config) -> CheckReport {
     let mut report = CheckReport::default();
     castd_common::os::raise_open_files_limit();
-    let plan = Plan::new(Resources::of_process(config));
-    report.add("settings", check_settings(config, &plan));
+    let memory = MemoryMonitor::default();
+    let plan = Plan::new(Resources::of_process(config, &memory));
+    report.add("settings", check_settings(config, &plan, &memory));
     for notice in config.notices.iter().filter(|notice| notice.level == Level::Warn) {
         let fields: String =
             notice.fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
@@ -158,7 +159,7 @@ pub async fn check(config: &Config) -> CheckReport {
     check_expiries(config, &mut report);
     report.add("directory", check_directory(config));
     report.add("free space", check_space(config));
-    check_plan(config, &plan, &mut report);
+    check_plan(config, &plan, &memory, &mut report);
     if let Ok(dialer) = dialer {
         note_logins(config, &dialer, &mut report).await;
         check_cluster(config, &dialer, &mut report).await;
@@ -168,16 +169,16 @@ pub async fn check(config: &Config) -> CheckReport {
 
 /// Reports how castd would divide its resources, and checks that etcd's keys and history fit into
 /// the memory planned for them.
-fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
+fn check_plan(config: &Config, plan: &Plan, memory: &MemoryMonitor, report: &mut CheckReport) {
     report.add_line("ok", "plan", plan);
     if !plan.fits() {
         report.add_line("note", "plan", OVERDRAWN);
     }
-    if let Ok(mut options) = server_options(config, plan)
+    if let Ok(mut options) = server_options(config, plan, memory)
         && let Ok(limits) = plan.connections(config.initial_cluster.members().len())
     {
         options.max_connections = limits;
-        report.add_line("ok", "connections", ClientLimit::of_member(&options).at_start());
+        report.add_line("ok", "connections", memory.limit_clients(options.client_budget()));
     }
     if has_etcd_data(&config.snap_dir()).unwrap_or(false) {
         match with_retries(|| estimate_key_memory(&config.snap_dir().join("db"))) {
@@ -210,8 +211,12 @@ fn check_expiries(config: &Config, report: &mut CheckReport) {
 
 /// Checks that the server options are valid, that the log files are writable, and that
 /// `--force-new-cluster` is not set.
-fn check_settings(config: &Config, plan: &Plan) -> Result<&'static str, Problem> {
-    server_options(config, plan).map_err(Problem::Setting)?;
+fn check_settings(
+    config: &Config,
+    plan: &Plan,
+    memory: &MemoryMonitor,
+) -> Result<&'static str, Problem> {
+    server_options(config, plan, memory).map_err(Problem::Setting)?;
     for output in &config.log.outputs {
         let Output::File(path) = output else { continue };
         // If the log file does not exist yet, its directory must be writable.

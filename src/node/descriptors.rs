@@ -36,6 +36,9 @@ const PEERS_PER_MEMBER: usize = 12;
 /// Number of descriptors reserved for the event loop of each network thread and watch thread.
 const RESERVED_PER_THREAD: u64 = 4;
 
+/// Clients get this many descriptors before metrics, peers and block files exceed their reserves.
+const CLIENTS_FIRST: usize = 60_000;
+
 /// The file descriptor limit is so low that no descriptor is left for client connections.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -58,10 +61,9 @@ pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
 /// descriptors.
 pub(super) fn block_files_max(limit: Option<u64>, quota_bytes: Option<u64>) -> usize {
     let limit = limit.unwrap_or(u64::MAX);
-    let ConnectionLimits { clients, metrics, peers } = ConnectionLimits::MAX;
-    // Some descriptors may be left even with the maximum number of incoming connections. Block
-    // files may use half of this surplus. The other half is for threads and outgoing connections.
-    let half_surplus = limit.saturating_sub((clients + metrics + peers) as u64) / 2;
+    let ConnectionLimits { metrics, peers, .. } = ConnectionLimits::MAX;
+    // Block files get half of the descriptors that these connections leave.
+    let half_surplus = limit.saturating_sub((CLIENTS_FIRST + metrics + peers) as u64) / 2;
     let files = SMALL_STORE_FILES + further_block_files(limit, quota_bytes).max(half_surplus);
     usize::try_from(files).unwrap_or(usize::MAX)
 }
@@ -77,7 +79,7 @@ fn further_block_files(limit: u64, quota_bytes: Option<u64>) -> u64 {
 
 /// Divides the descriptor `limit` among client, metrics and peer connections. First sets aside a
 /// reserve, which depends on `members`, `threads` and `quota_bytes`. Client connections get the
-/// rest, up to their maximum. Any surplus is split between metrics and peer connections.
+/// rest, but share what lies beyond [`CLIENTS_FIRST`] with metrics, peers and block files.
 ///
 /// # Errors
 /// When no descriptor is left for client connections.
@@ -99,14 +101,17 @@ pub(super) fn max_connections(
     if left == 0 {
         return Err(TooFewDescriptors { limit, reserved });
     }
-    let half_surplus = left.saturating_sub(max.clients) / 2;
+    let half_surplus = left.saturating_sub(CLIENTS_FIRST) / 2;
     let peers = PEERS.saturating_add(PEERS_PER_MEMBER.saturating_mul(other_members));
+    let more_metrics = half_surplus.min(max.metrics - METRICS);
     // A very large cluster may need more peer connections than `max.peers`, and gets them.
-    let peers_max = max.peers.max(peers);
+    let more_peers = half_surplus.min(max.peers.saturating_sub(peers));
+    let more_files =
+        block_files_max(Some(limit), quota_bytes) - (SMALL_STORE_FILES + block_files) as usize;
     Ok(ConnectionLimits {
-        clients: left.min(max.clients),
-        metrics: METRICS.saturating_add(half_surplus).min(max.metrics),
-        peers: peers.saturating_add(half_surplus).min(peers_max),
+        clients: left - more_metrics - more_peers - more_files,
+        metrics: METRICS + more_metrics,
+        peers: peers + more_peers,
     })
 }
 
@@ -142,11 +147,11 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_beyond_client_maximum_go_to_metrics_and_peers() {
+    fn descriptors_beyond_the_first_clients_also_go_to_metrics_peers_and_block_files() {
         assert_eq!(limits(60_150, 1), (60_000, 32, 54));
         assert_eq!(limits(60_250, 1), (60_000, 82, 104));
-        assert_eq!(limits(1 << 30, 3), (60_000, 1024, 1024));
-        assert_eq!(max_connections(None, 3, 0, None), Ok(ConnectionLimits::MAX));
+        assert_eq!(limits(65_536, 1), (61_680, 1024, 1024));
+        assert_eq!(limits(524_288, 3), (291_044, 1024, 1024));
         let ConnectionLimits { peers, .. } = max_connections(None, 1000, 0, None).unwrap();
         assert!(peers >= 3 * 999, "three connections from every other member");
     }

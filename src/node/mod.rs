@@ -32,7 +32,6 @@ mod peers;
 mod plan;
 mod probe;
 mod process;
-mod purge;
 mod remote;
 mod replayed_tokens;
 mod resolve;
@@ -67,7 +66,6 @@ pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
 pub(crate) use probe::{probe, probe_container, probe_without_member};
 pub(crate) use process::{StopReason, run};
-pub(crate) use purge::{disable_huge_pages, purge_memory, release_memory_across_threads};
 pub use tls::TlsError;
 
 pub use crate::server::ServeError;

@@ -10,6 +10,7 @@ use super::plan::Plan;
 use crate::api::http::HttpOptions;
 use crate::auth::{JwtKey, Passwords, Tokens};
 use crate::config::{Config, MetricsDetail, TokenKind, Url};
+use crate::memory::MemoryMonitor;
 use crate::server::{Endpoint, ServerOptions};
 use crate::services::ServiceOptions;
 
@@ -17,7 +18,11 @@ use crate::services::ServiceOptions;
 ///
 /// # Errors
 /// When the host of a listen URL cannot be resolved, or the key for JWT tokens cannot be loaded.
-pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptions, String> {
+pub(super) fn server_options(
+    config: &Config,
+    plan: &Plan,
+    memory: &MemoryMonitor,
+) -> Result<ServerOptions, String> {
     let to_usize = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
     let keepalive_interval = config.keepalive.interval;
     Ok(ServerOptions {
@@ -25,7 +30,7 @@ pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptio
             version: ETCD_VERSION.to_owned(),
             max_request_bytes: to_usize(config.max_request_bytes),
             budgets: plan.services,
-            pools: Arc::default(),
+            memory: memory.clone(),
             max_txn_ops: to_usize(config.max_txn_ops),
             election_timeout: config.election_timeout(),
             slow_request: config.warning_unary_request_duration,
@@ -42,7 +47,6 @@ pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptio
             enable_gateway: config.enable_grpc_gateway,
             enable_v2: config.enable_v2,
             enable_pprof: config.enable_pprof,
-            memory_limit_bytes: plan.resources.memory_bytes,
         },
         client: endpoints(&config.listen.client_urls)?,
         client_http: endpoints(&config.listen.client_http_urls)?,

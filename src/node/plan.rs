@@ -1,5 +1,4 @@
-//! Decides how a member divides its memory, cores and file descriptors. The result is a `Plan`. Only
-//! the [limit of connections](crate::server::ClientLimit) also depends on the memory that is in use.
+//! Decides how a member divides its memory, cores and file descriptors. The result is a `Plan`.
 //!
 //! Memory is first reserved for keys, large requests and forwarded proposals, because exceeding one
 //! of these budgets makes a client's request fail. The remaining memory is divided among the queues
@@ -16,7 +15,7 @@ use rustix::process::{Resource, getrlimit};
 use super::descriptors::{self, TooFewDescriptors};
 use crate::auth::LoginLimits;
 use crate::config::Config;
-use crate::memory::{self, PoolSizes};
+use crate::memory::{MemoryMonitor, PoolSizes};
 use crate::server::{ConnectionLimits, ServerOptions};
 use crate::services::{KeyBudget, ServiceBudgets};
 
@@ -90,10 +89,10 @@ pub(super) struct Resources {
 
 impl Resources {
     /// Determines the resources of this process, as far as `config` lets the member use them.
-    pub(super) fn of_process(config: &Config) -> Self {
+    pub(super) fn of_process(config: &Config, memory: &MemoryMonitor) -> Self {
         let own_cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
-            memory_bytes: memory::limit_bytes().into_iter().chain(config.memory_limit_bytes).min(),
+            memory_bytes: memory.limit_bytes().into_iter().chain(config.memory_limit_bytes).min(),
             cores: config.cores.unwrap_or_else(own_cores),
             open_files: getrlimit(Resource::Nofile).current,
             cache_bytes: config.memory_budget,

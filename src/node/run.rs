@@ -1,6 +1,5 @@
 //! Starts a member, runs it, and stops it.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::{StartError, start};
@@ -34,8 +33,9 @@ use super::vitals::{Sampler, Vitals};
 use super::{RunError, clocks, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
-use crate::metrics::register_features;
-use crate::server::{ClientLimit, Listeners, Port, Role, ServerHandle, serve};
+use crate::memory::MemoryMonitor;
+use crate::metrics::{MemoryCollector, register_features};
+use crate::server::{Listeners, Port, Role, ServerHandle, serve};
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -116,14 +116,16 @@ async fn run_member(
 ) -> Result<Ending, RunError> {
     let Launch { startup, owns_process, reserved_ports, is_temporary } = launch;
     join::check_flags(config)?;
-    let plan = Plan::new(Resources::of_process(config));
+    let memory = MemoryMonitor::default();
+    let plan = Plan::new(Resources::of_process(config, &memory));
     plan.log();
-
-    let member_dir = config.member_dir();
-    let mut options = server_options(config, &plan).map_err(RunError::Listen)?;
-    let pools = Arc::clone(&options.services.pools);
+    let pools = memory.pools();
     pools.resize(plan.pools);
     pools.backups.resize(plan.services.backups as u64);
+    let _monitoring = memory.start(owns_process, |_| {}).map_err(StartError::Thread)?;
+
+    let member_dir = config.member_dir();
+    let mut options = server_options(config, &plan, &memory).map_err(RunError::Listen)?;
     let dialer = tls::configure(config, plan.handshake_threads, &mut options)?;
     // Ask the peers for their versions before binding the ports. Otherwise members that start at
     // the same time would accept each other's connections, and wait for answers that none of them
@@ -165,12 +167,13 @@ async fn run_member(
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
 
     let registry = Registry::new();
+    registry.register(Box::new(MemoryCollector::new(memory.clone())?))?;
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
     let fatal = fatal_report(config, owns_process);
     let mut actors_config =
-        actor_system_config(config, &plan, &pools, &registry, peers, monitor, fatal);
+        actor_system_config(config, &plan, pools, &registry, peers, monitor, fatal);
     if is_temporary {
         actors_config.checkpoint_policy.save_interval = None;
     }
@@ -203,12 +206,12 @@ async fn run_member(
     let members = actors.view().cluster().members.len();
     options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
-    let client_limit = ClientLimit::of_member(&options).at_start();
+    let client_limit = memory.limit_clients(options.client_budget());
     tracing::info!(
         { "local-member-id" = %identity.member_id,
           "cluster-id" = %identity.cluster_id,
           "client-connections-max" = client_limit.connections,
-          "client-connections-limited-by" = %client_limit.cause },
+          "client-connections-limited-by" = client_limit.cause() },
         "started member"
     );
 

@@ -24,7 +24,7 @@ use super::tls;
 use crate::config::Config;
 use crate::control_groups::throttled_time;
 use crate::diagnostics::holdings;
-use crate::metrics::{Family, MemoryCollector, MetricDesc};
+use crate::metrics::{Family, MetricDesc};
 use crate::services::KeyBudget;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -126,7 +126,6 @@ impl Vitals {
             descs: METRICS.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?,
         };
         registry.register(Box::new(vitals))?;
-        registry.register(Box::new(MemoryCollector::new()?))?;
         actix::spawn(certificates.warn_periodically());
         Ok(sampler)
     }

@@ -118,7 +118,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     let open_files = castd_common::os::raise_open_files_limit();
-    crate::node::release_memory_across_threads();
+    crate::memory::release_memory_across_threads();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return cli::finish(Err(Failure::from(error))),

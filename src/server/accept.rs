@@ -1,8 +1,11 @@
 //! The accept loop of a member and of `grpc-proxy`.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use actix_rt::ArbiterHandle;
@@ -11,18 +14,19 @@ use prometheus::Registry;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 
-use super::backlogs::{Backlog, Backlogs};
+use super::backlogs::Backlog;
 use super::client_hosts::ClientHosts;
-use super::client_limit::{CHECK_PAUSE_MAX, Overload, process_bytes};
 use super::connection::{self, ConnectionContext, Handler};
-use super::connection_limits::{ConnectionLimiters, ConnectionPermit};
+use super::connection_limits::{ConnectionLimiter, ConnectionPermit};
 use super::listeners::{BoundListener, ListenerSocket, Role, Security};
+use super::send_window::SendWindow;
 use super::socket::Socket;
-use super::{ClientLimit, ConnectionLimits, ServerHandle, ServerOptions, set_tcp_options};
+use super::{ServerHandle, ServerOptions, set_tcp_options};
+use crate::memory::MemoryMonitor;
 use crate::services::Phase;
 
 /// A listener repeats the same warning at most once in this interval.
-const WARN_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long to wait before accepting again after `accept` has failed.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -39,10 +43,9 @@ pub(super) struct Acceptor<H> {
     workers: Vec<Worker<H>>,
     phase: watch::Receiver<Phase>,
     accepts_clients: watch::Receiver<bool>,
-    limiters: ConnectionLimiters,
+    limiter: ConnectionLimiter,
     hosts: ClientHosts,
-    backlogs: Backlogs,
-    limit: ClientLimit,
+    memory: MemoryMonitor,
     /// Each connection of a client or a metrics scraper holds a clone of this sender. A shutdown
     /// waits until all clones are dropped.
     connection_guard: mpsc::Sender<()>,
@@ -56,22 +59,18 @@ impl<H: Handler> Acceptor<H> {
         accepts_clients: watch::Sender<bool>,
         registry: &Registry,
         options: &ServerOptions,
-        limit: ClientLimit,
     ) -> prometheus::Result<(Arc<Self>, ServerHandle)> {
         let (connection_guard, connections) = mpsc::channel(1);
-        let hosts = ClientHosts::new(limit)?;
-        let clients = limit.at_start().connections;
-        let max = ConnectionLimits { clients, ..options.max_connections };
+        let memory = options.services.memory.clone();
+        let hosts = ClientHosts::new(memory.pools().clients.clone())?;
         registry.register(Box::new(hosts.clone()))?;
-        let permits = Arc::clone(&options.client_permits);
         let acceptor = Arc::new(Self {
             hosts,
-            backlogs: Backlogs::default(),
-            limit,
             workers,
             phase: phase.subscribe(),
             accepts_clients: accepts_clients.subscribe(),
-            limiters: ConnectionLimiters::new(max, permits),
+            limiter: ConnectionLimiter::new(memory.pools(), options.max_connections),
+            memory,
             connection_guard,
         });
         Ok((acceptor, ServerHandle { phase, connections, accepts_clients, drain: options.drain }))
@@ -97,38 +96,6 @@ impl<H: Handler> Acceptor<H> {
         };
         if let Err(error) = result {
             tracing::error!(?role, %error, "listener failed");
-        }
-    }
-
-    /// Lowers the limit of client connections while the memory is short, until the shutdown begins.
-    /// Closes the connections of slow clients before the memory runs out.
-    pub(super) async fn follow_memory(self: Arc<Self>) {
-        let highest = self.limit.at_start().connections;
-        let guaranteed = self.limit.guaranteed();
-        let mut withheld = 0;
-        let mut overload = Overload::new(self.limit);
-        let mut pause = CHECK_PAUSE_MAX;
-        let mut warnings = Throttle::new(WARN_INTERVAL);
-        while guaranteed < highest && *self.phase.borrow() == Phase::Serving {
-            tokio::time::sleep(pause).await;
-            let open = self.hosts.open();
-            // Reading the memory takes time, and a few connections need no such check.
-            let used_bytes = if open < guaranteed / 2 { 0 } else { process_bytes() };
-            pause = self.limit.check_pause(open, used_bytes);
-            let now = Instant::now();
-            let closed = self.backlogs.take_closed();
-            let excess = overload.excess_connections(open, used_bytes, closed);
-            if excess > 0 {
-                self.backlogs.close_slowest(excess, now);
-            }
-            if closed > 0 && warnings.pass(now) {
-                tracing::warn!(
-                    connections = open,
-                    "the memory is nearly full: closing the connections of clients that do not read"
-                );
-            }
-            let max = self.limit.with_usage(open, used_bytes).connections;
-            withheld = self.limiters.of(Role::Client).withhold(withheld, highest - max);
         }
     }
 
@@ -181,18 +148,17 @@ impl<H: Handler> Acceptor<H> {
 
     /// Waits until the connection limit for `role` allows another connection.
     async fn acquire_permit(&self, role: Role, warnings: &mut Throttle) -> ConnectionPermit {
-        let limiter = self.limiters.of(role);
-        if let Some(permit) = limiter.try_acquire() {
+        if let Some(permit) = self.limiter.try_acquire(role) {
             return permit;
         }
         if warnings.pass(Instant::now()) {
             let busiest_host = if role.is_for_clients() { self.hosts.top() } else { None };
             let (host, count) = busiest_host.unzip();
-            let cause =
-                role.is_for_clients().then(|| self.limit.now(self.hosts.open()).cause.to_string());
+            let limit = self.memory.client_limit().filter(|_| role.is_for_clients());
+            let cause = limit.map(|limit| limit.cause());
             tracing::warn!({ ?role, "limited-by" = cause, "top-host" = host, "top-host-connections" = count }, "too many connections: new ones wait until another ends");
         }
-        limiter.acquire().await
+        self.limiter.acquire(role).await
     }
 
     /// Serves a connection on a worker's event loop.
@@ -212,10 +178,10 @@ impl<H: Handler> Acceptor<H> {
         let host = remote.map(|address| address.ip());
         // Counts the connection for its client's host until `counted` is dropped.
         let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
-        let backlog = Arc::new(Backlog::default());
-        let registration = role.is_for_clients().then(|| self.backlogs.register(&backlog));
+        let backlogs = role.is_for_clients().then(|| self.memory.pools().backlogs.clone());
         let start = move || {
             let Ok(socket) = S::attach(socket) else { return };
+            let backlog = Arc::new(Backlog::new(SendWindow::of(&socket)));
             // `tokio::spawn` runs the connection as a plain tokio task, outside the arbiter's
             // `LocalSet`.
             tokio::spawn(async move {
@@ -224,8 +190,23 @@ impl<H: Handler> Acceptor<H> {
                 let negotiating =
                     connection::negotiate(socket, security, role, remote, &context, &permit);
                 let Some((socket, common_name)) = Box::pin(negotiating).await else { return };
-                connection::serve(socket, remote, common_name, role, context, permit, backlog)
-                    .await;
+                let registration =
+                    backlogs.map(|pool| pool.register(Arc::<Backlog>::clone(&backlog)));
+                let tracked = Arc::clone(&backlog);
+                let mut serving = pin!(connection::serve(
+                    socket,
+                    remote,
+                    common_name,
+                    role,
+                    context,
+                    permit,
+                    tracked
+                ));
+                poll_fn(|context| match serving.as_mut().poll(context) {
+                    Poll::Pending => backlog.poll_reclaimed(context),
+                    ended => ended,
+                })
+                .await;
                 drop((shutdown_guard, counted, registration));
             });
         };

@@ -1,126 +1,105 @@
-//! Knows which client connections have unsent responses, and for how long.
+//! Knows for how long a connection's responses have waited for its client, in the process or in the
+//! socket.
 //!
-//! Even with full budgets, a stream that is not read keeps a few chunks. For thousands of clients
-//! that can be more memory than is left, and only closing their connections frees it.
+//! Even with full pools, a stream that is not read keeps a few chunks, and its socket keeps more. For
+//! thousands of clients that can be more memory than is left, and only closing them frees it.
 
-use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
+use castd_actors::framework::{Holder, Stall, Throttle};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+
+use super::accept::WARN_INTERVAL;
+use super::send_window::SendWindow;
+use crate::memory::CONNECTION_BYTES;
 
 /// Smaller frames are not worth tracking.
 const TRACKED_BYTES_MIN: usize = 512;
 
-/// A connection is slow once it has sent no frame for this long. A shorter wait is normal flow control.
-const WAIT_MIN: Duration = Duration::from_millis(20);
+/// At a busy server, frames also wait for their connection's task. So a connection is polled this
+/// many times before it is closed. The first poll may have begun earlier, and the task of a stream
+/// runs only between two polls.
+const POLLS_BEFORE_CLOSE: u8 = 3;
 
-/// A slow connection is polled this many times before it is closed. One poll is not enough: the task
-/// of a stream may hold the next frame, and runs only between two polls.
-const POLLS_BEFORE_CLOSE: u8 = 2;
+static WARNINGS: LazyLock<Mutex<Throttle>> = LazyLock::new(|| Throttle::new(WARN_INTERVAL).into());
 
-/// The backlogs of all client connections. Clones share them.
-#[derive(Clone, Default)]
-pub(super) struct Backlogs(Arc<Shared>);
-
-#[derive(Default)]
-struct Shared {
-    by_address: Mutex<HashMap<usize, Arc<Backlog>>>,
-    closed: AtomicUsize,
-}
-
-/// The frames that one connection has taken from its responses, and has not sent yet.
-#[derive(Default)]
+/// The responses that one connection has taken, and that have not reached its client.
+#[derive(Debug, Default)]
 pub(super) struct Backlog {
+    socket: SendWindow,
     state: Mutex<State>,
     task: OnceLock<Waker>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
-    frames: usize,
+    frame_bytes: usize,
     /// Since when no frame was sent. `None` without frames.
     waiting_since: Option<Instant>,
-    /// The connection ends unless it sends a frame within this number of polls.
-    polls_left: Option<u8>,
-    is_closed: bool,
+    /// Whether the connection has run since its socket was found empty. An idle connection thus
+    /// costs no system call.
+    may_have_queue: bool,
+    /// Set by the pool: the connection ends unless it makes progress after this time.
+    cutoff: Option<Instant>,
+    polls_since_cutoff: u8,
 }
 
-/// Keeps a connection in [`Backlogs`].
-pub(super) struct Registration {
-    all: Backlogs,
-    backlog: Arc<Backlog>,
-}
-
-impl Backlogs {
-    pub(super) fn register(&self, backlog: &Arc<Backlog>) -> Registration {
-        let key = Arc::as_ptr(backlog).addr();
-        self.0.by_address.lock().insert(key, Arc::clone(backlog));
-        Registration { all: self.clone(), backlog: Arc::clone(backlog) }
+impl Holder for Backlog {
+    fn stall(&self, now: Instant) -> Option<Stall> {
+        let mut state = self.state.lock();
+        let is_active = state.may_have_queue || state.waiting_since.is_some();
+        let queue = if is_active { self.socket.queue(now) } else { None };
+        state.may_have_queue = queue.is_some_and(|queue| queue.bytes > 0);
+        let since = match queue {
+            Some(queue) if queue.is_blocked => queue.last_progress,
+            Some(queue) => state.waiting_since?.max(queue.last_progress),
+            None => state.waiting_since?,
+        };
+        let queued_bytes = queue.map_or(0, |queue| queue.bytes);
+        Some(Stall { since, amount: CONNECTION_BYTES + state.frame_bytes as u64 + queued_bytes })
     }
 
-    /// Closes up to `count` slow connections, beginning with the connection that has waited longest.
-    ///
-    /// At a busy server, frames also wait for their connection's task. So each of these connections
-    /// is first polled again, and stays open if it then sends a frame.
-    pub(super) fn close_slowest(&self, count: usize, now: Instant) {
-        let mut slow = Vec::new();
-        for backlog in self.0.by_address.lock().values() {
-            let waiting_since = backlog.state.lock().waiting_since.unwrap_or(now);
-            if waiting_since + WAIT_MIN <= now {
-                slow.push((waiting_since, Arc::clone(backlog)));
-            }
-        }
-        slow.sort_unstable_by_key(|(waiting_since, _)| *waiting_since);
-        for (waiting_since, backlog) in slow.into_iter().take(count) {
-            let mut state = backlog.state.lock();
-            if state.waiting_since == Some(waiting_since) {
-                state.polls_left.get_or_insert(POLLS_BEFORE_CLOSE);
-                drop(state);
-                backlog.task.get().inspect(|task| task.wake_by_ref());
-            }
-        }
-    }
-
-    /// The number of slow connections that have ended since the last call.
-    pub(super) fn take_closed(&self) -> usize {
-        self.0.closed.swap(0, Ordering::Relaxed)
-    }
-}
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        let Shared { by_address, closed } = &*self.all.0;
-        by_address.lock().remove(&Arc::as_ptr(&self.backlog).addr());
-        closed.fetch_add(self.backlog.state.lock().is_closed.into(), Ordering::Relaxed);
+    fn reclaim(&self, cutoff: Instant) {
+        self.state.lock().cutoff = Some(cutoff);
+        self.task.get().inspect(|task| task.wake_by_ref());
     }
 }
 
 impl Backlog {
-    /// Polls the connection with `poll`. Also returns `Ready` when a slow connection must close.
-    pub(super) fn poll_connection(
-        &self,
-        context: &mut Context<'_>,
-        poll: impl FnOnce(&mut Context<'_>) -> Poll<()>,
-    ) -> Poll<()> {
+    pub(super) fn new(socket: SendWindow) -> Self {
+        Self { socket, ..Self::default() }
+    }
+
+    /// Call it after each poll of the connection. Returns `Ready` when the connection must close.
+    pub(super) fn poll_reclaimed(&self, context: &Context<'_>) -> Poll<()> {
         self.task.get_or_init(|| context.waker().clone());
-        if self.state.lock().polls_left.is_none() {
-            return poll(context);
-        }
-        let result = poll(context);
         let mut state = self.state.lock();
-        state.polls_left = state.polls_left.map(|polls| polls.saturating_sub(1));
-        if state.polls_left == Some(0) {
-            state.is_closed = true;
-            return Poll::Ready(());
+        state.may_have_queue = true;
+        let Some(cutoff) = state.cutoff else { return Poll::Pending };
+        state.polls_since_cutoff += 1;
+        if state.polls_since_cutoff < POLLS_BEFORE_CLOSE {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
         }
-        context.waker().wake_by_ref();
-        result
+        state.cutoff = None;
+        state.polls_since_cutoff = 0;
+        drop(state);
+        let now = Instant::now();
+        if self.stall(now).is_none_or(|stall| stall.since > cutoff) {
+            return Poll::Pending;
+        }
+        if WARNINGS.lock().pass(now) {
+            tracing::warn!(
+                "the memory is nearly full: closing the connections of clients that do not read"
+            );
+        }
+        self.socket.reset_on_close();
+        Poll::Ready(())
     }
 
     fn track(self: &Arc<Self>, bytes: Bytes) -> Bytes {
@@ -128,7 +107,7 @@ impl Backlog {
             return bytes;
         }
         let mut state = self.state.lock();
-        state.frames += 1;
+        state.frame_bytes += bytes.len();
         state.waiting_since.get_or_insert_with(Instant::now);
         Bytes::from_owner(UnsentFrame { bytes, backlog: Arc::clone(self) })
     }
@@ -148,9 +127,8 @@ impl AsRef<[u8]> for UnsentFrame {
 impl Drop for UnsentFrame {
     fn drop(&mut self) {
         let mut state = self.backlog.state.lock();
-        state.frames -= 1;
-        state.polls_left = None;
-        state.waiting_since = (state.frames > 0).then(Instant::now);
+        state.frame_bytes -= self.bytes.len();
+        state.waiting_since = (state.frame_bytes > 0).then(Instant::now);
     }
 }
 
@@ -187,50 +165,19 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
 mod tests {
     use super::*;
 
-    fn connection_with_unsent_frame(all: &Backlogs) -> (Registration, Option<Bytes>) {
-        let backlog = Arc::new(Backlog::default());
-        (all.register(&backlog), Some(backlog.track(vec![0; TRACKED_BYTES_MIN].into())))
-    }
-
-    fn is_closed_by_poll(connection: &Registration, during_poll: impl FnOnce()) -> bool {
-        let poll = |_: &mut Context<'_>| {
-            during_poll();
-            Poll::Pending
-        };
-        connection.backlog.poll_connection(&mut Context::from_waker(Waker::noop()), poll).is_ready()
-    }
-
     #[test]
-    fn slowest_connection_is_closed_first_and_an_idle_one_never() {
-        let started = Instant::now();
-        let all = Backlogs::default();
-        let mut connections = [(); 3].map(|()| connection_with_unsent_frame(&all));
-        connections[0].1 = None;
-        let later = Instant::now() + WAIT_MIN;
-        for (count, now, expected) in [
-            (3, started, [false, false, false]),
-            (1, later, [false, true, false]),
-            (3, later, [false, true, true]),
-        ] {
-            all.close_slowest(count, now);
-            let poll_all = || {
-                connections.each_ref().map(|(connection, _)| is_closed_by_poll(connection, || {}))
-            };
-            poll_all();
-            assert_eq!(poll_all(), expected);
+    fn reclaimed_connection_is_closed_unless_it_sends_by_its_last_poll() {
+        for sends in [false, true] {
+            let backlog = Arc::new(Backlog::default());
+            assert!(backlog.stall(Instant::now()).is_none(), "it is idle");
+            let mut frames =
+                vec![backlog.track(vec![0; 1000].into()), backlog.track(vec![0; 1000].into())];
+            backlog.reclaim(backlog.stall(Instant::now()).unwrap().since);
+            let is_closed =
+                || backlog.poll_reclaimed(&Context::from_waker(Waker::noop())).is_ready();
+            assert!(!is_closed() && !is_closed());
+            frames.pop_if(|_| sends);
+            assert_eq!(is_closed(), !sends);
         }
-        drop(connections);
-        assert_eq!([all.take_closed(), all.take_closed()], [2, 0]);
-    }
-
-    #[test]
-    fn slow_connection_stays_open_when_it_sends_in_its_last_poll() {
-        let all = Backlogs::default();
-        let (connection, frame) = connection_with_unsent_frame(&all);
-        let close = || all.close_slowest(1, Instant::now() + WAIT_MIN);
-        assert!(!is_closed_by_poll(&connection, close), "this poll began too early to count");
-        assert!(!is_closed_by_poll(&connection, || {}));
-        assert!(!is_closed_by_poll(&connection, || drop(frame)));
-        assert!(!is_closed_by_poll(&connection, || {}));
     }
 }

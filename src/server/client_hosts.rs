@@ -6,11 +6,11 @@ use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use castd_actors::framework::Pool;
 use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 
-use super::ClientLimit;
 use crate::metrics::{Family, MetricDesc};
 
 const OPEN: MetricDesc =
@@ -30,7 +30,7 @@ pub(super) struct ClientHosts {
     /// The number of open connections, by IP address. The key `None` stands for all connections
     /// over Unix sockets.
     counts: Arc<Mutex<HashMap<Option<IpAddr>, usize>>>,
-    limit: ClientLimit,
+    places: Pool,
     descs: Arc<[Desc]>,
 }
 
@@ -42,21 +42,16 @@ pub(super) struct Counted {
 }
 
 impl ClientHosts {
-    /// Creates empty counts. The metrics also report `limit`.
-    pub(super) fn new(limit: ClientLimit) -> prometheus::Result<Self> {
+    /// Creates empty counts. The metrics also report the size of `places`.
+    pub(super) fn new(places: Pool) -> prometheus::Result<Self> {
         let descs = [OPEN, MAX, TOP_HOST].iter().map(MetricDesc::desc).collect::<Result<_, _>>()?;
-        Ok(Self { counts: Arc::default(), limit, descs })
+        Ok(Self { counts: Arc::default(), places, descs })
     }
 
     /// Counts one connection from `host` until the returned guard is dropped.
     pub(super) fn count(&self, host: Option<IpAddr>) -> Counted {
         *self.counts.lock().entry(host).or_default() += 1;
         Counted { hosts: self.clone(), host }
-    }
-
-    /// Number of open connections.
-    pub(super) fn open(&self) -> usize {
-        self.counts.lock().values().sum()
     }
 
     /// Returns the host with the most connections, and the number of its connections.
@@ -84,8 +79,8 @@ impl Collector for ClientHosts {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let open = self.open();
-        let max = self.limit.now(open).connections;
+        let open: usize = self.counts.lock().values().sum();
+        let max = self.places.size();
         let (host, host_connections) = self.top().unwrap_or_default();
         // Name the host only when the member is near its connection limit. If the host were always
         // named, every change of the top host would create a new time series.

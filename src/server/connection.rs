@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use castd_actors::peer_transport::http2::{self, SilenceLimits};
 use castd_actors::peer_transport::{ASK_PATH, PeerSettings, SILENCE_TIMEOUT};
-use futures_util::TryFutureExt;
+use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use http_body_util::Either;
 use hyper::body::Incoming;
@@ -66,9 +66,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// their next request within a minute, and peers send only one HTTP/1 request per connection.
 const SHORT_HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// When the connection limit is reached, an open connection may be closed early to make room for a
-/// new one. The open connection still gets this much time to send its first bytes, or to read its
-/// last response.
+/// An evicted connection gets this much time to read its last response.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The server pings a client at most this often, whatever the configured interval is. etcd has the
@@ -294,7 +292,7 @@ fn setup_timeout<H>(
     permit: &ConnectionPermit,
 ) -> impl Future<Output = ()> + Send + use<H> {
     let mut phase = context.phase.clone();
-    let timeout = preface_timeout(limit, permit.wanted());
+    let timeout = preface_timeout(limit, permit);
     async move {
         tokio::select! {
             () = timeout => {}
@@ -306,7 +304,7 @@ fn setup_timeout<H>(
 /// Why [`serve`] stops accepting HTTP requests on a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EndReason {
-    /// The connection has closed, has failed, is too slow, or was upgraded to a WebSocket.
+    /// The connection has closed, has failed, or was upgraded to a WebSocket.
     HttpEnded,
     /// The member is shutting down.
     Shutdown,
@@ -343,7 +341,6 @@ pub(super) async fn serve<H: Handler>(
     // keep many connections open for these requests, so such a connection may be evicted.
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
     let eviction = eviction(role, &permit, lease_request.clone());
-    let connection_backlog = Arc::clone(&backlog);
     let service = service_fn(move |request: Request<Incoming>| {
         if let Some(lease_request) = &lease_request
             && (request.uri().path().starts_with("/leases") || request.uri().path() == ASK_PATH)
@@ -354,7 +351,7 @@ pub(super) async fn serve<H: Handler>(
         let track = |response: HandlerResponse| response.map(|body| TrackedBody { body, backlog });
         handler.respond(&connection, request).map_ok(track)
     });
-    let timeout = preface_timeout(header_timeout(role), permit.wanted());
+    let timeout = preface_timeout(header_timeout(role), &permit);
     let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };
     let io = transport.wrap(socket, timeout, silence, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
@@ -364,8 +361,7 @@ pub(super) async fn serve<H: Handler>(
             return Poll::Pending;
         }
         // A connection error affects only this client, so it is ignored.
-        connection_backlog
-            .poll_connection(context, |context| connection.as_mut().poll(context).map(drop))
+        connection.as_mut().poll(context).map(drop)
     });
     let end_reason = tokio::select! {
         biased;
@@ -392,21 +388,19 @@ pub(super) async fn serve<H: Handler>(
     }
 }
 
-/// Resolves when a new connection has run out of time to send its first bytes.
-///
-/// The connection normally has until `timeout`. Its time ends early if `permit_wanted` resolves,
-/// which means that another connection is waiting at the connection limit. In both cases the
-/// connection gets at least [`GRACE_PERIOD`].
-async fn preface_timeout(timeout: Duration, permit_wanted: impl Future<Output = ()>) {
-    tokio::time::sleep(GRACE_PERIOD).await;
-    // It does not matter whether the timeout expired or `permit_wanted` resolved.
-    let _ = tokio::time::timeout(timeout.saturating_sub(GRACE_PERIOD), permit_wanted).await;
+/// Resolves when a new connection has run out of time to send its first bytes: after `timeout`, or
+/// when another connection needs its place.
+fn preface_timeout(
+    timeout: Duration,
+    permit: &ConnectionPermit,
+) -> impl Future<Output = ()> + use<> {
+    tokio::time::timeout(timeout, permit.offer()).map(drop)
 }
 
 /// Resolves when a connection must be closed, because other connections wait for its permit. Client
 /// connections are never evicted.
 ///
-/// A metrics connection may be evicted after the grace period. Scrapers can reconnect at any time,
+/// A metrics connection may always be evicted. Scrapers can reconnect at any time,
 /// and health checks must get through.
 ///
 /// A peer's connection may be evicted once it has carried a lease request, which `lease_request`
@@ -418,11 +412,10 @@ async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<A
     }
     // Boxed, so that client connections, which never get here, need no memory for this future.
     Box::pin(async {
-        match lease_request {
-            Some(lease_request) => lease_request.notified().await,
-            None => tokio::time::sleep(GRACE_PERIOD).await,
+        if let Some(lease_request) = lease_request {
+            lease_request.notified().await;
         }
-        permit.wanted().await;
+        permit.offer().await;
     })
     .await;
 }
@@ -493,18 +486,6 @@ mod tests {
         serving.await.unwrap();
         let reason = b"too_many_data_frames";
         assert!(answer.windows(reason.len()).any(|bytes| bytes == reason));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn preface_timeout_is_short_when_permit_is_wanted() {
-        let timeout = 2 * GRACE_PERIOD;
-        let started = Instant::now();
-        preface_timeout(timeout, std::future::ready(())).await;
-        let elapsed = started.elapsed();
-        assert!(elapsed >= GRACE_PERIOD && elapsed < timeout, "{elapsed:?}");
-        let started = Instant::now();
-        preface_timeout(timeout, std::future::pending()).await;
-        assert!(started.elapsed() >= timeout);
     }
 
     #[tokio::test]

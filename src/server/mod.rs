@@ -11,7 +11,6 @@ mod accept;
 mod authority;
 mod backlogs;
 mod client_hosts;
-mod client_limit;
 mod coalescing;
 mod connection;
 mod connection_limits;
@@ -32,7 +31,6 @@ mod transport;
 mod unread_body;
 
 pub(crate) use accept::ACCEPT_BACKOFF;
-pub(crate) use client_limit::ClientLimit;
 pub(crate) use connection::{Connection, Handler, HandlerResponse};
 pub use handshake::Tls;
 pub use listeners::{Listeners, Role};
@@ -150,9 +148,7 @@ pub fn serve(
         );
         workers.push(Worker { arbiter: Some(arbiter.clone()), context });
     }
-    let limit = ClientLimit::of_member(options);
-    let (acceptor, server) =
-        Acceptor::new(workers, phase, accepts_clients, registry, options, limit)?;
+    let (acceptor, server) = Acceptor::new(workers, phase, accepts_clients, registry, options)?;
     // The first arbiter runs the leader monitor, and accepts the connections of all listeners.
     if let Some(first) = arbiters.first() {
         let monitoring = leader_monitor.run(actors.clone(), options.services.election_timeout);
@@ -163,7 +159,6 @@ pub fn serve(
                 _ = phase.wait_for(|phase| *phase == Phase::Closed) => {}
             }
         });
-        first.spawn(Arc::clone(&acceptor).follow_memory());
         for listener in listeners.0 {
             warn_if_insecure(&listener);
             first.spawn(Arc::clone(&acceptor).run(listener));
@@ -178,15 +173,12 @@ pub(crate) fn serve_with(
     listeners: Listeners,
     registry: &Registry,
     options: &ServerOptions,
-    limit: ClientLimit,
 ) -> prometheus::Result<ServerHandle> {
     let phase = watch::Sender::new(Phase::Serving);
     let context = ConnectionContext::new(handler, phase.subscribe(), options, None);
     let workers = vec![Worker { arbiter: None, context }];
     let accepts_clients = watch::Sender::new(true);
-    let (acceptor, server) =
-        Acceptor::new(workers, phase, accepts_clients, registry, options, limit)?;
-    tokio::spawn(Arc::clone(&acceptor).follow_memory());
+    let (acceptor, server) = Acceptor::new(workers, phase, accepts_clients, registry, options)?;
     for listener in listeners.0 {
         tokio::spawn(Arc::clone(&acceptor).run(listener));
     }

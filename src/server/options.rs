@@ -3,13 +3,11 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
-
-use tokio::sync::Semaphore;
 
 use super::Tls;
 use crate::api::http::HttpOptions;
+use crate::memory::{CONNECTION_BYTES, ClientBudget};
 use crate::services::ServiceOptions;
 
 /// Limits on the number of open connections. When a limit is reached, a new connection waits until
@@ -25,9 +23,8 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// The highest possible limits. They apply even if the process may open more files, because
-    /// each connection needs memory.
-    pub const MAX: Self = Self { clients: 60_000, metrics: 1024, peers: 1024 };
+    /// The highest limits. Only the memory and the open files limit clients.
+    pub const MAX: Self = Self { clients: usize::MAX, metrics: 1024, peers: 1024 };
 }
 
 /// An address to listen on.
@@ -108,10 +105,6 @@ pub struct ServerOptions {
     pub keepalive_min_time: Duration,
     /// Limits on the number of open connections.
     pub max_connections: ConnectionLimits,
-    /// The semaphore that limits client connections: each open connection holds one permit. It must
-    /// start with no permits, because the server adds them when it starts. Connections to peers
-    /// that run etcd borrow permits from this semaphore too.
-    pub client_permits: Arc<Semaphore>,
     /// Time for requests in progress to complete during a shutdown.
     pub drain: Duration,
 }
@@ -123,6 +116,12 @@ impl ServerOptions {
     /// hyper's adaptive windows are not used, because they tie the connection's window to the
     /// stream's window. One unread stream would then block all other streams of the connection.
     pub const STREAM_WINDOW_BYTES_MAX: u32 = 1600 << 10;
+
+    /// What a member's limit of client connections follows from.
+    pub(crate) fn client_budget(&self) -> ClientBudget {
+        let is_tls = !self.client.is_empty() && self.client.iter().all(Endpoint::is_tls);
+        ClientBudget::new(self.max_connections.clients, CONNECTION_BYTES, is_tls)
+    }
 }
 
 impl Default for ServerOptions {
@@ -144,7 +143,6 @@ impl Default for ServerOptions {
             keepalive_timeout: Duration::from_secs(20),
             keepalive_min_time: Duration::from_secs(5),
             max_connections: ConnectionLimits::MAX,
-            client_permits: Arc::new(Semaphore::new(0)),
             drain: Duration::from_secs(5),
         }
     }

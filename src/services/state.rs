@@ -17,7 +17,7 @@ use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
-use crate::memory::Pools;
+use crate::memory::{MemoryMonitor, Pools};
 use crate::metrics::{Metrics, V2Reads};
 
 /// A received gRPC message may exceed `--max-request-bytes` by this many bytes, as in etcd.
@@ -40,8 +40,8 @@ pub struct ServiceOptions {
     pub max_request_bytes: usize,
     /// The memory limits for requests, responses and keys.
     pub budgets: ServiceBudgets,
-    /// The memory that all clients share.
-    pub pools: Arc<Pools>,
+    /// The owner of the memory that all clients share.
+    pub memory: MemoryMonitor,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: usize,
     /// How long a member waits for a heartbeat before it calls an election.
@@ -86,7 +86,7 @@ impl Default for ServiceOptions {
                 backups: 4,
                 keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
             },
-            pools: Arc::default(),
+            memory: MemoryMonitor::default(),
             max_txn_ops: 128,
             election_timeout: Duration::from_secs(1),
             slow_request: Duration::from_millis(300),
@@ -214,7 +214,7 @@ impl Services {
     }
 
     pub(crate) fn pools(&self) -> &Pools {
-        &self.options.pools
+        self.options.memory.pools()
     }
 
     pub(crate) fn phase(&self) -> watch::Receiver<Phase> {

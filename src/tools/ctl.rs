@@ -9,7 +9,7 @@ use castd_common::cli::{self, Failure, Format};
 use castd_ctl::OfflineCommand;
 
 use super::utl::{self, StoppedMember};
-use crate::node::{disable_huge_pages, purge_memory};
+use crate::memory::{MemoryMonitor, disable_huge_pages};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -19,7 +19,12 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// The archiver runs for months, so it returns freed memory as a member does.
 fn prepare_archiver() {
     disable_huge_pages();
-    tokio::spawn(purge_memory());
+    let owns_allocator = true;
+    match MemoryMonitor::default().start(owns_allocator, |_| {}) {
+        // The monitor runs until the process ends.
+        Ok(monitoring) => std::mem::forget(monitoring),
+        Err(error) => tracing::warn!(%error, "cannot start the thread that returns freed memory"),
+    }
 }
 
 /// Runs a command that works on local files instead of contacting a member.

@@ -60,7 +60,7 @@ pub async fn start_in_cluster(
     let config = ActorSystemConfig {
         watch_threads: WatchThreads::Own(std::num::NonZeroUsize::MIN.saturating_add(1)),
         registry: registry.clone(),
-        unsent: services.pools.unsent.clone(),
+        unsent: services.memory.pools().unsent.clone(),
         ..ActorSystemConfig::for_tests()
     };
     let wal = WalOptions { segment_bytes: 8 << 20, ..WalOptions::new(dir.join("wal")) };

@@ -30,9 +30,9 @@ fn full_read(client: &mut SendRequest<Bytes>) -> ResponseFuture {
 async fn unread_responses_do_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
     let options = ServiceOptions::default();
-    options.pools.pieces.resize(512 << 10);
-    options.pools.unsent.0.resize(512 << 10);
-    options.pools.grpc_requests.resize(3 << 20);
+    options.memory.pools().pieces.resize(512 << 10);
+    options.memory.pools().unsent.0.resize(512 << 10);
+    options.memory.pools().grpc_requests.resize(3 << 20);
     let node = start_in_cluster(dir.path(), options, [own_member(false)]).await;
     node.member.server.accept_clients();
     let mut kv = node.kv();

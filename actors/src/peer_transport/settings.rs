@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use castd_proto::castdpb::{Answer, answer};
 use castd_storage::block_file::BlockFiles;
-use tokio::sync::Semaphore;
 
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
+use crate::framework::Pool;
 use crate::framework::request_timeout;
 use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
@@ -103,7 +103,7 @@ pub struct EtcdLimits {
     pub requests_max: usize,
     /// The pool of file descriptors for client connections. When more than `requests_max` requests
     /// to one peer are in flight, the extra requests borrow descriptors from this pool.
-    pub client_descriptors: Option<Arc<Semaphore>>,
+    pub client_descriptors: Option<Pool>,
 }
 
 impl Default for EtcdLimits {

@@ -33,9 +33,6 @@ pub struct HttpOptions {
     pub enable_v2: bool,
     /// Whether to serve CPU profiles.
     pub enable_pprof: bool,
-    /// The memory limit of the process. The CPU profiler needs to know it, because taking a profile
-    /// uses a part of this memory.
-    pub memory_limit_bytes: Option<u64>,
 }
 
 impl Default for HttpOptions {
@@ -47,7 +44,6 @@ impl Default for HttpOptions {
             enable_gateway: true,
             enable_v2: false,
             enable_pprof: false,
-            memory_limit_bytes: None,
         }
     }
 }

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::{HttpServices, reject_other_than_get};
 use crate::config::redact_arguments;
-use crate::metrics::{Memory, descriptor_limit};
+use crate::memory::Memory;
+use crate::metrics::descriptor_limit;
 
 /// Serves `/debug/vars`: the command line, the file descriptor limit, memory usage and raft status.
 pub(super) async fn vars(State(http): State<HttpServices>, method: Method) -> Response {

@@ -64,7 +64,7 @@ impl HttpServices {
     /// Builds the HTTP endpoints that are served on the client listeners.
     pub(crate) fn client(&self, options: HttpOptions) -> ClientHttp {
         let pprof_routes = if options.enable_pprof {
-            profile::routes(options.memory_limit_bytes)
+            profile::routes(self.services.options.memory.clone())
         } else {
             Router::new()
         };

@@ -11,6 +11,7 @@ use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 
 use super::{Params, TEXT, go_error, values};
 use crate::diagnostics::profile::cpu_profile;
+use crate::memory::MemoryMonitor;
 
 /// The duration of a profile if the request has no `seconds` parameter. The same default as in Go.
 const SECONDS_DEFAULT: u64 = 30;
@@ -22,19 +23,17 @@ const SECONDS_MAX: u64 = 600;
 const ONLY_CPU: &str = "castd serves only the CPU profile: /debug/pprof/profile?seconds=30";
 
 /// Builds the routes under `/debug/pprof/`. Only the CPU profile is available.
-pub(crate) fn routes<S: Clone + Send + Sync + 'static>(
-    memory_limit_bytes: Option<u64>,
-) -> Router<S> {
+pub(crate) fn routes<S: Clone + Send + Sync + 'static>(memory: MemoryMonitor) -> Router<S> {
     let index = || async { ([(CONTENT_TYPE, TEXT)], format!("{ONLY_CPU}\n")) };
     Router::new()
         .route("/debug/pprof/", any(index))
-        .route("/debug/pprof/profile", any(move |query| profile(query, memory_limit_bytes)))
+        .route("/debug/pprof/profile", any(move |query| profile(query, memory.free_bytes())))
         .route("/debug/pprof/{other}", any(|| async { error(StatusCode::NOT_FOUND, ONLY_CPU) }))
 }
 
 /// Records a CPU profile for the duration in the query parameter `seconds`, and returns it as a
 /// file download.
-async fn profile(Query(params): Query<Params>, memory_limit_bytes: Option<u64>) -> Response {
+async fn profile(Query(params): Query<Params>, free_bytes: u64) -> Response {
     let seconds = match values(&params, "seconds").first().map(|text| text.parse::<u64>()) {
         None | Some(Ok(0)) => SECONDS_DEFAULT,
         Some(Ok(seconds)) if seconds <= SECONDS_MAX => seconds,
@@ -43,7 +42,7 @@ async fn profile(Query(params): Query<Params>, memory_limit_bytes: Option<u64>) 
             return error(StatusCode::BAD_REQUEST, &text);
         }
     };
-    match cpu_profile(Duration::from_secs(seconds), memory_limit_bytes).await {
+    match cpu_profile(Duration::from_secs(seconds), free_bytes).await {
         Ok(profile) => {
             let headers = [
                 (CONTENT_TYPE, "application/octet-stream"),

@@ -17,7 +17,7 @@ use castd_client::relay::{SharedWindow, UNGATED_BYTES_MAX, WINDOW_BYTES_MAX};
 use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, watch};
 
-use crate::server::ClientLimit;
+use crate::memory::PROXY_CONNECTION_BYTES;
 
 const MIB: u64 = 1 << 20;
 
@@ -67,7 +67,7 @@ impl Room {
 
     pub(super) fn bytes(&self) -> u64 {
         let connections = Arc::strong_count(&self.connections.0) as u64 - 1;
-        let used_bytes = connections * ClientLimit::PROXY_CONNECTION_BYTES;
+        let used_bytes = connections * PROXY_CONNECTION_BYTES;
         self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
     }
 

@@ -32,9 +32,9 @@ use castd_tls::Certificate;
 
 use super::{listen, termination};
 use crate::api::http::profile_routes;
-use crate::memory;
-use crate::node::{max_proxy_connections, purge_memory};
-use crate::server::{ClientLimit, Listeners, Role, ServerOptions, Tls, serve_with};
+use crate::memory::{ClientBudget, PROXY_CONNECTION_BYTES};
+use crate::node::max_proxy_connections;
+use crate::server::{Listeners, Role, ServerOptions, Tls, serve_with};
 use budget::Budget;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
@@ -66,7 +66,6 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         prefix: options.resolver_prefix.clone(),
         ttl: options.resolver_ttl,
     };
-    let metrics = Arc::new(Metrics::new()?);
     let order = ReadOrder::new(options.experimental_serializable_ordering);
     let server_options = ServerOptions {
         max_concurrent_streams: options.max_concurrent_streams,
@@ -76,8 +75,12 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         max_connections: max_proxy_connections(open_files, upstream.endpoints.len()),
         ..ServerOptions::default()
     };
-    let budget = Budget::new(memory::limit_bytes());
-    let pools = &server_options.services.pools;
+    let memory = &server_options.services.memory;
+    let owns_allocator = true;
+    let _monitoring = memory.start(owns_allocator, |_| {})?;
+    let metrics = Arc::new(Metrics::new(memory.clone())?);
+    let budget = Budget::new(memory.limit_bytes());
+    let pools = memory.pools();
     pools.grpc_requests.resize(budget.upload_bytes.max(2 * options.max_send_bytes as u64));
     let proxy = Arc::new(Proxy {
         keys: Keys::new(
@@ -94,7 +97,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
             Arc::clone(&metrics),
         ),
         metrics,
-        profiles: options.enable_pprof.then(|| profile_routes(memory::limit_bytes())),
+        profiles: options.enable_pprof.then(|| profile_routes(memory.clone())),
         order,
         logs_calls: options.experimental_enable_grpc_logging,
         leases: Leases::new(client.clone()),
@@ -108,7 +111,9 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     });
 
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
-    let limit = ClientLimit::of_proxy(&server_options, tls.is_some());
+    let by_files = server_options.max_connections.clients;
+    let limit =
+        memory.limit_clients(ClientBudget::new(by_files, PROXY_CONNECTION_BYTES, tls.is_some()));
     let listener = listen(&options.listen_addr).await?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
@@ -119,14 +124,12 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         listeners.add(Role::Metrics, listener, tls);
     }
     let _server =
-        serve_with(Arc::clone(&proxy), listeners, &proxy.metrics.registry, &server_options, limit)?;
-    let limit = limit.at_start();
-    tracing::info!({ %address, "client-connections-max" = limit.connections, "client-connections-limited-by" = %limit.cause }, "started gRPC proxy");
+        serve_with(Arc::clone(&proxy), listeners, &proxy.metrics.registry, &server_options)?;
+    tracing::info!({ %address, "client-connections-max" = limit.connections, "client-connections-limited-by" = limit.cause() }, "started gRPC proxy");
     castd_common::os::notify_ready();
     tokio::select! {
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
         () = advertised.register(client) => Ok(()),
-        () = purge_memory() => Ok(()),
         never = proxy.watches.evict_slow_clients() => never,
         ended = termination() => {
             proxy.watches.inform_watchers().await;

@@ -5,13 +5,12 @@
 //! could be renewed per round trip. So further requests borrow unused descriptors from the pool for
 //! client connections.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::framework::timer_now;
+use crate::framework::{Held, Pool, timer_now};
 use crate::peer_transport::EtcdLimits;
 
 /// Maximum number of concurrent requests to one peer, including the requests that use file
@@ -29,12 +28,12 @@ pub(super) struct RequestSlots {
     free: Semaphore,
     reserved: usize,
     /// The pool of file descriptors for client connections, from which descriptors are borrowed.
-    lender: Option<Arc<Semaphore>>,
+    lender: Option<Pool>,
     borrowed: Mutex<Borrowed>,
 }
 
 struct Borrowed {
-    descriptors: Vec<OwnedSemaphorePermit>,
+    descriptors: Vec<Held>,
     last_needed: Instant,
 }
 
@@ -68,8 +67,8 @@ impl RequestSlots {
         if free_slots == 0
             && slot_count < REQUESTS_MAX
             && let Some(lender) = &self.lender
-            && lender.available_permits() > borrowed_count + 1
-            && let Ok(descriptor) = Arc::clone(lender).try_acquire_owned()
+            && lender.free() > borrowed_count as u64 + 1
+            && let Some(descriptor) = lender.try_take(1)
         {
             borrowed.descriptors.push(descriptor);
             self.free.add_permits(1);
@@ -83,11 +82,11 @@ impl RequestSlots {
     /// If no borrowed descriptor was needed for [`RETURN_AFTER`], all of them are taken out.
     /// Otherwise, only as many are kept as the pool has free descriptors. A descriptor that a
     /// request is using is never taken out.
-    pub(super) fn take_unneeded(&self, now: Instant) -> Vec<OwnedSemaphorePermit> {
+    pub(super) fn take_unneeded(&self, now: Instant) -> Vec<Held> {
         let mut borrowed = self.borrowed.lock();
         let is_needed = now < borrowed.last_needed + RETURN_AFTER;
         let keep_count = match &self.lender {
-            Some(lender) if is_needed => lender.available_permits(),
+            Some(lender) if is_needed => lender.free() as usize,
             _ => 0,
         };
         let surplus = borrowed.descriptors.len().saturating_sub(keep_count);
@@ -106,18 +105,18 @@ mod tests {
     #[test]
     fn requests_borrow_half_of_the_free_descriptors_at_most_and_return_them() {
         for (free, expected) in [(0, 16), (100, 66), (10_000, REQUESTS_MAX)] {
-            let clients = Arc::new(Semaphore::new(free));
-            let client_descriptors = Some(Arc::clone(&clients));
+            let clients = Pool::new(free);
+            let client_descriptors = Some(clients.clone());
             let slots = RequestSlots::new(&EtcdLimits { client_descriptors, ..Default::default() });
             let acquire_all = || std::iter::from_fn(|| slots.acquire().now_or_never());
             assert_eq!(acquire_all().collect::<Vec<_>>().len(), expected);
             assert!(slots.take_unneeded(timer_now()).is_empty());
-            let taken_by_clients = clients.try_acquire_many(clients.available_permits() as u32 / 2);
-            let lacking = (expected - 16).saturating_sub(clients.available_permits());
+            let taken_by_clients = clients.try_take(clients.free() / 2);
+            let lacking = (expected - 16).saturating_sub(clients.free() as usize);
             assert_eq!(slots.take_unneeded(timer_now()).len(), lacking);
             drop(taken_by_clients);
             drop(slots.take_unneeded(timer_now() + RETURN_AFTER));
-            assert_eq!((clients.available_permits(), slots.free.available_permits()), (free, 16));
+            assert_eq!((clients.free(), slots.free.available_permits()), (free, 16));
         }
     }
 }

@@ -1,0 +1,261 @@
+//! Measures the memory, and keeps its total below the limit.
+
+use std::io;
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use castd_actors::framework::Throttle;
+use parking_lot::Mutex;
+
+use super::clients::{ClientBudget, ClientLimit, SOCKET_BYTES};
+use super::pools::{ADMISSION_PATIENCE, Pools};
+use super::system;
+
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The fastest growth of the use. A pause lasts until the memory could be full.
+const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
+/// Linux's default for the largest send buffer of a socket.
+const SOCKET_BUFFER_BYTES_MAX: u64 = 4 << 20;
+const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Stalled connections go on growing, so the monitor reclaims this many times the excess.
+const RECLAIM_FACTOR: u64 = 3;
+/// Stalled connections may keep the limit divided by this number. So the distant operator of a
+/// member that is full of keys still gets a list or a backup.
+const SPARED_DIVISOR: u64 = 32;
+/// Unsent responses may grow to this many times their planned size.
+const UNSENT_FACTOR_MAX: u64 = 8;
+
+/// The memory at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Usage {
+    /// `u64::MAX` if the limit is unknown.
+    pub(super) limit_bytes: u64,
+    pub(super) used_bytes: u64,
+}
+
+impl Usage {
+    /// New connections wait from this use on: 86 % of the limit.
+    pub(super) fn admitting_bytes(self) -> u64 {
+        self.limit_bytes - self.limit_bytes / 7
+    }
+
+    /// Stalled connections are closed from this use on: 91 % of the limit.
+    fn reclaiming_bytes(self) -> u64 {
+        self.limit_bytes - self.limit_bytes / 11
+    }
+
+    fn free_bytes(self) -> u64 {
+        self.limit_bytes.saturating_sub(self.used_bytes)
+    }
+}
+
+/// The owner of a server's memory. Clones are the same monitor.
+#[derive(Clone, Debug)]
+pub struct MemoryMonitor(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    pools: Pools,
+    usage: Mutex<Usage>,
+    clients: OnceLock<ClientBudget>,
+}
+
+/// The monitor's thread ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Monitoring {
+    _stop: SyncSender<()>,
+}
+
+impl Default for MemoryMonitor {
+    /// Reads the limit. The pools are unlimited until their owner sizes them.
+    fn default() -> Self {
+        let usage = Usage { limit_bytes: system::limit_bytes().unwrap_or(u64::MAX), used_bytes: 0 };
+        Self(Arc::new(Shared {
+            pools: Pools::default(),
+            usage: usage.into(),
+            clients: OnceLock::new(),
+        }))
+    }
+}
+
+impl MemoryMonitor {
+    /// The pools from which clients take memory.
+    pub fn pools(&self) -> &Pools {
+        &self.0.pools
+    }
+
+    fn usage(&self) -> Usage {
+        *self.0.usage.lock()
+    }
+
+    /// The lowest of the machine's memory and the limits of the control groups, if any is known.
+    pub(crate) fn limit_bytes(&self) -> Option<u64> {
+        Some(self.usage().limit_bytes).filter(|bytes| *bytes < u64::MAX)
+    }
+
+    /// The limit minus this server's own use.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.usage().free_bytes()
+    }
+
+    /// What this server and other processes leave. It is only reported, and decides nothing.
+    pub(crate) fn available_bytes(&self) -> Option<u64> {
+        system::available_bytes()
+    }
+
+    /// Makes the pool of client connections follow the memory. Returns its first size.
+    pub(crate) fn limit_clients(&self, budget: ClientBudget) -> ClientLimit {
+        let limit = self.0.clients.get_or_init(|| budget).limit(0, self.usage());
+        self.pools().clients.resize(limit.connections);
+        limit
+    }
+
+    pub(crate) fn client_limit(&self) -> Option<ClientLimit> {
+        Some(self.0.clients.get()?.limit(self.pools().clients.used(), self.usage()))
+    }
+
+    /// Starts the loop: give freed memory back, then stop admitting, then reclaim. It has its own
+    /// thread, because a purge takes 0.2 s for each gigabyte, and the server may be busy or starting.
+    ///
+    /// An embedded member does not own the allocator, and leaves out the purge. `follow_limit` gets
+    /// each new limit.
+    pub(crate) fn start(
+        &self,
+        owns_allocator: bool,
+        mut follow_limit: impl FnMut(u64) + Send + 'static,
+    ) -> io::Result<Monitoring> {
+        let (stop, stopped) = mpsc::sync_channel(0);
+        let monitor = self.clone();
+        let mut usage = self.usage();
+        let mut limit_checks = Throttle::new(LIMIT_INTERVAL);
+        let mut group = None;
+        std::thread::Builder::new().name("memory".to_owned()).spawn(move || {
+            while stopped.recv_timeout(monitor.pause()) == Err(RecvTimeoutError::Timeout) {
+                if owns_allocator {
+                    mimalloc::collect(true);
+                }
+                if limit_checks.pass(Instant::now()) {
+                    group = system::own_group();
+                    if let Some(bytes) = system::limit_bytes().filter(|it| *it != usage.limit_bytes)
+                    {
+                        tracing::info!({ "limit-bytes" = bytes }, "the memory limit has changed");
+                        usage.limit_bytes = bytes;
+                        follow_limit(bytes);
+                    }
+                }
+                let sockets_bytes = monitor.pools().clients.used() * SOCKET_BYTES;
+                usage.used_bytes = system::used_bytes(group.as_ref()) + sockets_bytes;
+                monitor.respond_to(usage, Instant::now());
+            }
+        })?;
+        Ok(Monitoring { _stop: stop })
+    }
+
+    fn pause(&self) -> Duration {
+        let usage = self.usage();
+        // An idle server wakes rarely, unless the sockets of its clients could fill the memory.
+        let has_crowd = self.pools().clients.used() * SOCKET_BUFFER_BYTES_MAX > usage.free_bytes();
+        if usage.used_bytes < usage.limit_bytes / 4 && !has_crowd {
+            return PAUSE_MAX;
+        }
+        Duration::from_millis(usage.free_bytes() / GROWTH_BYTES_PER_MS).clamp(PAUSE_MIN, PAUSE_MAX)
+    }
+
+    fn respond_to(&self, usage: Usage, now: Instant) {
+        *self.0.usage.lock() = usage;
+        let Pools { pieces, unsent, clients, backlogs, .. } = self.pools();
+
+        // Unsent responses cannot be reclaimed, and while their pool is full, every response costs
+        // more. So the pool borrows what is free of the first half of the memory.
+        let other_bytes = usage.used_bytes.saturating_sub(unsent.0.used());
+        let spare_bytes = (usage.limit_bytes / 2).saturating_sub(other_bytes);
+        let planned_bytes = pieces.size();
+        unsent.0.resize(
+            spare_bytes.clamp(planned_bytes, planned_bytes.saturating_mul(UNSENT_FACTOR_MAX)),
+        );
+
+        let Some(limit) = self.client_limit() else { return };
+        clients.resize(limit.connections);
+
+        if limit.is_by_memory && clients.is_wanted() {
+            let lacking_bytes = usage.used_bytes.saturating_sub(usage.admitting_bytes());
+            backlogs.reclaim(lacking_bytes.max(1), now - ADMISSION_PATIENCE);
+        }
+        let excess_bytes = usage.used_bytes.saturating_sub(usage.reclaiming_bytes());
+        let spared_bytes = usage.limit_bytes / SPARED_DIVISOR;
+        backlogs.reclaim_sparing(spared_bytes, RECLAIM_FACTOR * excess_bytes, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::CONNECTION_BYTES;
+
+    const MIB: u64 = 1 << 20;
+
+    fn monitor(by_files: usize) -> MemoryMonitor {
+        let monitor = MemoryMonitor::default();
+        monitor.limit_clients(ClientBudget::new(by_files, CONNECTION_BYTES, false));
+        monitor
+    }
+
+    fn measure(monitor: &MemoryMonitor, used_mib: u64, limit_mib: u64) {
+        let usage = Usage { limit_bytes: limit_mib * MIB, used_bytes: used_mib * MIB };
+        monitor.respond_to(usage, Instant::now());
+    }
+
+    #[test]
+    fn new_client_gets_in_unless_a_crowd_fills_the_memory_or_the_files() {
+        for (by_files, open, used_mib, limit_mib, refusal) in [
+            (874, 874, 40, 64, Some("open files")),
+            (9000, 2000, 30, 64, Some("memory")),
+            (9000, 6000, 215, 256, None),
+            (9000, 4000, 230, 256, Some("memory")),
+            (9000, 100, 250, 256, None),
+            (1 << 20, 200_000, 6000, 8192, None),
+        ] {
+            let monitor = monitor(by_files);
+            let _open = monitor.pools().clients.hold(open);
+            measure(&monitor, used_mib, limit_mib);
+            let cause = monitor.client_limit().map(ClientLimit::cause);
+            assert_eq!(cause.filter(|_| monitor.pools().clients.free() == 0), refusal, "{open}");
+        }
+    }
+
+    #[tokio::test]
+    async fn backlog_is_reclaimed_only_from_full_memory_or_for_a_waiting_client() {
+        for (backlog_mib, stalled_s, used_mib, has_waiter, expected) in [
+            (20, 60, 230, false, false),
+            (20, 1, 240, false, true),
+            (2, 60, 250, false, false),
+            (2, 1, 230, true, false),
+            (2, 60, 230, true, true),
+        ] {
+            let monitor = monitor(9000);
+            let Pools { clients, backlogs, .. } = monitor.pools();
+            let _open = clients.hold(4000);
+            measure(&monitor, used_mib, 256);
+            let mut waiter = Box::pin(clients.take(1));
+            assert!(!has_waiter || futures_util::poll!(&mut waiter).is_pending());
+            let since = Instant::now() - Duration::from_secs(stalled_s);
+            let reclaimed = backlogs.hold(backlog_mib * MIB).stall(since);
+            measure(&monitor, used_mib, 256);
+            assert_eq!(reclaimed.has_happened(), expected, "{backlog_mib} {stalled_s} {used_mib}");
+        }
+    }
+
+    #[test]
+    fn unsent_responses_borrow_only_the_first_half_of_the_memory() {
+        let monitor = monitor(9000);
+        monitor.pools().pieces.resize(8 * MIB);
+        let sizes = [20, 100, 200].map(|used_mib| {
+            measure(&monitor, used_mib, 256);
+            (monitor.pools().unsent.0.size() / MIB, monitor.pause().as_millis())
+        });
+        assert_eq!(sizes, [(64, 500), (28, 39), (8, 14)]);
+    }
+}
