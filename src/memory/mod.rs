@@ -12,6 +12,7 @@ mod system;
 
 pub(crate) use clients::{CONNECTION_BYTES, ClientBudget, PROXY_CONNECTION_BYTES};
 pub use monitor::MemoryMonitor;
+pub(crate) use monitor::Monitoring;
 pub(crate) use pools::PoolSizes;
 pub use pools::Pools;
 pub(crate) use purge::{disable_huge_pages, release_memory_across_threads};

@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig, StartError};
-use castd_actors::block_file::{CacheMetrics, ValueCache};
+use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::data_dir::RealDataDir;
@@ -22,8 +21,8 @@ use prometheus::Registry;
 use super::descriptors;
 use super::exchange::{FileError, failed};
 use super::plan::Plan;
+use super::planned_memory::PlannedMemory;
 use crate::config::{self, Config};
-use crate::memory::Pools;
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
@@ -59,28 +58,15 @@ fn wal_options(config: &Config) -> WalOptions {
 }
 
 /// The member's directories on `disk`, with the cache of the values that are saved there.
-pub(super) fn directories(
-    config: &Config,
-    disk: &RealDisk,
-    plan: &Plan,
-    registry: &Registry,
-) -> Result<RealDataDir, StartError> {
-    let values = ValueCache::new(plan.cache_bytes, CacheMetrics::register(registry)?)
-        .with_unsaved_bytes_max(plan.actors.unsaved_bytes)
-        .with_page_cache_bytes(plan.page_cache_bytes)
-        .with_files_max(plan.block_files);
-    Ok(RealDataDir {
-        disk: disk.clone(),
-        wal: wal_options(config),
-        snap: config.snap_dir(),
-        values: Arc::new(values),
-    })
+pub(super) fn directories(config: &Config, disk: &RealDisk, memory: &PlannedMemory) -> RealDataDir {
+    let values = Arc::clone(&memory.values);
+    RealDataDir { disk: disk.clone(), wal: wal_options(config), snap: config.snap_dir(), values }
 }
 
 pub(super) fn actor_system_config(
     config: &Config,
     plan: &Plan,
-    pools: &Pools,
+    memory: &PlannedMemory,
     registry: &Registry,
     peers: PeerConfig,
     monitor: MonitorSettings,
@@ -88,6 +74,7 @@ pub(super) fn actor_system_config(
 ) -> ActorSystemConfig {
     let fragment_bytes = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
     let compaction_batch = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
+    let pools = memory.monitor.pools();
     ActorSystemConfig {
         heartbeat: config.heartbeat(),
         election: config.election_timeout(),
@@ -105,7 +92,7 @@ pub(super) fn actor_system_config(
         slow_apply: config.warning_apply_duration,
         snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
         catchup_entries: config.snapshot_catchup_entries,
-        budgets: plan.actors,
+        budgets: memory.budgets.clone(),
         pending_writes: pools.pending_writes.clone(),
         unsent: pools.unsent.clone(),
         kept_views: pools.compacted_views.clone(),
@@ -175,7 +162,6 @@ pub(super) fn peer_config(
         dialer,
         advertised_urls,
         etcd: etcd_peer_limits,
-        key_budget: Some(plan.services.keys),
         has_own_thread: plan.has_peer_thread,
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct TooManyKeys(KeyRoom);
 pub(super) fn check_memory(memory: KeyMemory, plan: &Plan) -> Result<KeyRoom, TooManyKeys> {
     let room = KeyRoom {
         needed_bytes: memory.used_bytes,
-        allowed_bytes: plan.services.keys.room_bytes(memory),
+        allowed_bytes: plan.actors.keys.room_bytes(memory),
         limit_bytes: plan.resources.memory_bytes,
     };
     if room.needed_bytes > room.allowed_bytes { Err(TooManyKeys(room)) } else { Ok(room) }

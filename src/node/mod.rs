@@ -30,6 +30,7 @@ mod options;
 mod owner;
 mod peers;
 mod plan;
+mod planned_memory;
 mod probe;
 mod process;
 mod remote;

@@ -29,7 +29,7 @@ pub(super) fn server_options(
         services: ServiceOptions {
             version: ETCD_VERSION.to_owned(),
             max_request_bytes: to_usize(config.max_request_bytes),
-            budgets: plan.services,
+            backups_max: plan.backups,
             memory: memory.clone(),
             max_txn_ops: to_usize(config.max_txn_ops),
             election_timeout: config.election_timeout(),

@@ -9,6 +9,7 @@ use std::fmt;
 use std::num::NonZero;
 
 use castd_actors::actor_system::{Budgets, WatchThreads};
+use castd_actors::mvcc::KeyBudget;
 use castd_actors::raft_node::RaftBudgets;
 use rustix::process::{Resource, getrlimit};
 
@@ -17,7 +18,6 @@ use crate::auth::LoginLimits;
 use crate::config::Config;
 use crate::memory::{MemoryMonitor, PoolSizes};
 use crate::server::{ConnectionLimits, ServerOptions};
-use crate::services::{KeyBudget, ServiceBudgets};
 
 const MIB: u64 = 1 << 20;
 
@@ -118,7 +118,8 @@ pub(super) struct Plan {
     /// The memory that is usually left for the kernel's page cache, since few budgets are full.
     pub(super) page_cache_bytes: u64,
     pub(super) actors: Budgets,
-    pub(super) services: ServiceBudgets,
+    /// Number of backups that may run at the same time.
+    pub(super) backups: usize,
     pub(super) pools: PoolSizes,
     /// The HTTP/2 flow control window of each client stream.
     pub(super) stream_window_bytes: u32,
@@ -133,8 +134,23 @@ pub(super) struct Plan {
 impl Plan {
     /// Divides `resources` into thread counts and memory budgets.
     pub(super) fn new(resources: Resources) -> Self {
+        let (network_threads, watch_threads) =
+            threads(&resources, resources.memory_bytes.unwrap_or(UNLIMITED_MEMORY_BYTES));
+        Self::with_threads(resources, network_threads, watch_threads)
+    }
+
+    /// The plan of a running member whose memory limit has changed. Its threads stay.
+    pub(super) fn with_memory(&self, memory_bytes: u64) -> Self {
+        let resources = Resources { memory_bytes: Some(memory_bytes), ..self.resources };
+        Self::with_threads(resources, self.network_threads, self.watch_threads)
+    }
+
+    fn with_threads(
+        resources: Resources,
+        network_threads: usize,
+        watch_threads: WatchThreads,
+    ) -> Self {
         let memory = resources.memory_bytes.unwrap_or(UNLIMITED_MEMORY_BYTES);
-        let (network_threads, watch_threads) = threads(&resources, memory);
         let has_peer_thread = network_threads >= PEER_THREAD_NETWORK_THREADS_MIN;
         let own_threads = network_threads + watch_threads.own() + usize::from(has_peer_thread);
         let program_bytes = PROGRAM_BYTES + own_threads as u64 * THREAD_BYTES;
@@ -171,26 +187,23 @@ impl Plan {
             forwarded_bytes,
         };
         let response_bytes = share(RESPONSES_WEIGHT, 256);
-        let actors = Budgets {
-            raft,
-            unsaved_bytes: share(UNSAVED_WEIGHT, 128),
-            watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
-            learner_queues_bytes: share(LEARNERS_WEIGHT, 64),
-            mailbox_capacity_max: usize::MAX,
-        };
+        let unsaved_bytes = share(UNSAVED_WEIGHT, 128);
+        let shards = watch_threads.shards() as u64;
+        let watch_log_bytes = share(WATCH_WEIGHT, 16 * shards);
+        let learner_queues_bytes = share(LEARNERS_WEIGHT, 64);
         let budgets_of_any_member = [
             program_bytes,
             request_bytes,
             response_bytes,
             cache_bytes,
-            actors.unsaved_bytes,
-            actors.watch_log_bytes,
+            unsaved_bytes,
+            watch_log_bytes,
         ];
         let rest_bytes = remaining_bytes(memory, &budgets_of_any_member);
         let budgets_of_leader = [
             forwarded_bytes,
             log_bytes,
-            actors.learner_queues_bytes,
+            learner_queues_bytes,
             raft.applying_bytes * DECODED_FACTOR,
         ];
         // A follower that receives a snapshot holds two stores in memory: the old store, and the
@@ -218,8 +231,15 @@ impl Plan {
             has_peer_thread,
             cache_bytes,
             page_cache_bytes: memory / 2,
-            actors,
-            services: ServiceBudgets { backups, keys },
+            actors: Budgets {
+                keys,
+                raft,
+                unsaved_bytes,
+                watch_log_bytes: watch_log_bytes / shards,
+                learner_queues_bytes,
+                mailbox_capacity_max: usize::MAX,
+            },
+            backups,
             pools: PoolSizes {
                 pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
                 request_bytes,
@@ -239,10 +259,10 @@ impl Plan {
     /// that deletes all its keys while all queues are full.
     fn parts(&self) -> [(&'static str, u64); 11] {
         let raft = self.actors.raft;
-        let services = self.services;
+        let shards = self.watch_threads.shards() as u64;
         [
             ("the program and its threads", self.program_bytes),
-            ("keys and history, with room to delete all keys", services.keys.deleting_bytes),
+            ("keys and history, with room to delete all keys", self.actors.keys.deleting_bytes),
             ("large requests", self.pools.request_bytes),
             ("large responses", self.pools.response_bytes),
             ("proposals of other members", raft.forwarded_bytes),
@@ -251,7 +271,7 @@ impl Plan {
             ("entries that are being applied", raft.applying_bytes * DECODED_FACTOR),
             ("unsaved values", self.actors.unsaved_bytes),
             ("the value cache", self.cache_bytes),
-            ("events for watchers", self.actors.watch_log_bytes),
+            ("events for watchers", self.actors.watch_log_bytes * shards),
         ]
     }
 
@@ -371,11 +391,11 @@ mod tests {
                 assert!(plan.fits(), "{plan}");
                 let raft = plan.actors.raft;
                 let PoolSizes { request_bytes, response_bytes, .. } = plan.pools;
-                let keys = plan.services.keys;
+                let keys = plan.actors.keys;
                 let installing = [
                     2 * keys.used_bytes + plan.program_bytes + request_bytes + response_bytes,
                     raft.applied_log_bytes + plan.cache_bytes,
-                    plan.actors.unsaved_bytes + plan.actors.watch_log_bytes,
+                    plan.actors.unsaved_bytes + plan.parts()[10].1,
                 ];
                 assert!(installing.iter().sum::<u64>() <= memory, "{plan}");
                 assert!(keys.used_bytes + 3 >= ((memory - 64 * MIB) / 3).max(memory / 8), "{plan}");
@@ -424,7 +444,7 @@ mod tests {
         let parts = plans[0].parts().into_iter().enumerate();
         let rows = parts.map(|(at, (name, _))| row(name, plans.map(|plan| plan.parts()[at].1)));
         let further = [
-            row("keys and history alone", plans.map(|plan| plan.services.keys.used_bytes)),
+            row("keys and history alone", plans.map(|plan| plan.actors.keys.used_bytes)),
             row("pending writes", plans.map(|plan| plan.pools.pending_bytes)),
         ];
         let manual = include_str!("../../docs/LIMITS.md");

@@ -26,6 +26,7 @@ use super::options::server_options;
 use super::owner::AsOwner;
 use super::peers::check_before_migration;
 use super::plan::{Plan, Resources};
+use super::planned_memory::PlannedMemory;
 use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
@@ -34,7 +35,7 @@ use super::{RunError, clocks, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::memory::MemoryMonitor;
-use crate::metrics::{MemoryCollector, register_features};
+use crate::metrics::register_features;
 use crate::server::{Listeners, Port, Role, ServerHandle, serve};
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -116,16 +117,13 @@ async fn run_member(
 ) -> Result<Ending, RunError> {
     let Launch { startup, owns_process, reserved_ports, is_temporary } = launch;
     join::check_flags(config)?;
-    let memory = MemoryMonitor::default();
-    let plan = Plan::new(Resources::of_process(config, &memory));
-    plan.log();
-    let pools = memory.pools();
-    pools.resize(plan.pools);
-    pools.backups.resize(plan.services.backups as u64);
-    let _monitoring = memory.start(owns_process, |_| {}).map_err(StartError::Thread)?;
+    let registry = Registry::new();
+    let monitor = MemoryMonitor::default();
+    let plan = Plan::new(Resources::of_process(config, &monitor));
+    let memory = PlannedMemory::start(config, plan, monitor, owns_process, &registry)?;
 
     let member_dir = config.member_dir();
-    let mut options = server_options(config, &plan, &memory).map_err(RunError::Listen)?;
+    let mut options = server_options(config, &plan, &memory.monitor).map_err(RunError::Listen)?;
     let dialer = tls::configure(config, plan.handshake_threads, &mut options)?;
     // Ask the peers for their versions before binding the ports. Otherwise members that start at
     // the same time would accept each other's connections, and wait for answers that none of them
@@ -161,19 +159,17 @@ async fn run_member(
     }
     // `bootstrap` is `None` if the member already has data.
     let bootstrap = tokio::select! {
-        bootstrap = bootstrap_without_data(config, &disk, &plan, &dialer, &listeners) => bootstrap?,
+        bootstrap = bootstrap_without_data(config, &disk, &memory, &dialer, &listeners) => bootstrap?,
         () = control.stop.cancelled() => return Ok(Ending::Requested),
     };
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
 
-    let registry = Registry::new();
-    registry.register(Box::new(MemoryCollector::new(memory.clone())?))?;
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
     let fatal = fatal_report(config, owns_process);
     let mut actors_config =
-        actor_system_config(config, &plan, pools, &registry, peers, monitor, fatal);
+        actor_system_config(config, &plan, &memory, &registry, peers, monitor, fatal);
     if is_temporary {
         actors_config.checkpoint_policy.save_interval = None;
     }
@@ -183,7 +179,7 @@ async fn run_member(
     // If root runs the member, new files still get the owner of the existing data. The actors'
     // threads inherit that from this thread.
     let owner_guard = AsOwner::of(&config.snap_dir())?;
-    let opened = open_data(config, &directories(config, &disk, &plan, &registry)?, bootstrap)?;
+    let opened = open_data(config, &directories(config, &disk, &memory), bootstrap)?;
     data_dir.watch(&config.snap_dir())?;
     data_dir.watch(&config.wal_dir())?;
     if !is_temporary {
@@ -202,11 +198,11 @@ async fn run_member(
     // From here on, raft's status shows whether the start makes progress.
     startup.follow_raft(actors.clone());
     DiskSpace::new(config).check_quota(config.quota_backend_bytes);
-    let sampler = Vitals::register(config, plan.services.keys, &actors, &registry)?;
+    let sampler = Vitals::register(config, &actors, &registry)?;
     let members = actors.view().cluster().members.len();
     options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
-    let client_limit = memory.limit_clients(options.client_budget());
+    let client_limit = memory.monitor.limit_clients(options.client_budget());
     tracing::info!(
         { "local-member-id" = %identity.member_id,
           "cluster-id" = %identity.cluster_id,
@@ -294,7 +290,7 @@ async fn migrate_from_etcd(
 async fn bootstrap_without_data(
     config: &Config,
     disk: &RealDisk,
-    plan: &Plan,
+    memory: &PlannedMemory,
     dialer: &Dialer,
     listeners: &Listeners,
 ) -> Result<Option<(Identity, InitialState)>, RunError> {
@@ -305,9 +301,7 @@ async fn bootstrap_without_data(
         return Ok(None);
     }
     // An unfinished `castd join` may have left a checkpoint without a WAL.
-    if config.join.is_some()
-        && join::has_data(config, &directories(config, disk, plan, &Registry::new())?)?
-    {
+    if config.join.is_some() && join::has_data(config, &directories(config, disk, memory))? {
         return Ok(None);
     }
     for found in find_data_nearby(&config.data_dir) {

@@ -25,7 +25,6 @@ use crate::config::Config;
 use crate::control_groups::throttled_time;
 use crate::diagnostics::holdings;
 use crate::metrics::{Family, MetricDesc};
-use crate::services::KeyBudget;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
@@ -90,7 +89,6 @@ pub(super) struct Vitals {
     actors: ActorSystem,
     disk: DiskSpace,
     heartbeat: Duration,
-    key_budget: KeyBudget,
     certificates: Arc<Certificates>,
     history: Published<History>,
     most_held: Published<MostHeld>,
@@ -103,7 +101,6 @@ impl Vitals {
     /// with an expired certificate may never become ready.
     pub(super) fn register(
         config: &Config,
-        key_budget: KeyBudget,
         actors: &ActorSystem,
         registry: &Registry,
     ) -> prometheus::Result<Sampler> {
@@ -119,7 +116,6 @@ impl Vitals {
             actors: actors.clone(),
             disk: DiskSpace::new(config),
             heartbeat: config.heartbeat(),
-            key_budget,
             certificates: Arc::clone(&certificates),
             history: sampler.history.reader(),
             most_held: sampler.most_held.reader(),
@@ -190,15 +186,13 @@ impl Collector for Vitals {
         // Report at most one year. That is also the value if there is no estimate.
         let seconds_to_quota =
             seconds_to_quota.map_or(YEAR_SECONDS, |seconds| seconds.min(YEAR_SECONDS));
-        let key_budget = self.actors.key_budget(self.key_budget);
-        let key_memory_max_bytes = key_budget.room_bytes(view.key_memory());
         let MostHeld { watchers, leases } = *self.most_held.get();
         let mut families = vec![
             expiries.build(),
             free.build(),
             size.build(),
             inodes.build(),
-            KEY_MEMORY_MAX.with_value(key_memory_max_bytes as f64),
+            KEY_MEMORY_MAX.with_value(self.actors.key_room_bytes(&view) as f64),
             HISTORY_FILLS_QUOTA.with_value(seconds_to_quota),
             CLIENT_WATCHERS.with_value(watchers as f64),
             CLIENT_LEASES.with_value(leases as f64),

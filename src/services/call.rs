@@ -166,18 +166,14 @@ impl Call {
         Err(Error::NoSpace)
     }
 
-    /// Checks that there is room for a request that adds `cost_bytes` to the store. Checks this
-    /// member's memory limit for keys first, and then the space quota. A lack of memory raises no
+    /// Checks that there is room for a request that adds `cost_bytes` to the store. Checks the
+    /// memory limit for keys first, and then the space quota. A lack of memory raises no
     /// alarm, because other members may have more memory.
     ///
     /// # Errors
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
-        let Services { actors, options, .. } = &*self.services;
-        let memory = actors.view().key_memory();
-        let limit_bytes = actors.key_budget(options.budgets.keys).room_bytes(memory);
-        let adds_data = cost_bytes > 0;
-        if adds_data && memory.used_bytes > limit_bytes {
+        if cost_bytes > 0 && self.services.actors.has_too_many_keys() {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

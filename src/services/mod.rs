@@ -12,7 +12,6 @@
 
 pub(crate) mod activity;
 pub(crate) mod auth;
-pub(crate) mod budget;
 mod call;
 pub(crate) mod cluster;
 mod contest;
@@ -37,9 +36,7 @@ pub(crate) mod version;
 pub(crate) mod watch;
 
 pub(crate) use crate::error::ServiceError;
-pub use budget::ServiceBudgets;
 pub(crate) use call::Call;
-pub use castd_actors::mvcc::KeyBudget;
 pub(crate) use pieces::PREVIEW_MARK;
 pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, grpc_message_header};
 pub(crate) use state::{LeaderMonitor, MESSAGE_OVERHEAD_BYTES, Phase};

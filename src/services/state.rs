@@ -11,8 +11,6 @@ use futures_util::future::BoxFuture;
 use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 
-use super::KeyBudget;
-use super::budget::ServiceBudgets;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use crate::auth::{Passwords, Tokens};
@@ -38,8 +36,8 @@ pub struct ServiceOptions {
     pub version: String,
     /// The maximum size of a proposal. A received gRPC message may be 512 KiB larger.
     pub max_request_bytes: usize,
-    /// The memory limits for requests, responses and keys.
-    pub budgets: ServiceBudgets,
+    /// The number of threads for backups.
+    pub backups_max: usize,
     /// The owner of the memory that all clients share.
     pub memory: MemoryMonitor,
     /// The maximum number of operations in a transaction.
@@ -82,10 +80,7 @@ impl Default for ServiceOptions {
         Self {
             version: "3.7.1".to_owned(),
             max_request_bytes: 1536 * 1024,
-            budgets: ServiceBudgets {
-                backups: 4,
-                keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
-            },
+            backups_max: 4,
             memory: MemoryMonitor::default(),
             max_txn_ops: 128,
             election_timeout: Duration::from_secs(1),
@@ -167,7 +162,7 @@ impl Services {
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
             read_threads: Arc::new(ReadThreads::new(
                 metrics.services.long_reads.clone(),
-                options.budgets.backups,
+                options.backups_max,
             )),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,

@@ -39,8 +39,8 @@ use crate::lease_manager::{
 };
 use crate::log_entry::first_proposal_id;
 use crate::mvcc::{
-    CheckpointPolicy, HashKv, LeaseMeta, Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics,
-    MvccSettings, Store, StoreCounters, View,
+    HashKv, LeaseMeta, Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics, MvccSettings, Store,
+    StoreCounters, View,
 };
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
@@ -338,14 +338,10 @@ impl Assembler<'_> {
             compactor: self.mailboxes.compactor.clone(),
             checkpointer,
             failures: self.failures.clone(),
+            budgets: self.config.budgets.clone(),
         };
-        let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
-        let policy = self.config.checkpoint_policy;
-        // Writes slow down at half of `unsaved_bytes_max`. A paced checkpoint ends before that.
-        let log_bytes = policy.log_bytes.min(unsaved_bytes_max * 2 / 5);
         let settings = MvccSettings {
-            unsaved_bytes_max,
-            checkpoint_policy: CheckpointPolicy { log_bytes, ..policy },
+            checkpoint_policy: self.config.checkpoint_policy,
             slow_apply: self.config.slow_apply,
             quota: self.config.quota,
             hash_compactions: self.config.hash_compactions,
@@ -369,6 +365,7 @@ impl Assembler<'_> {
             apply: self.mailboxes.apply_loop.clone(),
             peers: self.mailboxes.peer_transport.clone(),
             reachable: self.published.peer_status.clone(),
+            budgets: self.config.budgets.clone(),
             status,
             metrics: RaftMetrics::new(self.metrics_registry())?,
         };
@@ -482,10 +479,10 @@ impl Assembler<'_> {
             raft_requests: self.mailboxes.raft_requests.clone(),
             raft: self.published.raft_status.clone(),
             view: self.published.view.clone(),
+            budgets: self.config.budgets.clone(),
             fatal: self.fatal(),
         };
-        let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
-        StorageMonitor::new(self.config.storage.clone(), unsaved_bytes_max, edges, inboxes)
+        StorageMonitor::new(self.config.storage.clone(), edges, inboxes)
     }
 
     /// Prepares the arguments for WatchHub's shards. `shards` has the two inboxes of each shard.
@@ -494,11 +491,9 @@ impl Assembler<'_> {
         shards: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
     ) -> Result<HubParts, StartError> {
         let Identity { cluster_id, member_id } = self.identity;
-        // The shards share the memory budget for recent events equally.
-        let log_bytes_per_shard = self.config.budgets.watch_log_bytes as usize / shards.len();
         let settings = HubSettings {
             response_bytes_max: self.config.watch_response_bytes_max,
-            log_bytes: log_bytes_per_shard,
+            log_bytes: self.config.budgets.get().watch_log_bytes as usize,
             informs_all: self.config.watch_progress_for_all,
             ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
         };
@@ -507,6 +502,7 @@ impl Assembler<'_> {
             failures: self.failures.clone(),
             unsent: self.config.unsent.clone(),
             kept_views: self.config.kept_views.clone(),
+            budgets: self.config.budgets.clone(),
         };
         let metrics = HubMetrics::new(self.metrics_registry())?;
         Ok(HubParts { settings, edges, metrics, shards })
@@ -523,15 +519,13 @@ impl Assembler<'_> {
         let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
         let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);
         settings.block_files = block_files;
-        let PeerConfig { dialer, advertised_urls, etcd, key_budget, .. } =
-            self.config.peers.clone();
+        let PeerConfig { dialer, advertised_urls, etcd, .. } = self.config.peers.clone();
         settings.dialer = dialer;
         settings.advertised_urls = advertised_urls;
         settings.etcd = etcd;
-        settings.key_budget = key_budget;
+        settings.budgets = self.config.budgets.clone();
         settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
-        settings.learner_queues_bytes = self.config.budgets.learner_queues_bytes as usize;
         // When castd bootstraps a cluster, the initial state has the applied index 1. If this
         // member's log begins there, PeerTransport must refuse initial members that run etcd,
         // because etcd bootstraps a different log.
@@ -574,6 +568,7 @@ impl Assembler<'_> {
     ) -> Result<ActorSystem, StartError> {
         let promotion_metrics = PromotionMetrics::new(self.metrics_registry())?;
         let shared = Shared {
+            budgets: self.config.budgets.clone(),
             identity: self.identity,
             raft_requests: self.mailboxes.raft_requests,
             mvcc: self.mvcc,
@@ -661,7 +656,7 @@ fn raft_settings(
         election_ticks: to_ticks(config.election),
         request_timeout_ticks: to_ticks(request_timeout(config.election)),
         store_handover_ticks: to_ticks(STORE_HANDOVER_INTERVAL),
-        budgets: config.budgets.raft,
+        budgets: config.budgets.get().raft,
         read_retry_ticks: to_ticks(READ_RETRY).max(Ticks::new(1)),
         seed: incarnation.seed,
         pre_vote: config.pre_vote,

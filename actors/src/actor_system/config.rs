@@ -8,7 +8,7 @@ use prometheus::Registry;
 
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
-use crate::framework::{FatalReport, Pool};
+use crate::framework::{FatalReport, Pool, Published};
 use crate::kept_views::KeptViews;
 use crate::mvcc::{CheckpointPolicy, KeyBudget};
 use crate::peer_transport::{Dialer, EtcdLimits};
@@ -42,15 +42,17 @@ impl WatchThreads {
     }
 }
 
-/// Memory limits of the actors' queues, in bytes.
+/// Memory limits of the keys and of the actors' queues, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Budgets {
+    /// Memory limits for keys and their history. The member reports them to its peers.
+    pub keys: KeyBudget,
     /// Memory limits for the log entries that RaftNode holds in memory.
     pub raft: RaftBudgets,
     /// Memory limit for unsaved values. A value stays in memory until a checkpoint has written it
     /// to disk.
     pub unsaved_bytes: u64,
-    /// Memory limit for WatchHub's buffers of recent events, summed over all shards.
+    /// Memory limit for WatchHub's buffers of recent events, in each shard.
     pub watch_log_bytes: u64,
     /// Memory limit for the log entries that are queued for learners, summed over all learners.
     pub learner_queues_bytes: u64,
@@ -69,6 +71,7 @@ impl Default for Budgets {
     /// The budgets that tests and the simulator use.
     fn default() -> Self {
         Self {
+            keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
             raft: RaftBudgets::with_backlog(128 << 20),
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
@@ -87,8 +90,6 @@ pub struct PeerConfig {
     pub advertised_urls: Vec<String>,
     /// Limits of the connections to members that run etcd.
     pub etcd: EtcdLimits,
-    /// This member's memory limit for keys and their history. The member reports it to its peers.
-    pub key_budget: Option<KeyBudget>,
     /// Whether PeerTransport and its connections run on a dedicated thread instead of RaftNode's
     /// thread.
     pub has_own_thread: bool,
@@ -120,8 +121,8 @@ pub struct ActorSystemConfig {
     pub snapshot_count: u64,
     /// Number of applied entries that the raft log keeps after a compaction, for slow followers.
     pub catchup_entries: u64,
-    /// Memory limits of the actors' queues.
-    pub budgets: Budgets,
+    /// The memory limits. They change with the member's own limit.
+    pub budgets: Published<Budgets>,
     /// The memory for unanswered writes; at most [`Budgets::PENDING_BYTES_MAX`].
     pub pending_writes: Pool,
     /// The memory for the events and the large responses that wait for their clients.
@@ -185,7 +186,7 @@ impl ActorSystemConfig {
             slow_apply: Duration::MAX,
             snapshot_count: 10_000,
             catchup_entries: 5000,
-            budgets: Budgets::default(),
+            budgets: Published::new(Budgets::default()),
             pending_writes: Pool::new(Budgets::PENDING_BYTES_MAX),
             unsent: UnsentBytes::new(u64::MAX),
             kept_views: KeptViews::default(),

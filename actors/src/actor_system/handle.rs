@@ -12,6 +12,7 @@ use castd_storage::block_file::BlockFiles;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::service::Routes;
 
+use super::Budgets;
 use super::request_batcher::RequestBatcher;
 use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::auth::{Caller, SimpleTokens};
@@ -23,9 +24,7 @@ use crate::framework::{Error, Mailbox, MailboxRegistry, MailboxStats, Published,
 use crate::lease_manager::{LeaseHandle, LeaseMessage};
 use crate::log_entry::prepare_txn;
 use crate::mixed::add_range_guards;
-use crate::mvcc::{
-    Applied, CommitNotice, KeyBudget, MvccHandle, Outcome, StoreCounters, View, Withdrawal,
-};
+use crate::mvcc::{Applied, CommitNotice, MvccHandle, Outcome, StoreCounters, View, Withdrawal};
 use crate::peer_transport::{PeerMessage, PeerService, PeerSettings, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
@@ -73,6 +72,7 @@ pub(super) struct Shared {
     pub(super) mailbox_registry: MailboxRegistry,
     pub(super) block_files: Option<Arc<BlockFiles>>,
     pub(super) rules: MembershipRules,
+    pub(super) budgets: Published<Budgets>,
     pub(super) serves_as_learner: bool,
     pub(super) quota: Quota,
     /// Client URLs by member id, read at startup from log entries that may not be committed.
@@ -211,27 +211,6 @@ impl ActorSystem {
     /// Whether this member is a learner that refuses most requests, as in etcd.
     pub fn refuses_as_learner(&self) -> bool {
         !self.shared.serves_as_learner && self.is_learner()
-    }
-
-    /// The limit on the memory that keys may use. Above this limit, this member refuses puts. `own`
-    /// is this member's own limit, which ignores the peers.
-    ///
-    /// Every member stores a new key, but only the member that receives the put checks its limit.
-    /// So a read replica (a learner that serves clients) also respects the voters' limits, and uses
-    /// the smallest limit.
-    pub fn key_budget(&self, own: KeyBudget) -> KeyBudget {
-        if !self.is_replica() {
-            return own;
-        }
-        let view = self.view();
-        let peers = self.peers();
-        let mut budget = own;
-        for voter in view.cluster().members.values().filter(|member| !member.is_learner) {
-            let Some(voter_budget) = peers.key_budgets.get(&voter.id) else { continue };
-            budget.used_bytes = budget.used_bytes.min(voter_budget.used_bytes);
-            budget.deleting_bytes = budget.deleting_bytes.min(voter_budget.deleting_bytes);
-        }
-        budget
     }
 
     /// The size of the value cache, which holds copies of values that are saved on disk.

@@ -20,6 +20,7 @@ mod assemble;
 mod config;
 mod defragment;
 mod handle;
+mod key_room;
 mod mailboxes;
 #[cfg(test)]
 mod members_tests;

@@ -17,6 +17,7 @@ use super::{
     LeaseChange, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin,
     Outcome, QueryReply, Reply, ScrubProgress, Store, View,
 };
+use crate::actor_system::Budgets;
 use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::block_file::BlockError;
@@ -24,7 +25,7 @@ use crate::checkpointer::{CheckpointWritten, CheckpointerHandle};
 use crate::compactor::{CompactorMessage, HashRequest};
 use crate::damage::Damage;
 use crate::framework::{
-    Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
+    Actor, Context, Error, InjectedFault, Mailbox, Published, Publisher, ThreadInbox, is_injected,
 };
 use crate::lease_manager::LeaseMessage;
 use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
@@ -64,6 +65,8 @@ pub struct MvccEdges {
     pub checkpointer: CheckpointerHandle,
     /// Receives the failures of block files.
     pub failures: FailureReporter,
+    /// Has the limit of unsaved values. At that limit, writes wait for the checkpoint.
+    pub budgets: Published<Budgets>,
 }
 
 /// Settings of Mvcc.
@@ -71,9 +74,6 @@ pub struct MvccEdges {
 pub struct MvccSettings {
     /// The limits on the applied log that trigger the next checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
-    /// Values stay in memory until a checkpoint has saved them. When the unsaved values reach this
-    /// size, writes wait for the checkpoint.
-    pub unsaved_bytes_max: u64,
     /// A warning is logged for each operation that takes longer than this to apply.
     pub slow_apply: Duration,
     /// The space quota.
@@ -176,12 +176,20 @@ impl Mvcc {
             compaction_start_times: Vec::new(),
             stalled_time: Duration::ZERO,
             stalled_since: None,
-            backpressure: Backpressure::new(settings.unsaved_bytes_max),
+            backpressure: Backpressure::new(u64::MAX),
             hold: Hold::None,
             hurry: None,
             held: VecDeque::new(),
             inbox,
         }
+    }
+
+    fn follow_budgets(&mut self) {
+        let unsaved_bytes_max = self.edges.budgets.get().unsaved_bytes;
+        self.backpressure.unsaved_bytes_max = unsaved_bytes_max;
+        // Writes slow down at half of the limit. A paced checkpoint ends before that.
+        let log_bytes = self.settings.checkpoint_policy.log_bytes;
+        self.checkpoints.policy.log_bytes = log_bytes.min(unsaved_bytes_max.saturating_mul(2) / 5);
     }
 
     /// Returns the next message to handle. While backpressure pauses Mvcc (see `hold`), returns
@@ -692,6 +700,7 @@ impl Actor for Mvcc {
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(message) = self.next_message(context) else { return };
         let started = Instant::now();
+        self.follow_budgets();
         self.handle(message, context);
         self.inbox.stats().record_busy_time(started);
         let is_writing = self.checkpoints.is_writing();

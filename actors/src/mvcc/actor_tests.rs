@@ -12,6 +12,7 @@ use prometheus::Registry;
 use tokio::sync::Semaphore;
 
 use super::*;
+use crate::actor_system::Budgets;
 use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::checkpointer::{
@@ -90,7 +91,6 @@ impl CheckpointEvents for Events {
 
 fn settings() -> MvccSettings {
     MvccSettings {
-        unsaved_bytes_max: u64::MAX,
         checkpoint_policy: CheckpointPolicy {
             log_bytes: u64::MAX,
             entries: 3,
@@ -152,6 +152,7 @@ impl TestActor {
             compactor: compactor_mailbox,
             checkpointer: link,
             failures: FailureReporter::unconnected(),
+            budgets: Published::new(Budgets { unsaved_bytes: u64::MAX, ..Budgets::default() }),
         };
         let metrics = MvccMetrics::new(&registry).unwrap();
         let actor = Mvcc::new(IDENTITY, store, publisher, edges, settings, inbox, metrics);

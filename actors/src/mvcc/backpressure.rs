@@ -35,7 +35,7 @@ impl Checkpoint {
 /// Computes Mvcc's pauses from the size of the unsaved values and the speed of the checkpoints.
 #[derive(Debug)]
 pub(super) struct Backpressure {
-    unsaved_bytes_max: u64,
+    pub(super) unsaved_bytes_max: u64,
     /// The size of the unsaved values after Mvcc handled its previous message.
     unsaved_bytes: u64,
     current: Option<Checkpoint>,

@@ -51,7 +51,7 @@ enum State {
 #[derive(Debug)]
 pub(super) struct CheckpointSchedule {
     identity: Identity,
-    policy: CheckpointPolicy,
+    pub(super) policy: CheckpointPolicy,
     checkpointer: CheckpointerHandle,
     raft: Mailbox<RaftCompletion>,
     /// A metric that is 1 from the installation of a snapshot until the snapshot's checkpoint is

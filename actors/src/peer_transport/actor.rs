@@ -7,8 +7,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use castd_proto::castdpb::{Question, question};
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tonic::service::Routes;
 
 use super::link::actor::{self as link, LinkHandle};
@@ -36,6 +37,9 @@ use crate::{ClusterId, MemberId, Term};
 
 /// How often failed links are restarted, and unneeded links are stopped.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A changed limit for keys is announced this many times, because a full queue drops a call.
+const ANNOUNCEMENTS: u8 = 5;
 /// How long the link to a removed member stays open. The link may still have to deliver the message
 /// that tells the member that its removal is committed.
 const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
@@ -93,6 +97,8 @@ pub struct PeerTransport {
     term: Publisher<Term>,
     /// Limits how often the same refusal is logged for the same peer.
     refusal_logs: HashMap<(MemberId, Refusal), Throttle>,
+    /// The newest limit for keys, and how many more times it is announced.
+    announcing: (KeyBudget, u8),
 }
 
 /// The link to a removed member, which stays open for [`REMOVED_LINK_DELAY`].
@@ -126,6 +132,7 @@ impl PeerTransport {
             // The link to a peer outside the known membership is stopped after this idle time. If
             // that peer is the leader, its heartbeats come far more often, and keep the link open.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
+            announcing: (settings.budgets.get().keys, 0),
             settings: Arc::new(settings),
             edges,
             inbox,
@@ -254,7 +261,7 @@ impl PeerTransport {
                 others_queued_bytes += queue.queued_bytes();
             }
         }
-        let budget_bytes = self.settings.learner_queues_bytes;
+        let budget_bytes = self.settings.budgets.get().learner_queues_bytes as usize;
         let total_bytes_max = budget_bytes.max(LEARNER_BURST_BYTES);
         let free_bytes = total_bytes_max.saturating_sub(others_queued_bytes);
         // A learner always gets an equal share of the budget, even if the queues of stalled
@@ -428,8 +435,9 @@ impl PeerTransport {
             Notice::Stuck { peer, term, .. } => self.reachability.set_stuck(peer, term, now),
             Notice::Stalled { peer, .. } => self.reachability.stalled(peer, now),
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),
-            Notice::IncomingCall { from, urls } => {
+            Notice::IncomingCall { from, urls, key_budget } => {
                 self.handle_call(from, urls, now);
+                self.set_key_budget(from, key_budget);
                 self.update_reachability(from, now);
             }
             Notice::CallRefused { from, cluster_id, refusal } => {
@@ -503,6 +511,24 @@ impl PeerTransport {
         link.set_claimed_urls(other_urls.cloned().collect());
         link.reconnect();
         self.refresh_unknown_peer(from, urls, now);
+    }
+
+    /// Calls each peer after the limit for keys has changed, because every call carries that limit.
+    fn announce_key_budget(&mut self) {
+        let (announced, repeats) = &mut self.announcing;
+        let budget = self.settings.budgets.get().keys;
+        if std::mem::replace(announced, budget) != budget {
+            *repeats = ANNOUNCEMENTS;
+        }
+        if *repeats == 0 {
+            return;
+        }
+        *repeats -= 1;
+        for peer in self.links.keys() {
+            let info = Question { question: Some(question::Question::Info(question::Info {})) };
+            let (reply, _unread) = oneshot::channel();
+            self.ask(*peer, PendingQuestion::new(info, None, reply));
+        }
     }
 
     /// Records a peer's announced limit on the memory that its keys may use.
@@ -731,6 +757,7 @@ impl Actor for PeerTransport {
                 transport.stop_removed_links(now);
                 transport.restart_failed_links();
                 transport.check_links(now);
+                transport.announce_key_budget();
             });
         });
     }

@@ -205,6 +205,8 @@ pub enum Notice {
         from: MemberId,
         /// The peer URLs that the caller claims to have.
         urls: Vec<String>,
+        /// The caller's memory limit for keys, if it names one.
+        key_budget: Option<KeyBudget>,
     },
     /// This member refused a call.
     CallRefused {
@@ -226,7 +228,7 @@ pub struct PeerStatus {
     /// influence which entries are proposed. It must never influence how an entry is applied,
     /// because all members must apply an entry in the same way.
     pub programs: BTreeMap<MemberId, Program>,
-    /// The memory limit for keys that each peer announced when it last connected.
+    /// The memory limit for keys that each peer has announced last.
     pub key_budgets: BTreeMap<MemberId, KeyBudget>,
     /// The peers whose links are down because entries do not get through. The value is a term: raft
     /// messages to or from that peer are dropped if their term is the same or older.

@@ -8,9 +8,9 @@ use castd_proto::castdpb::{Answer, answer};
 use castd_storage::block_file::BlockFiles;
 
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
-use crate::framework::Pool;
+use crate::actor_system::Budgets;
 use crate::framework::request_timeout;
-use crate::mvcc::KeyBudget;
+use crate::framework::{Pool, Published};
 use crate::wal_writer::Identity;
 use crate::{EtcdVersion, LogIndex};
 
@@ -67,12 +67,9 @@ pub struct PeerSettings {
     pub advertised_urls: Vec<String>,
     /// This member's `--max-learners`.
     pub max_learners: u32,
-    /// This member's memory limit for keys. The member announces the limit in its calls to peers,
-    /// so that the cluster does not replicate more data than this member can hold.
-    pub key_budget: Option<KeyBudget>,
-    /// The memory budget for entries that are queued for sending to learners. All learners share
-    /// the budget equally.
-    pub learner_queues_bytes: usize,
+    /// This member's memory limits. Each call to a peer announces the limit for keys, so that the
+    /// cluster does not replicate more data than this member can hold.
+    pub budgets: Published<Budgets>,
     /// Whether castd, not etcd, bootstrapped this member's log for a new cluster. If so, any
     /// initial member that runs etcd is refused, because etcd bootstraps a different log.
     pub has_founding_log: bool,
@@ -155,8 +152,7 @@ impl PeerSettings {
             dialer: Dialer::default(),
             advertised_urls: Vec::new(),
             max_learners: 1,
-            key_budget: None,
-            learner_queues_bytes: usize::MAX,
+            budgets: Published::new(Budgets::default()),
             has_founding_log: false,
             etcd: EtcdLimits::default(),
         }

@@ -12,8 +12,10 @@ use tonic::{Code, Request, Status};
 use super::ask::AskError;
 use super::link::queue::Lane;
 use super::settings::PeerSettings;
+use crate::actor_system::Budgets;
 use crate::cluster::ClusterState;
 use crate::framework::Error;
+use crate::framework::Published;
 use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
 use crate::{ClusterId, MemberId};
@@ -137,7 +139,7 @@ pub(super) struct CallMetadata {
     to: AsciiMetadataValue,
     version: AsciiMetadataValue,
     peer_urls: AsciiMetadataValue,
-    key_budget: Option<AsciiMetadataValue>,
+    budgets: Published<Budgets>,
 }
 
 impl CallMetadata {
@@ -149,15 +151,13 @@ impl CallMetadata {
             // the version, the peer refuses the call.
             text.parse().unwrap_or_else(|_| AsciiMetadataValue::from_static(""))
         };
-        let format_budget =
-            |budget: KeyBudget| format!("{},{}", budget.used_bytes, budget.deleting_bytes);
         Self {
             cluster_id: ascii(format!("{:016}", settings.identity.cluster_id)),
             from: ascii(format!("{:016}", settings.identity.member_id)),
             to: ascii(format!("{to:016}")),
             version: ascii(settings.version.clone()),
             peer_urls: ascii(peer_urls.join(",")),
-            key_budget: settings.key_budget.map(format_budget).map(ascii),
+            budgets: settings.budgets.clone(),
         }
     }
 
@@ -170,8 +170,9 @@ impl CallMetadata {
         metadata.insert(TO, self.to.clone());
         metadata.insert(VERSION, self.version.clone());
         metadata.insert(PEER_URLS, self.peer_urls.clone());
-        if let Some(key_budget) = &self.key_budget {
-            metadata.insert(KEY_BUDGET, key_budget.clone());
+        let KeyBudget { used_bytes, deleting_bytes } = self.budgets.get().keys;
+        if let Ok(key_budget) = format!("{used_bytes},{deleting_bytes}").parse() {
+            metadata.insert(KEY_BUDGET, key_budget);
         }
         request
     }

@@ -10,6 +10,7 @@ use super::messages::{RaftCompletion, RaftInbound, RaftMessage};
 use super::metrics::RaftMetrics;
 use super::read_index::read_spacing;
 use super::status::RaftStatus;
+use crate::actor_system::Budgets;
 use crate::apply_loop::{ApplyMessage, Install};
 use crate::framework::{
     Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError,
@@ -31,6 +32,8 @@ pub struct RaftEdges {
     /// Says which members are connected. RaftNode reads this status before each tick and each batch
     /// of messages.
     pub reachable: Published<PeerStatus>,
+    /// The memory limits. RaftNode reads them before each tick.
+    pub budgets: Published<Budgets>,
     /// The status that RaftNode publishes.
     pub status: Publisher<RaftStatus>,
     /// The metrics.
@@ -154,6 +157,7 @@ impl RaftNode {
     fn tick(&mut self, context: &mut Context<Self>) {
         self.check_tick_delay(context.now());
         self.update_connected();
+        self.core.set_budgets(self.edges.budgets.get().raft);
         self.process(|core, _| core.tick());
     }
 

@@ -30,7 +30,7 @@ use super::proposals::{Expired, Proposals};
 use super::quarantine::Quarantine;
 use super::read_index::{ExpiredRead, ReadRequests, ReadRounds, step_read_index};
 use super::removal::{Removal, answers_removal};
-use super::settings::RaftSettings;
+use super::settings::{RaftBudgets, RaftSettings};
 use super::slow_disks::{LateVotes, SlowDisks, StoreLoad};
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
@@ -377,6 +377,13 @@ impl<S> RaftCore<S> {
         // The finished work may allow a campaign that raft has refused earlier.
         let health = self.health();
         self.elections.retry_timeout_now(&mut self.node, health, self.now);
+    }
+
+    /// Replaces the memory limits.
+    pub fn set_budgets(&mut self, budgets: RaftBudgets) {
+        self.settings.budgets = budgets;
+        self.flow_control.budgets = budgets;
+        self.proposals.forwarded_bytes_max = budgets.forwarded_bytes as usize;
     }
 
     /// Advances time by a tick, which is a heartbeat interval.

@@ -58,7 +58,7 @@ pub(super) struct BatchSize {
 /// Flow control between this member and its peers.
 #[derive(Debug)]
 pub(super) struct FlowControl {
-    budgets: RaftBudgets,
+    pub(super) budgets: RaftBudgets,
     /// Followers that have responded to a heartbeat in this tick.
     pub(super) responded: BTreeSet<MemberId>,
     /// Number of append messages that were dropped because too many entries waited for this

@@ -115,7 +115,7 @@ pub(super) struct Proposals {
     queued_changes: VecDeque<Queued>,
     /// Bytes of queued entries that other members forwarded.
     forwarded_bytes: usize,
-    forwarded_bytes_max: usize,
+    pub(super) forwarded_bytes_max: usize,
     /// This member's proposals that a new leader has overwritten in the log, as proposal ids by log
     /// index. Such a proposal fails only once its index is committed. Until then, a later leader
     /// could still restore the original entry.

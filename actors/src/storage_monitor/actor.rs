@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use super::core::{Decision, Directory, Findings, decide};
 use super::messages::{ActorStop, FailureInboxes, StorageExit};
+use crate::actor_system::Budgets;
 use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
@@ -40,6 +41,8 @@ pub struct StorageEdges {
     pub raft: Published<RaftStatus>,
     /// Tells the size of the unsaved values.
     pub view: Published<View>,
+    /// Memory is scarce once unsaved values take half of their limit, because writes then slow down.
+    pub budgets: Published<Budgets>,
     /// Ends the process when an actor has stopped.
     pub fatal: FatalReport,
 }
@@ -47,8 +50,6 @@ pub struct StorageEdges {
 /// The actor. It stops once it has decided on an exit.
 pub struct StorageMonitor {
     settings: StorageSettings,
-    /// From this size of the unsaved values on, writes slow down.
-    scarce_memory_bytes: u64,
     edges: StorageEdges,
     inboxes: FailureInboxes,
     exit: Option<oneshot::Sender<StorageExit>>,
@@ -68,14 +69,12 @@ impl StorageMonitor {
     /// Creates the actor, and the channel on which it sends why the member must exit.
     pub fn new(
         settings: StorageSettings,
-        unsaved_bytes_max: u64,
         edges: StorageEdges,
         inboxes: FailureInboxes,
     ) -> (Self, oneshot::Receiver<StorageExit>) {
         let (exit, exit_receiver) = oneshot::channel();
         let monitor = Self {
             settings,
-            scarce_memory_bytes: unsaved_bytes_max / 2,
             edges,
             inboxes,
             exit: Some(exit),
@@ -133,7 +132,8 @@ impl StorageMonitor {
             directory: self.directory(fault.as_ref(), now),
             has_damage: damage.is_some(),
             is_only_voter: raft.voters == 1 && !raft.is_learner,
-            is_memory_scarce: self.edges.view.get().unsaved_bytes() >= self.scarce_memory_bytes,
+            is_memory_scarce: self.edges.view.get().unsaved_bytes()
+                >= self.edges.budgets.get().unsaved_bytes / 2,
             is_behind: self.is_behind(&raft, now),
         });
         if decision == Decision::Exit {

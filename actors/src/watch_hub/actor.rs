@@ -22,6 +22,7 @@ use super::pace::Pace;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId};
+use crate::actor_system::Budgets;
 use crate::damage::Damage;
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::kept_views::KeptViews;
@@ -48,6 +49,8 @@ pub struct HubEdges {
     pub unsent: UnsentBytes,
     /// Counts the views that watchers still need after a compaction.
     pub kept_views: KeptViews,
+    /// The memory limits. A shard reads them on each tick.
+    pub budgets: Published<Budgets>,
 }
 
 impl HubEdges {
@@ -455,6 +458,7 @@ impl Actor for WatchHub {
             let now = context.now();
             hub.update(context, |hub| {
                 hub.refresh_from_view();
+                hub.core.set_log_bytes(hub.edges.budgets.get().watch_log_bytes as usize);
                 hub.core.forget_reads();
                 hub.core.release_views(now);
                 hub.core.inform_after_compaction(now);

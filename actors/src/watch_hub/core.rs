@@ -177,6 +177,12 @@ impl HubCore {
         }
     }
 
+    /// Replaces [`HubSettings::log_bytes`].
+    pub fn set_log_bytes(&mut self, bytes: usize) {
+        self.settings.log_bytes = bytes;
+        self.ranges.log_bytes_max = bytes;
+    }
+
     /// Empties the cache of recent reads from the store.
     pub fn forget_reads(&mut self) {
         self.recent_reads = RecentReads::default();

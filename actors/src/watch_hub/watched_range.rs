@@ -275,7 +275,7 @@ pub(super) struct WatchedRanges {
     log_order: VecDeque<EventId>,
     /// Size of all event logs.
     log_bytes: usize,
-    log_bytes_max: usize,
+    pub(super) log_bytes_max: usize,
     next_sequence: u64,
     /// A reusable buffer for the slab indexes of the ranges that contain a changed key.
     matching: Vec<u32>,

@@ -147,7 +147,7 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
     let receiving = async {
         let (peer, release) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
-        service.inner.notify(Notice::IncomingCall { from: peer, urls });
+        service.inner.notify(Notice::IncomingCall { from: peer, urls, key_budget: None });
         let message: Message = service.read_body(body).await?;
         let program = Program::Etcd(release);
         let metrics = metrics.caller(peer);

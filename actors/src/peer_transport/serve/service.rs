@@ -161,7 +161,8 @@ impl Inner {
     }
 
     pub(super) fn notify_call(&self, from: MemberId, metadata: &MetadataMap) {
-        self.notify(Notice::IncomingCall { from, urls: claimed_urls(metadata) });
+        let key_budget = claimed_key_budget(metadata.as_ref());
+        self.notify(Notice::IncomingCall { from, urls: claimed_urls(metadata), key_budget });
     }
 
     pub(crate) fn notify(&self, notice: Notice) {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buckets};
@@ -49,7 +50,7 @@ impl Weighter<PartId, Bytes> for EntryWeighter {
 /// not evict frequently read values.
 pub struct ValueCache {
     parts: Cache<PartId, Bytes, EntryWeighter, BuildHasherDefault<DefaultHasher>>,
-    pub(super) unsaved_bytes_max: u64,
+    pub(super) unsaved_bytes_max: AtomicU64,
     pub(crate) files_max: usize,
     pub(super) page_cache_bytes: u64,
     pub(super) prefetch_credit: PrefetchCredit,
@@ -82,7 +83,7 @@ impl ValueCache {
             Cache::with_options(options, EntryWeighter, hasher, DefaultLifecycle::default());
         Self {
             parts,
-            unsaved_bytes_max: UNSAVED_BYTES_MAX,
+            unsaved_bytes_max: UNSAVED_BYTES_MAX.into(),
             files_max: usize::MAX,
             page_cache_bytes: 0,
             prefetch_credit: PrefetchCredit::default(),
@@ -90,11 +91,11 @@ impl ValueCache {
         }
     }
 
-    /// Sets the limit for the total size of values that must stay in memory because no checkpoint
-    /// has saved them yet.
-    #[must_use]
-    pub fn with_unsaved_bytes_max(self, unsaved_bytes_max: u64) -> Self {
-        Self { unsaved_bytes_max, ..self }
+    /// Sets the size of the cache, and the limit for the values that must stay in memory because no
+    /// checkpoint has saved them yet.
+    pub fn resize(&self, budget_bytes: u64, unsaved_bytes_max: u64) {
+        self.parts.set_capacity(budget_bytes);
+        self.unsaved_bytes_max.store(unsaved_bytes_max, Relaxed);
     }
 
     /// Sets the number of file descriptors that block files may use.

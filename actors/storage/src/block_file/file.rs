@@ -134,7 +134,7 @@ impl BlockFiles {
     /// The limit for the total size of values that must stay in memory because no checkpoint has
     /// saved them yet.
     pub(crate) fn unsaved_bytes_max(&self) -> u64 {
-        self.cache.unsaved_bytes_max
+        self.cache.unsaved_bytes_max.load(Ordering::Relaxed)
     }
 
     /// The disk space that is available for rewriting block files: the free space, minus the

@@ -13,7 +13,7 @@ use castd_actors::auth::Access;
 use castd_actors::checkpointer::CheckpointWriter;
 use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
-use castd_actors::framework::{Clock, FatalReport, Runtime};
+use castd_actors::framework::{Clock, FatalReport, Published, Runtime};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
 use castd_actors::raft_node::RaftNode;
@@ -319,7 +319,7 @@ fn actor_system_config(
         rules: MembershipRules { strict: true, max_learners: 1 },
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_count / 2,
-        budgets: config.budgets,
+        budgets: Published::new(config.budgets),
         checkpoint_policy: config.checkpoint_policy,
         compaction: config.compaction,
         scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },

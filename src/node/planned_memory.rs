@@ -1,0 +1,57 @@
+//! Keeps a member's pools, queues and caches at the sizes of its [`Plan`], also when its memory limit
+//! changes.
+
+use std::sync::Arc;
+
+use castd_actors::actor_system::{Budgets, StartError};
+use castd_actors::block_file::{CacheMetrics, ValueCache};
+use castd_actors::framework::{Published, Publisher};
+use prometheus::Registry;
+
+use super::plan::Plan;
+use crate::config::Config;
+use crate::memory::{MemoryMonitor, Monitoring};
+use crate::metrics::MemoryCollector;
+
+pub(super) struct PlannedMemory {
+    pub(super) monitor: MemoryMonitor,
+    pub(super) budgets: Published<Budgets>,
+    pub(super) values: Arc<ValueCache>,
+    _monitoring: Monitoring,
+}
+
+impl PlannedMemory {
+    /// Applies `plan`, and starts the monitor.
+    pub(super) fn start(
+        config: &Config,
+        plan: Plan,
+        monitor: MemoryMonitor,
+        owns_process: bool,
+        registry: &Registry,
+    ) -> Result<Self, StartError> {
+        registry.register(Box::new(MemoryCollector::new(monitor.clone())?))?;
+        let values = ValueCache::new(plan.cache_bytes, CacheMetrics::register(registry)?)
+            .with_page_cache_bytes(plan.page_cache_bytes)
+            .with_files_max(plan.block_files);
+        let values = Arc::new(values);
+        let publisher = Publisher::new(plan.actors);
+        let budgets = publisher.reader();
+        let apply = {
+            let monitor = monitor.clone();
+            let values = Arc::clone(&values);
+            move |plan: Plan| {
+                plan.log();
+                monitor.pools().resize(plan.pools);
+                values.resize(plan.cache_bytes, plan.actors.unsaved_bytes);
+                publisher.set(Arc::new(plan.actors));
+            }
+        };
+        apply(plan);
+        // Each backup has a thread, so their number stays.
+        monitor.pools().backups.resize(plan.backups as u64);
+        let configured_bytes = config.memory_limit_bytes.unwrap_or(u64::MAX);
+        let follow_limit = move |bytes: u64| apply(plan.with_memory(bytes.min(configured_bytes)));
+        let _monitoring = monitor.start(owns_process, follow_limit).map_err(StartError::Thread)?;
+        Ok(Self { monitor, budgets, values, _monitoring })
+    }
+}
