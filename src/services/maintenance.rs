@@ -55,9 +55,17 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     if let Some(error) = actors.quarantine().error() {
         errors.push(error.to_string());
     }
+    let alarm_text = |member_id: MemberId, kind: i32| {
+        let name = AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
+        format!("memberID:{} alarm:{name} ", member_id.get())
+    };
     for alarm in &view.cluster().alarms {
-        let name = AlarmType::try_from(alarm.kind).map_or("UNKNOWN", |kind| kind.as_str_name());
-        errors.push(format!("memberID:{} alarm:{name} ", alarm.member_id.get()));
+        errors.push(alarm_text(alarm.member_id, alarm.kind));
+    }
+    if actors.has_too_many_keys() {
+        // Monitors of etcd look for the alarm's text. The second text says that no alarm is raised.
+        errors.push(alarm_text(actors.identity().member_id, AlarmType::Nospace.into()));
+        errors.push(Error::KeysExceedMemory.to_string());
     }
     let downgrade_target = view.cluster().downgrade.0;
     let downgrade_info = match downgrade_target {

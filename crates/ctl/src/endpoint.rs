@@ -6,6 +6,7 @@ use std::time::Instant;
 use castd_common::cli::{self, Failure, Format, human_bytes, table};
 use castd_common::go::GoDuration;
 use castd_common::{errln, outln};
+use castd_proto::Error;
 use castd_proto::etcdserverpb::{
     AlarmRequest, HashKvRequest, HashKvResponse, Member, MemberListRequest, RangeRequest,
     StatusRequest, StatusResponse, alarm_request::AlarmAction,
@@ -14,7 +15,7 @@ use futures_util::future::join_all;
 
 use super::Context;
 use super::args::{Endpoint, Global};
-use super::connect::{describe, in_parentheses};
+use super::connect::{Connection, describe, in_parentheses};
 use super::fields::Fields;
 use super::json::{json, object, quote};
 use super::print::Printer;
@@ -172,7 +173,7 @@ impl Health {
             // A read that was refused went through the quorum, too.
             Err(status) if !status.message().ends_with("permission denied") => describe(&status),
             _ => match connection.call(list_alarms()).await {
-                Ok(response) if response.alarms.is_empty() => String::new(),
+                Ok(response) if response.alarms.is_empty() => lack_of_memory(&connection).await,
                 Ok(response) => {
                     let names = response.alarms.iter().map(|alarm| alarm.alarm().as_str_name());
                     format!("Active Alarm(s): {} ", names.collect::<Vec<_>>().join(" "))
@@ -181,6 +182,17 @@ impl Health {
             },
         };
         Self { endpoint, took, error }
+    }
+}
+
+/// A member that refuses puts for lack of memory raises no alarm, and says so only in its status.
+async fn lack_of_memory(connection: &Connection) -> String {
+    let error = Error::KeysExceedMemory.to_string();
+    match connection.call(StatusRequest {}).await {
+        Ok(status) if status.errors.contains(&error) => {
+            format!("Active Alarm(s): NOSPACE ({error})")
+        }
+        _ => String::new(),
     }
 }
 

@@ -64,6 +64,11 @@ async fn check(
             return Err(format!("ALARM {name}"));
         }
     }
+    // A liveness probe must not restart a member that only refuses puts.
+    let no_space = AlarmType::Nospace.as_str_name();
+    if !serializable && !excluded_alarms.contains(&no_space) && actors.has_too_many_keys() {
+        return Err(format!("ALARM {no_space}"));
+    }
     // A member is quarantined if its data differs from the data of its peers. The serializable
     // check ignores this, because kubeadm uses that check as its liveness probe. A failure would
     // restart the member, and a restart does not repair the data.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castd_common::holders::suspects;
 
+use castd_proto::Error;
+
 use super::report::{Direction, Member, Report};
 use super::sample::{FOR_VOTERS_ONLY, Unknown};
 use super::tables::{bytes, duration, percent, prefix};
@@ -66,7 +68,8 @@ fn differing_data(report: &Report) -> Option<String> {
 fn full_store(report: &Report) -> Option<String> {
     let shares = report.members.iter().filter_map(|member| Some((member.quota_share()?, member)));
     let (share, member) = shares.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    let has_alarm = member.errors.iter().any(|error| error.contains("NOSPACE"));
+    let has_alarm = member.errors.iter().any(|error| error.contains("NOSPACE"))
+        && !member.errors.contains(&Error::KeysExceedMemory.to_string());
     if share < FULL_SHARE && !has_alarm {
         return None;
     }

@@ -111,10 +111,12 @@ impl Reserves {
         let (used, max) = self.key_memory_bytes.zip(self.key_memory_max_bytes)?;
         (used > KEY_MEMORY_SHARE_MAX * max).then(|| {
             let share = percent(used / max);
-            let left = bytes((max - used) as u64);
-            format!(
-                "keys and their history take {share} of the memory for keys: {left} are left until puts are refused"
-            )
+            let effect = if used > max {
+                "puts are refused".to_owned()
+            } else {
+                format!("{} are left until puts are refused", bytes((max - used) as u64))
+            };
+            format!("keys and their history take {share} of the memory for keys: {effect}")
         })
     }
 
