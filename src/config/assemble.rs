@@ -74,7 +74,6 @@ pub(crate) fn assemble(
         enable_v2: settings.bool("enable-v2"),
         cors_origins: settings.list("cors").to_vec(),
         host_whitelist: settings.list("host-whitelist").to_vec(),
-        memory_mlock: settings.bool("memory-mlock"),
         unsafe_no_fsync: settings.bool("unsafe-no-fsync"),
         advertise_peer_urls: settings.urls("initial-advertise-peer-urls").to_vec(),
         advertise_client_urls: settings.urls("advertise-client-urls").to_vec(),

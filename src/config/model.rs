@@ -78,8 +78,6 @@ pub struct Config {
     /// The host names that are accepted in HTTP requests (`--host-whitelist`). `*` allows every
     /// host name.
     pub host_whitelist: Vec<String>,
-    /// Whether the process locks its memory with `mlockall`, so that it is never swapped out.
-    pub memory_mlock: bool,
     /// Whether fsync is disabled. A power cut then loses data.
     pub unsafe_no_fsync: bool,
 

@@ -152,9 +152,6 @@ impl Member {
         for notice in &config.notices {
             log(notice);
         }
-        if config.memory_mlock {
-            tracing::warn!("--memory-mlock is ignored: it would affect the whole process");
-        }
         let member = Self::spawn(config, launch, temporary)?;
         let status = member.wait_for(|status| status.is_started).await;
         if status.is_started { Ok(member) } else { Err(member.stopped().await) }

@@ -32,9 +32,6 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let mut signals = Signals::listen()?;
     let startup = Startup::begin().map_err(StartError::Thread)?;
     raise_open_files_limit();
-    if config.memory_mlock {
-        lock_memory()?;
-    }
     let launch = Launch { startup, owns_process: true, ..Launch::default() };
     let mut member = Member::spawn(config, launch, None)?;
     // The exit must not wait for a migration or a slow checkpoint. Both may be interrupted.
@@ -64,18 +61,6 @@ async fn supervise(member: &Member) -> Result<Ending, RunError> {
         notify_stopping();
     }
     member.ending().await
-}
-
-/// Locks the process's memory, so that it is never swapped out (`--memory-mlock`).
-fn lock_memory() -> Result<(), RunError> {
-    use rustix::mm::{MlockAllFlags, mlockall};
-    // `ONFAULT` locks a page only when it is first used. The allocator and the thread stacks
-    // reserve far more memory than they use.
-    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    mlockall(flags).map_err(|error| RunError::System {
-        action: "lock memory (--memory-mlock needs an unlimited `ulimit -l`, or CAP_IPC_LOCK)",
-        source: error.into(),
-    })
 }
 
 struct Signals {

@@ -86,8 +86,9 @@ pub(super) const FLAGS: &[Flag] = &[
         "memory-mlock",
         Kind::Bool,
         "false",
-        "Lock the memory of the process (mlock), so that it is never swapped out.",
-    ),
+        "Lock the pages of etcd's database file in memory.",
+    )
+    .no_effect("locked memory could not be given back; to turn swap off, set MemorySwapMax=0 in the systemd unit, or memory.swap.max=0 in the cgroup"),
     flag(
         "quota-backend-bytes",
         Kind::Int,

@@ -277,7 +277,7 @@ fn deprecated_keys_are_accepted_with_default_values() {
         "discovery:\ndiscovery-proxy:\ndiscovery-fallback: 'proxy'\nproxy: 'off'\n\
          proxy-failure-wait: 5000\nenable-v2: false\nexperimental-memory-mlock: true\n",
     ));
-    assert!(config.memory_mlock);
+    assert!(config.notices.iter().any(|it| format!("{it:?}").contains("MemorySwapMax=0")));
 }
 
 #[test]
