@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"testing"
+	"time"
 )
 
 // LimitMemory makes the server run in a control group with this much memory from its next start,
@@ -18,6 +19,22 @@ func (s *Server) LimitMemory(t testing.TB, bytes int64) {
 		t.Skip(err)
 	}
 	s.memoryGroup = group
+}
+
+// ChangeMemory changes the limit of the running server. With isSoft, cgroup v2 gets it as memory.high.
+func (s *Server) ChangeMemory(t testing.TB, bytes int64, isSoft bool) {
+	t.Helper()
+	file := "memory.limit_in_bytes"
+	if _, err := os.Stat(filepath.Join(s.memoryGroup, file)); err != nil {
+		file = map[bool]string{false: "memory.max", true: "memory.high"}[isSoft]
+	}
+	Fatal(t, os.WriteFile(filepath.Join(s.memoryGroup, file), fmt.Append(nil, bytes), 0o600))
+	Eventually(t, time.Minute, "the server knows its new limit", func() error {
+		if s.Metric(t, "castd_memory_limit_bytes") != float64(bytes) {
+			return ErrNotYet
+		}
+		return nil
+	})
 }
 
 // TakeMemory starts a process in the server's control group that holds this much memory until the test ends.

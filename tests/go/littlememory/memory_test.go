@@ -14,6 +14,7 @@ import (
 	"math/rand"
 	"net"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -299,8 +300,11 @@ func TestLargePutsAtFullSpeedFitIntoLittleMemory(t *testing.T) {
 	}
 }
 
-func TestLockedMemoryIsTheMemoryInUse(t *testing.T) {
-	if bytes := harness.StartAlone(t, "--memory-mlock").Metric(t, "process_resident_memory_bytes"); bytes > 200e6 {
-		t.Errorf("an empty member takes %.0f bytes", bytes)
-	}
+// The kernel would not take freed memory back while it is locked.
+func TestMemoryMlockOnlyWarns(t *testing.T) {
+	s := harness.StartAlone(t, "--memory-mlock")
+	s.WaitForLog(t, "MemorySwapMax=0")
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.Pid()))
+	harness.Fatal(t, err)
+	harness.Matches(t, string(status), `VmLck:\s+0 kB`)
 }
