@@ -132,8 +132,9 @@ impl MemoryMonitor {
         let mut usage = self.usage();
         let mut limit_checks = Throttle::new(LIMIT_INTERVAL);
         let mut group = None;
+        let mut pause = Duration::ZERO;
         std::thread::Builder::new().name("memory".to_owned()).spawn(move || {
-            while stopped.recv_timeout(monitor.pause()) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 if owns_allocator {
                     mimalloc::collect(true);
                 }
@@ -149,6 +150,7 @@ impl MemoryMonitor {
                 let sockets_bytes = monitor.pools().clients.used() * SOCKET_BYTES;
                 usage.used_bytes = system::used_bytes(group.as_ref()) + sockets_bytes;
                 monitor.respond_to(usage, Instant::now());
+                pause = monitor.pause();
             }
         })?;
         Ok(Monitoring { _stop: stop })

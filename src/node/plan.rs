@@ -366,7 +366,10 @@ fn threads(resources: &Resources, memory_bytes: u64) -> (usize, WatchThreads) {
 
 #[cfg(test)]
 mod tests {
+    use castd_actors::framework::Pool;
+
     use super::*;
+    use crate::memory::Pools;
 
     fn resources(memory_mib: u64, cores: usize, open_files: u64) -> Resources {
         Resources {
@@ -437,19 +440,26 @@ mod tests {
     #[test]
     fn memory_table_in_manual_matches_plan() {
         let plans = [256, 1024, 8192].map(|mib| Plan::new(resources(mib, 4, 65_536)));
-        let row = |name: &str, bytes: [u64; 3]| {
-            let [small, medium, large] = bytes.map(in_mib);
-            format!("| {name} | {small} | {medium} | {large} |")
+        let pools = plans.map(|plan| {
+            let pools = Pools::default();
+            pools.resize(plan.pools);
+            pools
+        });
+        let row = |name: &str, size: fn(&Pools) -> &Pool| {
+            let [small, medium, large] = pools.each_ref().map(|pools| in_mib(size(pools).size()));
+            format!("| {name}, MiB | {small} | {medium} | {large} |")
         };
-        let parts = plans[0].parts().into_iter().enumerate();
-        let rows = parts.map(|(at, (name, _))| row(name, plans.map(|plan| plan.parts()[at].1)));
-        let further = [
-            row("keys and history alone", plans.map(|plan| plan.actors.keys.used_bytes)),
-            row("pending writes", plans.map(|plan| plan.pools.pending_bytes)),
+        let rows = [
+            row("keys and history", |pools| &pools.backup_views.pool),
+            row("pending writes", |pools| &pools.pending_writes),
+            row("gRPC requests above 64 KiB", |pools| &pools.grpc_requests),
+            row("JSON requests above 64 KiB", |pools| &pools.json_requests),
+            row("pieces of large responses", |pools| &pools.pieces),
+            row("unsent responses", |pools| &pools.unsent.0),
+            row("old views of watchers and responses", |pools| &pools.compacted_views.pool),
         ];
         let manual = include_str!("../../docs/LIMITS.md");
-        let missing: Vec<String> =
-            rows.chain(further).filter(|row| !manual.contains(row)).collect();
+        let missing: Vec<String> = rows.into_iter().filter(|row| !manual.contains(row)).collect();
         assert!(missing.is_empty(), "{}", missing.join("\n"));
     }
 }
