@@ -157,8 +157,8 @@ pub(super) struct Pool {
     reserves: Vec<Reserve>,
     room: Arc<Room>,
     unsent: UnsentBytes,
-    /// Number of reservations that wait.
-    waiting: watch::Sender<usize>,
+    /// The bytes that reservations wait for.
+    waiting: watch::Sender<u64>,
 }
 
 /// Memory for some responses, while the rest of their pool is used up.
@@ -180,6 +180,11 @@ impl Pool {
         }
     }
 
+    /// A response counts in whole KiB, which covers its bookkeeping.
+    fn weigh(&self, bytes: usize) -> u64 {
+        self.room.weigh(bytes).max(1).next_multiple_of(1 << 10) as u64
+    }
+
     fn reserve_for(&self, source: Source, bytes: usize) -> Option<&MemoryPool> {
         let fits =
             |reserve: &&Reserve| reserve.source == source && bytes <= reserve.response_bytes_max;
@@ -187,7 +192,7 @@ impl Pool {
     }
 
     pub(super) fn try_take(&self, source: Source, bytes: usize) -> Option<Held> {
-        let weight = self.room.weigh(bytes) as u64;
+        let weight = self.weigh(bytes);
         let from_reserve = || self.reserve_for(source, bytes)?.try_take(weight);
         self.memory.try_take(weight).or_else(from_reserve)
     }
@@ -219,9 +224,9 @@ impl Pool {
     }
 
     async fn wait_for_pool(&self, source: Source, bytes: usize) -> Held {
-        self.waiting.send_modify(|waiting| *waiting += 1);
-        let _waiting = Waiting(self);
-        let weight = self.room.weigh(bytes) as u64;
+        let weight = self.weigh(bytes);
+        self.waiting.send_modify(|waiting| *waiting += weight);
+        let _waiting = Waiting(self, weight);
         let from_reserve = self.reserve_for(source, bytes).map(|memory| memory.take(weight));
         tokio::select! {
             biased;
@@ -236,16 +241,17 @@ impl Pool {
         let _ = self.waiting.subscribe().wait_for(|waiting| *waiting > 0).await;
     }
 
+    /// Whether half of the pool is free once the waiting responses have their memory.
     pub(super) fn is_half_free(&self) -> bool {
-        self.memory.free() >= self.memory.size() / 2
+        self.memory.used() + *self.waiting.borrow() <= self.memory.size() / 2
     }
 }
 
-struct Waiting<'a>(&'a Pool);
+struct Waiting<'a>(&'a Pool, u64);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.waiting.send_modify(|waiting| *waiting -= 1);
+        self.0.waiting.send_modify(|waiting| *waiting -= self.1);
     }
 }
 

@@ -203,8 +203,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    #[test]
-    fn watch_loses_its_large_window_only_when_many_wait_for_memory() {
+    #[tokio::test]
+    async fn watch_loses_its_large_window_only_when_many_wait_for_memory() {
         let budget = Budget::new(Some(256 << 20));
         let gates = [(); 100].map(|()| Gate::for_watch(&budget, false));
         let mut admissions = gates.clone().map(|gate| gate.admit(MIB).boxed());
