@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::framework::{Held, Pool, Reclaimed};
+use crate::framework::{Held, Pool, Stalled};
 use crate::mvcc::View;
 
 /// A watcher or a response keeps a view at most this long, so that the view's files are freed.
@@ -26,7 +26,7 @@ pub struct KeptViews {
 #[derive(Debug)]
 pub struct KeptView {
     since: Instant,
-    reclaimed: Reclaimed,
+    stalled: Stalled,
     _memory: Held,
 }
 
@@ -46,7 +46,7 @@ impl KeptViews {
         }
         let memory = self.pool.hold(self.bytes_of(view));
         self.pool.reclaim(self.pool.excess(), now);
-        let kept = Arc::new(KeptView { since: now, reclaimed: memory.stall(now), _memory: memory });
+        let kept = Arc::new(KeptView { since: now, stalled: memory.stall(now), _memory: memory });
         all.insert(view.intact_revision(), Arc::downgrade(&kept));
         kept
     }
@@ -72,6 +72,6 @@ impl KeptViews {
 impl KeptView {
     /// Whether a watcher or a response must drop the view.
     pub fn has_expired(&self, now: Instant) -> bool {
-        self.reclaimed.has_happened() || now - self.since > LIFETIME
+        self.stalled.is_reclaimed() || now - self.since > LIFETIME
     }
 }

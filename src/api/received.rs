@@ -3,8 +3,10 @@
 use std::time::Instant;
 
 use castd_actors::Error;
-use castd_actors::framework::{Held, Pool, Reclaimed};
+use castd_actors::framework::{Held, Pool};
 use tonic::Status;
+
+use crate::services::ServiceError;
 
 /// Requests up to this size are not counted: they fit into the buffer of their connection.
 pub(super) const SMALL_REQUEST_BYTES: u64 = 64 << 10;
@@ -28,8 +30,8 @@ impl Received {
     ///
     /// # Errors
     /// `TooManyRequests` when other requests hold the pool.
-    pub(super) fn count(&mut self, pool: &Pool, bytes: u64) -> Result<(), Error> {
-        self.uncounted_bytes += bytes;
+    pub(super) fn count(&mut self, pool: &Pool, bytes: usize) -> Result<(), Status> {
+        self.uncounted_bytes += bytes as u64;
         if self.uncounted_bytes <= SMALL_REQUEST_BYTES {
             return Ok(());
         }
@@ -39,11 +41,14 @@ impl Received {
         }
         // The client will try again, and half of the pool has room for the largest request.
         pool.reclaim(pool.size() / 2, Instant::now());
-        Err(Error::TooManyRequests)
+        Err(ServiceError::from(Error::TooManyRequests).into())
     }
 
-    /// Reports that the request waits for its client. Returns `None` if nothing of it is counted.
-    pub(super) fn stall(&self) -> Option<Reclaimed> {
-        self.memory.as_ref().map(|memory| memory.stall(Instant::now()))
+    /// Waits for more of the request. Fails if the pool reclaims its memory first.
+    pub(super) async fn wait_for<T>(&self, client: impl Future<Output = T>) -> Result<T, Status> {
+        match &self.memory {
+            Some(memory) => Box::pin(memory.wait_for(client)).await.ok_or_else(stalled),
+            None => Ok(client.await),
+        }
     }
 }

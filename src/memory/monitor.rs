@@ -244,9 +244,9 @@ mod tests {
             let mut waiter = Box::pin(clients.take(1));
             assert!(!has_waiter || futures_util::poll!(&mut waiter).is_pending());
             let since = Instant::now() - Duration::from_secs(stalled_s);
-            let reclaimed = backlogs.hold(backlog_mib * MIB).stall(since);
+            let stalled = backlogs.hold(backlog_mib * MIB).stall(since);
             measure(&monitor, used_mib, 256);
-            assert_eq!(reclaimed.has_happened(), expected, "{backlog_mib} {stalled_s} {used_mib}");
+            assert_eq!(stalled.is_reclaimed(), expected, "{backlog_mib} {stalled_s} {used_mib}");
         }
     }
 

@@ -1,42 +1,22 @@
 //! The memory limit of a member or a proxy, and what is left of it.
 
-use prometheus::core::{Collector, Desc};
-use prometheus::proto::MetricFamily;
+use prometheus::{PullingGauge, Registry};
 
-use super::families::MetricDesc;
 use crate::memory::MemoryMonitor;
 
-const LIMIT: MetricDesc = MetricDesc::gauge(
-    "castd_memory_limit_bytes",
-    "Memory of the machine, or the limit of a control group if that limit is lower.",
-);
-const AVAILABLE: MetricDesc = MetricDesc::gauge(
-    "castd_memory_available_bytes",
-    "Memory still available within the machine's and the cgroups' limits, including page cache.",
-);
-
-pub(crate) struct MemoryCollector {
-    memory: MemoryMonitor,
-    descs: Vec<Desc>,
-}
-
-impl MemoryCollector {
-    pub(crate) fn new(memory: MemoryMonitor) -> prometheus::Result<Self> {
-        Ok(Self { memory, descs: vec![LIMIT.desc()?, AVAILABLE.desc()?] })
-    }
-}
-
-impl Collector for MemoryCollector {
-    fn desc(&self) -> Vec<&Desc> {
-        self.descs.iter().collect()
-    }
-
-    fn collect(&self) -> Vec<MetricFamily> {
-        let values =
-            [(LIMIT, self.memory.limit_bytes()), (AVAILABLE, self.memory.available_bytes())];
-        values
-            .into_iter()
-            .filter_map(|(desc, bytes)| Some(desc.with_value(bytes? as f64)))
-            .collect()
-    }
+/// Registers the gauges whose values the kernel reports.
+pub(crate) fn register_memory(
+    registry: &Registry,
+    memory: &MemoryMonitor,
+) -> prometheus::Result<()> {
+    let register = |name: &str, help: &str, read: fn(&MemoryMonitor) -> Option<u64>| {
+        let Some(first) = read(memory) else { return Ok(()) };
+        let memory = memory.clone();
+        let value = Box::new(move || read(&memory).unwrap_or(first) as f64);
+        registry.register(Box::new(PullingGauge::new(name, help, value)?))
+    };
+    let help = "Memory of the machine, or the limit of a control group if that limit is lower.";
+    register("castd_memory_limit_bytes", help, MemoryMonitor::limit_bytes)?;
+    let help = "Memory still available within the machine's and the cgroups' limits, including page cache.";
+    register("castd_memory_available_bytes", help, MemoryMonitor::available_bytes)
 }

@@ -22,7 +22,7 @@ pub use calls::CallMetrics;
 pub(crate) use calls::code_name;
 pub(crate) use families::{Family, MetricDesc};
 pub use features::register_features;
-pub(crate) use memory::MemoryCollector;
+pub(crate) use memory::register_memory;
 pub use process::{ProcessCollector, descriptor_limit};
 pub use services::{RequestKind, ServiceMetrics};
 pub(crate) use v2::{V2Collector, V2Reads};

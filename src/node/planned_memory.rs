@@ -11,7 +11,7 @@ use prometheus::Registry;
 use super::plan::Plan;
 use crate::config::Config;
 use crate::memory::{MemoryMonitor, Monitoring};
-use crate::metrics::MemoryCollector;
+use crate::metrics::register_memory;
 
 pub(super) struct PlannedMemory {
     pub(super) monitor: MemoryMonitor,
@@ -29,7 +29,7 @@ impl PlannedMemory {
         owns_process: bool,
         registry: &Registry,
     ) -> Result<Self, StartError> {
-        registry.register(Box::new(MemoryCollector::new(monitor.clone())?))?;
+        register_memory(registry, &monitor)?;
         let values = ValueCache::new(plan.cache_bytes, CacheMetrics::register(registry)?)
             .with_page_cache_bytes(plan.page_cache_bytes)
             .with_files_max(plan.block_files);

@@ -9,7 +9,7 @@
 
 use std::time::Instant;
 
-use castd_actors::framework::{Held, Pool, Reclaimed};
+use castd_actors::framework::{Held, Pool};
 
 use super::listeners::Role;
 use super::options::ConnectionLimits;
@@ -71,9 +71,9 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Offers the place to waiting connections, until the result is dropped.
-    pub(super) fn offer(&self) -> Reclaimed {
-        self.place.stall(Instant::now())
+    /// Offers the place to waiting connections, and resolves when one needs it.
+    pub(super) fn offer(&self) -> impl Future<Output = ()> + use<> {
+        self.place.stall(Instant::now()).reclaimed()
     }
 }
 

@@ -93,7 +93,7 @@ pub use driver::{Actor, Driver};
 pub use mailbox::{
     Answer, Inbox, Mailbox, MailboxRegistry, MailboxStats, SendError, ThreadInbox, ThreadMailbox,
 };
-pub use pool::{Held, Holder, Pool, Reclaimed, Registration, Stall};
+pub use pool::{Held, Holder, Pool, Registration, Stall, Stalled};
 pub use published::{Published, Publisher};
 pub use runtime::Runtime;
 pub use share::{Permit, REQUEST_OVERHEAD_BYTES, Share};

@@ -7,18 +7,13 @@
 //! A holder is registered only while it waits for its client, so taking a free share needs no lock.
 
 use std::fmt::Debug;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, select};
-use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use slab::Slab;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 
 use super::timer_now;
 
@@ -220,18 +215,18 @@ impl Held {
     }
 
     /// Reports that the holder has made no progress from `since` on, until the result is dropped.
-    pub fn stall(&self, since: Instant) -> Reclaimed {
+    pub fn stall(&self, since: Instant) -> Stalled {
         let stall = Stall { since, amount: self.amount };
-        let flag =
-            Arc::new(Flag { stall, is_set: AtomicBool::new(false), task: AtomicWaker::new() });
-        Reclaimed { _registration: self.pool.register(Arc::<Flag>::clone(&flag)), flag }
+        let flag = Arc::new(Flag { stall, is_reclaimed: SetOnce::new() });
+        Stalled { _registration: self.pool.register(Arc::<Flag>::clone(&flag)), flag }
     }
 
     /// Waits for the holder's client. Returns `None` if the pool reclaims the share first.
     pub async fn wait_for<T>(&self, client: impl Future<Output = T>) -> Option<T> {
-        match select(pin!(client), self.stall(timer_now())).await {
-            Either::Left((output, _)) => Some(output),
-            Either::Right(_) => None,
+        tokio::select! {
+            biased;
+            output = client => Some(output),
+            () = self.stall(timer_now()).reclaimed() => None,
         }
     }
 }
@@ -242,34 +237,29 @@ impl Drop for Held {
     }
 }
 
-/// Resolves when the pool asks a [stalled](Held::stall) holder for its share.
+/// Keeps a holder [stalled](Held::stall).
 #[derive(Debug)]
-pub struct Reclaimed {
+pub struct Stalled {
     flag: Arc<Flag>,
     _registration: Registration,
 }
 
-impl Reclaimed {
-    /// Whether the pool has asked.
-    pub fn has_happened(&self) -> bool {
-        self.flag.is_set.load(Acquire)
+impl Stalled {
+    /// Whether the pool has asked for the share.
+    pub fn is_reclaimed(&self) -> bool {
+        self.flag.is_reclaimed.initialized()
     }
-}
 
-impl Future for Reclaimed {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.flag.task.register(context.waker());
-        if self.has_happened() { Poll::Ready(()) } else { Poll::Pending }
+    /// Resolves when the pool asks for the share.
+    pub async fn reclaimed(self) {
+        self.flag.is_reclaimed.wait().await;
     }
 }
 
 #[derive(Debug)]
 struct Flag {
     stall: Stall,
-    is_set: AtomicBool,
-    task: AtomicWaker,
+    is_reclaimed: SetOnce<()>,
 }
 
 impl Holder for Flag {
@@ -278,8 +268,7 @@ impl Holder for Flag {
     }
 
     fn reclaim(&self, _: Instant) {
-        self.is_set.store(true, Release);
-        self.task.wake();
+        let _ = self.is_reclaimed.set(());
     }
 }
 
@@ -314,7 +303,7 @@ mod tests {
             let shares = [1, 0, 2].map(|since| (pool.hold(10), at(since)));
             let stalls = shares.each_ref().map(|(held, since)| held.stall(*since));
             pool.reclaim_sparing(spared, amount, at(seconds));
-            assert_eq!(stalls.each_ref().map(Reclaimed::has_happened), expected);
+            assert_eq!(stalls.each_ref().map(Stalled::is_reclaimed), expected);
             assert_eq!(pool.used(), 40, "a share counts until it is dropped");
         }
     }

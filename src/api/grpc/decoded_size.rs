@@ -1,20 +1,14 @@
-//! Counts the memory of a decoded request before the request is decoded. An item of a list can take
+//! Computes the memory of a decoded request before the request is decoded. An item of a list can take
 //! two bytes on the wire, and a hundred times as much in memory.
 
-use std::sync::Arc;
-
-use bytes::Buf;
+use bytes::Bytes;
 use castd_actors::Error;
 use castd_actors::framework::Pool;
 use castd_proto::etcdserverpb::{Compare, RequestOp};
-use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 
-use crate::api::received::Received;
 use crate::methods::Method;
-use crate::services::ServiceError;
+use crate::services::PREFIX_BYTES;
 
 // Protobuf field numbers in `TxnRequest` and `RequestOp`.
 const COMPARE: u32 = 1;
@@ -25,66 +19,25 @@ const NESTED_TXN: u32 = 4;
 /// prost refuses a request before it reaches transactions that are nested deeper.
 const NESTING_MAX: usize = 100;
 
-/// A codec, or its decoder, that first counts the lists of a request in the pool of requests.
-pub(crate) struct Bounded<C> {
-    inner: C,
-    /// `None` for a request without lists.
-    account: Option<(Method, Pool, Arc<Mutex<Received>>)>,
-}
-
-impl<C> Bounded<C> {
-    pub(crate) fn new(
-        codec: C,
-        method: Option<Method>,
-        pool: &Pool,
-        received: &Arc<Mutex<Received>>,
-    ) -> Self {
-        let has_lists =
-            |it: &Method| matches!(it, Method::Txn | Method::MemberAdd | Method::MemberUpdate);
-        let account = method.filter(has_lists).map(|it| (it, pool.clone(), Arc::clone(received)));
-        Self { inner: codec, account }
-    }
-
-    fn count(&self, request: &[u8]) -> Result<(), Error> {
-        let Some((method, pool, received)) = &self.account else { return Ok(()) };
-        let (bytes, refusal) = match method {
-            Method::Txn => (txn_bytes(request, NESTING_MAX), Error::TooManyOps),
-            _ => (list_bytes::<String>(fields(request).count()), Error::RequestTooLarge),
-        };
-        if (bytes + request.len()) as u64 > pool.size() {
-            return Err(refusal);
+/// The memory that the lists of a request will take. `blocks` are its message with the prefix.
+///
+/// # Errors
+/// When the request would exceed the whole `pool`.
+pub(super) fn lists_bytes(
+    method: Option<Method>,
+    blocks: &[Bytes],
+    pool: &Pool,
+) -> Result<usize, Error> {
+    let (measure, refusal): (fn(&[u8]) -> usize, Error) = match method {
+        Some(Method::Txn) => (|txn| txn_bytes(txn, NESTING_MAX), Error::TooManyOps),
+        Some(Method::MemberAdd | Method::MemberUpdate) => {
+            (|urls| list_bytes::<String>(fields(urls).count()), Error::RequestTooLarge)
         }
-        received.lock().count(pool, bytes as u64)
-    }
-}
-
-impl<C: Codec> Codec for Bounded<C> {
-    type Encode = C::Encode;
-    type Decode = C::Decode;
-    type Encoder = C::Encoder;
-    type Decoder = Bounded<C::Decoder>;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        self.inner.encoder()
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        Bounded { inner: self.inner.decoder(), account: self.account.take() }
-    }
-}
-
-impl<D: Decoder<Error = Status>> Decoder for Bounded<D> {
-    type Item = D::Item;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, Status> {
-        self.count(buffer.chunk()).map_err(ServiceError::from)?;
-        self.inner.decode(buffer)
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        self.inner.buffer_settings()
-    }
+        _ => return Ok(0),
+    };
+    let message = if let [only] = blocks { only.clone() } else { blocks.concat().into() };
+    let bytes = measure(message.get(PREFIX_BYTES..).unwrap_or_default());
+    if (bytes + message.len()) as u64 > pool.size() { Err(refusal) } else { Ok(bytes) }
 }
 
 /// The memory of the lists of an encoded transaction, and of its nested transactions.

@@ -5,24 +5,21 @@
 //! take several milliseconds to decompress.
 
 use std::io::Read;
-use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use castd_actors::framework::Pool;
 use castd_common::go::too_large;
 use flate2::bufread::MultiGzDecoder;
-use futures_util::future::OptionFuture;
 use futures_util::stream;
 use http::{HeaderMap, HeaderName, Request};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::api::received::{Received, stalled};
-use crate::services::{PREFIX_BYTES, ServiceError, grpc_message_header};
+use crate::api::received::Received;
+use crate::services::{PREFIX_BYTES, grpc_message_header};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
@@ -42,7 +39,7 @@ pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
 
 /// Returns `request` with a body that decompresses each message. `max_bytes` limits a message's
 /// size both before and after decompression. The stream counts in `pool`,
-/// with the size of its longest message. The reservation is stored in `received`.
+/// with the size of its longest message.
 ///
 /// # Errors
 /// `Unimplemented` for an encoding other than gzip.
@@ -50,7 +47,6 @@ pub(crate) fn decompress(
     mut request: Request<Body>,
     max_bytes: usize,
     pool: &Pool,
-    received: Arc<Mutex<Received>>,
 ) -> Result<Request<Body>, Status> {
     let Some(encoding) = request.headers_mut().remove(&ENCODING) else { return Ok(request) };
     match encoding.as_bytes() {
@@ -66,6 +62,7 @@ pub(crate) fn decompress(
     Ok(request.map(|body| {
         let buffer = BytesMut::new();
         let pool = pool.clone();
+        let received = Received::default();
         let messages = Messages { body, buffer, max_bytes, pool, received, counted_bytes: 0 };
         Body::new(StreamBody::new(stream::try_unfold(messages, |mut messages| async {
             let message = messages.next().await?;
@@ -81,7 +78,7 @@ struct Messages {
     buffer: BytesMut,
     max_bytes: usize,
     pool: Pool,
-    received: Arc<Mutex<Received>>,
+    received: Received,
     /// Bytes charged to the memory budget for requests so far. This is the largest size that
     /// `buffer` or a decompressed message has reached. The charge never shrinks, because tonic
     /// keeps a buffer of this size while the stream is open.
@@ -124,11 +121,10 @@ impl Messages {
                 }
             }
             // Between two messages, a stream may be silent for any time.
-            let stall = if self.buffer.is_empty() { None } else { self.received.lock().stall() };
-            let frame = tokio::select! {
-                biased;
-                frame = self.body.frame() => frame,
-                Some(()) = OptionFuture::from(stall) => return Err(stalled()),
+            let frame = if self.buffer.is_empty() {
+                self.body.frame().await
+            } else {
+                self.received.wait_for(self.body.frame()).await?
             };
             match frame.transpose()? {
                 Some(frame) => {
@@ -145,10 +141,10 @@ impl Messages {
 
     /// Makes sure that this stream has charged at least `bytes` bytes in total to the memory budget
     /// for requests.
-    fn count(&mut self, bytes: usize) -> Result<(), ServiceError> {
+    fn count(&mut self, bytes: usize) -> Result<(), Status> {
         let more_bytes = bytes.saturating_sub(self.counted_bytes);
         self.counted_bytes += more_bytes;
-        Ok(self.received.lock().count(&self.pool, more_bytes as u64)?)
+        self.received.count(&self.pool, more_bytes)
     }
 }
 

@@ -12,20 +12,17 @@ use http::{HeaderName, Request, Response};
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::Codec;
 use tonic::codegen::StdError;
 use tonic::metadata::MetadataMap;
 use tonic::server::{Grpc, ServerStreamingService, StreamingService, UnaryService};
 use tonic::{Code, Status, Streaming};
 
 use super::codec::CountingCodec;
-use super::decoded_size::Bounded;
 use super::framed::FramedBody;
 use super::metadata::{admit, requires_leader};
-use super::one_request::OneRequest;
 use super::recorder::CallRecorder;
 use super::response_stream::ResponseStream;
-use super::upload::Upload;
+use super::upload::receive;
 use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::{Method, Rule};
 use crate::services::{
@@ -50,16 +47,14 @@ where
     Fut: Future<Output = ServiceResult<Resp>> + Send + 'static,
 {
     let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
-    // `received` holds the request's share of the pool of requests. This function keeps its own
-    // reference, because tonic drops the body early, but the request uses memory until it is
-    // answered.
-    let received = Arc::default();
-    let codec = CountingCodec::new(&recorder.record);
-    let codec = Bounded::new(codec, Some(method), &services.pools().grpc_requests, &received);
-    let mut grpc = grpc(&services, codec);
-    let request = request
-        .map(OneRequest::new)
-        .map(|body| Upload::new(body, Arc::clone(&services), Arc::clone(&received)));
+    let mut grpc = grpc(&services, &recorder.record);
+    let (head, mut body) = request.into_parts();
+    let pool = &services.pools().grpc_requests;
+    // The request counts until it is answered.
+    let (message, _memory) =
+        receive(&mut body, Some(method), pool, services.options.max_message_bytes()).await;
+    drop(body);
+    let request = Request::from_parts(head, message);
     let start = Some((function, services, Arc::clone(&recorder.record)));
     let handler = Handler { method, start, recorder: None };
     let mut response = grpc.unary(UnaryCall(handler), request).await;
@@ -105,7 +100,7 @@ where
     Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
 {
     let recorder = CallRecorder::start(&services.observer, method, request.headers());
-    let mut grpc = grpc(&services, CountingCodec::new(&recorder.record));
+    let mut grpc = grpc(&services, &recorder.record);
     let start = Some((function, services, Arc::clone(&recorder.record)));
     let handler = Handler { method, start, recorder: Some(recorder) };
     with_go_status(grpc.server_streaming(StreamCall(handler), request).await)
@@ -127,15 +122,19 @@ where
     Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
 {
     let recorder = CallRecorder::start(&services.observer, method, request.headers());
-    let mut grpc = grpc(&services, CountingCodec::new(&recorder.record));
+    let mut grpc = grpc(&services, &recorder.record);
     let start = Some((function, services, Arc::clone(&recorder.record)));
     let handler = Handler { method, start, recorder: Some(recorder) };
     with_go_status(grpc.streaming(StreamCall(handler), request).await)
 }
 
-/// Creates tonic's [`Grpc`] server for one call, with castd's limits on message sizes.
-fn grpc<C: Codec>(services: &Services, codec: C) -> Grpc<C> {
-    Grpc::new(codec)
+/// Creates tonic's [`Grpc`] server for one call, with castd's codec and limits on message sizes.
+fn grpc<E, D>(services: &Services, record: &Arc<CallRecord>) -> Grpc<CountingCodec<E, D>>
+where
+    E: Message + 'static,
+    D: Message + Default + 'static,
+{
+    Grpc::new(CountingCodec::new(record))
         .max_decoding_message_size(services.options.max_message_bytes())
         .max_encoding_message_size(SEND_BYTES_MAX)
 }

@@ -17,7 +17,6 @@ mod handler;
 mod health;
 mod message_frames;
 mod metadata;
-mod one_request;
 mod recorder;
 mod response_stream;
 mod status;
@@ -26,7 +25,6 @@ mod wire;
 
 pub use crate::methods::{Kind, Method};
 pub(crate) use deadline::{deadline_exceeded, with_deadline};
-pub(crate) use decoded_size::Bounded;
 #[cfg(test)]
 pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};
@@ -35,7 +33,7 @@ pub(crate) use handler::with_go_status;
 pub(crate) use metadata::{
     announce_created_revision, created_revision, parse_timeout, requires_leader, timeout,
 };
-pub(crate) use one_request::OneRequest;
+pub(crate) use upload::receive;
 pub(crate) use wire::{WireBody, WireForm};
 
 use std::convert::Infallible;
@@ -114,7 +112,7 @@ async fn serve_wrapped(
 ) -> Response<Body> {
     let timeout = if needs_deadline(method) { timeout(request.headers()) } else { None };
     let max_bytes = services.options.max_message_bytes();
-    match decompress(request, max_bytes, &services.pools().grpc_requests, Arc::default()) {
+    match decompress(request, max_bytes, &services.pools().grpc_requests) {
         Ok(request) => {
             with_deadline(timeout, Box::pin(serve_other(services, method, request))).await
         }

@@ -3,7 +3,7 @@
 use prometheus::{IntCounter, IntGauge, Registry};
 
 use crate::memory::MemoryMonitor;
-use crate::metrics::{MemoryCollector, ProcessCollector};
+use crate::metrics::{ProcessCollector, register_memory};
 
 /// Metrics of the proxy's read cache and of its shared watches.
 pub(super) struct Metrics {
@@ -16,10 +16,10 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    pub(super) fn new(memory: MemoryMonitor) -> prometheus::Result<Self> {
+    pub(super) fn new(memory: &MemoryMonitor) -> prometheus::Result<Self> {
         let registry = Registry::new();
         registry.register(Box::new(ProcessCollector::new()?))?;
-        registry.register(Box::new(MemoryCollector::new(memory)?))?;
+        register_memory(&registry, memory)?;
         let gauge = |name: &str, help: &str| {
             let gauge = IntGauge::new(format!("etcd_grpc_proxy_{name}"), help)?;
             registry.register(Box::new(gauge.clone()))?;

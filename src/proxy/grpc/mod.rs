@@ -78,7 +78,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     let memory = &server_options.services.memory;
     let owns_allocator = true;
     let _monitoring = memory.start(owns_allocator, |_| {})?;
-    let metrics = Arc::new(Metrics::new(memory.clone())?);
+    let metrics = Arc::new(Metrics::new(memory)?);
     let budget = Budget::new(memory.limit_bytes());
     let pools = memory.pools();
     pools.grpc_requests.resize(budget.upload_bytes.max(2 * options.max_send_bytes as u64));

@@ -42,8 +42,8 @@ use super::replies::LargeBody;
 use super::watch::WatchHub;
 use super::{pages, watch};
 use crate::api::grpc::{
-    Bounded, Method, OneRequest, WireForm, announce_created_revision, created_revision, decompress,
-    is_grpc, timeout, with_deadline, with_go_status,
+    Method, WireForm, announce_created_revision, created_revision, decompress, is_grpc, receive,
+    timeout, with_deadline, with_go_status,
 };
 use crate::server::{Connection, Handler, HandlerResponse};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
@@ -126,11 +126,8 @@ impl Handler for Proxy {
 impl Proxy {
     /// Serves one gRPC call: decompresses the request, and handles it within its deadline.
     async fn serve_call(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        // `share` holds this request's part of the `uploads` memory budget. That part is released
-        // only after the request is answered.
-        let share = Arc::default();
         let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
-        match decompress(request.map(Body::new), max_bytes, &self.uploads, Arc::clone(&share)) {
+        match decompress(request.map(Body::new), max_bytes, &self.uploads) {
             Ok(request) => {
                 with_deadline(timeout(request.headers()), Box::pin(self.dispatch(request))).await
             }
@@ -234,12 +231,15 @@ impl Proxy {
         Resp: Message + Default + 'static,
         F: Future<Output = Result<tonic::Response<Resp>, Status>> + Send + 'static,
     {
-        let method = Method::find(request.uri().path());
-        // The decoded request counts until it is answered.
-        let received = Arc::default();
-        let codec = ProstCodec::<Resp, Req>::default();
-        let mut grpc = Grpc::new(Bounded::new(codec, method, &self.uploads, &received))
-            .max_decoding_message_size(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES)
+        let (head, mut body) = request.into_parts();
+        let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
+        // Only decompressed requests share `uploads`, and `body` keeps that share until the answer.
+        let own_pool = Pool::new(self.uploads.size());
+        let (message, _) =
+            receive(&mut body, Method::find(head.uri.path()), &own_pool, max_bytes).await;
+        let request = Request::from_parts(head, message);
+        let mut grpc = Grpc::new(ProstCodec::<Resp, Req>::default())
+            .max_decoding_message_size(max_bytes)
             .max_encoding_message_size(usize::MAX);
         // `service_fn` needs an `FnMut`, but `handler` can be called only once.
         let mut handler = Some(handler);
@@ -254,7 +254,7 @@ impl Proxy {
                 responding.await
             }
         });
-        let mut response = with_go_status(grpc.unary(serve, request.map(OneRequest::new)).await);
+        let mut response = with_go_status(grpc.unary(serve, request).await);
         if let Some(LargeBody(body)) = response.extensions_mut().remove() {
             *response.body_mut() = body.lock().take().unwrap_or_default();
         }
