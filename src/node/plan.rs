@@ -450,7 +450,7 @@ mod tests {
             format!("| {name}, MiB | {small} | {medium} | {large} |")
         };
         let rows = [
-            row("keys and history", |pools| &pools.backup_views.pool),
+            row("keys and history, at most", |pools| &pools.backup_views.pool),
             row("pending writes", |pools| &pools.pending_writes),
             row("gRPC requests above 64 KiB", |pools| &pools.grpc_requests),
             row("JSON requests above 64 KiB", |pools| &pools.json_requests),

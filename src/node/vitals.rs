@@ -192,7 +192,7 @@ impl Collector for Vitals {
             free.build(),
             size.build(),
             inodes.build(),
-            KEY_MEMORY_MAX.with_value(self.actors.key_room_bytes(&view) as f64),
+            KEY_MEMORY_MAX.with_value(self.actors.key_room(&view).bytes as f64),
             HISTORY_FILLS_QUOTA.with_value(seconds_to_quota),
             CLIENT_WATCHERS.with_value(watchers as f64),
             CLIENT_LEASES.with_value(leases as f64),

@@ -62,9 +62,9 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     for alarm in &view.cluster().alarms {
         errors.push(alarm_text(alarm.member_id, alarm.kind));
     }
-    if actors.has_too_many_keys() {
+    if let Some(member_id) = actors.member_full_of_keys() {
         // Monitors of etcd look for the alarm's text. The second text says that no alarm is raised.
-        errors.push(alarm_text(actors.identity().member_id, AlarmType::Nospace.into()));
+        errors.push(alarm_text(member_id, AlarmType::Nospace.into()));
         errors.push(Error::KeysExceedMemory.to_string());
     }
     let downgrade_target = view.cluster().downgrade.0;

@@ -36,5 +36,6 @@ pub use crate::raft_node::MembershipRules;
 pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalToRaft, assemble};
 pub use config::{ActorSystemConfig, Budgets, PeerConfig, WatchThreads};
 pub use handle::ActorSystem;
+pub use key_room::KeyRoom;
 pub use request_batcher::RequestBatcher;
 pub use start::{LastCheckpoint, Running, start};

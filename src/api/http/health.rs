@@ -66,7 +66,10 @@ async fn check(
     }
     // A liveness probe must not restart a member that only refuses puts.
     let no_space = AlarmType::Nospace.as_str_name();
-    if !serializable && !excluded_alarms.contains(&no_space) && actors.has_too_many_keys() {
+    if !serializable
+        && !excluded_alarms.contains(&no_space)
+        && actors.member_full_of_keys().is_some()
+    {
         return Err(format!("ALARM {no_space}"));
     }
     // A member is quarantined if its data differs from the data of its peers. The serializable

@@ -79,6 +79,7 @@ func TestVoterRefusesKeysOnlyForASmallVoterThatTheQuorumNeeds(t *testing.T) {
 	third.Stop(t)
 	large.WaitForPage(t, "/health", http.StatusServiceUnavailable, "ALARM NOSPACE")
 	harness.WantError(t, putKeys(t, client, "more", 1<<20), codes.ResourceExhausted, keyMemoryFull)
+	large.WaitForLog(t, fmt.Sprintf(`"full-member-id":"%x"`, small.ID(t)))
 	small.ChangeMemory(t, 256<<20, false)
 	waitForPut(t, client)
 	harness.WantError(t, putKeys(t, client, "more", 256<<20), codes.ResourceExhausted, keyMemoryFull)

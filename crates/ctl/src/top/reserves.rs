@@ -110,13 +110,14 @@ impl Reserves {
     fn many_keys(&self) -> Option<String> {
         let (used, max) = self.key_memory_bytes.zip(self.key_memory_max_bytes)?;
         (used > KEY_MEMORY_SHARE_MAX * max).then(|| {
+            if used > max {
+                return "keys and their history fill the memory for keys: puts are refused".to_owned();
+            }
             let share = percent(used / max);
-            let effect = if used > max {
-                "puts are refused".to_owned()
-            } else {
-                format!("{} are left until puts are refused", bytes((max - used) as u64))
-            };
-            format!("keys and their history take {share} of the memory for keys: {effect}")
+            let left = bytes((max - used) as u64);
+            format!(
+                "keys and their history take {share} of the memory for keys: {left} are left until puts are refused"
+            )
         })
     }
 
