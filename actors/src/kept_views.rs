@@ -13,6 +13,10 @@ use crate::mvcc::View;
 /// A watcher or a response keeps a view at most this long, so that the view's files are freed.
 const LIFETIME: Duration = Duration::from_secs(60);
 
+/// The views may count this many times the size of their pool, because they often share most of
+/// their memory. Below that, the pool's owner reclaims them when the measured memory is short.
+const OVERDRAFT_FACTOR: u64 = 4;
+
 /// The kept views. Clones share them.
 #[derive(Clone, Debug)]
 pub struct KeptViews {
@@ -37,7 +41,7 @@ impl Default for KeptViews {
 }
 
 impl KeptViews {
-    /// Counts `view`. If the pool has no room for it, the oldest views expire.
+    /// Counts `view`. Far beyond the pool's size, the oldest views expire.
     pub fn keep(&self, view: &View, now: Instant) -> Arc<KeptView> {
         let mut all = self.by_revision.lock();
         all.retain(|_, kept| kept.strong_count() > 0);
@@ -45,7 +49,8 @@ impl KeptViews {
             return kept;
         }
         let memory = self.pool.hold(self.bytes_of(view));
-        self.pool.reclaim(self.pool.excess(), now);
+        let bytes_max = self.pool.size().saturating_mul(OVERDRAFT_FACTOR);
+        self.pool.reclaim(self.pool.used().saturating_sub(bytes_max), now);
         let kept = Arc::new(KeptView { since: now, stalled: memory.stall(now), _memory: memory });
         all.insert(view.intact_revision(), Arc::downgrade(&kept));
         kept

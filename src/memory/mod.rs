@@ -8,6 +8,7 @@ mod clients;
 mod monitor;
 mod pools;
 mod purge;
+mod socket_room;
 mod system;
 
 pub(crate) use clients::{CONNECTION_BYTES, ClientBudget, PROXY_CONNECTION_BYTES};
@@ -16,4 +17,5 @@ pub(crate) use monitor::Monitoring;
 pub(crate) use pools::PoolSizes;
 pub use pools::Pools;
 pub(crate) use purge::{disable_huge_pages, release_memory_across_threads};
+pub(crate) use socket_room::SocketRoom;
 pub(crate) use system::Memory;

@@ -1,8 +1,8 @@
 //! Measures the memory, and keeps its total below the limit.
 
 use std::io;
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, OnceLock};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use castd_actors::framework::Throttle;
@@ -16,8 +16,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The fastest growth of the use. A pause lasts until the memory could be full.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
-/// Linux's default for the largest send buffer of a socket.
-const SOCKET_BUFFER_BYTES_MAX: u64 = 4 << 20;
 const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stalled connections go on growing, so the monitor reclaims this many times the excess.
@@ -25,6 +23,10 @@ const RECLAIM_FACTOR: u64 = 3;
 /// Stalled connections may keep the limit divided by this number. So the distant operator of a
 /// member that is full of keys still gets a list or a backup.
 const SPARED_DIVISOR: u64 = 32;
+/// From the reclaiming line on, sockets get the free memory divided by this number in each round, but
+/// at least `TRICKLE_BYTES_MIN`. So clients that read are served while the others are found.
+const TRICKLE_DIVISOR: u64 = 64;
+const TRICKLE_BYTES_MIN: u64 = 16 << 10;
 /// Unsent responses may grow to this many times their planned size.
 const UNSENT_FACTOR_MAX: u64 = 8;
 
@@ -63,10 +65,10 @@ struct Shared {
     clients: OnceLock<ClientBudget>,
 }
 
-/// The monitor's thread ends when this is dropped.
+/// The monitor's thread ends soon after this is dropped.
 #[derive(Debug)]
 pub(crate) struct Monitoring {
-    _stop: SyncSender<()>,
+    _running: Arc<()>,
 }
 
 impl Default for MemoryMonitor {
@@ -127,14 +129,15 @@ impl MemoryMonitor {
         owns_allocator: bool,
         mut follow_limit: impl FnMut(u64) + Send + 'static,
     ) -> io::Result<Monitoring> {
-        let (stop, stopped) = mpsc::sync_channel(0);
+        let running = Arc::new(());
+        let is_running = Arc::downgrade(&running);
         let monitor = self.clone();
         let mut usage = self.usage();
         let mut limit_checks = Throttle::new(LIMIT_INTERVAL);
         let mut group = None;
-        let mut pause = Duration::ZERO;
-        std::thread::Builder::new().name("memory".to_owned()).spawn(move || {
-            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+        thread::Builder::new().name("memory".to_owned()).spawn(move || {
+            monitor.pools().sockets.monitor.get_or_init(thread::current);
+            while is_running.strong_count() > 0 {
                 if owns_allocator {
                     mimalloc::collect(true);
                 }
@@ -150,17 +153,17 @@ impl MemoryMonitor {
                 let sockets_bytes = monitor.pools().clients.used() * SOCKET_BYTES;
                 usage.used_bytes = system::used_bytes(group.as_ref()) + sockets_bytes;
                 monitor.respond_to(usage, Instant::now());
-                pause = monitor.pause();
+                thread::sleep(PAUSE_MIN);
+                thread::park_timeout(monitor.pause() - PAUSE_MIN);
             }
         })?;
-        Ok(Monitoring { _stop: stop })
+        Ok(Monitoring { _running: running })
     }
 
     fn pause(&self) -> Duration {
         let usage = self.usage();
-        // An idle server wakes rarely, unless the sockets of its clients could fill the memory.
-        let has_crowd = self.pools().clients.used() * SOCKET_BUFFER_BYTES_MAX > usage.free_bytes();
-        if usage.used_bytes < usage.limit_bytes / 4 && !has_crowd {
+        // An idle server wakes rarely.
+        if usage.used_bytes < usage.limit_bytes / 4 {
             return PAUSE_MAX;
         }
         Duration::from_millis(usage.free_bytes() / GROWTH_BYTES_PER_MS).clamp(PAUSE_MIN, PAUSE_MAX)
@@ -168,7 +171,9 @@ impl MemoryMonitor {
 
     fn respond_to(&self, usage: Usage, now: Instant) {
         *self.0.usage.lock() = usage;
-        let Pools { pieces, unsent, clients, backlogs, .. } = self.pools();
+        let Pools {
+            pieces, unsent, compacted_views, backup_views, clients, backlogs, sockets, ..
+        } = self.pools();
 
         // Unsent responses cannot be reclaimed, and while their pool is full, every response costs
         // more. So the pool borrows what is free of the first half of the memory.
@@ -178,6 +183,19 @@ impl MemoryMonitor {
         unsent.0.resize(
             spare_bytes.clamp(planned_bytes, planned_bytes.saturating_mul(UNSENT_FACTOR_MAX)),
         );
+
+        // A write takes up to twice its size: in the socket, and in a buffer before it.
+        let room_bytes = usage.reclaiming_bytes().saturating_sub(usage.used_bytes) / 2;
+        sockets.refill(room_bytes.max(usage.free_bytes() / TRICKLE_DIVISOR).max(TRICKLE_BYTES_MIN));
+
+        // A view may share most of its bytes with the store, so the count alone proves no shortage.
+        if usage.used_bytes > usage.limit_bytes / 4 * 3 {
+            let views = &compacted_views.pool;
+            views.reclaim(
+                (views.used() + backup_views.pool.used()).saturating_sub(views.size()),
+                now,
+            );
+        }
 
         let Some(limit) = self.client_limit() else { return };
         clients.resize(limit.connections);
@@ -247,6 +265,21 @@ mod tests {
             let stalled = backlogs.hold(backlog_mib * MIB).stall(since);
             measure(&monitor, used_mib, 256);
             assert_eq!(stalled.is_reclaimed(), expected, "{backlog_mib} {stalled_s} {used_mib}");
+        }
+    }
+
+    #[test]
+    fn old_view_goes_only_beyond_its_pool_and_when_the_memory_is_short() {
+        for (backup_mib, used_mib, expected) in [(0, 250, false), (50, 150, false), (50, 200, true)]
+        {
+            let monitor = monitor(9000);
+            let Pools { compacted_views, backup_views, .. } = monitor.pools();
+            compacted_views.pool.resize(77 * MIB);
+            let _backup = backup_views.pool.hold(backup_mib * MIB);
+            let view = compacted_views.pool.hold(50 * MIB);
+            let stalled = view.stall(Instant::now());
+            measure(&monitor, used_mib, 256);
+            assert_eq!(stalled.is_reclaimed(), expected, "{backup_mib} {used_mib}");
         }
     }
 

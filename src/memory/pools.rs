@@ -1,10 +1,13 @@
 //! The table of the pools. [`Pool`] states their rule, and docs/LIMITS.md shows the table to users.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::framework::Pool;
 use castd_actors::kept_views::KeptViews;
 use castd_actors::unsent::UnsentBytes;
+
+use super::SocketRoom;
 
 /// The patience with backlogs while the memory is not yet full, but new connections wait for it.
 pub(super) const ADMISSION_PATIENCE: Duration = Duration::from_secs(5);
@@ -15,10 +18,11 @@ pub(super) const ADMISSION_PATIENCE: Duration = Duration::from_secs(5);
 pub struct Pools {
     /// Bytes of unanswered writes. They wait for raft, so none is reclaimed.
     pub pending_writes: Pool,
-    /// Bytes of large gRPC requests. A stalled request ends with `Unavailable`.
-    pub grpc_requests: Pool,
-    /// Bytes of large JSON requests. A stalled request ends with `Unavailable`.
-    pub json_requests: Pool,
+    /// Bytes of large requests, as they arrive. A stalled request ends with `Unavailable`.
+    pub requests: Pool,
+    /// The announced bytes of large JSON requests, which can wait in their sockets, and so need not
+    /// be refused. A stalled request lets the next one begin, and goes on.
+    pub json_turns: Pool,
     /// Bytes of the pieces of large responses. A stalled response reads its piece again later.
     pub pieces: Pool,
     /// Bytes that were passed to connections. They cannot be taken back.
@@ -39,6 +43,7 @@ pub struct Pools {
     /// The responses that wait for each client, also in its socket. This pool has no size: it is
     /// wanted when the measured memory is short. The client's connection is then reset.
     pub backlogs: Pool,
+    pub(crate) sockets: Arc<SocketRoom>,
 }
 
 /// The parts of a member's plan from which the sizes of its pools follow.
@@ -55,8 +60,8 @@ impl Default for Pools {
     fn default() -> Self {
         Self {
             pending_writes: Pool::new(u64::MAX),
-            grpc_requests: Pool::with_patience(Duration::from_secs(5)),
-            json_requests: Pool::with_patience(Duration::from_secs(1)),
+            requests: Pool::with_patience(Duration::from_secs(5)),
+            json_turns: Pool::with_patience(Duration::from_millis(250)),
             pieces: Pool::with_patience(Duration::from_millis(100)),
             unsent: UnsentBytes::new(u64::MAX),
             compacted_views: KeptViews::default(),
@@ -66,6 +71,7 @@ impl Default for Pools {
             metrics: Pool::with_patience(Duration::from_secs(1)),
             peers: Pool::with_patience(Duration::from_secs(1)),
             backlogs: Pool::with_patience(Duration::from_millis(20)),
+            sockets: Arc::default(),
         }
     }
 }
@@ -73,8 +79,8 @@ impl Default for Pools {
 impl Pools {
     pub(crate) fn resize(&self, sizes: PoolSizes) {
         self.pending_writes.resize(sizes.pending_bytes);
-        self.grpc_requests.resize(sizes.request_bytes);
-        self.json_requests.resize(sizes.request_bytes);
+        self.requests.resize(sizes.request_bytes);
+        self.json_turns.resize(sizes.request_bytes);
         self.pieces.resize(sizes.response_bytes / 2);
         self.unsent.0.resize(sizes.response_bytes / 2);
         self.compacted_views.pool.resize(sizes.view_bytes);

@@ -452,8 +452,8 @@ mod tests {
         let rows = [
             row("keys and history, at most", |pools| &pools.backup_views.pool),
             row("pending writes", |pools| &pools.pending_writes),
-            row("gRPC requests above 64 KiB", |pools| &pools.grpc_requests),
-            row("JSON requests above 64 KiB", |pools| &pools.json_requests),
+            row("requests above 64 KiB", |pools| &pools.requests),
+            row("turns of such JSON requests", |pools| &pools.json_turns),
             row("pieces of large responses", |pools| &pools.pieces),
             row("unsent responses", |pools| &pools.unsent.0),
             row("old views of watchers and responses", |pools| &pools.compacted_views.pool),

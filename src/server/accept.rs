@@ -178,10 +178,11 @@ impl<H: Handler> Acceptor<H> {
         let host = remote.map(|address| address.ip());
         // Counts the connection for its client's host until `counted` is dropped.
         let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
+        let room = role.is_for_clients().then(|| Arc::clone(&self.memory.pools().sockets));
         let backlogs = role.is_for_clients().then(|| self.memory.pools().backlogs.clone());
         let start = move || {
             let Ok(socket) = S::attach(socket) else { return };
-            let backlog = Arc::new(Backlog::new(SendWindow::of(&socket)));
+            let backlog = Arc::new(Backlog::new(SendWindow::of(&socket), room));
             // `tokio::spawn` runs the connection as a plain tokio task, outside the arbiter's
             // `LocalSet`.
             tokio::spawn(async move {

@@ -4,19 +4,21 @@
 //! Even with full pools, a stream that is not read keeps a few chunks, and its socket keeps more. For
 //! thousands of clients that can be more memory than is left, and only closing them frees it.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
 use castd_actors::framework::{Holder, Stall, Throttle};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::io::AsyncWrite;
 
 use super::accept::WARN_INTERVAL;
 use super::send_window::SendWindow;
-use crate::memory::CONNECTION_BYTES;
+use crate::memory::{CONNECTION_BYTES, SocketRoom};
 
 /// Smaller frames are not worth tracking.
 const TRACKED_BYTES_MIN: usize = 512;
@@ -32,6 +34,8 @@ static WARNINGS: LazyLock<Mutex<Throttle>> = LazyLock::new(|| Throttle::new(WARN
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     socket: SendWindow,
+    /// `None` for the connection of a peer or a scraper, whose writes never wait for memory.
+    room: Option<Arc<SocketRoom>>,
     state: Mutex<State>,
     task: OnceLock<Waker>,
 }
@@ -44,6 +48,8 @@ struct State {
     /// Whether the connection has run since its socket was found empty. An idle connection thus
     /// costs no system call.
     may_have_queue: bool,
+    /// Whether the frames wait for memory, and so not for the client.
+    lacks_room: bool,
     /// Set by the pool: the connection ends unless it makes progress after this time.
     cutoff: Option<Instant>,
     polls_since_cutoff: u8,
@@ -57,6 +63,7 @@ impl Holder for Backlog {
         state.may_have_queue = queue.is_some_and(|queue| queue.bytes > 0);
         let since = match queue {
             Some(queue) if queue.is_blocked => queue.last_progress,
+            _ if state.lacks_room => return None,
             Some(queue) => state.waiting_since?.max(queue.last_progress),
             None => state.waiting_since?,
         };
@@ -71,8 +78,23 @@ impl Holder for Backlog {
 }
 
 impl Backlog {
-    pub(super) fn new(socket: SendWindow) -> Self {
-        Self { socket, ..Self::default() }
+    pub(super) fn new(socket: SendWindow, room: Option<Arc<SocketRoom>>) -> Self {
+        Self { socket, room, ..Self::default() }
+    }
+
+    /// Writes once the memory has room. A small write, such as a renewal, does not wait.
+    pub(super) fn poll_write(
+        &self,
+        socket: &mut (impl AsyncWrite + Unpin),
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(room) = self.room.as_ref().filter(|_| bytes.len() >= TRACKED_BYTES_MIN) {
+            let taken = room.poll_take(context, bytes.len());
+            self.state.lock().lacks_room = taken.is_pending();
+            ready!(taken);
+        }
+        Pin::new(socket).poll_write(context, bytes)
     }
 
     /// Call it after each poll of the connection. Returns `Ready` when the connection must close.

@@ -341,6 +341,7 @@ pub(super) async fn serve<H: Handler>(
     // keep many connections open for these requests, so such a connection may be evicted.
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
     let eviction = eviction(role, &permit, lease_request.clone());
+    let socket_backlog = Arc::clone(&backlog);
     let service = service_fn(move |request: Request<Incoming>| {
         if let Some(lease_request) = &lease_request
             && (request.uri().path().starts_with("/leases") || request.uri().path() == ASK_PATH)
@@ -353,7 +354,7 @@ pub(super) async fn serve<H: Handler>(
     });
     let timeout = preface_timeout(header_timeout(role), &permit);
     let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };
-    let io = transport.wrap(socket, timeout, silence, keepalive_min_time);
+    let io = transport.wrap(socket, socket_backlog, timeout, silence, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
     let serving = poll_fn(|context| {
         // Polling `yield_now` once makes tokio wake this task again after other tasks have run.

@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tonic::body::Body;
 
 use super::authority::AuthorityFilter;
+use super::backlogs::Backlog;
 use super::coalescing::CoalescingSocket;
 use super::half_close::{HalfClose, RequestBody};
 use super::pacing::PacedSocket;
@@ -63,9 +64,10 @@ impl Transport {
     ///
     /// The connection fails if the client has not begun to speak HTTP when `preface_timeout`
     /// completes. `keepalive_min_time` is the minimum time between two pings of the client.
-    pub(crate) fn wrap<S, T>(
+    pub(super) fn wrap<S, T>(
         &self,
         socket: S,
+        backlog: Arc<Backlog>,
         preface_timeout: T,
         silence: SilenceLimits,
         keepalive_min_time: Duration,
@@ -80,7 +82,7 @@ impl Transport {
         let socket = CoalescingSocket::new(socket).with_window(self.window);
         let socket = PacedSocket::new(socket, keepalive_min_time);
         let socket = FilteredSocket::new(socket, Arc::clone(&self.half_close));
-        TokioIo::new(FlushingSocket { socket, transport: self.clone() })
+        TokioIo::new(FlushingSocket { socket, backlog, transport: self.clone() })
     }
 
     /// Serves a non-gRPC request by calling `respond`.
@@ -123,6 +125,8 @@ impl Transport {
 /// output is flushed.
 struct FlushingSocket<S> {
     socket: S,
+    /// Holds writes back while the memory is short.
+    backlog: Arc<Backlog>,
     transport: Transport,
 }
 
@@ -138,16 +142,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for FlushingSocket<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for FlushingSocket<S> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        let Self { socket, backlog, .. } = self.get_mut();
+        backlog.poll_write(socket, context, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, transport } = self.get_mut();
-        ready!(transport.chunks.poll_send(socket, context))?;
+        let Self { socket, backlog, transport } = self.get_mut();
+        ready!(transport.chunks.poll_send(|bytes| backlog.poll_write(socket, context, bytes)))?;
         ready!(Pin::new(socket).poll_flush(context))?;
         transport.half_close.flushed();
         Poll::Ready(Ok(()))

@@ -32,7 +32,7 @@ async fn unread_responses_do_not_block_other_clients() {
     let options = ServiceOptions::default();
     options.memory.pools().pieces.resize(512 << 10);
     options.memory.pools().unsent.0.resize(512 << 10);
-    options.memory.pools().grpc_requests.resize(3 << 20);
+    options.memory.pools().requests.resize(3 << 20);
     let node = start_in_cluster(dir.path(), options, [own_member(false)]).await;
     node.member.server.accept_clients();
     let mut kv = node.kv();

@@ -98,11 +98,6 @@ impl Pool {
         if self.is_wanted() { 0 } else { self.size().saturating_sub(self.used()) }
     }
 
-    /// By how much the shares exceed the size.
-    pub fn excess(&self) -> u64 {
-        self.used().saturating_sub(self.size())
-    }
-
     /// Whether a call of [`Self::take`] waits.
     pub fn is_wanted(&self) -> bool {
         Arc::strong_count(&self.0.waiters) > 1

@@ -2,9 +2,8 @@
 //! crowd out other connections.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{Held, Pool};
 
@@ -13,86 +12,48 @@ use super::{Held, Pool};
 /// leader.
 pub const REQUEST_OVERHEAD_BYTES: usize = 8192;
 
-/// The memory of one pending write. It is released on drop.
-#[derive(Debug)]
-pub struct Permit {
-    _memory: Held,
-    _share: Option<SharePermit>,
-}
-
-impl Permit {
-    /// Takes the memory for a write with `data_bytes` from `pool`, and from its connection's `share`.
-    /// Waits while the connection has too many writes proposed. Returns `None` if either is full.
-    pub async fn acquire(
-        pool: &Pool,
-        share: Option<&Arc<Share>>,
-        data_bytes: usize,
-    ) -> Option<Self> {
-        let bytes = data_bytes + REQUEST_OVERHEAD_BYTES;
-        let mut permit = Self { _memory: pool.try_take(bytes as u64)?, _share: None };
-        if let Some(share) = share {
-            permit._share = Some(share.acquire(bytes).await?);
-        }
-        Some(permit)
-    }
-}
-
 /// Maximum number of concurrent raft proposals per client connection. Further writes of that
 /// connection wait, so that writes of other connections can overtake them. If a commit takes 10 ms,
 /// this limit allows about 25,000 writes a second per connection.
 const PROPOSED_MAX: usize = 256;
 
-/// Counts and limits the pending writes of one client connection.
-#[derive(Debug)]
+/// The limits of one client connection. Clones share them.
+#[derive(Clone, Debug)]
 pub struct Share {
-    /// Limits the connection's concurrent raft proposals. Each proposed write holds one permit.
-    proposed: Semaphore,
-    /// The total size of the writes that are proposed or wait to be proposed.
-    pending_bytes: AtomicUsize,
-    bytes_max: usize,
-}
-
-/// Counts one pending write in a [`Share`] until the permit is dropped.
-#[derive(Debug)]
-struct SharePermit {
-    share: Arc<Share>,
-    bytes: usize,
-    /// Whether the write holds a permit of `Share::proposed`, which must be returned on drop.
-    is_proposed: bool,
+    /// Has one permit for each write that may be proposed.
+    proposed: Arc<Semaphore>,
+    /// Bytes of the writes that are proposed or wait to be proposed.
+    pending: Pool,
 }
 
 impl Share {
-    /// Creates the limits of a connection. Its writes are refused while its pending writes exceed
-    /// `bytes_max` bytes.
-    pub fn new(bytes_max: usize) -> Arc<Self> {
-        let proposed = Semaphore::new(PROPOSED_MAX);
-        Arc::new(Self { proposed, pending_bytes: AtomicUsize::new(0), bytes_max })
-    }
-
-    /// Waits until a write of `bytes` may be proposed. Callers are served in order. Returns `None`
-    /// at once if the connection's pending writes already exceed the byte limit.
-    async fn acquire(self: &Arc<Self>, bytes: usize) -> Option<SharePermit> {
-        let bytes_before = self.pending_bytes.fetch_add(bytes, Relaxed);
-        // The permit is created first, so that its drop subtracts `bytes` again if the write is
-        // refused or the wait is cancelled.
-        let mut permit = SharePermit { share: Arc::clone(self), bytes, is_proposed: false };
-        if bytes_before > self.bytes_max {
-            return None;
+    /// A connection may use three quarters of the member's `pool`.
+    pub fn of(pool: &Pool) -> Self {
+        Self {
+            proposed: Arc::new(Semaphore::new(PROPOSED_MAX)),
+            pending: Pool::new(pool.size() / 4 * 3),
         }
-        let semaphore_permit = self.proposed.acquire().await.ok()?;
-        // Keep the semaphore's permit taken. Dropping the `SharePermit` gives it back.
-        semaphore_permit.forget();
-        permit.is_proposed = true;
-        Some(permit)
     }
 }
 
-impl Drop for SharePermit {
-    fn drop(&mut self) {
-        self.share.pending_bytes.fetch_sub(self.bytes, Relaxed);
-        if self.is_proposed {
-            self.share.proposed.add_permits(1);
-        }
+/// Admits one pending write, until it is dropped.
+#[derive(Debug)]
+pub struct Permit {
+    _memory: Held,
+    _share: Option<(Held, OwnedSemaphorePermit)>,
+}
+
+impl Permit {
+    /// Takes the memory for a write with `data_bytes` from `pool`, and from its connection's `share`.
+    /// Waits while the connection has too many writes proposed. Returns `None` if either is full.
+    pub async fn acquire(pool: &Pool, share: Option<&Share>, data_bytes: usize) -> Option<Self> {
+        let bytes = (data_bytes + REQUEST_OVERHEAD_BYTES) as u64;
+        let _memory = pool.try_take(bytes)?;
+        let Some(share) = share else { return Some(Self { _memory, _share: None }) };
+        // Only the earlier writes must fit, so that a single write may exceed the share.
+        let pending = (share.pending.free() > 0).then(|| share.pending.hold(bytes))?;
+        let proposed = Arc::clone(&share.proposed).acquire_owned().await.ok()?;
+        Some(Self { _memory, _share: Some((pending, proposed)) })
     }
 }
 
@@ -104,8 +65,10 @@ mod tests {
 
     #[test]
     fn writes_wait_in_order_and_are_refused_beyond_the_bytes() {
-        let share = Share::new(PROPOSED_MAX + 1);
-        let acquire = || Box::pin(share.acquire(1));
+        // Three quarters of the pool are two writes more than may be proposed.
+        let pool = Pool::new((344 * REQUEST_OVERHEAD_BYTES) as u64);
+        let share = Share::of(&pool);
+        let acquire = || Box::pin(Permit::acquire(&pool, Some(&share), 0));
         let mut proposed = Vec::from_iter((0..PROPOSED_MAX).map(|_| acquire().now_or_never()));
         let mut first = acquire();
         let mut second = acquire();
@@ -119,6 +82,6 @@ mod tests {
             "an abandoned write leaves its place"
         );
         drop(proposed);
-        assert_eq!(share.pending_bytes.load(Relaxed), 0);
+        assert_eq!(share.pending.used(), 0);
     }
 }

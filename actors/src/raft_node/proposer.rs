@@ -28,7 +28,7 @@ pub struct Proposer {
     pending: Pool,
     /// Limits the pending writes of one client connection, so that it uses only a part of
     /// `pending`. `None` if this proposer is not tied to a connection.
-    share: Option<Arc<Share>>,
+    share: Option<Share>,
     member_id: MemberId,
     next_id: Arc<AtomicU64>,
     /// Delivers replies to a network thread in batches. `None` unless this proposer belongs to a
@@ -80,11 +80,9 @@ impl Proposer {
         Self { withdrawal: Some(withdrawal), ..self }
     }
 
-    /// Returns a proposer for one client connection. Its pending writes may use three quarters
-    /// of the memory of all proposals.
+    /// Returns a proposer for one client connection, which may use only a [`Share`] of the memory.
     pub fn for_connection(&self) -> Self {
-        let share = Share::new(self.pending.size() as usize / 4 * 3);
-        Self { share: Some(share), ..self.clone() }
+        Self { share: Some(Share::of(&self.pending)), ..self.clone() }
     }
 
     /// Proposes `op` and waits until this member has applied it. The caller's permissions are

@@ -267,7 +267,7 @@ impl WatchHub {
             }
             hub.revision_times.record(hub.core.revision(), now);
             hub.core.inform_after_compaction(now);
-            if hub.core.views.has_new_old_view() {
+            if hub.core.views.needs_release(now) {
                 hub.core.release_views(now);
             }
         });

@@ -88,9 +88,9 @@ impl Views {
         self.old.first().map(|old| old.view.intact_revision())
     }
 
-    /// Whether a view has become old since the last [`Self::release`].
-    pub(super) fn has_new_old_view(&self) -> bool {
-        self.old.last().is_some_and(|old| old.kept.is_none())
+    /// Whether a view has become old, or has expired, since the last [`Self::release`].
+    pub(super) fn needs_release(&self, now: Instant) -> bool {
+        self.old.iter().any(|old| old.kept.as_ref().is_none_or(|kept| kept.has_expired(now)))
     }
 
     /// Drops the old views that have expired, or that are not needed. Watchers still need the events

@@ -63,9 +63,9 @@ fn txn_bytes(txn: &[u8], levels: usize) -> usize {
     list_bytes::<Compare>(compares) + branches_bytes + nested_bytes
 }
 
-/// The memory of a `Vec` that has grown to this many items.
+/// The memory of a `Vec` that has grown to this many items. Much spare capacity takes no pages.
 fn list_bytes<T>(items: usize) -> usize {
-    if items == 0 { 0 } else { items.next_power_of_two().max(4) * size_of::<T>() }
+    if items == 0 { 0 } else { items.next_power_of_two().clamp(4, items + 1024) * size_of::<T>() }
 }
 
 /// The number and the content of each field. Only a length-delimited field has content. Ends at the

@@ -63,7 +63,7 @@ pub(crate) fn decompress(
         let buffer = BytesMut::new();
         let pool = pool.clone();
         let received = Received::default();
-        let messages = Messages { body, buffer, max_bytes, pool, received, counted_bytes: 0 };
+        let messages = Messages { body, buffer, max_bytes, pool, received };
         Body::new(StreamBody::new(stream::try_unfold(messages, |mut messages| async {
             let message = messages.next().await?;
             Ok::<_, Status>(message.map(|message| (Frame::data(message), messages)))
@@ -78,11 +78,8 @@ struct Messages {
     buffer: BytesMut,
     max_bytes: usize,
     pool: Pool,
+    /// Counts the largest message, because tonic keeps a buffer of that size while the stream is open.
     received: Received,
-    /// Bytes charged to the memory budget for requests so far. This is the largest size that
-    /// `buffer` or a decompressed message has reached. The charge never shrinks, because tonic
-    /// keeps a buffer of this size while the stream is open.
-    counted_bytes: usize,
 }
 
 impl Messages {
@@ -102,7 +99,7 @@ impl Messages {
         let (inflated, _permit) =
             inflating.await.map_err(|error| Status::internal(format!("castd: {error}")))?;
         let message = inflated?;
-        self.count(message.len())?;
+        self.received.count(&self.pool, message.len())?;
         Ok(Some(message))
     }
 
@@ -135,16 +132,8 @@ impl Messages {
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Status::internal("unexpected EOF")),
             }
-            self.count(self.buffer.len())?;
+            self.received.count(&self.pool, self.buffer.len())?;
         }
-    }
-
-    /// Makes sure that this stream has charged at least `bytes` bytes in total to the memory budget
-    /// for requests.
-    fn count(&mut self, bytes: usize) -> Result<(), Status> {
-        let more_bytes = bytes.saturating_sub(self.counted_bytes);
-        self.counted_bytes += more_bytes;
-        self.received.count(&self.pool, more_bytes)
     }
 }
 

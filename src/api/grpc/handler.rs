@@ -49,7 +49,7 @@ where
     let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
     let mut grpc = grpc(&services, &recorder.record);
     let (head, mut body) = request.into_parts();
-    let pool = &services.pools().grpc_requests;
+    let pool = &services.pools().requests;
     // The request counts until it is answered.
     let (message, _memory) =
         receive(&mut body, Some(method), pool, services.options.max_message_bytes()).await;

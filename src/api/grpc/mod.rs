@@ -112,7 +112,7 @@ async fn serve_wrapped(
 ) -> Response<Body> {
     let timeout = if needs_deadline(method) { timeout(request.headers()) } else { None };
     let max_bytes = services.options.max_message_bytes();
-    match decompress(request, max_bytes, &services.pools().grpc_requests) {
+    match decompress(request, max_bytes, &services.pools().requests) {
         Ok(request) => {
             with_deadline(timeout, Box::pin(serve_other(services, method, request))).await
         }

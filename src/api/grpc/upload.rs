@@ -40,8 +40,8 @@ pub(crate) async fn receive<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin
         let mut arrived_bytes = 0;
         while let Some(frame) = received.wait_for(body.frame()).await? {
             let Ok(data) = frame.map_err(Into::into)?.into_data() else { break };
-            received.count(pool, data.len())?;
             arrived_bytes += data.len();
+            received.count(pool, arrived_bytes)?;
             if arrived_bytes == data.len() && is_ready(&data, arrived_bytes, length_max) {
                 blocks.push(data);
                 break;
@@ -57,7 +57,7 @@ pub(crate) async fn receive<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin
         blocks.extend((!block.is_empty()).then(|| Bytes::from(block)));
         if arrived_bytes <= length_max.saturating_add(PREFIX_BYTES) {
             let bytes = lists_bytes(method, &blocks, pool).map_err(ServiceError::from);
-            received.count(pool, bytes.map_err(Status::from)?)?;
+            received.count(pool, arrived_bytes + bytes.map_err(Status::from)?)?;
         }
         Ok::<_, StdError>(())
     };

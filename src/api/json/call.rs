@@ -18,6 +18,7 @@ use super::codec;
 use super::json_values::JsonValues;
 use super::routes::Route;
 use super::transcode::{JsonPiece, Output, Transcoder};
+use super::turn::Turn;
 use crate::api::grpc;
 use crate::services::{Services, grpc_message_header};
 
@@ -73,6 +74,7 @@ impl Responses {
         if needs_lengths && route.may_send_pieces {
             Arc::make_mut(&mut services).sends_previews = true;
         }
+        let mut turn = Turn::default();
         let requests = if route.method.is_client_streaming() {
             translate(values, descriptor, framing)
         } else {
@@ -84,6 +86,7 @@ impl Responses {
             if framing != Framing::Frames {
                 values.discard_rest().await;
             }
+            turn = values.into_turn();
             let request = request?;
             stream::once(ready(Ok(request))).boxed()
         };
@@ -97,7 +100,8 @@ impl Responses {
         *request.uri_mut() = route.grpc_path.clone().into();
         *request.headers_mut() = metadata(headers);
         let deadline = timeout(headers)?.map(|timeout| Instant::now() + timeout);
-        let Ok(response) = until(deadline, grpc::serve(services, request)).await?;
+        let Ok(response) =
+            until(deadline, turn.wait_for(None, grpc::serve(services, request))).await?;
         let (head, body) = response.into_parts();
         check_status(&head.headers)?;
         let transcoder = Transcoder::new(route.method.output(), needs_lengths);

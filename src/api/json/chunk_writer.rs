@@ -8,13 +8,11 @@
 //! only after it has written all its earlier output, so the bytes stay in order.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Poll, ready};
 
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
-use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
 
 use super::transcode::JsonPiece;
@@ -48,12 +46,11 @@ impl ChunkWriter {
     /// socket is flushed.
     pub(crate) fn poll_send(
         &self,
-        socket: &mut (impl AsyncWrite + Unpin),
-        context: &mut Context<'_>,
+        mut write: impl FnMut(&[u8]) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<()>> {
         let mut unsent = self.0.lock();
         while let Some((bytes, _)) = &mut *unsent {
-            match ready!(Pin::new(&mut *socket).poll_write(context, bytes))? {
+            match ready!(write(bytes))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 // All bytes are written. This drops the sender, which wakes `write`.
                 count if count == bytes.len() => *unsent = None,

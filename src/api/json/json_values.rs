@@ -1,17 +1,15 @@
 //! Splits a request's body into JSON values.
 
 use std::pin::Pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
-use castd_actors::framework::{Held, Pool};
+use castd_actors::framework::Pool;
 use http_body_util::BodyExt;
 use tonic::Status;
 
-use crate::api::received::{SMALL_REQUEST_BYTES, stalled};
-
-/// About this many copies of a body are in memory while it is parsed and proposed.
-const COPIES: u64 = 3;
+use super::turn::Turn;
+use crate::api::received::Received;
 
 /// After the last JSON value, the rest of the body is read and discarded. Discarding stops after
 /// this many bytes, or after `REST_TIMEOUT`.
@@ -26,48 +24,40 @@ pub(super) struct JsonValues<B> {
     scan: Scan,
     /// The maximum size of one value, in bytes.
     max_bytes: usize,
-    /// The pool from which a large body takes `memory`. `None` once it has done so.
-    pool: Option<Pool>,
-    memory: Option<Held>,
+    pool: Pool,
+    /// Counts the value that is being read in `pool`.
+    received: Received,
+    pub(super) turn: Turn,
 }
 
 impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
-    pub(super) fn new(body: B, max_bytes: usize) -> Self {
+    pub(super) fn new(body: B, max_bytes: usize, pool: Pool) -> Self {
         Self {
             body: Box::pin(body),
             buffer: BytesMut::new(),
             scan: Scan::default(),
             max_bytes,
-            pool: None,
-            memory: None,
+            pool,
+            received: Received::default(),
+            turn: Turn::default(),
         }
     }
 
-    /// Makes a large body wait for its memory in `pool`. It keeps the memory until `self` is dropped.
-    pub(super) fn count_in(&mut self, pool: Pool) {
-        self.pool = Some(pool);
-    }
-
-    /// Takes the memory for the whole body, once the body is known to be large. Meanwhile the rest of
-    /// the body stays in its socket.
-    async fn take_memory(&mut self) {
-        let unread = self.body.size_hint();
-        let known_bytes = unread.lower().saturating_add(self.buffer.len() as u64);
-        let Some(pool) = self.pool.take_if(|_| known_bytes > SMALL_REQUEST_BYTES) else { return };
-        let max_bytes = self.max_bytes as u64;
-        let bytes = match unread.exact() {
-            Some(_) => known_bytes.min(max_bytes).saturating_mul(COPIES),
-            None => max_bytes,
-        };
-        self.memory = Some(Box::pin(pool.take(bytes)).await);
+    /// Frees the text of the body. The turn lasts until the call is answered.
+    pub(super) fn into_turn(self) -> Turn {
+        self.turn
     }
 
     /// The next value; `None` at the end of the body.
     ///
     /// # Errors
     /// `ResourceExhausted` for a value that is too long, `InvalidArgument` for an incomplete value,
-    /// `Aborted` if the client has gone before the end of the body, `Unavailable` if it has stalled.
+    /// `Aborted` if the client has gone before the end of the body, or the errors of [`Received`].
     pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
+        // A stream may rest after a large value.
+        if std::mem::take(&mut self.received).is_counted() {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
         loop {
             if let Some(end) = self.scan.find_end(&self.buffer) {
                 self.scan = Scan::default();
@@ -77,16 +67,17 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
                 let text = format!("castd: a JSON value is longer than {} bytes", self.max_bytes);
                 return Some(Err(Status::resource_exhausted(text)));
             }
-            self.take_memory().await;
-            let frame = match &self.memory {
-                Some(memory) => memory.wait_for(self.body.frame()).await,
-                None => Some(self.body.frame().await),
+            let frame = self.turn.wait_for(Some(Instant::now()), self.body.frame());
+            let frame = match self.received.wait_for(frame).await {
+                Ok(frame) => frame,
+                Err(stalled) => return Some(Err(stalled)),
             };
-            let Some(frame) = frame else { return Some(Err(stalled())) };
             match frame {
                 Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        self.buffer.extend_from_slice(&data);
+                    let data = frame.into_data().unwrap_or_default();
+                    self.buffer.extend_from_slice(&data);
+                    if let Err(refusal) = self.received.count(&self.pool, self.buffer.len()) {
+                        return Some(Err(refusal));
                     }
                 }
                 Some(Err(_)) => return Some(Err(aborted())),
@@ -212,7 +203,7 @@ mod tests {
         let pieces: Vec<Bytes> =
             text.as_bytes().chunks(piece_bytes).map(Bytes::copy_from_slice).collect();
         let frames = pieces.into_iter().map(|piece| Ok::<_, Infallible>(Frame::data(piece)));
-        let mut values = JsonValues::new(StreamBody::new(stream::iter(frames)), 32);
+        let mut values = JsonValues::new(StreamBody::new(stream::iter(frames)), 32, Pool::new(0));
         let mut all = Vec::new();
         while let Some(value) = values.next().await {
             let is_error = value.is_err();

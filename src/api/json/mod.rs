@@ -19,6 +19,7 @@ mod request;
 mod routes;
 mod scalars;
 mod transcode;
+mod turn;
 mod websocket;
 
 pub(crate) use chunk_writer::ChunkWriter;
@@ -43,6 +44,7 @@ use errors::{ErrorFormat, http_status, stream_error};
 use json_values::JsonValues;
 use routes::Route;
 use transcode::JsonPiece;
+use turn::Turn;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -69,7 +71,9 @@ where
     }
     let errors = ErrorFormat::of(&services);
     let (head, body) = request.into_parts();
-    let mut values = JsonValues::new(body, max_json_bytes(&services));
+    let body_bytes = body.size_hint().exact();
+    let max_bytes = max_json_bytes(&services);
+    let mut values = JsonValues::new(body, max_bytes, services.pools().requests.clone());
     let route = match route {
         Some(route) if head.method == Method::POST => route,
         route => {
@@ -82,7 +86,7 @@ where
         }
     };
     if !route.method.is_client_streaming() {
-        values.count_in(services.pools().json_requests.clone());
+        values.turn = Turn::take(&services.pools().json_turns, body_bytes, max_bytes).await;
     }
     // Only HTTP/1.1 requests have a `ChunkWriter`.
     let chunk_writer = head.extensions.get::<ChunkWriter>().cloned();

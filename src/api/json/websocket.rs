@@ -173,7 +173,8 @@ async fn serve(
     // The call reads the client's messages as if they were the body of an HTTP request.
     let (messages, body) = mpsc::channel(REQUESTS_MAX);
     let body = ReceiverStream::new(body).map(|message| Ok::<_, Infallible>(Frame::data(message)));
-    let values = JsonValues::new(StreamBody::new(body), max_bytes);
+    let values =
+        JsonValues::new(StreamBody::new(body), max_bytes, services.pools().requests.clone());
 
     // `write_frames` drops `end_call` after the last response, which makes `reading` close the
     // WebSocket.

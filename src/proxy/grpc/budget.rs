@@ -53,21 +53,13 @@ pub(super) struct Budget {
 #[derive(Debug)]
 pub(super) struct Room {
     memory_bytes: u64,
-    connections: ConnectionCount,
+    /// Has a place for each client connection.
+    pub(super) connections: MemoryPool,
 }
 
-/// Each client connection holds a clone.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionCount(Arc<()>);
-
 impl Room {
-    pub(super) fn count_connection(&self) -> ConnectionCount {
-        self.connections.clone()
-    }
-
     pub(super) fn bytes(&self) -> u64 {
-        let connections = Arc::strong_count(&self.connections.0) as u64 - 1;
-        let used_bytes = connections * PROXY_CONNECTION_BYTES;
+        let used_bytes = self.connections.used() * PROXY_CONNECTION_BYTES;
         self.memory_bytes.saturating_sub(used_bytes).max(self.memory_bytes / 8)
     }
 
@@ -84,7 +76,8 @@ impl Room {
 
     /// By how many bytes `unsent` exceeds its budget, at most [`Self::response_bytes_max`].
     pub(super) fn excess_unsent_bytes(&self, unsent: &UnsentBytes) -> u64 {
-        let share = unsent.0.excess() as f64 / self.memory_bytes as f64;
+        let share =
+            unsent.0.used().saturating_sub(unsent.0.size()) as f64 / self.memory_bytes as f64;
         ((share * self.bytes() as f64) as u64).min(self.response_bytes_max())
     }
 
@@ -96,10 +89,10 @@ impl Room {
 
 impl Budget {
     /// `memory_bytes` is `None` if the limit is unknown.
-    pub(super) fn new(memory_bytes: Option<u64>) -> Arc<Self> {
+    pub(super) fn new(memory_bytes: Option<u64>, connections: MemoryPool) -> Arc<Self> {
         let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
         let share = |divisor: u64, max_mib: u64| (memory_bytes / divisor).min(max_mib * MIB);
-        let room = Arc::new(Room { memory_bytes, connections: ConnectionCount::default() });
+        let room = Arc::new(Room { memory_bytes, connections });
         let unsent = UnsentBytes::new(share(8, 256));
         let mut large = Pool::new(share(6, 1024), &room, &unsent);
         for source in [Source::Call, Source::Watch] {
@@ -259,11 +252,17 @@ impl Drop for Waiting<'_> {
 mod tests {
     use super::*;
 
+    impl Budget {
+        pub(in crate::proxy::grpc) fn alone(memory_bytes: Option<u64>) -> Arc<Self> {
+            Self::new(memory_bytes, MemoryPool::new(u64::MAX))
+        }
+    }
+
     #[test]
     fn connections_shrink_the_pools_until_they_end() {
-        let budget = Budget::new(Some(256 * MIB));
+        let budget = Budget::alone(Some(256 * MIB));
         let fits = || budget.pool(Size::Large).try_take(Source::Call, 20 << 20).is_some();
-        let fleet = vec![budget.room.count_connection(); 5000];
+        let fleet = budget.room.connections.hold(5000);
         assert!(!fits());
         drop(fleet);
         assert!(fits());
@@ -271,7 +270,7 @@ mod tests {
 
     #[test]
     fn crowd_of_large_events_leaves_room_for_calls_and_for_smaller_events() {
-        let budget = Budget::new(Some(256 * MIB));
+        let budget = Budget::alone(Some(256 * MIB));
         let take = |source, bytes| budget.pool(Size::Large).try_take(source, bytes);
         let _crowd = Vec::from_iter(std::iter::from_fn(|| take(Source::Watch, 257 << 10)));
         assert!(take(Source::Watch, 256 << 10).is_some());

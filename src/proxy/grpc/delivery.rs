@@ -239,7 +239,7 @@ mod tests {
 
     /// Sends a message whose memory is wanted to a client with this pause after each chunk.
     async fn deliver(pause: Duration, refetch: Option<Refetch>) -> Result<(), Code> {
-        let budget = Budget::new(Some(48 << 20));
+        let budget = Budget::alone(Some(48 << 20));
         let _full = budget.unsent.count(48 << 20, []);
         let take_all = || budget.pool(Size::Large).take(Source::Call, 8 << 20);
         let encoded = Encoded::new(&budget, vec![0; 1 << 20].into(), Some(take_all().await)).await;

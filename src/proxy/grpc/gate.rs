@@ -205,7 +205,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_loses_its_large_window_only_when_many_wait_for_memory() {
-        let budget = Budget::new(Some(256 << 20));
+        let budget = Budget::alone(Some(256 << 20));
         let gates = [(); 100].map(|()| Gate::for_watch(&budget, false));
         let mut admissions = gates.clone().map(|gate| gate.admit(MIB).boxed());
         let outcomes = admissions.each_mut().map(|it| it.now_or_never().map(|it| it.is_ok()));
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn list_is_refused_only_if_its_keys_exceed_the_memory() {
-        let gate = Gate::for_read(&Budget::new(Some(MIB as u64)));
+        let gate = Gate::for_read(&Budget::alone(Some(MIB as u64)));
         let fits = |keys: usize| {
             let kv = KeyValue { key: vec![1; 200_000 / keys].into(), ..KeyValue::default() };
             gate.check(&RangeResponse { kvs: vec![kv; keys], ..Default::default() }.encode_to_vec())
@@ -229,7 +229,7 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_result_fails_a_write_with_data_loss() {
-        let budget = Budget::new(Some(MIB as u64));
+        let budget = Budget::alone(Some(MIB as u64));
         let refusal = async |gate: Arc<Gate>| gate.admit(MIB).await.unwrap_err().code();
         assert_eq!(refusal(Gate::for_read(&budget)).await, Code::ResourceExhausted);
         assert_eq!(refusal(Gate::for_write(&budget, true)).await, Code::DataLoss);

@@ -79,9 +79,9 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     let owns_allocator = true;
     let _monitoring = memory.start(owns_allocator, |_| {})?;
     let metrics = Arc::new(Metrics::new(memory)?);
-    let budget = Budget::new(memory.limit_bytes());
     let pools = memory.pools();
-    pools.grpc_requests.resize(budget.upload_bytes.max(2 * options.max_send_bytes as u64));
+    let budget = Budget::new(memory.limit_bytes(), pools.clients.clone());
+    pools.requests.resize(budget.upload_bytes.max(2 * options.max_send_bytes as u64));
     let proxy = Arc::new(Proxy {
         keys: Keys::new(
             client.wait_for_connection(CONNECTION_WAIT),
@@ -106,7 +106,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         namespace,
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
-        uploads: pools.grpc_requests.clone(),
+        uploads: pools.requests.clone(),
         budget,
     });
 

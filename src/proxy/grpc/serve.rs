@@ -31,7 +31,7 @@ use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use super::budget::{Budget, ConnectionCount};
+use super::budget::Budget;
 use super::caller::Caller;
 use super::cluster::Advertised;
 use super::keys::Keys;
@@ -80,7 +80,7 @@ pub(super) struct Proxy {
 
 impl Handler for Proxy {
     /// Counts the requests whose task has not started yet. Each such request holds a clone.
-    type State = Arc<ConnectionCount>;
+    type State = Arc<()>;
 
     /// The maximum size of a request's headers. It is only a quarter of a member's limit, because
     /// HTTP/2's Huffman coding can make headers almost four times as long when the proxy forwards them.
@@ -89,7 +89,7 @@ impl Handler for Proxy {
     const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 
     fn connect(&self, _: Option<SocketAddr>, _: Option<String>) -> Self::State {
-        Arc::new(self.budget.room.count_connection())
+        Arc::default()
     }
 
     fn respond(

@@ -10,6 +10,7 @@ import (
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 )
 
@@ -92,12 +93,12 @@ func TestVoterRefusesKeysOnlyForASmallVoterThatTheQuorumNeeds(t *testing.T) {
 
 // Each round leaves another whole store behind, which only the stalled client still needs.
 func TestStalledClientsKeepOnlyTheOldStoresThatFit(t *testing.T) {
-	for _, kind := range []string{"watcher", "list"} {
+	for _, kind := range []string{"watcher", "list", "backup and watcher"} {
 		t.Run(kind, func(t *testing.T) {
 			s := startWithin(t, 128<<20, "--unsafe-no-fsync")
 			c, ctx := s.Client(t), harness.Context(t, 5*time.Minute)
 			all := &pb.WatchCreateRequest{Key: allKeys.Key, RangeEnd: allKeys.RangeEnd}
-			if kind == "watcher" {
+			if strings.HasSuffix(kind, "watcher") {
 				stream, err := pb.NewWatchClient(unreadConn(t, s)).Watch(ctx)
 				harness.Fatal(t, err)
 				harness.Fatal(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: all}}))
@@ -109,6 +110,12 @@ func TestStalledClientsKeepOnlyTheOldStoresThatFit(t *testing.T) {
 				if kind == "list" {
 					store{Server: s, ctx: ctx}.stall(t)
 				}
+				if strings.HasPrefix(kind, "backup") && round == 0 {
+					backup, err := pb.NewMaintenanceClient(unreadConn(t, s)).Snapshot(ctx, &pb.SnapshotRequest{})
+					harness.Fatal(t, err)
+					_, err = backup.Recv()
+					harness.Fatal(t, err)
+				}
 				deleted, err := c.Delete(ctx, "r/", clientv3.WithPrefix())
 				harness.Fatal(t, err)
 				_, err = c.Put(ctx, "other", "")
@@ -117,5 +124,25 @@ func TestStalledClientsKeepOnlyTheOldStoresThatFit(t *testing.T) {
 				harness.Fatal(t, err)
 			}
 		})
+	}
+}
+
+// Each view counts as most of the pool, but they share their keys.
+func TestListsOutlastCompactionsWhileTheMemoryIsFree(t *testing.T) {
+	s := startWithin(t, 256<<20, "--unsafe-no-fsync")
+	c, ctx := s.Client(t), harness.Context(t, 5*time.Minute)
+	harness.Fatal(t, putKeys(t, c, "r/", int(s.Metric(t, keyLimit)*0.7)))
+	var lists []grpc.ClientStream
+	for range 3 {
+		lists = append(lists, store{Server: s, ctx: ctx}.stall(t))
+		written, err := c.Put(ctx, "other", "")
+		harness.Fatal(t, err)
+		_, err = c.Compact(ctx, written.Header.Revision, clientv3.WithCompactPhysical())
+		harness.Fatal(t, err)
+		// A waiting response notices a compaction within this time.
+		time.Sleep(time.Second / 2)
+	}
+	for _, list := range lists {
+		harness.Fatal(t, list.RecvMsg(&pb.RangeResponse{}))
 	}
 }

@@ -79,31 +79,45 @@ func TestLongListsInJSONAreRefusedBeforeTheyAreDecoded(t *testing.T) {
 	}
 }
 
-func TestStalledJSONRequestEndsOnlyWhenAnotherNeedsItsMemory(t *testing.T) {
+func TestStalledJSONRequestsEndOnlyWhenOthersNeedTheirMemory(t *testing.T) {
 	s := startSmall(t)
 	body := fmt.Sprintf(`{"key":"YQ==","value":%q}`, strings.Repeat("AAAA", 400_000))
-	// stall sends half of a put. Its result sends the rest, if asked to, and returns the status.
-	stall := func() func(sendsRest bool) int {
+	stall := func(sent int) net.Conn {
 		conn, err := net.Dial("tcp", s.Addr)
 		harness.Fatal(t, err)
 		t.Cleanup(func() { conn.Close() })
 		harness.Fatal(t, conn.SetDeadline(time.Now().Add(time.Minute)))
-		fmt.Fprintf(conn, "POST /v3/kv/put HTTP/1.1\r\nHost: castd\r\nContent-Length: %d\r\n\r\n%s", len(body), body[:len(body)/2])
-		// The pause is the scenario: it is longer than the pool's patience.
-		time.Sleep(2 * time.Second)
-		return func(sendsRest bool) int {
-			if sendsRest {
-				fmt.Fprint(conn, body[len(body)/2:])
-			}
-			reply, err := http.ReadResponse(bufio.NewReader(conn), nil)
-			harness.Fatal(t, err)
-			return reply.StatusCode
-		}
+		fmt.Fprintf(conn, "POST /v3/kv/put HTTP/1.1\r\nHost: castd\r\nContent-Length: %d\r\n\r\n%s", len(body), body[:sent])
+		return conn
 	}
-	harness.Equal(t, "status of the only request", stall()(true), http.StatusOK)
-	stalled := stall()
-	reply, err := s.Request("POST", "/v3/kv/put", body)
-	harness.Fatal(t, err)
-	harness.Matches(t, reply.Body, "revision")
-	harness.Equal(t, "status of the stalled request", stalled(false), http.StatusServiceUnavailable)
+	status := func(conn net.Conn) int {
+		reply, err := http.ReadResponse(bufio.NewReader(conn), nil)
+		harness.Fatal(t, err)
+		return reply.StatusCode
+	}
+	put := func() error {
+		if reply, err := s.Request("POST", "/v3/kv/put", body); reply.Code != http.StatusOK {
+			return fmt.Errorf("%v %v", reply, err)
+		}
+		return nil
+	}
+	// These have announced more than the pool, but have sent little.
+	paused := []net.Conn{stall(100_000), stall(100_000), stall(100_000)}
+	harness.Fatal(t, put())
+	for _, conn := range paused {
+		fmt.Fprint(conn, body[100_000:])
+		harness.Equal(t, "status after a pause", status(conn), http.StatusOK)
+	}
+	first := stall(1_500_000)
+	for range 4 {
+		stall(1_500_000)
+	}
+	harness.Eventually(t, time.Minute, "the pool is full", func() error {
+		if put() == nil {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	harness.Eventually(t, time.Minute, "a put is accepted", put)
+	harness.Equal(t, "status of the oldest stalled request", status(first), http.StatusServiceUnavailable)
 }

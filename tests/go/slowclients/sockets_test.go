@@ -77,8 +77,8 @@ func TestServerOutlivesAFleetWhoseSocketsFill(t *testing.T) {
 			watchRaw(t, s.Server, client)
 		}
 		responses := watch(t, s.SingleClient(t), "k")
-		for range 12 {
-			put(t, writer, "k", strings.Repeat("v", 8000))
+		for range 4 {
+			put(t, writer, "k", strings.Repeat("v", 30_000))
 			harness.Equal(t, "events", len((<-responses).Events), 1)
 		}
 		put(t, s.SingleClient(t), "idle", "a new client gets in")

@@ -50,7 +50,7 @@ fn oldest_view_goes_only_when_the_views_exceed_their_bytes() {
             world.put("k");
             world.compact(revision);
             world.tick(1);
-            assert_eq!(world.kept_views.pool.excess(), 0);
+            assert!(world.kept_views.pool.used() <= 4 * pool_bytes);
         }
         world.drain(1);
         assert_eq!(world.canceled_at(1, id), expected);

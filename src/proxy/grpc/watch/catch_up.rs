@@ -57,9 +57,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_take_turns_only_in_a_full_proxy() {
-        let budget = Budget::new(Some(256 << 20));
+        let budget = Budget::alone(Some(256 << 20));
         for (connections, clients, waits) in [(2000, 2000, 0), (6000, GUARANTEED + 3, 3)] {
-            let _fleet = vec![budget.room.count_connection(); connections];
+            let _fleet = budget.room.connections.hold(connections);
             let all = CatchUps::default();
             let started = Instant::now();
             let mut running = Vec::new();

@@ -156,7 +156,7 @@ mod tests {
         let mut outgoing = Outgoing::default();
         outgoing.push(&[300], encoded.clone());
         let (sender, mut receiver) = tokio::sync::mpsc::channel(3);
-        outgoing.flush(&sender, &Budget::new(None)).await.unwrap();
+        outgoing.flush(&sender, &Budget::alone(None)).await.unwrap();
         let parts = [(); 3].map(|()| receiver.try_recv().unwrap().unwrap());
         assert_eq!(parts[1].as_ptr(), encoded.as_ptr());
         assert_eq!(

@@ -267,7 +267,7 @@ mod tests {
     #[tokio::test]
     async fn backlog_beyond_the_limits_is_discarded() {
         for (size, expected) in [(1, RESPONSES_MAX), (1 << 20, 17), (2 * BYTES_MAX, 2)] {
-            let shared = response(&Budget::new(None), EVENTS, size).await;
+            let shared = response(&Budget::alone(None), EVENTS, size).await;
             let (subscriber, mut subscription) = Subscriptions::default().open();
             let queued = (0..2 * RESPONSES_MAX).filter(|_| subscriber.offer(&shared)).count();
             assert_eq!(queued, expected);
@@ -279,7 +279,7 @@ mod tests {
 
     #[tokio::test]
     async fn client_continues_after_discarded_progress_responses() {
-        let progress = response(&Budget::new(None), Kind::Progress, 0).await;
+        let progress = response(&Budget::alone(None), Kind::Progress, 0).await;
         let (subscriber, subscription) = Subscriptions::default().open();
         while subscriber.offer(&progress) {}
         assert_eq!(subscription.first_discarded(), 9);
@@ -289,7 +289,7 @@ mod tests {
     async fn responses_before_the_end_of_the_shared_watch_are_delivered() {
         let (subscriber, mut subscription) = Subscriptions::default().open();
         assert!(subscription.next().now_or_never().is_none());
-        assert!(subscriber.offer(&response(&Budget::new(None), EVENTS, 1).await));
+        assert!(subscriber.offer(&response(&Budget::alone(None), EVENTS, 1).await));
         drop(subscriber);
         let mut has_next = || subscription.next().now_or_never().unwrap().unwrap().is_some();
         assert_eq!([has_next(), has_next()], [true, false]);
@@ -298,7 +298,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_slowest_clients_are_evicted_and_only_for_a_waiting_response() {
         const QUARTER: usize = 5 << 20;
-        let budget = Budget::new(Some(120 << 20));
+        let budget = Budget::alone(Some(120 << 20));
         let subscriptions = Subscriptions::default();
         let scenario = async {
             let mut clients = Vec::new();
