@@ -1,4 +1,4 @@
-//! Limits what clients' sockets may take between two measurements of the memory. One event for
+//! Limits what clients' sockets and their buffers may take between two measurements of the memory. One event for
 //! thousands of clients could otherwise fill the memory before the monitor sees any of it.
 
 use std::sync::OnceLock;
@@ -7,6 +7,9 @@ use std::task::{Context, Poll, Waker};
 use std::thread::Thread;
 
 use parking_lot::Mutex;
+
+/// A smaller write, such as a renewal, never waits.
+const COUNTED_BYTES_MIN: usize = 512;
 
 /// The bytes that may still be written. It has no limit while no monitor runs.
 #[derive(Debug, Default)]
@@ -19,6 +22,9 @@ pub(crate) struct SocketRoom {
 impl SocketRoom {
     /// Takes room for a write. Without any, asks the monitor to measure again, and waits for that.
     pub(crate) fn poll_take(&self, context: &Context<'_>, bytes: usize) -> Poll<()> {
+        if bytes < COUNTED_BYTES_MIN {
+            return Poll::Ready(());
+        }
         let room_bytes = self.bytes.fetch_sub(bytes as i64, Relaxed);
         let Some(monitor) = self.monitor.get().filter(|_| room_bytes <= 0) else {
             return Poll::Ready(());

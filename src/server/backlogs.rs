@@ -6,6 +6,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
@@ -36,6 +37,8 @@ pub(super) struct Backlog {
     socket: SendWindow,
     /// `None` for the connection of a peer or a scraper, whose writes never wait for memory.
     room: Option<Arc<SocketRoom>>,
+    /// Whether the frames wait for memory, and so not for the client.
+    lacks_room: AtomicBool,
     state: Mutex<State>,
     task: OnceLock<Waker>,
 }
@@ -48,8 +51,6 @@ struct State {
     /// Whether the connection has run since its socket was found empty. An idle connection thus
     /// costs no system call.
     may_have_queue: bool,
-    /// Whether the frames wait for memory, and so not for the client.
-    lacks_room: bool,
     /// Set by the pool: the connection ends unless it makes progress after this time.
     cutoff: Option<Instant>,
     polls_since_cutoff: u8,
@@ -63,7 +64,7 @@ impl Holder for Backlog {
         state.may_have_queue = queue.is_some_and(|queue| queue.bytes > 0);
         let since = match queue {
             Some(queue) if queue.is_blocked => queue.last_progress,
-            _ if state.lacks_room => return None,
+            _ if self.lacks_room.load(Relaxed) => return None,
             Some(queue) => state.waiting_since?.max(queue.last_progress),
             None => state.waiting_since?,
         };
@@ -82,16 +83,16 @@ impl Backlog {
         Self { socket, room, ..Self::default() }
     }
 
-    /// Writes once the memory has room. A small write, such as a renewal, does not wait.
+    /// Writes once the memory has room.
     pub(super) fn poll_write(
         &self,
         socket: &mut (impl AsyncWrite + Unpin),
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Some(room) = self.room.as_ref().filter(|_| bytes.len() >= TRACKED_BYTES_MIN) {
+        if let Some(room) = &self.room {
             let taken = room.poll_take(context, bytes.len());
-            self.state.lock().lacks_room = taken.is_pending();
+            self.lacks_room.store(taken.is_pending(), Relaxed);
             ready!(taken);
         }
         Pin::new(socket).poll_write(context, bytes)

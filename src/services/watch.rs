@@ -22,6 +22,9 @@ use tokio::task::AbortHandle;
 use super::read_threads::Cost;
 use super::{Call, Requests, Responses, ServiceError, Services, pieces};
 
+/// The memory of the frames in which a stream sends the events that it reads from the store.
+const DEFERRED_BYTES: usize = 48 << 10;
+
 /// Opens a watch stream, which yields chunks of encoded responses. A large response may span
 /// several chunks.
 pub(crate) async fn watch(
@@ -52,6 +55,7 @@ pub(crate) async fn watch(
     Ok(WatchStream {
         services,
         pieces: None,
+        waiting: None,
         responses,
         request_error: Some(request_error),
         forwarder,
@@ -195,6 +199,8 @@ pub(crate) struct WatchStream {
     /// The remaining pieces of a large response. They are sent before anything else from
     /// `responses`.
     pieces: Option<Responses<Chunk>>,
+    /// The next chunk, while it waits for memory.
+    waiting: Option<Box<Chunk>>,
     responses: mpsc::Receiver<Box<Chunk>>,
     /// Receives the error if reading the client's requests fails. `None` once the requests have
     /// ended.
@@ -230,8 +236,16 @@ impl Stream for WatchStream {
                 piece => return Poll::Ready(piece),
             }
         }
-        match self.responses.poll_recv(context) {
+        let waiting = self.waiting.take().map(|chunk| Poll::Ready(Some(chunk)));
+        match waiting.unwrap_or_else(|| self.responses.poll_recv(context)) {
             Poll::Ready(Some(mut chunk)) => {
+                // The hub shares an event among its watchers, but from here on each may copy it.
+                let deferred_bytes = if chunk.deferred.is_some() { DEFERRED_BYTES } else { 0 };
+                let bytes = chunk.message_bytes() + deferred_bytes;
+                if self.services.pools().sockets.poll_take(context, bytes).is_pending() {
+                    self.waiting = Some(chunk);
+                    return Poll::Pending;
+                }
                 // Events that were too large for the hub to encode are sent after this chunk.
                 if let Some(events) = chunk.deferred.take() {
                     self.pieces = Some(read_deferred(Arc::clone(&self.services), events));
