@@ -1,5 +1,5 @@
-//! Limits what clients' sockets and their buffers may take between two measurements of the memory. One event for
-//! thousands of clients could otherwise fill the memory before the monitor sees any of it.
+//! Limits what clients' sockets and their buffers may take between two measurements of the memory.
+//! One event for thousands of clients could otherwise fill the memory before the monitor sees it.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
