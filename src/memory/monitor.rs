@@ -137,6 +137,7 @@ impl MemoryMonitor {
         let mut group = None;
         thread::Builder::new().name("memory".to_owned()).spawn(move || {
             monitor.pools().sockets.monitor.get_or_init(thread::current);
+            monitor.pools().events.monitor.get_or_init(thread::current);
             while is_running.strong_count() > 0 {
                 if owns_allocator {
                     mimalloc::collect(true);
@@ -171,9 +172,8 @@ impl MemoryMonitor {
 
     fn respond_to(&self, usage: Usage, now: Instant) {
         *self.0.usage.lock() = usage;
-        let Pools {
-            pieces, unsent, compacted_views, backup_views, clients, backlogs, sockets, ..
-        } = self.pools();
+        let pools = self.pools();
+        let Pools { pieces, unsent, compacted_views, backup_views, clients, backlogs, .. } = pools;
 
         // Unsent responses cannot be reclaimed, and while their pool is full, every response costs
         // more. So the pool borrows what is free of the first half of the memory.
@@ -186,7 +186,11 @@ impl MemoryMonitor {
 
         // A write takes up to twice its size: in the socket, and in a buffer before it.
         let room_bytes = usage.reclaiming_bytes().saturating_sub(usage.used_bytes) / 2;
-        sockets.refill(room_bytes.max(usage.free_bytes() / TRICKLE_DIVISOR).max(TRICKLE_BYTES_MIN));
+        let room_bytes =
+            room_bytes.max(usage.free_bytes() / TRICKLE_DIVISOR).max(TRICKLE_BYTES_MIN);
+        // Waiting writes go before new events, because a write frees the copy of its event.
+        let waiting_bytes = pools.sockets.refill(room_bytes);
+        pools.events.refill(room_bytes.saturating_sub(waiting_bytes));
 
         // A view may share most of its bytes with the store, so the count alone proves no shortage.
         if usage.used_bytes > usage.limit_bytes / 4 * 3 {

@@ -43,7 +43,10 @@ pub struct Pools {
     /// The responses that wait for each client, also in its socket. This pool has no size: it is
     /// wanted when the measured memory is short. The client's connection is then reset.
     pub backlogs: Pool,
+    /// Room for writes to clients' sockets.
     pub(crate) sockets: Arc<SocketRoom>,
+    /// Room for the events that watch streams pass to their connections.
+    pub(crate) events: SocketRoom,
 }
 
 /// The parts of a member's plan from which the sizes of its pools follow.
@@ -72,6 +75,7 @@ impl Default for Pools {
             peers: Pool::with_patience(Duration::from_secs(1)),
             backlogs: Pool::with_patience(Duration::from_millis(20)),
             sockets: Arc::default(),
+            events: SocketRoom::default(),
         }
     }
 }

@@ -34,10 +34,12 @@ impl SocketRoom {
         Poll::Pending
     }
 
-    pub(super) fn refill(&self, bytes: u64) {
-        self.bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
+    /// Begins a round. Returns the bytes for which the last round had no room.
+    pub(super) fn refill(&self, bytes: u64) -> u64 {
+        let rest_bytes = self.bytes.swap(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
         for writer in std::mem::take(&mut *self.writers.lock()) {
             writer.wake();
         }
+        rest_bytes.min(0).unsigned_abs()
     }
 }

@@ -242,7 +242,7 @@ impl Stream for WatchStream {
                 // The hub shares an event among its watchers, but from here on each may copy it.
                 let deferred_bytes = if chunk.deferred.is_some() { DEFERRED_BYTES } else { 0 };
                 let bytes = chunk.message_bytes() + deferred_bytes;
-                if self.services.pools().sockets.poll_take(context, bytes).is_pending() {
+                if self.services.pools().events.poll_take(context, bytes).is_pending() {
                     self.waiting = Some(chunk);
                     return Poll::Pending;
                 }

@@ -86,8 +86,8 @@ impl Responses {
             if framing != Framing::Frames {
                 values.discard_rest().await;
             }
-            turn = values.into_turn();
             let request = request?;
+            turn = values.into_turn(request.len());
             stream::once(ready(Ok(request))).boxed()
         };
         let frames = requests.map(|message| {

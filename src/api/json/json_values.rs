@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use tonic::Status;
 
 use super::turn::Turn;
-use crate::api::received::Received;
+use crate::api::received::{Received, SMALL_REQUEST_BYTES};
 
 /// After the last JSON value, the rest of the body is read and discarded. Discarding stops after
 /// this many bytes, or after `REST_TIMEOUT`.
@@ -43,9 +43,9 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
         }
     }
 
-    /// Frees the text of the body. The turn lasts until the call is answered.
-    pub(super) fn into_turn(self) -> Turn {
-        self.turn
+    /// Frees the text of the body. The turn of a large request lasts until the call is answered.
+    pub(super) fn into_turn(self, request_bytes: usize) -> Turn {
+        if request_bytes as u64 > SMALL_REQUEST_BYTES { self.turn } else { Turn::default() }
     }
 
     /// The next value; `None` at the end of the body.

@@ -12,6 +12,7 @@ import (
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip"
@@ -77,6 +78,26 @@ func TestLongListsInJSONAreRefusedBeforeTheyAreDecoded(t *testing.T) {
 		harness.Fatal(t, reply.Body.Close())
 		harness.Matches(t, line, c.want)
 	}
+}
+
+func TestSmallJSONCallsOfUnknownLengthKeepNoTurnWhileTheyWait(t *testing.T) {
+	const waiters = 400
+	s := startSmall(t)
+	for range waiters {
+		conn, err := net.Dial("tcp", s.Addr)
+		harness.Fatal(t, err)
+		t.Cleanup(func() { conn.Close() })
+		body := `{"name":"bA=="}`
+		fmt.Fprintf(conn, "POST /v3/lock/lock HTTP/1.1\r\nHost: castd\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n0\r\n\r\n", len(body), body)
+	}
+	c := s.Client(t)
+	harness.Eventually(t, 30*time.Second, "all calls wait for the lock", func() error {
+		keys, err := c.Get(harness.Context(t, time.Minute), "l/", clientv3.WithPrefix(), clientv3.WithCountOnly())
+		if err == nil && keys.Count < waiters {
+			return harness.ErrNotYet
+		}
+		return err
+	})
 }
 
 func TestStalledJSONRequestsEndOnlyWhenOthersNeedTheirMemory(t *testing.T) {

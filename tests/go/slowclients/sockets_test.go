@@ -87,6 +87,38 @@ func TestServerOutlivesAFleetWhoseSocketsFill(t *testing.T) {
 	})
 }
 
+func TestReadersGetLargeEventsFromAMemberThatIsNearlyFull(t *testing.T) {
+	const readers, puts = 300, 4
+	s, ctx := startFront(t, "member", nil), harness.Context(t, limit)
+	s.Stop(t)
+	s.LimitMemory(t, 256<<20)
+	s.restart()
+	c := s.SingleClient(t)
+	done := make(chan error, readers)
+	for range readers {
+		stream := openWatch(t, ctx, s.Server, &pb.WatchCreateRequest{Key: []byte("k")})
+		go func() {
+			var err error
+			for events := 0; events < puts && err == nil; {
+				var response *pb.WatchResponse
+				response, err = stream.Recv()
+				events += len(response.GetEvents())
+			}
+			done <- err
+		}()
+	}
+	for n := 0; s.Memory(t) < 100<<20; n++ {
+		watch(t, c, fmt.Sprint(n, strings.Repeat("q", 100_000)))
+	}
+	s.ChangeMemory(t, s.Memory(t)*100/91>>20<<20, false)
+	for range puts {
+		put(t, c, "k", strings.Repeat("v", 100_000))
+	}
+	for range readers {
+		harness.Fatal(t, <-done)
+	}
+}
+
 // While unsent responses have no room, each watcher's large event is read again on a read thread.
 func TestFrozenWatchersSendNoReaderToTheStore(t *testing.T) {
 	s, ctx := startFront(t, "member", nil), harness.Context(t, limit)
