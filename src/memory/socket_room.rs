@@ -15,7 +15,7 @@ const COUNTED_BYTES_MIN: usize = 512;
 #[derive(Debug, Default)]
 pub(crate) struct SocketRoom {
     bytes: AtomicI64,
-    writers: Mutex<Vec<Waker>>,
+    writers: Mutex<Vec<(Waker, u64)>>,
     pub(super) monitor: OnceLock<Thread>,
 }
 
@@ -29,17 +29,27 @@ impl SocketRoom {
         let Some(monitor) = self.monitor.get().filter(|_| room_bytes <= 0) else {
             return Poll::Ready(());
         };
-        self.writers.lock().push(context.waker().clone());
+        self.writers.lock().push((context.waker().clone(), bytes as u64));
         monitor.unpark();
         Poll::Pending
     }
 
-    /// Begins a round. Returns the bytes for which the last round had no room.
+    /// Begins a round, and wakes the first writers that fit. Returns the bytes that have waited.
     pub(super) fn refill(&self, bytes: u64) -> u64 {
-        let rest_bytes = self.bytes.swap(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
-        for writer in std::mem::take(&mut *self.writers.lock()) {
-            writer.wake();
+        self.bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
+        let mut waiting_bytes = 0;
+        let mut writers = self.writers.lock();
+        writers.retain(|(writer, wanted_bytes)| {
+            let fits = waiting_bytes < bytes;
+            if fits {
+                writer.wake_by_ref();
+            }
+            waiting_bytes += wanted_bytes;
+            !fits
+        });
+        if !writers.is_empty() {
+            self.monitor.get().inspect(|monitor| monitor.unpark());
         }
-        rest_bytes.min(0).unsigned_abs()
+        waiting_bytes
     }
 }
