@@ -136,8 +136,11 @@ impl MemoryMonitor {
         let mut limit_checks = Throttle::new(LIMIT_INTERVAL);
         let mut group = None;
         thread::Builder::new().name("memory".to_owned()).spawn(move || {
-            monitor.pools().sockets.monitor.get_or_init(thread::current);
-            monitor.pools().events.monitor.get_or_init(thread::current);
+            // Writes need to wait only where the group is charged for its sockets.
+            if system::own_group().is_some() {
+                monitor.pools().sockets.monitor.get_or_init(thread::current);
+                monitor.pools().events.monitor.get_or_init(thread::current);
+            }
             while is_running.strong_count() > 0 {
                 if owns_allocator {
                     mimalloc::collect(true);

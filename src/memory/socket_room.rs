@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 /// A smaller write, such as a renewal, never waits.
 const COUNTED_BYTES_MIN: usize = 512;
 
-/// The bytes that may still be written. It has no limit while no monitor runs.
+/// The bytes that may still be written. It has no limit until a monitor adopts it.
 #[derive(Debug, Default)]
 pub(crate) struct SocketRoom {
     bytes: AtomicI64,
