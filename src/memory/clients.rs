@@ -6,9 +6,11 @@
 use std::fmt;
 
 use super::monitor::Usage;
+use super::system;
 
-/// The least memory of a server without connections and keys.
-const PROGRAM_BYTES: u64 = 12 << 20;
+/// The most memory of a server without connections and keys. More than that at its start may be
+/// freed again.
+const PROGRAM_BYTES_MAX: u64 = 20 << 20;
 /// The kernel's own memory for a socket. A control group is charged for it, but not as `sock`.
 pub(super) const SOCKET_BYTES: u64 = 4 << 10;
 /// The least memory of a connection with one stream. A client that has not opened its stream yet
@@ -26,6 +28,7 @@ const GUARANTEED_DIVISOR: u64 = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientBudget {
     by_files: u64,
+    program_bytes: u64,
     connection_bytes: u64,
 }
 
@@ -52,13 +55,17 @@ impl ClientBudget {
     /// `by_files` is the limit that follows from the open files.
     pub(crate) fn new(by_files: usize, connection_bytes: u64, is_tls: bool) -> Self {
         let tls_bytes = if is_tls { TLS_BYTES } else { 0 };
-        Self { by_files: by_files as u64, connection_bytes: connection_bytes + tls_bytes }
+        Self {
+            by_files: by_files as u64,
+            program_bytes: system::used_bytes(None).min(PROGRAM_BYTES_MAX),
+            connection_bytes: connection_bytes + tls_bytes,
+        }
     }
 
     /// The limit while `open` connections are open.
     pub(super) fn limit(self, open: u64, usage: Usage) -> ClientLimit {
         let other_bytes =
-            usage.used_bytes.saturating_sub(open * self.connection_bytes).max(PROGRAM_BYTES);
+            usage.used_bytes.saturating_sub(open * self.connection_bytes).max(self.program_bytes);
         let fitting = usage.admitting_bytes().saturating_sub(other_bytes) / self.connection_bytes;
         let by_memory = fitting.max(usage.limit_bytes / GUARANTEED_DIVISOR / self.connection_bytes);
         ClientLimit {
