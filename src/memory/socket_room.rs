@@ -26,9 +26,10 @@ impl SocketRoom {
             return Poll::Ready(());
         }
         let room_bytes = self.bytes.fetch_sub(bytes as i64, Relaxed);
-        let Some(monitor) = self.monitor.get().filter(|_| room_bytes <= 0) else {
+        if room_bytes > 0 {
             return Poll::Ready(());
-        };
+        }
+        let Some(monitor) = self.monitor.get() else { return Poll::Ready(()) };
         self.writers.lock().push((context.waker().clone(), bytes as u64));
         monitor.unpark();
         Poll::Pending

@@ -154,7 +154,7 @@ impl<H: Handler> Acceptor<H> {
         if warnings.pass(Instant::now()) {
             let busiest_host = if role.is_for_clients() { self.hosts.top() } else { None };
             let (host, count) = busiest_host.unzip();
-            let limit = self.memory.client_limit().filter(|_| role.is_for_clients());
+            let limit = if role.is_for_clients() { self.memory.client_limit() } else { None };
             let cause = limit.map(|limit| limit.cause());
             tracing::warn!({ ?role, "limited-by" = cause, "top-host" = host, "top-host-connections" = count }, "too many connections: new ones wait until another ends");
         }

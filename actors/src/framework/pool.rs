@@ -144,7 +144,10 @@ impl Pool {
 
     /// As [`Self::reclaim`], but the stalled holders together may keep the amount `spared`.
     pub fn reclaim_sparing(&self, spared: u64, amount: u64, now: Instant) {
-        let Some(cutoff) = now.checked_sub(self.0.patience).filter(|_| amount > 0) else { return };
+        if amount == 0 {
+            return;
+        }
+        let Some(cutoff) = now.checked_sub(self.0.patience) else { return };
         // The holders are copied, because a holder may need a system call to answer.
         let holders: Vec<_> = self.0.holders.lock().iter().map(|(_, it)| Arc::clone(it)).collect();
         let mut stalled = Vec::new();
