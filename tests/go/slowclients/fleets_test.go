@@ -175,6 +175,9 @@ func (f fleet) run(t *testing.T, s front, random *rand.Rand) {
 			}
 			_, err := writer.Txn(ctx).Then(puts...).Commit()
 			harness.Fatal(t, err)
+			// A replica that fell behind would need memory for a snapshot, and might close frozen clients for it.
+			_, err = bystander.Get(ctx, "leased")
+			harness.Fatal(t, err)
 		}
 	}
 	for _, connect := range late {

@@ -87,25 +87,27 @@ func TestServerOutlivesAFleetWhoseSocketsFill(t *testing.T) {
 	})
 }
 
+// A reader that waits for a core looks frozen, and may be closed. Its client then resumes the watch.
 func TestReadersGetLargeEventsFromAMemberThatIsNearlyFull(t *testing.T) {
-	const readers, puts = 300, 4
-	s, ctx := startFront(t, "member", nil), harness.Context(t, limit)
+	const clients, puts = 300, 4
+	s := startFront(t, "member", nil)
 	s.Stop(t)
 	s.LimitMemory(t, 256<<20)
 	s.restart()
 	c := s.SingleClient(t)
-	done := make(chan error, readers)
-	for range readers {
-		stream := openWatch(t, ctx, s.Server, &pb.WatchCreateRequest{Key: []byte("k")})
-		go func() {
-			var err error
-			for events := 0; events < puts && err == nil; {
-				var response *pb.WatchResponse
-				response, err = stream.Recv()
-				events += len(response.GetEvents())
+	var readers group
+	for range clients {
+		responses := watch(t, s.SingleClient(t), "k")
+		readers.run(func() error {
+			for events := 0; events < puts; {
+				response, isOpen := <-responses
+				if !isOpen || response.Canceled {
+					return fmt.Errorf("after %d events: %v", events, response.Err())
+				}
+				events += len(response.Events)
 			}
-			done <- err
-		}()
+			return nil
+		})
 	}
 	for n := 0; s.Memory(t) < 100<<20; n++ {
 		watch(t, c, fmt.Sprint(n, strings.Repeat("q", 100_000)))
@@ -114,9 +116,7 @@ func TestReadersGetLargeEventsFromAMemberThatIsNearlyFull(t *testing.T) {
 	for range puts {
 		put(t, c, "k", strings.Repeat("v", 100_000))
 	}
-	for range readers {
-		harness.Fatal(t, <-done)
-	}
+	readers.wait(t)
 }
 
 // While unsent responses have no room, each watcher's large event is read again on a read thread.
