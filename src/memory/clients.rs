@@ -57,7 +57,7 @@ impl ClientBudget {
         let tls_bytes = if is_tls { TLS_BYTES } else { 0 };
         Self {
             by_files: by_files as u64,
-            program_bytes: system::used_bytes(None).min(PROGRAM_BYTES_MAX),
+            program_bytes: system::anonymous_bytes().min(PROGRAM_BYTES_MAX),
             connection_bytes: connection_bytes + tls_bytes,
         }
     }

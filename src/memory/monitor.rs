@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::clients::{ClientBudget, ClientLimit, SOCKET_BYTES};
 use super::pools::{ADMISSION_PATIENCE, Pools};
 use super::system;
+use crate::control_groups::ControlGroup;
 
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -23,10 +24,10 @@ const RECLAIM_FACTOR: u64 = 3;
 /// Stalled connections may keep the limit divided by this number. So the distant operator of a
 /// member that is full of keys still gets a list or a backup.
 const SPARED_DIVISOR: u64 = 32;
-/// From the reclaiming line on, sockets get the free memory divided by this number in each round, but
-/// at least `TRICKLE_BYTES_MIN`. So clients that read are served while the others are found.
-const TRICKLE_DIVISOR: u64 = 64;
-const TRICKLE_BYTES_MIN: u64 = 16 << 10;
+/// Writes always get the free memory divided by this number in each round, and at least
+/// `WRITE_ROOM_BYTES_MIN`. So clients that read are served until the stalled clients are closed.
+const WRITE_ROOM_DIVISOR: u64 = 64;
+const WRITE_ROOM_BYTES_MIN: u64 = 16 << 10;
 /// Unsent responses may grow to this many times their planned size.
 const UNSENT_FACTOR_MAX: u64 = 8;
 
@@ -36,6 +37,8 @@ pub(super) struct Usage {
     /// `u64::MAX` if the limit is unknown.
     pub(super) limit_bytes: u64,
     pub(super) used_bytes: u64,
+    /// The part of `used_bytes` that is in the buffers of sockets.
+    buffer_bytes: u64,
 }
 
 impl Usage {
@@ -51,6 +54,16 @@ impl Usage {
 
     fn free_bytes(self) -> u64 {
         self.limit_bytes.saturating_sub(self.used_bytes)
+    }
+
+    /// The bytes that may be written to clients until the next measurement.
+    fn write_room_bytes(self) -> u64 {
+        // A write takes up to twice its size: in the socket, and in a buffer before it.
+        let until_reclaiming = self.reclaiming_bytes().saturating_sub(self.used_bytes) / 2;
+        // Nearly empty sockets show that the clients read, even if the keys fill the memory.
+        let for_readers = self.free_bytes().saturating_sub(self.buffer_bytes) / 4;
+        let least = (self.free_bytes() / WRITE_ROOM_DIVISOR).max(WRITE_ROOM_BYTES_MIN);
+        until_reclaiming.max(for_readers).max(least)
     }
 }
 
@@ -74,7 +87,8 @@ pub(crate) struct Monitoring {
 impl Default for MemoryMonitor {
     /// Reads the limit. The pools are unlimited until their owner sizes them.
     fn default() -> Self {
-        let usage = Usage { limit_bytes: system::limit_bytes().unwrap_or(u64::MAX), used_bytes: 0 };
+        let limit_bytes = system::limit_bytes().unwrap_or(u64::MAX);
+        let usage = Usage { limit_bytes, used_bytes: 0, buffer_bytes: 0 };
         Self(Arc::new(Shared {
             pools: Pools::default(),
             usage: usage.into(),
@@ -136,11 +150,8 @@ impl MemoryMonitor {
         let mut limit_checks = Throttle::new(LIMIT_INTERVAL);
         let mut group = None;
         thread::Builder::new().name("memory".to_owned()).spawn(move || {
-            // Writes need to wait only where the group is charged for its sockets.
-            if system::own_group().is_some() {
-                monitor.pools().sockets.monitor.get_or_init(thread::current);
-                monitor.pools().events.monitor.get_or_init(thread::current);
-            }
+            monitor.pools().sockets.monitor.get_or_init(thread::current);
+            monitor.pools().events.monitor.get_or_init(thread::current);
             while is_running.strong_count() > 0 {
                 if owns_allocator {
                     mimalloc::collect(true);
@@ -154,8 +165,10 @@ impl MemoryMonitor {
                         follow_limit(bytes);
                     }
                 }
-                let sockets_bytes = monitor.pools().clients.used() * SOCKET_BYTES;
-                usage.used_bytes = system::used_bytes(group.as_ref()) + sockets_bytes;
+                let kernel_bytes = monitor.pools().clients.used() * SOCKET_BYTES;
+                usage.buffer_bytes =
+                    group.as_ref().and_then(ControlGroup::sockets_bytes).unwrap_or(0);
+                usage.used_bytes = system::anonymous_bytes() + usage.buffer_bytes + kernel_bytes;
                 monitor.respond_to(usage, Instant::now());
                 thread::sleep(PAUSE_MIN);
                 thread::park_timeout(monitor.pause() - PAUSE_MIN);
@@ -187,10 +200,7 @@ impl MemoryMonitor {
             spare_bytes.clamp(planned_bytes, planned_bytes.saturating_mul(UNSENT_FACTOR_MAX)),
         );
 
-        // A write takes up to twice its size: in the socket, and in a buffer before it.
-        let room_bytes = usage.reclaiming_bytes().saturating_sub(usage.used_bytes) / 2;
-        let room_bytes =
-            room_bytes.max(usage.free_bytes() / TRICKLE_DIVISOR).max(TRICKLE_BYTES_MIN);
+        let room_bytes = usage.write_room_bytes();
         // Waiting writes go before new events, because a write frees the copy of its event.
         let waiting_bytes = pools.sockets.refill(room_bytes);
         pools.events.refill(room_bytes.saturating_sub(waiting_bytes));
@@ -231,8 +241,23 @@ mod tests {
     }
 
     fn measure(monitor: &MemoryMonitor, used_mib: u64, limit_mib: u64) {
-        let usage = Usage { limit_bytes: limit_mib * MIB, used_bytes: used_mib * MIB };
-        monitor.respond_to(usage, Instant::now());
+        monitor.respond_to(usage(used_mib, 0, limit_mib), Instant::now());
+    }
+
+    fn usage(used_mib: u64, buffer_mib: u64, limit_mib: u64) -> Usage {
+        Usage {
+            limit_bytes: limit_mib * MIB,
+            used_bytes: used_mib * MIB,
+            buffer_bytes: buffer_mib * MIB,
+        }
+    }
+
+    #[test]
+    fn writes_to_a_full_server_are_slow_only_if_its_sockets_are_full() {
+        let room_kib =
+            |used_mib, buffer_mib| usage(used_mib, buffer_mib, 256).write_room_bytes() >> 10;
+        assert_eq!([room_kib(236, 0), room_kib(236, 40), room_kib(256, 40)], [5120, 320, 16]);
+        assert!(room_kib(160, 100) > 32 << 10);
     }
 
     #[test]
@@ -248,8 +273,9 @@ mod tests {
             let monitor = monitor(by_files);
             let _open = monitor.pools().clients.hold(open);
             measure(&monitor, used_mib, limit_mib);
-            let cause = monitor.client_limit().map(ClientLimit::cause);
-            assert_eq!(cause.filter(|_| monitor.pools().clients.free() == 0), refusal, "{open}");
+            let is_full = monitor.pools().clients.free() == 0;
+            let cause = is_full.then(|| monitor.client_limit().unwrap().cause());
+            assert_eq!(cause, refusal, "{open}");
         }
     }
 

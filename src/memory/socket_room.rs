@@ -22,14 +22,10 @@ pub(crate) struct SocketRoom {
 impl SocketRoom {
     /// Takes room for a write. Without any, asks the monitor to measure again, and waits for that.
     pub(crate) fn poll_take(&self, context: &Context<'_>, bytes: usize) -> Poll<()> {
-        if bytes < COUNTED_BYTES_MIN {
-            return Poll::Ready(());
-        }
-        let room_bytes = self.bytes.fetch_sub(bytes as i64, Relaxed);
-        if room_bytes > 0 {
-            return Poll::Ready(());
-        }
         let Some(monitor) = self.monitor.get() else { return Poll::Ready(()) };
+        if bytes < COUNTED_BYTES_MIN || self.bytes.fetch_sub(bytes as i64, Relaxed) > 0 {
+            return Poll::Ready(());
+        }
         self.writers.lock().push((context.waker().clone(), bytes as u64));
         monitor.unpark();
         Poll::Pending
@@ -48,8 +44,10 @@ impl SocketRoom {
             waiting_bytes += wanted_bytes;
             !fits
         });
-        if !writers.is_empty() {
-            self.monitor.get().inspect(|monitor| monitor.unpark());
+        if !writers.is_empty()
+            && let Some(monitor) = self.monitor.get()
+        {
+            monitor.unpark();
         }
         waiting_bytes
     }

@@ -29,10 +29,8 @@ pub(super) fn own_group() -> Option<ControlGroup> {
     control_groups("memory").into_iter().next().filter(ControlGroup::counts_sockets)
 }
 
-/// The anonymous memory of the process, plus the socket buffers of its `own_group`.
-pub(super) fn used_bytes(own_group: Option<&ControlGroup>) -> u64 {
-    let anonymous_bytes = Memory::now().map_or(0, |memory| memory.anonymous);
-    anonymous_bytes + own_group.and_then(ControlGroup::sockets_bytes).unwrap_or(0)
+pub(super) fn anonymous_bytes() -> u64 {
+    Memory::now().map_or(0, |memory| memory.anonymous)
 }
 
 /// The memory that the process may use: the lowest cgroup limit or the machine's total memory,

@@ -178,8 +178,10 @@ impl<H: Handler> Acceptor<H> {
         let host = remote.map(|address| address.ip());
         // Counts the connection for its client's host until `counted` is dropped.
         let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
-        let room = role.is_for_clients().then(|| Arc::clone(&self.memory.pools().sockets));
-        let backlogs = role.is_for_clients().then(|| self.memory.pools().backlogs.clone());
+        // Peers and scrapers neither wait for memory nor are closed for it.
+        let pools = role.is_for_clients().then(|| self.memory.pools());
+        let room = pools.map(|pools| Arc::clone(&pools.sockets));
+        let backlogs = pools.map(|pools| pools.backlogs.clone());
         let start = move || {
             let Ok(socket) = S::attach(socket) else { return };
             let backlog = Arc::new(Backlog::new(SendWindow::of(&socket), room));

@@ -74,7 +74,9 @@ impl Holder for Backlog {
 
     fn reclaim(&self, cutoff: Instant) {
         self.state.lock().cutoff = Some(cutoff);
-        self.task.get().inspect(|task| task.wake_by_ref());
+        if let Some(task) = self.task.get() {
+            task.wake_by_ref();
+        }
     }
 }
 

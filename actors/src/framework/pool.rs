@@ -137,7 +137,7 @@ impl Pool {
         self.0.used.try_update(Relaxed, Relaxed, add).is_ok()
     }
 
-    /// Applies the rule for somebody who lacks `amount`.
+    /// Asks stalled holders for `amount`, beginning with the holder that has stalled longest.
     pub fn reclaim(&self, amount: u64, now: Instant) {
         self.reclaim_sparing(0, amount, now);
     }

@@ -54,14 +54,20 @@ pub(crate) async fn receive<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin
                 break;
             }
         }
-        blocks.extend((!block.is_empty()).then(|| Bytes::from(block)));
+        if !block.is_empty() {
+            blocks.push(block.into());
+        }
         if arrived_bytes <= length_max.saturating_add(PREFIX_BYTES) {
-            let bytes = lists_bytes(method, &blocks, pool).map_err(ServiceError::from);
-            received.count(pool, arrived_bytes + bytes.map_err(Status::from)?)?;
+            let decoded_bytes = lists_bytes(method, &blocks, pool)
+                .map_err(|error| Status::from(ServiceError::from(error)))?;
+            received.count(pool, arrived_bytes + decoded_bytes)?;
         }
         Ok::<_, StdError>(())
     };
-    let error = collecting.await.err().inspect(|_| blocks.clear());
+    let error = collecting.await.err();
+    if error.is_some() {
+        blocks.clear();
+    }
     let frames = blocks.into_iter().map(|block| Ok(Frame::data(block))).chain(error.map(Err));
     (StreamBody::new(stream::iter(frames)), received)
 }
