@@ -21,6 +21,7 @@ mod disk_space;
 pub(crate) mod error;
 mod exchange;
 mod fatal;
+mod full_memory;
 mod history;
 mod in_place_export;
 mod join;

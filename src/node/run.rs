@@ -31,7 +31,7 @@ use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
 use super::vitals::{Sampler, Vitals};
-use super::{RunError, clocks, join, tls, v2_expiry};
+use super::{RunError, clocks, full_memory, join, tls, v2_expiry};
 use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::memory::MemoryMonitor;
@@ -412,6 +412,7 @@ async fn serve_clients(
     tokio::select! {
         (never, ..) = tasks => never,
         never = absence.record_time_periodically(actors) => never,
+        never = full_memory::log_changes(actors) => never,
         error = actors.wait_for_failed_check() => Err(error.into()),
     }
 }

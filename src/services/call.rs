@@ -173,11 +173,7 @@ impl Call {
     /// # Errors
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
-        if cost_bytes > 0
-            && let Some(member_id) = self.services.actors.member_full_of_keys()
-        {
-            // The logger samples repeated lines.
-            tracing::warn!({ "full-member-id" = %member_id }, "refused a put: the keys fill the memory");
+        if cost_bytes > 0 && self.services.actors.member_full_of_keys().is_some() {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

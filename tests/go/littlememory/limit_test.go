@@ -76,6 +76,7 @@ func TestVoterRefusesKeysOnlyForASmallVoterThatTheQuorumNeeds(t *testing.T) {
 	c.StartAll(t)
 	client := large.SingleClient(t)
 	harness.Fatal(t, putKeys(t, client, "k", int(small.Metric(t, keyLimit))+1<<20))
+	small.WaitForLog(t, "refusing puts")
 
 	third.Stop(t)
 	large.WaitForPage(t, "/health", http.StatusServiceUnavailable, "ALARM NOSPACE")
@@ -89,6 +90,7 @@ func TestVoterRefusesKeysOnlyForASmallVoterThatTheQuorumNeeds(t *testing.T) {
 
 	third.Restart(t)
 	waitForPut(t, client)
+	large.WaitForLog(t, "accepting puts again")
 }
 
 // Each round leaves another whole store behind, which only the stalled client still needs.
