@@ -45,7 +45,7 @@ pub struct Pools {
     pub backlogs: Pool,
     /// Room for writes to clients' sockets.
     pub(crate) sockets: Arc<SocketRoom>,
-    /// Room for the events that watch streams pass to their connections.
+    /// Room for the copies of events, and for the pieces of JSON, that are passed to connections.
     pub(crate) events: SocketRoom,
 }
 

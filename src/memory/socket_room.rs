@@ -1,6 +1,7 @@
 //! Limits what clients' sockets and their buffers may take between two measurements of the memory.
 //! One event for thousands of clients could otherwise fill the memory before the monitor sees it.
 
+use std::future::poll_fn;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
@@ -29,6 +30,10 @@ impl SocketRoom {
         self.writers.lock().push((context.waker().clone(), bytes as u64));
         monitor.unpark();
         Poll::Pending
+    }
+
+    pub(crate) async fn take(&self, bytes: usize) {
+        poll_fn(|context| self.poll_take(context, bytes)).await;
     }
 
     /// Begins a round, and wakes the first writers that fit. Returns the bytes that have waited.

@@ -17,9 +17,10 @@ use tonic::{Code, Status};
 use super::codec;
 use super::json_values::JsonValues;
 use super::routes::Route;
-use super::transcode::{JsonPiece, Output, Transcoder};
+use super::transcode::{JsonPiece, Output, SHORT_BYTES, Transcoder};
 use super::turn::Turn;
 use crate::api::grpc;
+use crate::memory::MemoryMonitor;
 use crate::services::{Services, grpc_message_header};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -47,6 +48,7 @@ pub(super) struct Responses {
     body: Body,
     transcoder: Transcoder,
     deadline: Option<Instant>,
+    memory: MemoryMonitor,
 }
 
 impl Responses {
@@ -100,12 +102,13 @@ impl Responses {
         *request.uri_mut() = route.grpc_path.clone().into();
         *request.headers_mut() = metadata(headers);
         let deadline = timeout(headers)?.map(|timeout| Instant::now() + timeout);
+        let memory = services.options.memory.clone();
         let Ok(response) =
             until(deadline, turn.wait_for(None, grpc::serve(services, request))).await?;
         let (head, body) = response.into_parts();
         check_status(&head.headers)?;
         let transcoder = Transcoder::new(route.method.output(), needs_lengths);
-        Ok(Self { body, transcoder, deadline })
+        Ok(Self { body, transcoder, deadline, memory })
     }
 
     /// Whether only a part of the current response has been returned. An error cannot be written as
@@ -126,18 +129,24 @@ impl Responses {
         }
     }
 
+    /// Other connections of this thread must not wait for a long response. And each client that does
+    /// not read keeps a piece, so pieces need room.
+    async fn wait_for_next_piece(memory: &MemoryMonitor) {
+        tokio::task::yield_now().await;
+        memory.pools().events.take(SHORT_BYTES * 4 / 3).await;
+    }
+
     /// Reads the gRPC body until the next piece of JSON is ready. `None` at the end of the body.
     async fn receive(&mut self) -> Result<Option<JsonPiece>, Status> {
         if self.is_inside_message() {
-            // Yields, so that other connections of this thread do not wait for a long response.
-            tokio::task::yield_now().await;
+            Self::wait_for_next_piece(&self.memory).await;
         }
         loop {
             match self.transcoder.next()? {
                 Output::Piece(piece) => return Ok(Some(piece)),
                 // The transcoder has only measured a length, and has no text yet.
                 Output::Measured => {
-                    tokio::task::yield_now().await;
+                    Self::wait_for_next_piece(&self.memory).await;
                     continue;
                 }
                 Output::Incomplete => {}

@@ -37,8 +37,19 @@ impl ChunkWriter {
         let end: &[u8] = if piece.is_last { b"\r\n" } else { b"" };
         let bytes = [head.as_bytes(), &piece.text, end].concat();
         drop(piece);
+        self.send(bytes.into()).await;
+    }
+
+    /// As [`Self::write`], for a whole chunk that many connections share. hyper would copy it.
+    pub(crate) async fn write_shared(&self, chunk: Bytes) {
+        self.send(format!("{:X}\r\n", chunk.len()).into()).await;
+        self.send(chunk).await;
+        self.send(Bytes::from_static(b"\r\n")).await;
+    }
+
+    async fn send(&self, bytes: Bytes) {
         let (sender, sent) = oneshot::channel();
-        *self.0.lock() = Some((bytes.into(), sender));
+        *self.0.lock() = Some((bytes, sender));
         let _ = sent.await;
     }
 

@@ -25,7 +25,7 @@ use crate::services::{PREFIX_BYTES, PREVIEW_MARK};
 /// Messages and fields up to this size are translated to JSON in one step. Longer `bytes` fields
 /// are encoded in parts of this size. The size is a multiple of 3, so that base64 adds no padding
 /// between the parts.
-const SHORT_BYTES: usize = 24 << 10;
+pub(super) const SHORT_BYTES: usize = 24 << 10;
 
 /// The maximum size of what precedes a protobuf field's content: the key (up to 5 bytes), and the
 /// length varint (up to 10 bytes).

@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use castd_actors::v2::{Action, ErrorCode, Event, KEYS, V2Error, V2Store};
 use castd_actors::{Error, Term};
 use castd_common::go::parse_bool;
@@ -18,7 +19,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 
 use super::form::{self, Form};
-use super::{Call, JSON, auth, json};
+use super::{Call, JSON, auth, json, shared_lines};
+use crate::api::json::ChunkWriter;
 use crate::services::Services;
 
 const INDEX_HEADER: HeaderName = HeaderName::from_static("x-etcd-index");
@@ -35,6 +37,8 @@ const STORE_BYTES_MAX: usize = 256 << 20;
 
 /// A response that may be larger than this size is encoded on a blocking thread.
 const SMALL_BYTES: usize = 64 << 10;
+/// The watchers of a larger event share its line.
+const COPIED_EVENT_BYTES_MAX: usize = 4 << 10;
 
 // etcd's error codes for requests that are rejected before they reach the store.
 const UNAUTHORIZED: u16 = 110;
@@ -248,6 +252,8 @@ fn success(
 /// The state of one v2 watch on a key or a directory.
 struct Watch {
     services: Arc<Services>,
+    /// `None` unless the client speaks HTTP/1.1.
+    chunks: Option<ChunkWriter>,
     store: watch::Receiver<Arc<V2Store>>,
     /// Resolves when the member shuts down, or is quarantined because its data differs from the
     /// majority's.
@@ -294,6 +300,7 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let uses_keys = true;
     let watch = Watch {
         services: Arc::clone(services),
+        chunks: call.parts.extensions.get().cloned(),
         store: receiver,
         stopped: services.stream_interruption(requires_leader, uses_keys),
         path,
@@ -315,14 +322,25 @@ impl Watch {
     /// - The watch is not a stream, and has already sent its event.
     /// - The member stops, or is quarantined because its data differs from the majority's.
     /// - The store has dropped events from its history that the watch has not seen yet.
-    async fn next_line(mut self) -> Option<(Result<String, std::convert::Infallible>, Self)> {
+    async fn next_line(mut self) -> Option<(Result<Bytes, std::convert::Infallible>, Self)> {
         loop {
             if self.is_done {
                 return None;
             }
             if let Some(event) = self.events.pop_front() {
                 self.is_done = !self.is_stream;
-                return Some((Ok(render(event).await), self));
+                if event.bytes() <= COPIED_EVENT_BYTES_MAX {
+                    return Some((Ok(render(event).await.into()), self));
+                }
+                let services = &self.services;
+                let format = async {
+                    services.pools().events.take(event.bytes()).await;
+                    render(Arc::clone(&event)).await
+                };
+                let line = shared_lines::line_of(&event, format).await;
+                let Some(chunks) = &self.chunks else { return Some((Ok(line), self)) };
+                chunks.write_shared(line).await;
+                continue;
             }
             if !self.look_for_events() {
                 return None;

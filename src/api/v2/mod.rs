@@ -10,6 +10,7 @@ mod form;
 mod json;
 mod keys;
 mod members;
+mod shared_lines;
 mod stats;
 
 use std::sync::Arc;
