@@ -202,8 +202,8 @@ impl MemoryMonitor {
 
         let room_bytes = usage.write_room_bytes();
         // Waiting writes go before new events, because a write frees the copy of its event.
-        let waiting_bytes = pools.sockets.refill(room_bytes);
-        pools.events.refill(room_bytes.saturating_sub(waiting_bytes));
+        let mut waiting_bytes = pools.sockets.refill(room_bytes);
+        waiting_bytes += pools.events.refill(room_bytes.saturating_sub(waiting_bytes));
 
         // A view may share most of its bytes with the store, so the count alone proves no shortage.
         if usage.used_bytes > usage.limit_bytes / 4 * 3 {
@@ -222,8 +222,12 @@ impl MemoryMonitor {
             backlogs.reclaim(lacking_bytes.max(1), now - ADMISSION_PATIENCE);
         }
         let excess_bytes = usage.used_bytes.saturating_sub(usage.reclaiming_bytes());
-        let spared_bytes = usage.limit_bytes / SPARED_DIVISOR;
-        backlogs.reclaim_sparing(spared_bytes, RECLAIM_FACTOR * excess_bytes, now);
+        if excess_bytes > 0 {
+            // Full sockets slow down the waiting writes, so they also give back what those need.
+            let lacking_bytes =
+                RECLAIM_FACTOR * excess_bytes + waiting_bytes.min(usage.buffer_bytes);
+            backlogs.reclaim_sparing(usage.limit_bytes / SPARED_DIVISOR, lacking_bytes, now);
+        }
     }
 }
 
