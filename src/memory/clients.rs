@@ -16,8 +16,10 @@ pub(super) const SOCKET_BYTES: u64 = 4 << 10;
 /// The least memory of a connection with one stream. A client that has not opened its stream yet
 /// counts as much.
 pub(crate) const CONNECTION_BYTES: u64 = (26 << 10) + SOCKET_BYTES;
-/// The same at the proxy, which has a queue for each client.
-pub(crate) const PROXY_CONNECTION_BYTES: u64 = CONNECTION_BYTES + (6 << 10);
+/// What a proxy adds, because it may have a stream to its member for each client.
+const PROXY_EXTRA_BYTES: u64 = 6 << 10;
+/// A proxy's connections leave this much for its smallest pools.
+const PROXY_RESERVED_BYTES: u64 = 6 << 20;
 /// What TLS adds.
 const TLS_BYTES: u64 = 6 << 10;
 /// Connections may always take the memory limit divided by this number. So a member whose memory is
@@ -29,6 +31,7 @@ const GUARANTEED_DIVISOR: u64 = 8;
 pub(crate) struct ClientBudget {
     by_files: u64,
     program_bytes: u64,
+    reserved_bytes: u64,
     connection_bytes: u64,
 }
 
@@ -53,19 +56,41 @@ impl fmt::Display for ClientLimit {
 
 impl ClientBudget {
     /// `by_files` is the limit that follows from the open files.
-    pub(crate) fn new(by_files: usize, connection_bytes: u64, is_tls: bool) -> Self {
+    pub(crate) fn new(by_files: usize, is_tls: bool) -> Self {
         let tls_bytes = if is_tls { TLS_BYTES } else { 0 };
         Self {
             by_files: by_files as u64,
             program_bytes: system::anonymous_bytes().min(PROGRAM_BYTES_MAX),
-            connection_bytes: connection_bytes + tls_bytes,
+            reserved_bytes: 0,
+            connection_bytes: CONNECTION_BYTES + tls_bytes,
         }
+    }
+
+    pub(crate) fn of_proxy(by_files: usize, is_tls: bool) -> Self {
+        let member = Self::new(by_files, is_tls);
+        Self {
+            reserved_bytes: PROXY_RESERVED_BYTES,
+            connection_bytes: member.connection_bytes + PROXY_EXTRA_BYTES,
+            ..member
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_program(self, program_bytes: u64) -> Self {
+        Self { program_bytes, ..self }
+    }
+
+    /// The least memory of the program with `open` connections.
+    pub(super) fn bytes(self, open: u64) -> u64 {
+        self.program_bytes + open * self.connection_bytes
     }
 
     /// The limit while `open` connections are open.
     pub(super) fn limit(self, open: u64, usage: Usage) -> ClientLimit {
-        let other_bytes =
-            usage.used_bytes.saturating_sub(open * self.connection_bytes).max(self.program_bytes);
+        let other_bytes = usage
+            .used_bytes
+            .saturating_sub(open * self.connection_bytes)
+            .max(self.program_bytes + self.reserved_bytes);
         let fitting = usage.admitting_bytes().saturating_sub(other_bytes) / self.connection_bytes;
         let by_memory = fitting.max(usage.limit_bytes / GUARANTEED_DIVISOR / self.connection_bytes);
         ClientLimit {

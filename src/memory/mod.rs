@@ -7,15 +7,17 @@
 mod clients;
 mod monitor;
 mod pools;
+mod proxy_pools;
 mod purge;
 mod socket_room;
 mod system;
 
-pub(crate) use clients::{CONNECTION_BYTES, ClientBudget, PROXY_CONNECTION_BYTES};
+pub(crate) use clients::{CONNECTION_BYTES, ClientBudget};
 pub use monitor::MemoryMonitor;
-pub(crate) use monitor::Monitoring;
+pub(crate) use monitor::{Monitoring, Usage};
 pub(crate) use pools::PoolSizes;
 pub use pools::Pools;
+pub(crate) use proxy_pools::ProxyPools;
 pub(crate) use purge::{disable_huge_pages, release_memory_across_threads};
 pub(crate) use socket_room::SocketRoom;
 pub(crate) use system::Memory;

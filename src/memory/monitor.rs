@@ -28,20 +28,22 @@ const SPARED_DIVISOR: u64 = 32;
 /// `WRITE_ROOM_BYTES_MIN`. So clients that read are served until the stalled clients are closed.
 const WRITE_ROOM_DIVISOR: u64 = 64;
 const WRITE_ROOM_BYTES_MIN: u64 = 16 << 10;
-/// Unsent responses may grow to this many times their planned size.
-const UNSENT_FACTOR_MAX: u64 = 8;
 
 /// The memory at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Usage {
+pub(crate) struct Usage {
     /// `u64::MAX` if the limit is unknown.
-    pub(super) limit_bytes: u64,
+    pub(crate) limit_bytes: u64,
     pub(super) used_bytes: u64,
     /// The part of `used_bytes` that is in the buffers of sockets.
     buffer_bytes: u64,
 }
 
 impl Usage {
+    pub(super) fn idle(limit_bytes: u64) -> Self {
+        Self { limit_bytes, used_bytes: 0, buffer_bytes: 0 }
+    }
+
     /// New connections wait from this use on: 86 % of the limit.
     pub(super) fn admitting_bytes(self) -> u64 {
         self.limit_bytes - self.limit_bytes / 7
@@ -60,8 +62,9 @@ impl Usage {
     fn write_room_bytes(self) -> u64 {
         // A write takes up to twice its size: in the socket, and in a buffer before it.
         let until_reclaiming = self.reclaiming_bytes().saturating_sub(self.used_bytes) / 2;
-        // Nearly empty sockets show that the clients read, even if the keys fill the memory.
-        let for_readers = self.free_bytes().saturating_sub(self.buffer_bytes) / 4;
+        // While the sockets are nearly empty, the clients read. They then get half of the last 9 % too.
+        let kept_bytes = self.limit_bytes / 22 + self.buffer_bytes;
+        let for_readers = self.free_bytes().saturating_sub(kept_bytes) / 2;
         let least = (self.free_bytes() / WRITE_ROOM_DIVISOR).max(WRITE_ROOM_BYTES_MIN);
         until_reclaiming.max(for_readers).max(least)
     }
@@ -87,8 +90,7 @@ pub(crate) struct Monitoring {
 impl Default for MemoryMonitor {
     /// Reads the limit. The pools are unlimited until their owner sizes them.
     fn default() -> Self {
-        let limit_bytes = system::limit_bytes().unwrap_or(u64::MAX);
-        let usage = Usage { limit_bytes, used_bytes: 0, buffer_bytes: 0 };
+        let usage = Usage::idle(system::limit_bytes().unwrap_or(u64::MAX));
         Self(Arc::new(Shared {
             pools: Pools::default(),
             usage: usage.into(),
@@ -103,7 +105,7 @@ impl MemoryMonitor {
         &self.0.pools
     }
 
-    fn usage(&self) -> Usage {
+    pub(crate) fn usage(&self) -> Usage {
         *self.0.usage.lock()
     }
 
@@ -136,12 +138,12 @@ impl MemoryMonitor {
     /// Starts the loop: give freed memory back, then stop admitting, then reclaim. It has its own
     /// thread, because a purge takes 0.2 s for each gigabyte, and the server may be busy or starting.
     ///
-    /// An embedded member does not own the allocator, and leaves out the purge. `follow_limit` gets
-    /// each new limit.
+    /// An embedded member does not own the allocator, and leaves out the purge. `resize_pools` gets
+    /// each measurement.
     pub(crate) fn start(
         &self,
         owns_allocator: bool,
-        mut follow_limit: impl FnMut(u64) + Send + 'static,
+        mut resize_pools: impl FnMut(Usage) + Send + 'static,
     ) -> io::Result<Monitoring> {
         let running = Arc::new(());
         let is_running = Arc::downgrade(&running);
@@ -162,13 +164,13 @@ impl MemoryMonitor {
                     {
                         tracing::info!({ "limit-bytes" = bytes }, "the memory limit has changed");
                         usage.limit_bytes = bytes;
-                        follow_limit(bytes);
                     }
                 }
                 let kernel_bytes = monitor.pools().clients.used() * SOCKET_BYTES;
                 usage.buffer_bytes =
                     group.as_ref().and_then(ControlGroup::sockets_bytes).unwrap_or(0);
                 usage.used_bytes = system::anonymous_bytes() + usage.buffer_bytes + kernel_bytes;
+                resize_pools(usage);
                 monitor.respond_to(usage, Instant::now());
                 thread::sleep(PAUSE_MIN);
                 thread::park_timeout(monitor.pause() - PAUSE_MIN);
@@ -189,16 +191,7 @@ impl MemoryMonitor {
     fn respond_to(&self, usage: Usage, now: Instant) {
         *self.0.usage.lock() = usage;
         let pools = self.pools();
-        let Pools { pieces, unsent, compacted_views, backup_views, clients, backlogs, .. } = pools;
-
-        // Unsent responses cannot be reclaimed, and while their pool is full, every response costs
-        // more. So the pool borrows what is free of the first half of the memory.
-        let other_bytes = usage.used_bytes.saturating_sub(unsent.0.used());
-        let spare_bytes = (usage.limit_bytes / 2).saturating_sub(other_bytes);
-        let planned_bytes = pieces.size();
-        unsent.0.resize(
-            spare_bytes.clamp(planned_bytes, planned_bytes.saturating_mul(UNSENT_FACTOR_MAX)),
-        );
+        let Pools { compacted_views, backup_views, clients, backlogs, .. } = pools;
 
         let room_bytes = usage.write_room_bytes();
         // Waiting writes go before new events, because a write frees the copy of its event.
@@ -234,13 +227,12 @@ impl MemoryMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::CONNECTION_BYTES;
 
     const MIB: u64 = 1 << 20;
 
     fn monitor(by_files: usize) -> MemoryMonitor {
         let monitor = MemoryMonitor::default();
-        monitor.limit_clients(ClientBudget::new(by_files, CONNECTION_BYTES, false));
+        monitor.limit_clients(ClientBudget::new(by_files, false));
         monitor
     }
 
@@ -257,10 +249,11 @@ mod tests {
     }
 
     #[test]
-    fn writes_to_a_full_server_are_slow_only_if_its_sockets_are_full() {
+    fn writes_to_a_full_server_are_slow_only_with_full_sockets_or_at_the_limit() {
         let room_kib =
             |used_mib, buffer_mib| usage(used_mib, buffer_mib, 256).write_room_bytes() >> 10;
-        assert_eq!([room_kib(236, 0), room_kib(236, 40), room_kib(256, 40)], [5120, 320, 16]);
+        let rooms = [room_kib(236, 0), room_kib(236, 40), room_kib(248, 0), room_kib(256, 40)];
+        assert_eq!(rooms, [4282, 320, 128, 16]);
         assert!(room_kib(160, 100) > 32 << 10);
     }
 
@@ -326,6 +319,7 @@ mod tests {
         monitor.pools().pieces.resize(8 * MIB);
         let sizes = [20, 100, 200].map(|used_mib| {
             measure(&monitor, used_mib, 256);
+            monitor.pools().lend_to_unsent(monitor.usage());
             (monitor.pools().unsent.0.size() / MIB, monitor.pause().as_millis())
         });
         assert_eq!(sizes, [(64, 500), (28, 39), (8, 14)]);

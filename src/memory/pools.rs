@@ -7,7 +7,10 @@ use castd_actors::framework::Pool;
 use castd_actors::kept_views::KeptViews;
 use castd_actors::unsent::UnsentBytes;
 
-use super::SocketRoom;
+use super::{SocketRoom, Usage};
+
+/// A member's unsent responses may grow to this many times their planned size.
+const UNSENT_FACTOR_MAX: u64 = 8;
 
 /// The patience with backlogs while the memory is not yet full, but new connections wait for it.
 pub(super) const ADMISSION_PATIENCE: Duration = Duration::from_secs(5);
@@ -89,5 +92,15 @@ impl Pools {
         self.unsent.0.resize(sizes.response_bytes / 2);
         self.compacted_views.pool.resize(sizes.view_bytes);
         self.backup_views.pool.resize(sizes.view_bytes);
+    }
+
+    /// Unsent responses cannot be reclaimed, and while their pool is full, every response costs more.
+    /// So the pool borrows what is free of the first half of the memory.
+    pub(crate) fn lend_to_unsent(&self, usage: Usage) {
+        let other_bytes = usage.used_bytes.saturating_sub(self.unsent.0.used());
+        let spare_bytes = (usage.limit_bytes / 2).saturating_sub(other_bytes);
+        let planned_bytes = self.pieces.size();
+        let bytes_max = planned_bytes.saturating_mul(UNSENT_FACTOR_MAX);
+        self.unsent.0.resize(spare_bytes.clamp(planned_bytes, bytes_max));
     }
 }

@@ -10,7 +10,7 @@ use prometheus::Registry;
 
 use super::plan::Plan;
 use crate::config::Config;
-use crate::memory::{MemoryMonitor, Monitoring};
+use crate::memory::{MemoryMonitor, Monitoring, Usage};
 use crate::metrics::register_memory;
 
 pub(super) struct PlannedMemory {
@@ -50,8 +50,16 @@ impl PlannedMemory {
         // Each backup has a thread, so their number stays.
         monitor.pools().backups.resize(plan.backups as u64);
         let configured_bytes = config.memory_limit_bytes.unwrap_or(u64::MAX);
-        let follow_limit = move |bytes: u64| apply(plan.with_memory(bytes.min(configured_bytes)));
-        let _monitoring = monitor.start(owns_process, follow_limit).map_err(StartError::Thread)?;
+        let mut limit_bytes = monitor.usage().limit_bytes;
+        let lender = monitor.clone();
+        let resize_pools = move |usage: Usage| {
+            if usage.limit_bytes != limit_bytes {
+                limit_bytes = usage.limit_bytes;
+                apply(plan.with_memory(limit_bytes.min(configured_bytes)));
+            }
+            lender.pools().lend_to_unsent(usage);
+        };
+        let _monitoring = monitor.start(owns_process, resize_pools).map_err(StartError::Thread)?;
         Ok(Self { monitor, budgets, values, _monitoring })
     }
 }

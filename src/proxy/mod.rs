@@ -91,7 +91,12 @@ impl Servers {
     /// Returns the members' endpoints. They come from DNS SRV records if `--discovery-srv` is set,
     /// and otherwise from `--endpoints`.
     async fn discover(&self) -> Result<Vec<String>, Failure> {
-        let Some(domain) = self.domain() else { return Ok(self.endpoints.clone()) };
+        let Some(domain) = self.domain() else {
+            // etcd's proxies serve with the usable entries of a list such as `"a:1", b:1,`.
+            let given =
+                self.endpoints.iter().map(|endpoint| endpoint.trim_matches([' ', '"']).to_owned());
+            return Ok(given.filter(|endpoint| !endpoint.is_empty()).collect());
+        };
         let found = srv::client_endpoints(domain, &self.discovery_srv_name).await;
         let mut found = found.map_err(|error| Failure::new(1, error))?;
         found.retain(|endpoint| self.insecure_discovery || endpoint.starts_with("https"));

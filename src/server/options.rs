@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Tls;
 use crate::api::http::HttpOptions;
-use crate::memory::{CONNECTION_BYTES, ClientBudget};
+use crate::memory::ClientBudget;
 use crate::services::ServiceOptions;
 
 /// Limits on the number of open connections. When a limit is reached, a new connection waits until
@@ -120,7 +120,7 @@ impl ServerOptions {
     /// What a member's limit of client connections follows from.
     pub(crate) fn client_budget(&self) -> ClientBudget {
         let is_tls = !self.client.is_empty() && self.client.iter().all(Endpoint::is_tls);
-        ClientBudget::new(self.max_connections.clients, CONNECTION_BYTES, is_tls)
+        ClientBudget::new(self.max_connections.clients, is_tls)
     }
 }
 

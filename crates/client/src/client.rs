@@ -15,7 +15,6 @@ use tonic_prost::ProstCodec;
 
 use crate::balancer::{Balancer, Policy};
 use crate::login::Login;
-use crate::relay::Gate;
 use crate::retry::{DEFAULT_TIMEOUT, RETRY_PAUSE};
 use crate::route::{Metadata, Route};
 use crate::rpc::CallKind;
@@ -42,7 +41,6 @@ pub struct Client {
     balancer: Arc<Mutex<Arc<Balancer>>>,
     pub(crate) login: Arc<Login>,
     pub(crate) needs_leader: bool,
-    pub(crate) gate: Option<Arc<dyn Gate>>,
     pub(crate) namespace: Namespace,
     pub(crate) timeout: Duration,
     /// How long `call` waits while no endpoint can be reached.
@@ -77,7 +75,6 @@ impl Client {
         Ok(Self {
             login: Arc::new(Login::new(options.credentials.clone(), token)),
             needs_leader: false,
-            gate: None,
             namespace: Namespace::default(),
             timeout: DEFAULT_TIMEOUT,
             connection_wait: Duration::ZERO,
@@ -198,11 +195,20 @@ impl Client {
     /// out. Convert the status into an [`Error`] to [ask for that](Error::may_have_been_applied).
     pub async fn call<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
         let kind = message.kind();
+        self.repeat(kind, || self.call_once(kind, self.needs_leader, message.clone())).await
+    }
+
+    /// Makes the attempts of [`Self::call`].
+    pub(crate) async fn repeat<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        kind: CallKind,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Status> {
         let waits_for_leader = kind == CallKind::Wait && !self.needs_leader;
         let started = Instant::now();
         let mut may_repeat = kind.is_repeatable();
         loop {
-            let status = match self.call_once(kind, self.needs_leader, message.clone()).await {
+            let status = match attempt().await {
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
@@ -231,15 +237,29 @@ impl Client {
         if has_namespace {
             message.add_namespace(&self.namespace);
         }
-        let size_bytes = message.encoded_len();
+        let request = |route: Route| route.unary(message.clone());
+        let mut response =
+            self.send_once(kind, needs_leader, message.encoded_len(), request).await?;
+        if has_namespace {
+            R::strip_namespace(&mut response, &self.namespace);
+        }
+        Ok(response)
+    }
+
+    /// Runs `request`, whose message has `size_bytes`, at the first member that accepts it.
+    pub(crate) async fn send_once<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        kind: CallKind,
+        needs_leader: bool,
+        size_bytes: usize,
+        request: impl Fn(Route) -> F,
+    ) -> Result<T, Status> {
         let limit = self.max_request_bytes;
         if size_bytes > limit {
             let text = format!("trying to send message larger than max ({size_bytes} vs. {limit})");
             return Err(Status::resource_exhausted(text));
         }
-        let request = |route: Route| route.unary(message.clone());
-        let sent = self.send_as_user(kind, needs_leader, request).await;
-        let mut response = sent.map_err(|status| {
+        self.send_as_user(kind, needs_leader, request).await.map_err(|status| {
             // A proxy has the same error for a request and for a response that is too large.
             let is_response = excessive_size(&status).is_some_and(|size| size != size_bytes);
             if is_response && kind == CallKind::Write {
@@ -247,11 +267,7 @@ impl Client {
             } else {
                 unavailable_if_lost(status)
             }
-        })?;
-        if has_namespace {
-            R::strip_namespace(&mut response, &self.namespace);
-        }
-        Ok(response)
+        })
     }
 
     /// Sends a request and returns the stream of its responses.

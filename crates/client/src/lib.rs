@@ -81,7 +81,6 @@ mod login;
 mod messages;
 mod namespace;
 mod options;
-mod postponed;
 mod progress;
 #[doc(hidden)]
 pub mod relay;
@@ -93,6 +92,7 @@ mod session;
 pub mod srv;
 mod status;
 mod stream_links;
+mod supervisor;
 mod task;
 #[cfg(not(feature = "tls"))]
 pub mod tls;

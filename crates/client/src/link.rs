@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tonic::transport::Channel;
@@ -14,21 +14,19 @@ use tower::service_fn;
 
 use crate::endpoint::{Endpoint, HTTP2, Socket};
 use crate::progress::Server;
-use crate::stream_links::StreamLinks;
+use crate::stream_links::{StreamLinks, Streams};
+use crate::supervisor::Supervisor;
 use crate::{ClientOptions, ConnectError};
 
 /// The most bytes of responses that wait to be read: as many as HTTP/2 allows. Each stream has a limit of
 /// its own, so that watches that are not read do not stop other requests.
-const CONNECTION_WINDOW: u32 = i32::MAX as u32;
+pub(crate) const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
 /// etcd closes the connections of clients that ping much more often. Go clients have the same minimum.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The shortest time between two probes of one member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Servers and proxies often allow only 100 or 128 streams on a connection, and calls need some of them.
-const WATCHES_MAX: usize = 64;
 
 /// What is known about one socket. The socket owns this value.
 #[derive(Debug, Default)]
@@ -45,9 +43,8 @@ pub(crate) struct Link {
     pub(crate) channel: Channel,
     settings: Arc<tonic::transport::Endpoint>,
     pub(crate) max_response_bytes: usize,
-    /// Has a permit for each further watch.
-    watches: Arc<Semaphore>,
-    /// For the watches that this link has no room for.
+    pub(crate) streams: Streams,
+    pub(crate) supervisor: Mutex<Weak<Supervisor>>,
     pub(crate) stream_links: StreamLinks,
     /// Belongs to the channel's newest socket, and is gone once that is closed.
     socket: Arc<Mutex<Weak<SocketState>>>,
@@ -83,7 +80,8 @@ impl Link {
             endpoint,
             settings,
             max_response_bytes,
-            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            streams: Streams::default(),
+            supervisor: Mutex::default(),
             stream_links: StreamLinks::default(),
             socket,
             is_replaced: Arc::default(),
@@ -107,17 +105,15 @@ impl Link {
         self.is_replaced.store(true, Ordering::Relaxed);
     }
 
-    /// Another link to the same endpoint, with flow control windows of these sizes.
-    pub(crate) fn for_streams(
-        &self,
-        stream_bytes: usize,
-        connection_bytes: Option<usize>,
-    ) -> Arc<Self> {
-        let connection_bytes = connection_bytes.map_or(CONNECTION_WINDOW, |bytes| bytes as u32);
-        let settings = (*self.settings)
-            .clone()
-            .initial_stream_window_size(stream_bytes as u32)
-            .initial_connection_window_size(connection_bytes);
+    /// Another link to the same endpoint. With `window_bytes`, its streams have that flow control window,
+    /// and may stay unread.
+    pub(crate) fn for_streams(&self, window_bytes: Option<usize>) -> Arc<Self> {
+        let mut settings = (*self.settings).clone();
+        if let Some(bytes) = window_bytes {
+            settings = settings
+                .initial_stream_window_size(bytes as u32)
+                .initial_connection_window_size(CONNECTION_WINDOW);
+        }
         let endpoint = Arc::clone(&self.endpoint);
         Arc::new(Self {
             // A successor is for calls.
@@ -125,11 +121,6 @@ impl Link {
             is_replaced: Arc::clone(&self.is_replaced),
             ..Self::with_settings(endpoint, Arc::new(settings), self.max_response_bytes)
         })
-    }
-
-    /// The permit for a watch on this link, unless it has no room.
-    pub(crate) fn reserve_watch(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.watches).try_acquire_owned().ok()
     }
 
     pub(crate) fn socket(&self) -> Option<Arc<SocketState>> {
@@ -199,7 +190,7 @@ pub(crate) fn channel_settings(
         .origin(format!("{scheme}://{host}").parse().map_err(invalid)?)
         // A late response to a canceled call counts as an error, and 1,024 would end all streams.
         .http2_max_local_error_reset_streams(None)
-        .initial_connection_window_size(CONNECTION_WINDOW);
+        .initial_connection_window_size(options.connection_window_bytes);
     if options.keepalive_interval.is_zero() {
         return Ok(settings);
     }

@@ -74,7 +74,7 @@ impl Client {
             Token::Known(token) => token,
             Token::Missing => Task::spawn(self.clone().log_in_once()).join().await?,
         };
-        Ok(Metadata { token, needs_leader: self.needs_leader, gate: self.gate.clone() })
+        Ok(Metadata { token, needs_leader: self.needs_leader })
     }
 
     async fn log_in_once(self) -> Result<Option<AsciiMetadataValue>, Status> {

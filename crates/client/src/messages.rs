@@ -1,17 +1,16 @@
 //! Reads the messages of a gRPC response.
 //!
 //! tonic's reader keeps a buffer of the largest message for as long as the stream is open, and
-//! cannot ask for memory before it reads a message.
+//! cannot tell a message's size before it reads the message.
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use futures_util::future::BoxFuture;
-use futures_util::{Stream, TryFutureExt};
+use futures_util::{Stream, StreamExt, TryFutureExt, stream};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, StatusCode};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, BodyStream};
+use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
@@ -21,34 +20,26 @@ use tonic::{Code, Status};
 use tower::{ServiceExt, service_fn};
 
 use crate::codec::SmallCodec;
-use crate::postponed::Postponed;
-use crate::relay::{Gate, UNGATED_BYTES_MAX};
 use crate::route::Route;
 use crate::status::{NO_STATUS, UNEXPECTED_END};
+use crate::stream_links::StreamPermit;
 
 /// A compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// The responses of one call.
-pub(crate) struct Messages {
-    /// The lock only makes this type `Sync`.
-    reader: Mutex<Option<Reader>>,
-}
-
-struct Reader {
+/// The responses of one call. Unless a method says otherwise, it is safe to cancel.
+pub struct Messages {
     input: Input,
     /// The received parts of the next message.
     prefix: Vec<u8>,
     message: Vec<u8>,
     max_bytes: usize,
-    gate: Option<Arc<dyn Gate>>,
-    admission: Option<BoxFuture<'static, Result<(), Status>>>,
-    /// The gate's error, while the start of the refused message is read.
-    refusal: Option<Box<Status>>,
+    pub(crate) permit: Option<StreamPermit>,
 }
 
 struct Input {
-    body: Body,
+    /// `None` after the end. The lock only makes this type `Sync`.
+    body: Mutex<Option<Body>>,
     /// The rest of the last frame.
     data: Bytes,
 }
@@ -82,79 +73,40 @@ impl Messages {
         let codec = SmallCodec::<R, ()>::default();
         let response = Grpc::new(service_fn(send)).streaming(request, path, codec).await?;
         let (headers, mut rest, _) = response.into_parts();
-        let Some(body) = taken.into_inner() else {
+        let body = taken.into_inner();
+        if body.is_none() {
             rest.message().await?;
-            return Ok((headers, Self { reader: Mutex::new(None) }));
-        };
-        let reader = Reader {
-            input: Input { body, data: Bytes::new() },
+        }
+        let messages = Self {
+            input: Input { body: Mutex::new(body), data: Bytes::new() },
             prefix: Vec::new(),
             message: Vec::new(),
             max_bytes: route.link.max_response_bytes,
-            gate: route.metadata.gate.clone(),
-            admission: None,
-            refusal: None,
+            permit: None,
         };
-        Ok((headers, Self { reader: Mutex::new(Some(reader)) }))
+        Ok((headers, messages))
     }
 
-    /// The next message; `None` after the end or an error. Safe to cancel.
+    /// The next message; `None` after the end or an error.
     pub(crate) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
-        let slot = self.reader.get_mut();
-        let Some(reader) = slot else { return Ok(None) };
-        let received = reader.next().await;
-        if !matches!(received, Ok(Some(_))) {
-            *slot = None;
+        let receiving = async {
+            let Some(_) = self.allowed_size_bytes().await? else { return Ok(None) };
+            let message = Bytes::from(self.take().await?);
+            M::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
+        };
+        let received = receiving.await;
+        if received.is_err() {
+            self.input = Input { body: Mutex::new(None), data: Bytes::new() };
+            self.prefix.clear();
         }
-        received?.map(M::decode).transpose().map_err(|error| Status::internal(error.to_string()))
+        received
     }
-}
 
-impl Reader {
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let truncated = || Status::internal(UNEXPECTED_END);
+    /// The size of the next message; `None` after the end. The errors are those of tonic.
+    pub async fn size_bytes(&mut self) -> Result<Option<usize>, Status> {
         if !self.input.fill(&mut self.prefix, PREFIX_BYTES).await? {
             return if self.prefix.is_empty() { Ok(None) } else { Err(truncated()) };
         }
-        let size_bytes = self.size_bytes()?;
-        if self.refusal.is_none() && self.message.capacity() < size_bytes {
-            match self.admit(size_bytes).await {
-                Ok(()) => self.message.reserve_exact(size_bytes),
-                Err(status) if status.code() == Code::Unavailable => {
-                    self.refusal = Some(Box::new(status))
-                }
-                Err(status) => return Err(status),
-            }
-        }
-        if let Some(refusal) = &self.refusal {
-            self.input.fill(&mut self.message, UNGATED_BYTES_MAX).await?;
-            let mut status = Status::clone(refusal);
-            status.set_source(Arc::new(Postponed { start: std::mem::take(&mut self.message) }));
-            return Err(status);
-        }
-        if !self.input.fill(&mut self.message, size_bytes).await? {
-            return Err(truncated());
-        }
-        if let Some(gate) = &self.gate {
-            gate.check(&self.message)?;
-        }
-        self.prefix.clear();
-        Ok(Some(std::mem::take(&mut self.message).into()))
-    }
-
-    async fn admit(&mut self, size_bytes: usize) -> Result<(), Status> {
-        let Some(gate) = &self.gate else { return Ok(()) };
-        if size_bytes <= UNGATED_BYTES_MAX {
-            return Ok(());
-        }
-        let admitted =
-            self.admission.get_or_insert_with(|| Arc::clone(gate).admit(size_bytes)).await;
-        self.admission = None;
-        admitted
-    }
-
-    /// The size in the prefix. The errors are those of tonic.
-    fn size_bytes(&self) -> Result<usize, Status> {
         let mut prefix = &self.prefix[..];
         let flag = prefix.get_u8();
         if flag != 0 {
@@ -162,14 +114,69 @@ impl Reader {
                 format!("protocol error: received message with invalid compression flag: {flag}");
             return Err(Status::internal(text));
         }
-        let size_bytes = prefix.get_u32() as usize;
+        Ok(Some(prefix.get_u32() as usize))
+    }
+
+    /// As [`Self::size_bytes`], but fails above the client's limit for responses.
+    pub(crate) async fn allowed_size_bytes(&mut self) -> Result<Option<usize>, Status> {
         let limit = self.max_bytes;
-        if size_bytes > limit {
-            return Err(Status::out_of_range(format!(
+        match self.size_bytes().await? {
+            Some(size_bytes) if size_bytes > limit => Err(Status::out_of_range(format!(
                 "Error, decoded message length too large: found {size_bytes} bytes, the limit is: {limit} bytes"
-            )));
+            ))),
+            size_bytes => Ok(size_bytes),
         }
-        Ok(size_bytes)
+    }
+
+    /// Receives up to `bytes_max` of the next message, and keeps them.
+    pub async fn receive_start(&mut self, bytes_max: usize) -> Result<(), Status> {
+        let wanted_bytes = self.size_bytes().await?.ok_or_else(truncated)?.min(bytes_max);
+        self.message.reserve_exact(wanted_bytes.saturating_sub(self.message.len()));
+        let is_filled = self.input.fill(&mut self.message, wanted_bytes).await?;
+        if is_filled { Ok(()) } else { Err(truncated()) }
+    }
+
+    /// The received bytes of the next message.
+    pub fn start(&self) -> &[u8] {
+        &self.message
+    }
+
+    /// Receives the whole next message.
+    pub async fn take(&mut self) -> Result<Vec<u8>, Status> {
+        self.receive_start(usize::MAX).await?;
+        self.prefix.clear();
+        Ok(std::mem::take(&mut self.message))
+    }
+
+    /// Discards the next message as it arrives. Not safe to cancel.
+    pub async fn skip(&mut self) -> Result<(), Status> {
+        let mut left_bytes = self.size_bytes().await?.ok_or_else(truncated)? - self.message.len();
+        self.prefix.clear();
+        self.message = Vec::new();
+        while left_bytes > 0 {
+            left_bytes -= self.input.next(left_bytes).await?.ok_or_else(truncated)?.len();
+        }
+        Ok(())
+    }
+
+    /// Receives the only message of a call, and its status.
+    pub async fn take_last(mut self) -> Result<Vec<u8>, Status> {
+        let message = self.take().await?;
+        self.size_bytes().await?;
+        Ok(message)
+    }
+
+    /// The rest of the response, from the prefix of the next message on.
+    pub fn into_frames(self) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send {
+        let Self { input, prefix, message, permit, .. } = self;
+        let received = [[prefix, message].concat().into(), input.data];
+        let received = received.into_iter().filter(|bytes| !bytes.is_empty());
+        let rest = BodyStream::new(input.body.into_inner().unwrap_or_default());
+        let hold_permit = move |frame| {
+            let _ = &permit;
+            frame
+        };
+        stream::iter(received.map(|bytes| Ok(Frame::data(bytes)))).chain(rest).map(hold_permit)
     }
 }
 
@@ -177,18 +184,38 @@ impl Input {
     /// Fills `buffer` up to `size_bytes`. Returns false if the call has ended with success before.
     async fn fill(&mut self, buffer: &mut Vec<u8>, size_bytes: usize) -> Result<bool, Status> {
         while buffer.len() < size_bytes {
-            if self.data.is_empty() {
-                let frame = self.body.frame().await.ok_or_else(|| Status::unknown(NO_STATUS))??;
-                match frame.into_data() {
-                    Ok(data) => self.data = data,
-                    Err(frame) => return check_status(frame.trailers_ref()).map(|()| false),
-                }
-            }
-            let count = self.data.len().min(size_bytes - buffer.len());
-            buffer.extend_from_slice(&self.data.split_to(count));
+            let Some(data) = self.next(size_bytes - buffer.len()).await? else { return Ok(false) };
+            buffer.extend_from_slice(&data);
         }
         Ok(true)
     }
+
+    /// The next bytes; `None` if the call has ended with success.
+    async fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Status> {
+        while self.data.is_empty() {
+            let slot = self.body.get_mut();
+            let Some(body) = slot else { return Ok(None) };
+            let frame = body.frame().await.ok_or_else(|| Status::unknown(NO_STATUS))??;
+            match frame.into_data() {
+                Ok(data) => self.data = data,
+                Err(frame) => {
+                    *slot = None;
+                    check_status(frame.trailers_ref())?;
+                }
+            }
+        }
+        let count = self.data.len().min(bytes_max);
+        // An empty slice would keep the connection's buffer.
+        Ok(Some(if count == self.data.len() {
+            std::mem::take(&mut self.data)
+        } else {
+            self.data.split_to(count)
+        }))
+    }
+}
+
+fn truncated() -> Status {
+    Status::internal(UNEXPECTED_END)
 }
 
 fn check_status(trailers: Option<&HeaderMap>) -> Result<(), Status> {

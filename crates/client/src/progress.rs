@@ -40,6 +40,10 @@ impl Server {
             .unwrap_or(Self { is_trusted: is_castd, is_proxy: false })
     }
 
+    pub(crate) fn answers_progress(self) -> bool {
+        self.is_trusted && !self.is_proxy
+    }
+
     async fn ask_once(route: &Route, is_castd: bool) -> Option<Self> {
         let socket = route.link.socket()?;
         let known = socket.server.get_or_try_init(|| Box::pin(Self::ask(route, is_castd)));
@@ -101,7 +105,7 @@ impl Progress {
 
     pub(crate) fn set_server(&mut self, server: Server) {
         self.is_trusted = server.is_trusted;
-        self.state.follows_ticks.store(server.is_trusted && !server.is_proxy, Relaxed);
+        self.state.follows_ticks.store(server.answers_progress(), Relaxed);
     }
 
     pub(crate) fn request(&self) {

@@ -1,84 +1,198 @@
 //! What castd's proxy needs from the client. It is no part of this crate's stable interface.
 //!
-//! The proxy has thousands of watches and lists at once, whose responses must fit into its memory.
+//! The proxy reads the connection of its calls at once, so that connection also carries its watches.
+//! A response that waits for a slow client is *piped*, on a connection with small windows.
 
-use std::fmt;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
+use castd_proto::RESUMABLE_CREATED_KEY;
+use castd_proto::etcdserverpb::watch_request::RequestUnion;
+use castd_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest, WatchRequest};
+use futures_util::{StreamExt, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::Client;
 pub use crate::codec::SmallCodec;
-use crate::route::Metadata;
-use crate::stream_links::Purpose;
+pub use crate::messages::Messages;
+use crate::progress::Server;
+use crate::route::{Metadata, Route};
+use crate::rpc::CallKind;
+use crate::status::{has_no_leader, is_quarantined};
 pub use crate::stream_links::StreamPermit;
+use crate::supervisor::Supervisor;
+use crate::{Client, Rpc, is_connection_lost, watch_stream};
 
-/// A response above this size passes the [`Gate`] before it is read.
-pub const UNGATED_BYTES_MAX: usize = 16 << 10;
+/// A response up to this size is read without asking for memory.
+pub const SMALL_BYTES_MAX: usize = 16 << 10;
 
-/// The flow control window of an ordinary call, and the largest window of a watch.
-pub const WINDOW_BYTES_MAX: usize = 2 << 20;
-
-/// Limits the memory of responses.
-pub trait Gate: fmt::Debug + Send + Sync {
-    /// Resolves when a response of this size may be read. An error ends its call. After
-    /// `Unavailable`, a watch is opened again at the first event of that response.
-    fn admit(self: Arc<Self>, size_bytes: usize) -> BoxFuture<'static, Result<(), Status>>;
-
-    /// The memory for the flow control windows of all streams to one endpoint.
-    fn windows_bytes(&self) -> usize;
-
-    /// Whether responses may stay unread for long, so that their stream needs a small window.
-    fn needs_small_window(&self) -> bool;
-
-    /// Checks an admitted response before it is decoded. An error ends its call.
-    fn check(&self, message: &[u8]) -> Result<(), Status>;
+/// A response that is not decoded.
+#[derive(Debug)]
+pub enum Undecoded {
+    /// The whole message.
+    Small(Vec<u8>),
+    /// The first [`SMALL_BYTES_MAX`] of the message have arrived.
+    Large {
+        /// The size of the whole message.
+        size_bytes: usize,
+        /// The call.
+        messages: Box<Messages>,
+    },
 }
 
-/// The windows of the one connection whose watches are read at once. Its idle watches take no memory,
-/// so each watch can have a large window.
-#[derive(Clone, Copy, Debug)]
-pub struct SharedWindow {
-    pub(crate) connection_bytes: usize,
-    pub(crate) stream_bytes: usize,
-}
+/// Identifies the connection of calls to one endpoint, for as long as it is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkId(usize);
 
-impl SharedWindow {
-    /// `windows_bytes` is that of the [`Gate`].
-    pub fn new(windows_bytes: usize) -> Self {
-        let connection_bytes = (windows_bytes / 2).max(1 << 20);
-        Self { connection_bytes, stream_bytes: (connection_bytes / 16).min(WINDOW_BYTES_MAX) }
-    }
-
-    /// How many of its watches may wait at their gates. More could fill the connection's window, and
-    /// the admitted responses would never arrive.
-    pub fn waiting_max(self) -> usize {
-        self.connection_bytes / self.stream_bytes * 3 / 4
-    }
+/// The requests of a watch stream, and what is known about its member.
+#[derive(Debug)]
+pub struct Watches {
+    client: Client,
+    /// The route of calls. The stream may be on a further connection.
+    route: Route,
+    requests: mpsc::UnboundedSender<RequestUnion>,
+    supervisor: Option<Arc<Supervisor>>,
+    /// A watch has no event up to the revision of its `created` response.
+    pub is_created_resumable: bool,
+    /// The member answers a progress request, and only after all earlier events.
+    pub proves_progress: bool,
 }
 
 impl Client {
-    /// A client whose responses pass `gate`. Its watches do not use the connection of the calls, and
-    /// leave a member without a leader if another member has one.
+    /// As [`call`](Self::call), but ignores the namespace. With `windows_bytes`, the call is piped, and
+    /// the windows of all piped calls share that memory.
     #[doc(hidden)]
-    #[must_use]
-    pub fn with_gate(mut self, gate: Arc<dyn Gate>) -> Self {
-        self.gate = Some(gate);
-        self
+    pub async fn call_undecoded<R: Rpc>(
+        &self,
+        message: &R,
+        windows_bytes: Option<usize>,
+    ) -> Result<Undecoded, Status> {
+        let send = |route: Route| async move {
+            let (route, permit) = match windows_bytes {
+                Some(_) => {
+                    let (route, permit) = route.apart(windows_bytes).await?;
+                    (route, Some(permit))
+                }
+                None => (route, None),
+            };
+            let opened = Messages::open(&route, R::PATH, stream::iter([message.clone()])).await;
+            let (_, mut messages) = opened.map_err(|status| route.explain(status))?;
+            let size_bytes = messages.allowed_size_bytes().await?;
+            let size_bytes =
+                size_bytes.ok_or_else(|| Status::internal("Missing response message."))?;
+            if size_bytes <= SMALL_BYTES_MAX {
+                return messages.take_last().await.map(Undecoded::Small);
+            }
+            messages.receive_start(SMALL_BYTES_MAX).await?;
+            messages.permit = permit;
+            Ok(Undecoded::Large { size_bytes, messages: Box::new(messages) })
+        };
+        let kind = message.kind();
+        self.repeat(kind, || self.send_once(kind, self.needs_leader, message.encoded_len(), send))
+            .await
     }
 
-    /// As [`member_channel`](Self::member_channel), on a connection with small windows. The permit must be
-    /// kept while the stream is open.
+    /// As [`member_channel`](Self::member_channel), for a piped call. The permit must be kept while the
+    /// call is open.
     #[doc(hidden)]
-    pub async fn stream_channel(
+    pub async fn piped_channel(
         &self,
         windows_bytes: usize,
     ) -> Result<(Channel, StreamPermit), Status> {
         self.member_channel().await?;
         let route = self.balancer().current().route(Metadata::default());
-        let (route, permit) = route.apart(Purpose::Call, windows_bytes).await?;
+        let (route, permit) = route.apart(Some(windows_bytes)).await?;
         Ok((route.link.channel.clone(), permit))
     }
+
+    /// The connection that the next call will use.
+    #[doc(hidden)]
+    pub fn link_id(&self) -> LinkId {
+        LinkId(Arc::as_ptr(&self.balancer().current().link()).addr())
+    }
+
+    /// Opens a watch stream, whose responses must be read at once. It needs `first_requests`, because
+    /// etcd sends no headers before its first response.
+    #[doc(hidden)]
+    pub async fn open_watches(
+        &self,
+        first_requests: &[RequestUnion],
+    ) -> Result<(Watches, Messages), Status> {
+        let open = |route: Route| async move {
+            route.connect().await?;
+            // Asked first, because the answer could wait behind the unread events of this stream.
+            let server = Server::of(&route, false).await;
+            // The other half of the streams is for calls.
+            let (own_route, permit) = route.clone().with_room(route.streams_max() / 2).await?;
+            #[expect(clippy::disallowed_methods, reason = "each watch has one request at a time")]
+            let (sender, later_requests) = mpsc::unbounded_channel();
+            let requests = stream::iter(first_requests.to_vec())
+                .chain(UnboundedReceiverStream::new(later_requests))
+                .map(|request| WatchRequest { request_union: Some(request) });
+            let (headers, mut messages) =
+                Messages::open(&own_route, watch_stream::PATH, requests.boxed()).await?;
+            messages.permit = Some(permit);
+            let is_castd = headers.contains_key(RESUMABLE_CREATED_KEY);
+            let watches = Watches {
+                client: self.clone(),
+                route,
+                requests: sender,
+                supervisor: (!self.needs_leader).then(|| Supervisor::of(self, &own_route)),
+                is_created_resumable: is_castd,
+                proves_progress: is_castd || server.answers_progress(),
+            };
+            Ok((watches, messages))
+        };
+        let kind = if self.needs_leader { CallKind::Sticky } else { CallKind::Stream };
+        self.on_healthy_member(kind, open).await
+    }
+}
+
+impl Watches {
+    /// Queues a request. It is lost if the stream has ended.
+    pub fn send(&self, request: RequestUnion) {
+        let _ = self.requests.send(request);
+    }
+
+    /// Queues a request to end a watch.
+    pub fn cancel(&self, watch_id: i64) {
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+    }
+
+    /// Queues a progress request.
+    pub fn request_progress(&self) {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    }
+
+    /// The connection of calls at the time when the stream was opened.
+    pub fn link_id(&self) -> LinkId {
+        LinkId(Arc::as_ptr(&self.route.link).addr())
+    }
+
+    /// Resolves when the member has no leader, and another member has one. A stream that requires a
+    /// leader is ended by its member instead.
+    pub fn retired(&self) -> impl Future<Output = Status> + use<> {
+        let supervisor = self.supervisor.clone();
+        async move {
+            match supervisor {
+                Some(supervisor) => supervisor.retired().await,
+                None => std::future::pending().await,
+            }
+            Status::unavailable("another member has a leader")
+        }
+    }
+
+    /// Lets the next stream avoid this member, if it has ended this stream because it cannot serve.
+    pub fn record_failure(&self, status: &Status) {
+        self.route.replace_if_unfit(status);
+        if is_quarantined(status) {
+            self.client.balancer().leave(&self.route.dialer);
+        }
+    }
+}
+
+/// Whether a watch stream that could not be opened should be tried again.
+pub fn is_temporary(status: &Status) -> bool {
+    is_connection_lost(status) && !has_no_leader(status)
 }

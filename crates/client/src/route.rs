@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::{MemberListRequest, RangeRequest};
-use futures_util::stream;
 use http::uri::PathAndQuery;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::client::Grpc;
@@ -16,14 +15,11 @@ use crate::codec::SmallCodec;
 use crate::cursor::{CANCEL_PATIENCE, PATIENCE};
 use crate::dialer::Dialer;
 use crate::link::Link;
-use crate::messages::Messages;
-use crate::relay::Gate;
 use crate::rpc::CallKind;
 use crate::status::{
     NO_API, has_no_leader, is_broken_stream, is_connection_lost, is_for_another_member,
     is_quarantined,
 };
-use crate::stream_links::Purpose;
 use crate::{Rpc, connect_error};
 
 /// A member counts as silent if it sends nothing for this long after a probe.
@@ -35,12 +31,10 @@ pub(crate) struct Metadata {
     /// Marked as sensitive, which hides it from `Debug`.
     pub(crate) token: Option<AsciiMetadataValue>,
     pub(crate) needs_leader: bool,
-    /// Admits the large responses.
-    pub(crate) gate: Option<Arc<dyn Gate>>,
 }
 
 impl Metadata {
-    pub(crate) const WITH_LEADER: Self = Self { token: None, needs_leader: true, gate: None };
+    pub(crate) const WITH_LEADER: Self = Self { token: None, needs_leader: true };
 
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -78,38 +72,21 @@ impl Route {
 
     pub(crate) async fn unary<R: Rpc>(self, message: R) -> Result<R::Response, Status> {
         let size_bytes = message.encoded_len();
-        let response = if let Some(gate) = &self.metadata.gate {
-            self.call_through_gate(gate.as_ref(), message).await
-        } else {
-            let codec = SmallCodec::<R, R::Response>::default();
-            let path = PathAndQuery::from_static(R::PATH);
-            let request = self.metadata.request(message);
-            self.grpc().await?.unary(request, path, codec).await.map(Response::into_inner)
-        };
+        let codec = SmallCodec::<R, R::Response>::default();
+        let path = PathAndQuery::from_static(R::PATH);
+        let request = self.metadata.request(message);
+        let response = self.grpc().await?.unary(request, path, codec).await;
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
         tracing::debug!(method = R::PATH, size_bytes, ?code, "request finished");
-        match response {
-            Err(status) if code == Code::Unimplemented && status.message().is_empty() => {
-                Err(Status::unimplemented(format!("{} {NO_API}", self.link.endpoint.address)))
-            }
-            response => response,
-        }
+        response.map(Response::into_inner).map_err(|status| self.explain(status))
     }
 
-    async fn call_through_gate<R: Rpc>(
-        &self,
-        gate: &dyn Gate,
-        message: R,
-    ) -> Result<R::Response, Status> {
-        let apart = gate
-            .needs_small_window()
-            .then(|| self.apart_at_once(Purpose::Call, gate.windows_bytes()));
-        let route = apart.as_ref().map_or(self, |(route, _permit)| route);
-        let (_, mut messages) = Messages::open(route, R::PATH, stream::iter([message])).await?;
-        let response = messages.next().await?;
-        // The status follows the message.
-        messages.next::<()>().await?;
-        response.ok_or_else(|| Status::internal("Missing response message."))
+    /// Gives a text to the error of a server that knows no method.
+    pub(crate) fn explain(&self, status: Status) -> Status {
+        if status.code() == Code::Unimplemented && status.message().is_empty() {
+            return Status::unimplemented(format!("{} {NO_API}", self.link.endpoint.address));
+        }
+        status
     }
 
     /// Adapts the back-off to the outcome of a request.

@@ -6,7 +6,6 @@ use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::time::sleep;
 use tonic::Status;
 
-use crate::postponed::postponed_revision;
 use crate::progress::is_progress;
 use crate::status::{has_no_leader, is_quarantined};
 use crate::task::Task;
@@ -79,10 +78,6 @@ impl Watcher {
                     if self.is_wanted(&response) {
                         return Ok(response);
                     }
-                }
-                Err(status) if let Some(revision) = postponed_revision(&status) => {
-                    self.request.start_revision = revision;
-                    self.stream = None;
                 }
                 Err(status) if self.client.needs_leader && has_no_leader(&status) => {
                     // Another member may have a leader. Opening a stream tries all of them.

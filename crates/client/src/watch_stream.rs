@@ -8,7 +8,6 @@ use castd_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use futures_util::{StreamExt, stream};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -17,10 +16,12 @@ use crate::progress::{Progress, Server, is_progress};
 use crate::retry::{after, by_deadline};
 use crate::route::Route;
 use crate::rpc::CallKind;
-use crate::stream_links::{Purpose, StreamPermit};
 use crate::{Client, Error, Result, is_connection_lost};
 
-const PATH: &str = "/etcdserverpb.Watch/Watch";
+pub(crate) const PATH: &str = "/etcdserverpb.Watch/Watch";
+
+/// Servers and proxies often allow only 100 or 128 streams on a connection, and calls need some of them.
+const WATCHES_MAX: usize = 64;
 
 /// A member is probed when it has sent nothing for this long, on any stream of the connection.
 const QUIET_MAX: Duration = Duration::from_secs(3);
@@ -37,36 +38,19 @@ pub(crate) struct WatchStream {
     pub(crate) progress: Progress,
     responses: Messages,
     opened_at: Instant,
-    /// The stream's place on the connection of the calls, or else on a further connection.
-    _room: Option<OwnedSemaphorePermit>,
-    permit: Option<StreamPermit>,
     /// The server has announced that the watch has no event up to the revision of `created`.
     pub(crate) is_created_resumable: bool,
 }
 
 impl WatchStream {
-    /// Opens a watch on the connection that calls use, unless the client has a gate.
+    /// Opens a watch on the connection that calls use.
     pub(crate) async fn open(
         client: &Client,
         mut request: WatchCreateRequest,
     ) -> Result<Self, Status> {
         client.namespace.add_to_watch(&mut request);
         let kind = if client.needs_leader { CallKind::Sticky } else { CallKind::Stream };
-        let open = |route: Route| async {
-            let Some(gate) = &client.gate else {
-                return Self::open_at(client, route, request.clone()).await;
-            };
-            let purpose =
-                if gate.needs_small_window() { Purpose::Watch } else { Purpose::PromptWatch };
-            let (route, mut permit) = route.apart(purpose, gate.windows_bytes()).await?;
-            if !client.needs_leader {
-                permit.supervise(client, &route);
-            }
-            Ok(Self {
-                permit: Some(permit),
-                ..Self::open_at(client, route, request.clone()).await?
-            })
-        };
+        let open = |route: Route| Self::open_at(client, route, request.clone());
         client.on_healthy_member(kind, open).await
     }
 
@@ -78,17 +62,10 @@ impl WatchStream {
         client.namespace.add_to_watch(&mut request);
         let client = &client.require_leader();
         let open = |route: Route| async {
-            if let room @ Some(_) = route.link.reserve_watch() {
-                return Ok(Self {
-                    _room: room,
-                    ..Self::open_at(client, route, request.clone()).await?
-                });
-            }
-            let (route, permit) = route.apart(Purpose::Watch, usize::MAX).await?;
-            Ok(Self {
-                permit: Some(permit),
-                ..Self::open_at(client, route, request.clone()).await?
-            })
+            let (route, permit) = route.with_room(WATCHES_MAX).await?;
+            let mut stream = Self::open_at(client, route, request.clone()).await?;
+            stream.responses.permit = Some(permit);
+            Ok(stream)
         };
         let deadline = after(Instant::now(), client.timeout);
         by_deadline(deadline, client.on_healthy_member(CallKind::Sticky, open)).await
@@ -114,8 +91,6 @@ impl WatchStream {
             route,
             progress,
             opened_at: Instant::now(),
-            _room: None,
-            permit: None,
             is_created_resumable: is_castd,
             responses,
         })
@@ -124,15 +99,7 @@ impl WatchStream {
     /// The next response. Safe to cancel.
     pub(crate) async fn message(&mut self) -> Result<WatchResponse, Status> {
         let ended = || Status::unavailable("the watch stream has ended");
-        let received = match &self.permit {
-            None => self.responses.next().await,
-            Some(permit) => tokio::select! {
-                biased;
-                received = self.responses.next() => received,
-                () = permit.retired() => Err(Status::unavailable("another member has a leader")),
-            },
-        };
-        let received = received.map_err(|status| self.handle_error(status))?;
+        let received = self.responses.next().await.map_err(|status| self.handle_error(status))?;
         let mut response: WatchResponse = received.ok_or_else(ended)?;
         self.client.namespace.strip_watch(&mut response);
         Ok(response)

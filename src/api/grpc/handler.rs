@@ -150,7 +150,7 @@ fn code_of(response: &Response<Body>) -> Code {
 
 /// Replaces tonic's error for an oversized message with the status that grpc-go sends; see
 /// [`with_go_text`]. Returns other responses unchanged.
-pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
+fn with_go_status(response: Response<Body>) -> Response<Body> {
     if code_of(&response) != Code::OutOfRange {
         return response;
     }

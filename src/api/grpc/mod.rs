@@ -29,7 +29,6 @@ pub(crate) use deadline::{deadline_exceeded, with_deadline};
 pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};
 pub(crate) use gzip::decompress;
-pub(crate) use handler::with_go_status;
 pub(crate) use metadata::{
     announce_created_revision, created_revision, parse_timeout, requires_leader, timeout,
 };

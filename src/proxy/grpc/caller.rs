@@ -1,19 +1,16 @@
 //! The gRPC metadata that the proxy copies from a client's request to its own requests to members.
 
-use std::sync::Arc;
-
 use castd_client::Client;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use tonic::metadata::AsciiMetadataValue;
 
-use super::gate::Gate;
 use crate::api::grpc::requires_leader;
 
 /// A client's auth token, and whether the client requires a leader (etcd's `hasleader` metadata).
 /// Two clients share watches and cached reads only if both values are equal.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Caller {
+pub(crate) struct Caller {
     token: Option<AsciiMetadataValue>,
     needs_leader: bool,
 }
@@ -26,26 +23,10 @@ impl Caller {
         Self { token, needs_leader: requires_leader(headers) }
     }
 
-    pub(super) fn has_token(&self) -> bool {
-        self.token.is_some()
-    }
-
     /// Returns a copy of the proxy's etcd client that adds this caller's metadata to each request.
     /// The copy uses the proxy's existing connection.
     pub(super) fn client(&self, proxy_client: &Client) -> Client {
         let client = proxy_client.with_token(self.token.clone());
         if self.needs_leader { client.require_leader() } else { client }
-    }
-}
-
-/// A caller's call or watch, whose large responses take their memory at `gate`.
-pub(super) struct Call {
-    pub(super) caller: Caller,
-    pub(super) gate: Arc<Gate>,
-}
-
-impl Call {
-    pub(super) fn client(&self, proxy_client: &Client) -> Client {
-        self.caller.client(proxy_client).with_gate(Arc::<Gate>::clone(&self.gate))
     }
 }

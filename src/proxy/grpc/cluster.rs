@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use castd_client::{Client, prefix_end};
+use castd_client::{Client, is_connection_lost, prefix_end};
 use castd_proto::etcdserverpb::{
-    LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest,
+    LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest, RangeResponse,
 };
 use tonic::Status;
 
@@ -15,7 +15,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// in the cluster.
 #[derive(Clone)]
 pub(super) struct Advertised {
-    /// This proxy's address for clients.
+    /// This proxy's address for clients. If it is empty, the real members are listed.
     pub(super) url: String,
     /// The key prefix under which all proxies register their addresses; empty if they do not
     /// register.
@@ -25,26 +25,41 @@ pub(super) struct Advertised {
 }
 
 impl Advertised {
-    /// Builds the response to `MemberList`, which lists each registered proxy as a member. If
-    /// proxies do not register, it lists only this proxy.
-    pub(super) async fn members(&self, client: &Client) -> Result<MemberListResponse, Status> {
-        let member =
-            |url: String| Member { name: hostname(), client_urls: vec![url], ..Member::default() };
-        if self.prefix.is_empty() {
-            let members = vec![member(self.url.clone())];
-            return Ok(MemberListResponse { members, ..MemberListResponse::default() });
-        }
+    /// Builds the response to `MemberList`, which lists each registered proxy as a member. If the caller
+    /// finds none, it lists this proxy: a client that follows an empty list would lose all its endpoints.
+    pub(super) async fn members(&self, client: Client) -> Result<MemberListResponse, Status> {
         let prefix = format!("{}/", self.prefix);
-        let reading = client.call(RangeRequest {
-            range_end: prefix_end(prefix.as_bytes()),
-            key: prefix.clone().into(),
-            ..RangeRequest::default()
-        });
-        let found = reading.await?;
+        let mut found = RangeResponse::default();
+        if !self.prefix.is_empty() {
+            let range_end = prefix_end(prefix.as_bytes());
+            match client
+                .call(RangeRequest {
+                    key: prefix.clone().into(),
+                    range_end,
+                    ..RangeRequest::default()
+                })
+                .await
+            {
+                Ok(registered) => found = registered,
+                Err(status) if is_connection_lost(&status) => return Err(status),
+                Err(_) => {}
+            }
+        }
         // Each key is the prefix, followed by the address of a proxy.
-        let urls = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]));
-        let members = urls.map(|url| member(url.into_owned())).collect();
-        Ok(MemberListResponse { header: found.header, members })
+        let mut urls = Vec::from_iter(
+            found
+                .kvs
+                .iter()
+                .map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned()),
+        );
+        if urls.is_empty() {
+            urls.push(self.url.clone());
+        }
+        let member = |url| Member { name: hostname(), client_urls: vec![url], ..Member::default() };
+        Ok(MemberListResponse {
+            header: found.header,
+            members: urls.into_iter().map(member).collect(),
+        })
     }
 
     /// Keeps this proxy's address registered in the cluster, and registers it again after a

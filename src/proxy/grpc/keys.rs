@@ -1,261 +1,171 @@
-//! The proxy's KV service. It adds the `--namespace` prefix to keys, and caches the responses to
-//! serializable reads.
+//! The proxy's KV service. It adds the prefix of `--namespace` to keys, and caches serializable reads.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use castd_actors::Error;
-use castd_client::{Client, Namespace};
+use castd_client::{Client, Rpc};
 use castd_proto::etcdserverpb::request_op::Request as Op;
-use castd_proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    TxnRequest, TxnResponse,
-};
+use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use parking_lot::Mutex;
 use prost::Message;
-use quick_cache::Weighter;
-use quick_cache::unsync::Cache;
 use tonic::Status;
 
-use super::caller::{Call, Caller};
+use super::cache::{KeyRange, ReadCache};
+use super::caller::Caller;
 use super::metrics::Metrics;
+use super::replies::{Call, Replies, Reply};
+use super::wire::Shape;
 use crate::error::ServiceError;
 
-/// The maximum number of cached responses. It is small because each write has to be compared with
-/// all cached responses.
-const CACHE_RESPONSES: u64 = 2048;
-
-/// How long a cached response stays valid. A read that is answered from the cache can therefore be
-/// stale by at most this much more than a read at a member.
-const CACHE_TIME: Duration = Duration::from_secs(1);
-
-/// The proxy's KV service, with its cache of serializable reads.
 pub(super) struct Keys {
-    client: Client,
-    namespace: Namespace,
-    cache: Mutex<ReadCache>,
-    metrics: Arc<Metrics>,
-}
-
-struct ReadCache {
-    /// Cached responses, keyed by caller and encoded range request.
-    responses: Cache<(Caller, Bytes), Arc<Cached>, SizeWeighter>,
-    /// Number of writes through this proxy that have finished. If the number changes while a read
-    /// is in flight, the response may lack that write, and is not cached.
-    writes: u64,
-}
-
-/// Weighs a cache entry by its size in bytes. Each entry has a minimum weight, so that at most
-/// [`CACHE_RESPONSES`] entries fit into the cache.
-#[derive(Clone)]
-struct SizeWeighter {
-    weight_min: u64,
-}
-
-impl Weighter<(Caller, Bytes), Arc<Cached>> for SizeWeighter {
-    fn weight(&self, (_, request): &(Caller, Bytes), cached: &Arc<Cached>) -> u64 {
-        ((request.len() + cached.size_bytes) as u64).max(self.weight_min)
-    }
-}
-
-struct Cached {
-    size_bytes: usize,
-    /// When the request was sent to the member.
-    read_at: Instant,
-    key: Bytes,
-    range_end: Bytes,
-    response: Arc<RangeResponse>,
+    pub(super) client: Client,
+    pub(super) replies: Replies,
+    pub(super) cache: Mutex<ReadCache>,
+    /// With `--experimental-serializable-ordering`, the highest revision that a read has returned.
+    /// While it is 0, the proxy cannot know which revisions its clients saw before it started.
+    pub(super) ordered_revision: Option<AtomicI64>,
+    pub(super) metrics: Arc<Metrics>,
 }
 
 impl Keys {
-    /// `cache_bytes` limits the total size of the cached responses and their requests.
-    pub(super) fn new(
-        client: Client,
-        namespace: Namespace,
-        cache_bytes: u64,
-        metrics: Arc<Metrics>,
-    ) -> Self {
-        let weighter = SizeWeighter { weight_min: cache_bytes / CACHE_RESPONSES };
-        let responses = Cache::with_weighter(cache_bytes, weighter);
-        Self { client, namespace, cache: Mutex::new(ReadCache { responses, writes: 0 }), metrics }
-    }
-
-    /// Serves a range request. A serializable request may be answered from the cache.
+    /// An ordered read that is older than an earlier read is repeated as a linearizable read.
     pub(super) async fn range(
         &self,
-        call: &Call,
+        caller: &Caller,
         mut request: RangeRequest,
-    ) -> Result<Arc<RangeResponse>, Status> {
+    ) -> Result<Reply, Status> {
         require_key(&request.key)?;
-        self.namespace.add_to_get(&mut request);
-        if !request.serializable {
-            return self.read(call, request).await;
+        self.replies.prefix.namespace.add_to_get(&mut request);
+        let revision_min = self.ordered_revision.as_ref().map(|revision| revision.load(Relaxed));
+        if request.serializable && revision_min != Some(0) {
+            let reply = self.read_through_cache(caller, &request).await?;
+            if revision_min.is_none_or(|revision| reply.revision() >= revision) {
+                return Ok(self.record_order(reply));
+            }
         }
-        let cache_key = (call.caller.clone(), Bytes::from(request.encode_to_vec()));
-        let (cached, writes_before) = {
-            let cache = self.cache.lock();
-            (cache.responses.get(&cache_key).cloned(), cache.writes)
+        request.serializable = false;
+        Ok(self.record_order(self.read(caller, &request).await?))
+    }
+
+    fn record_order(&self, reply: Reply) -> Reply {
+        if let Some(revision) = &self.ordered_revision {
+            revision.fetch_max(reply.revision(), Relaxed);
+        }
+        reply
+    }
+
+    async fn read_through_cache(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+    ) -> Result<Reply, Status> {
+        let key = (caller.clone(), request.encode_to_vec());
+        let cached = self.cache.lock().get(&key);
+        let generation = match cached {
+            Ok(response) => {
+                self.metrics.cache_hits.inc();
+                return Ok(Reply::Whole(response));
+            }
+            Err(generation) => generation,
         };
-        if let Some(cached) = cached.filter(|cached| cached.read_at.elapsed() < CACHE_TIME) {
-            self.metrics.cache_hits.inc();
-            return Ok(Arc::clone(&cached.response));
-        }
         self.metrics.cache_misses.inc();
-        let read_at = Instant::now();
-        let key = request.key.clone();
-        let range_end = request.range_end.clone();
-        let response = self.read(call, request).await?;
-        let size_bytes = response.encoded_len() + size_of_val(&response.kvs[..]);
-        let cached =
-            Cached { size_bytes, read_at, key, range_end, response: Arc::clone(&response) };
-        let mut cache = self.cache.lock();
-        // If a write finished during the read, the response may be outdated, and is not cached.
-        if cache.writes == writes_before {
-            cache.responses.insert(cache_key, Arc::new(cached));
+        let reply = self.read(caller, request).await?;
+        if let Reply::Whole(response) = &reply {
+            self.cache.lock().insert(key, request.clone(), response, generation);
         }
-        Ok(response)
+        Ok(reply)
     }
 
-    /// Sends a range request to a member, bypassing the cache. Strips the namespace prefix from the
-    /// response's keys.
-    async fn read(&self, call: &Call, request: RangeRequest) -> Result<Arc<RangeResponse>, Status> {
-        let mut response = call.client(&self.client).call(request).await?;
-        self.namespace.strip_range(&mut response);
-        Ok(Arc::new(response))
-    }
-
-    /// Number of responses in the cache.
-    pub(super) fn cached(&self) -> usize {
-        self.cache.lock().responses.len()
+    async fn read(&self, caller: &Caller, request: &RangeRequest) -> Result<Reply, Status> {
+        let is_single = request.range_end.is_empty() || request.count_only || request.limit == 1;
+        let call = Call { shape: Shape::Range, is_write: false, is_piped: !is_single };
+        self.replies.fetch(&caller.client(&self.client), request, call).await
     }
 
     pub(super) async fn put(
         &self,
-        call: &Call,
+        caller: &Caller,
         mut request: PutRequest,
-    ) -> Result<PutResponse, Status> {
+    ) -> Result<Reply, Status> {
         require_key(&request.key)?;
-        self.namespace.add(&mut request.key);
-        let key = request.key.clone();
-        let response = call.client(&self.client).call(request).await;
-        // Invalidate even after an error, because the write may have been applied anyway.
-        self.invalidate(&[(key, Bytes::new())]);
-        let mut response = response?;
-        if let Some(previous) = &mut response.prev_kv {
-            self.namespace.strip(&mut previous.key);
-        }
-        Ok(response)
+        self.replies.prefix.namespace.add(&mut request.key);
+        let call = Call { shape: Shape::Put, is_write: true, is_piped: request.prev_kv };
+        self.write(caller, &request, call, &[(request.key.clone(), Bytes::new())]).await
     }
 
     pub(super) async fn delete_range(
         &self,
-        call: &Call,
+        caller: &Caller,
         mut request: DeleteRangeRequest,
-    ) -> Result<DeleteRangeResponse, Status> {
+    ) -> Result<Reply, Status> {
         require_key(&request.key)?;
-        self.namespace.add_to_range(&mut request.key, &mut request.range_end);
-        let range = (request.key.clone(), request.range_end.clone());
-        let response = call.client(&self.client).call(request).await;
-        // Invalidate even after an error, because the deletion may have been applied anyway.
-        self.invalidate(&[range]);
-        let mut response = response?;
-        for kv in &mut response.prev_kvs {
-            self.namespace.strip(&mut kv.key);
-        }
-        Ok(response)
+        self.replies.prefix.namespace.add_to_range(&mut request.key, &mut request.range_end);
+        let call = Call { shape: Shape::DeleteRange, is_write: true, is_piped: request.prev_kv };
+        self.write(caller, &request, call, &[(request.key.clone(), request.range_end.clone())])
+            .await
     }
 
     pub(super) async fn txn(
         &self,
-        call: &Call,
+        caller: &Caller,
         mut request: TxnRequest,
-    ) -> Result<TxnResponse, Status> {
-        self.namespace.add_to_txn(&mut request);
-        let mut stale_ranges = Vec::new();
-        collect_written_ranges(&request, &mut stale_ranges);
-        let compared_ranges: Vec<(Bytes, Bytes)> = request
-            .compare
-            .iter()
-            .map(|compare| (compare.key.clone(), compare.range_end.clone()))
-            .collect();
-        let response = call.client(&self.client).call(request).await;
-        if response.as_ref().is_ok_and(|response| !response.succeeded) {
-            // The comparison may have failed because the client took its expected values from a
-            // stale cached response. Invalidate the compared keys too, so that the client reads
-            // fresh values before it retries.
-            stale_ranges.extend(compared_ranges);
+    ) -> Result<Reply, Status> {
+        self.replies.prefix.namespace.add_to_txn(&mut request);
+        // A transaction may write, so it cannot be repeated when its revision is too low.
+        if self.ordered_revision.is_some() {
+            for op in request.success.iter_mut().chain(&mut request.failure) {
+                if let Some(Op::RequestRange(range)) = &mut op.request {
+                    range.serializable = false;
+                }
+            }
         }
-        self.invalidate(&stale_ranges);
-        let mut response = response?;
-        self.namespace.strip_txn(&mut response);
-        Ok(response)
+        let mut call = Call { shape: Shape::Txn, is_write: false, is_piped: false };
+        // A comparison may fail because its client has read an old value from the cache.
+        let compared = request.compare.iter().map(|it| (it.key.clone(), it.range_end.clone()));
+        let mut stale_ranges = compared.collect();
+        inspect_operations(&request, &mut call, &mut stale_ranges);
+        Ok(self.record_order(self.write(caller, &request, call, &stale_ranges).await?))
     }
 
-    /// Removes the cached responses that overlap any of the `written` ranges, so that clients read
-    /// their own writes. Each range is a `(key, range_end)` pair.
-    fn invalidate(&self, written: &[(Bytes, Bytes)]) {
-        if !written.is_empty() {
-            let mut cache = self.cache.lock();
-            cache.writes += 1;
-            cache.responses.retain(|_, cached| {
-                let range = (&cached.key, &cached.range_end);
-                !written.iter().any(|(key, range_end)| overlap(range, (key, range_end)))
-            });
-        }
+    async fn write(
+        &self,
+        caller: &Caller,
+        request: &impl Rpc,
+        call: Call,
+        stale_ranges: &[KeyRange],
+    ) -> Result<Reply, Status> {
+        let reply = self.replies.fetch(&caller.client(&self.client), request, call).await;
+        // A write that has failed may have been applied too.
+        self.cache.lock().invalidate(stale_ranges);
+        reply
     }
 }
 
-/// Appends to `written` the `(key, range_end)` of each put and delete in `txn`, from both branches
-/// and from nested transactions.
-fn collect_written_ranges(txn: &TxnRequest, written: &mut Vec<(Bytes, Bytes)>) {
+/// Notes in `call` what the operations of both branches do, and adds the ranges that they write.
+fn inspect_operations(txn: &TxnRequest, call: &mut Call, written: &mut Vec<KeyRange>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
-            Some(Op::RequestPut(put)) => written.push((put.key.clone(), Bytes::new())),
+            Some(Op::RequestRange(_)) => call.is_piped = true,
+            Some(Op::RequestPut(put)) => {
+                call.is_write = true;
+                call.is_piped |= put.prev_kv;
+                written.push((put.key.clone(), Bytes::new()));
+            }
             Some(Op::RequestDeleteRange(delete)) => {
+                call.is_write = true;
+                call.is_piped |= delete.prev_kv;
                 written.push((delete.key.clone(), delete.range_end.clone()));
             }
-            Some(Op::RequestTxn(txn)) => collect_written_ranges(txn, written),
-            Some(Op::RequestRange(_)) | None => {}
+            Some(Op::RequestTxn(nested)) => inspect_operations(nested, call, written),
+            None => {}
         }
     }
-}
-
-/// Whether two `(key, range_end)` ranges have a key in common.
-fn overlap(a: (&Bytes, &Bytes), b: (&Bytes, &Bytes)) -> bool {
-    // Whether a range extends far enough to include the key `start` or a later key.
-    let reaches = |(key, end): (&Bytes, &Bytes), start: &Bytes| match &end[..] {
-        // The range is the single key `key`.
-        b"" => key >= start,
-        // The range has no upper limit.
-        b"\0" => true,
-        end => end > &start[..],
-    };
-    let (a_start, _) = a;
-    let (b_start, _) = b;
-    reaches(a, b_start) && reaches(b, a_start)
 }
 
 /// Refuses an empty key, as a member does. The proxy has to check this itself, because the member
 /// sees the key with the namespace prefix, which is not empty.
 fn require_key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() { Err(ServiceError::from(Error::EmptyKey).into()) } else { Ok(()) }
-}
-
-#[cfg(test)]
-#[test]
-fn ranges_overlap_if_they_share_a_key() {
-    let range = |key: &'static str, end: &'static str| (Bytes::from(key), Bytes::from(end));
-    let overlaps = |a: (Bytes, Bytes), b: (Bytes, Bytes)| {
-        let a_overlaps_b = overlap((&a.0, &a.1), (&b.0, &b.1));
-        let b_overlaps_a = overlap((&b.0, &b.1), (&a.0, &a.1));
-        assert_eq!(a_overlaps_b, b_overlaps_a);
-        a_overlaps_b
-    };
-    assert!(overlaps(range("a", ""), range("a", "")));
-    assert!(!overlaps(range("a", ""), range("b", "")));
-    assert!(overlaps(range("a", "c"), range("b", "")));
-    assert!(!overlaps(range("a", "c"), range("c", "")));
-    assert!(overlaps(range("a", "\0"), range("z", "")));
-    assert!(!overlaps(range("b", "\0"), range("a", "")));
 }

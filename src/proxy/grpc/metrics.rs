@@ -6,7 +6,7 @@ use crate::memory::MemoryMonitor;
 use crate::metrics::{ProcessCollector, register_memory};
 
 /// Metrics of the proxy's read cache and of its shared watches.
-pub(super) struct Metrics {
+pub(crate) struct Metrics {
     pub(super) registry: Registry,
     pub(super) cache_hits: IntGauge,
     pub(super) cache_misses: IntGauge,

@@ -2,118 +2,124 @@
 //! cluster.
 //!
 //! Clients that watch the same keys share one watch of the cluster. Serializable reads are cached
-//! for a second. All other requests are forwarded as they are. The proxy passes each client's auth
+//! for a second. Other responses are passed on without decoding them. The proxy passes each client's auth
 //! token on to the member, and shares nothing between clients with different tokens.
 
-mod budget;
+mod cache;
 mod caller;
 mod cluster;
-mod delivery;
-mod gate;
 mod keys;
 mod lease;
 mod metrics;
-mod namespace;
 mod options;
-mod ordering;
+mod outgoing;
 mod pages;
 mod replies;
 mod serve;
 mod tls;
 mod watch;
+mod wire;
 
 use std::net::TcpListener;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
-use castd_client::{ClientBuilder, ClientOptions, Namespace};
+use castd_client::{ClientBuilder, ClientOptions};
 use castd_common::cli::{Failure, Security};
 use castd_tls::Certificate;
 
 use super::{listen, termination};
 use crate::api::http::profile_routes;
-use crate::memory::{ClientBudget, PROXY_CONNECTION_BYTES};
+use crate::memory::{ClientBudget, ProxyPools};
 use crate::node::max_proxy_connections;
 use crate::server::{Listeners, Role, ServerOptions, Tls, serve_with};
-use budget::Budget;
+use crate::services::MESSAGE_OVERHEAD_BYTES;
+use cache::ReadCache;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
-use lease::Leases;
 use metrics::Metrics;
-use options::CONNECT_TIMEOUT;
 pub(super) use options::Options;
-use ordering::ReadOrder;
+use options::{CONNECT_TIMEOUT, or_default_timeout};
+use replies::Replies;
 use serve::Proxy;
 use tls::acceptor;
-use watch::WatchHub;
+use watch::{Log, WatchHub};
+use wire::Prefix;
 
 /// How long a KV, `LeaseGrant` or `LeaseRevoke` request waits for a connection while no member can
 /// be reached.
 const CONNECTION_WAIT: Duration = Duration::from_secs(5);
 
+/// The flow control window of the connection for calls and watches is the memory limit divided by this
+/// number, within [`WINDOW_BYTES`]. A call waits behind at most that many bytes of events.
+const WINDOW_DIVISOR: u64 = 128;
+const WINDOW_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 20;
+
 /// Runs the gRPC proxy until the process receives a termination signal.
 pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result<(), Failure> {
     options.drop_empty_values();
-    options.warn_about_ignored();
-    check_resolver_flags(&options)?;
+    options.check()?;
 
-    let upstream = upstream_options(&options).await?;
+    let mut server_options = ServerOptions {
+        keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
+        keepalive_timeout: or_default_timeout(options.grpc_keepalive_timeout),
+        keepalive_min_time: options.grpc_keepalive_min_time,
+        ..ServerOptions::default()
+    };
+    let memory = server_options.services.memory.clone();
+    let upstream = upstream_options(&options, memory.usage().limit_bytes).await?;
+    server_options.max_connections = max_proxy_connections(open_files, upstream.endpoints.len());
     let client = ClientBuilder::from(upstream.clone()).connect_lazy();
     let client = client.map_err(|error| failure(error.to_string()))?;
-    let namespace = Namespace::new(options.namespace.clone());
+    let tls = acceptor(&options, &["h2", "http/1.1"])?;
+
+    let budget = ClientBudget::of_proxy(server_options.max_connections.clients, tls.is_some());
+    let limit = memory.limit_clients(budget);
+    let request_bytes_max = options.request_bytes_max() + MESSAGE_OVERHEAD_BYTES;
+    let pools = ProxyPools::new(memory.pools(), budget, request_bytes_max);
+    let log = Log::new(Arc::clone(&pools));
+    log.resize(memory.usage());
+    let resized_log = Arc::clone(&log);
+    let owns_allocator = true;
+    let _monitoring = memory.start(owns_allocator, move |usage| resized_log.resize(usage))?;
+
     let advertised = Advertised {
         url: options.advertise_client_url.clone(),
         prefix: options.resolver_prefix.clone(),
         ttl: options.resolver_ttl,
     };
-    let order = ReadOrder::new(options.experimental_serializable_ordering);
-    let server_options = ServerOptions {
-        max_concurrent_streams: options.max_concurrent_streams,
-        keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
-        keepalive_timeout: options.grpc_keepalive_timeout,
-        keepalive_min_time: options.grpc_keepalive_min_time,
-        max_connections: max_proxy_connections(open_files, upstream.endpoints.len()),
-        ..ServerOptions::default()
-    };
-    let memory = &server_options.services.memory;
-    let owns_allocator = true;
-    let _monitoring = memory.start(owns_allocator, |_| {})?;
-    let metrics = Arc::new(Metrics::new(memory)?);
-    let pools = memory.pools();
-    let budget = Budget::new(memory.limit_bytes(), pools.clients.clone());
-    pools.requests.resize(budget.upload_bytes.max(2 * options.max_send_bytes as u64));
+    let metrics = Arc::new(Metrics::new(&memory)?);
+    let replies = Replies { prefix: Prefix::new(&options.namespace), log };
     let proxy = Arc::new(Proxy {
-        keys: Keys::new(
-            client.wait_for_connection(CONNECTION_WAIT),
-            namespace.clone(),
-            budget.cache_bytes,
-            Arc::clone(&metrics),
-        ),
-        watches: WatchHub::new(
-            client.clone(),
-            namespace.clone(),
-            options.watch_progress_for_all,
-            Arc::clone(&budget),
-            Arc::clone(&metrics),
-        ),
+        keys: Keys {
+            client: client.wait_for_connection(CONNECTION_WAIT),
+            replies: replies.clone(),
+            cache: ReadCache::new(pools.cache.clone()).into(),
+            ordered_revision: options.experimental_serializable_ordering.then(AtomicI64::default),
+            metrics: Arc::clone(&metrics),
+        },
+        watches: Arc::new(WatchHub {
+            client: client.clone(),
+            prefix: replies.prefix.clone(),
+            log: Arc::clone(&replies.log),
+            metrics: Arc::clone(&metrics),
+            notifies_all: options.watch_progress_for_all,
+            response_bytes_max: options.response_bytes_max(),
+            streams: Default::default(),
+        }),
         metrics,
         profiles: options.enable_pprof.then(|| profile_routes(memory.clone())),
-        order,
         logs_calls: options.experimental_enable_grpc_logging,
-        leases: Leases::new(client.clone()),
         client: client.clone(),
         upstream,
-        namespace,
         advertised: advertised.clone(),
-        max_request_bytes: options.max_send_bytes,
-        uploads: pools.requests.clone(),
-        budget,
+        request_bytes_max,
+        replies,
+        pools,
     });
 
-    let tls = acceptor(&options, &["h2", "http/1.1"])?;
-    let by_files = server_options.max_connections.clients;
-    let limit =
-        memory.limit_clients(ClientBudget::new(by_files, PROXY_CONNECTION_BYTES, tls.is_some()));
     let listener = listen(&options.listen_addr).await?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
@@ -129,31 +135,17 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     castd_common::os::notify_ready();
     tokio::select! {
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
-        () = advertised.register(client) => Ok(()),
-        never = proxy.watches.evict_slow_clients() => never,
+        () = advertised.register(proxy.in_namespace(&client)) => Ok(()),
+        never = proxy.watches.inform_periodically() => never,
         ended = termination() => {
-            proxy.watches.inform_watchers().await;
+            proxy.watches.inform_before_stop().await;
             Ok(ended?)
         }
     }
 }
 
-/// Checks the flags that make the proxy register its address in the cluster.
-fn check_resolver_flags(options: &Options) -> Result<(), Failure> {
-    let has_resolver_prefix = !options.resolver_prefix.is_empty();
-    let has_resolver_ttl = options.resolver_ttl > 0;
-    if has_resolver_prefix != has_resolver_ttl {
-        let text = "--resolver-prefix and --resolver-ttl need each other";
-        return Err(failure(text));
-    }
-    if has_resolver_prefix && options.advertise_client_url.is_empty() {
-        return Err(failure("invalid advertise-client-url \"\""));
-    }
-    Ok(())
-}
-
 /// Builds the options for the proxy's own connections to the members.
-async fn upstream_options(options: &Options) -> Result<ClientOptions, Failure> {
+async fn upstream_options(options: &Options, limit_bytes: u64) -> Result<ClientOptions, Failure> {
     let endpoints = options.servers.discover().await?;
     // Refuse a certificate with a common name. Members would take that name as a user name, and
     // every client of the proxy would act as that user.
@@ -177,9 +169,12 @@ async fn upstream_options(options: &Options) -> Result<ClientOptions, Failure> {
         endpoints,
         connect_timeout: CONNECT_TIMEOUT,
         keepalive_interval: options.dial_keepalive_time,
-        keepalive_timeout: options.dial_keepalive_timeout,
+        keepalive_timeout: or_default_timeout(options.dial_keepalive_timeout),
         keepalive_while_idle: options.permit_without_stream,
-        max_response_bytes: options.max_recv_bytes,
+        max_response_bytes: options.response_bytes_max(),
+        connection_window_bytes: (limit_bytes / WINDOW_DIVISOR)
+            .clamp(*WINDOW_BYTES.start(), *WINDOW_BYTES.end())
+            as u32,
         ..ClientOptions::default()
     })
 }

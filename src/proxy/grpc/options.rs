@@ -3,13 +3,19 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use castd_common::cli::parse_go_duration;
+use castd_common::cli::{Failure, parse_go_duration};
 use clap::Args;
 
+use super::failure;
 use crate::proxy::Servers;
 
 /// Timeout for connecting to a member.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// As in etcd, a keepalive timeout of zero stands for gRPC's default.
+pub(super) fn or_default_timeout(timeout: Duration) -> Duration {
+    if timeout.is_zero() { Duration::from_secs(20) } else { timeout }
+}
 
 #[derive(Args, Debug)]
 pub(in crate::proxy) struct Options {
@@ -22,7 +28,7 @@ pub(in crate::proxy) struct Options {
     #[arg(long)]
     pub(super) metrics_addr: Option<String>,
     /// The address that this proxy advertises to clients. The member list shows it instead of the
-    /// real members.
+    /// real members, unless it is empty.
     #[arg(long, default_value = "127.0.0.1:23790")]
     pub(super) advertise_client_url: String,
     /// The key prefix under which all proxies of this cluster register their addresses.
@@ -37,15 +43,15 @@ pub(in crate::proxy) struct Options {
     /// The directory in which --auto-tls stores the generated certificate.
     #[arg(long, default_value = "default.proxy")]
     pub(super) data_dir: PathBuf,
-    /// Maximum number of concurrent streams per client connection.
+    /// Has no effect: etcd's proxy does not apply it to gRPC either.
     #[arg(long, default_value_t = u32::MAX, hide_default_value = true)]
-    pub(super) max_concurrent_streams: u32,
-    /// Maximum size of a client's request, in bytes.
-    #[arg(long, default_value_t = 1_572_864)]
-    pub(super) max_send_bytes: usize,
-    /// Maximum size of a member's response that contains keys or events, in bytes.
-    #[arg(long, default_value_t = i32::MAX as usize)]
-    pub(super) max_recv_bytes: usize,
+    max_concurrent_streams: u32,
+    /// Maximum size of a client's request, in bytes; 0 stands for 2 MiB.
+    #[arg(long, default_value_t = 1_572_864, allow_negative_numbers = true)]
+    max_send_bytes: i64,
+    /// Maximum size of a member's response that contains keys or events, in bytes; 0 for no limit.
+    #[arg(long, default_value_t = i32::MAX.into(), allow_negative_numbers = true)]
+    max_recv_bytes: i64,
     /// How often to replace the endpoints with the members' client URLs; 0 disables this.
     #[arg(long, default_value = "0", value_parser = parse_go_duration)]
     pub(super) endpoints_auto_sync_interval: Duration,
@@ -119,7 +125,7 @@ pub(in crate::proxy) struct Options {
     /// must accept a response without events.
     #[arg(long)]
     pub(super) watch_progress_for_all: bool,
-    /// Has no effect: the proxy sends all linearizable reads to a member.
+    /// Is refused: the proxy would not revoke the keys that etcd's proxies cache under this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     experimental_leasing_prefix: String,
     /// Serve a CPU profile at /debug/pprof/profile.
@@ -132,18 +138,35 @@ impl Options {
     /// empty value counts as not set.
     pub(super) fn drop_empty_values(&mut self) {
         self.metrics_addr.take_if(|url| url.is_empty());
-        let Self { cert, cert_file, key_file, trusted_ca_file, client_crl_file, .. } = self;
-        for path in [cert, cert_file, key_file, trusted_ca_file, client_crl_file] {
+        let Self {
+            cert, key, cacert, cert_file, key_file, trusted_ca_file, client_crl_file, ..
+        } = self;
+        for path in [cert, key, cacert, cert_file, key_file, trusted_ca_file, client_crl_file] {
             path.take_if(|path| path.as_os_str().is_empty());
         }
     }
 
-    /// Logs a warning if a flag is set that has no effect in castd.
-    pub(super) fn warn_about_ignored(&self) {
-        if !self.experimental_leasing_prefix.is_empty() {
-            let name = "experimental-leasing-prefix";
-            let reason = "members answer all linearizable reads";
-            tracing::warn!({ reason, "flag-name" = name }, "flag has no effect in castd");
+    pub(super) fn request_bytes_max(&self) -> usize {
+        if self.max_send_bytes > 0 { self.max_send_bytes as usize } else { 2 << 20 }
+    }
+
+    pub(super) fn response_bytes_max(&self) -> usize {
+        if self.max_recv_bytes > 0 { self.max_recv_bytes as usize } else { i32::MAX as usize }
+    }
+
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let has_resolver_prefix = !self.resolver_prefix.is_empty();
+        if has_resolver_prefix != (self.resolver_ttl > 0) {
+            return Err(failure("--resolver-prefix and --resolver-ttl need each other"));
         }
+        if has_resolver_prefix && self.advertise_client_url.is_empty() {
+            return Err(failure("invalid advertise-client-url \"\""));
+        }
+        if !self.experimental_leasing_prefix.is_empty() {
+            return Err(failure(
+                "--experimental-leasing-prefix is not supported: etcd's proxies with that prefix would serve old values after a write through this proxy. Remove the flag from all proxies first",
+            ));
+        }
+        Ok(())
     }
 }

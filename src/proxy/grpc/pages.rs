@@ -47,7 +47,7 @@ async fn health(proxy: &Proxy) -> Response<Body> {
     // The read has no credentials, so a cluster with authentication refuses it with one of these
     // codes. That still shows that the read has reached the cluster.
     let auth_errors = [Code::PermissionDenied, Code::InvalidArgument];
-    match proxy.client.call(read).await {
+    match proxy.in_namespace(&proxy.client).call(read).await {
         Err(status) if !auth_errors.contains(&status.code()) => {
             let reason = serde_json::Value::from(format!("GET ERROR:{}", status.message()));
             let text = format!(r#"{{"health":"false","reason":{reason}}}"#);
@@ -75,7 +75,7 @@ async fn cluster_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
 
 /// Serves `/proxy/metrics`, the metrics of the proxy itself.
 fn own_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
-    let cached_responses = proxy.keys.cached();
+    let cached_responses = proxy.keys.cache.lock().len();
     proxy.metrics.cache_keys.set(cached_responses as i64);
     match TextEncoder::new().encode_to_string(&proxy.metrics.registry.gather()) {
         Ok(text) => metrics_page(text, request).map(Body::new),

@@ -1,181 +1,184 @@
-//! Serves the KV calls, whose responses may be large, within the proxy's [budget](super::budget).
+//! Sends the calls whose responses may be large, and passes these on without decoding them.
+//!
+//! A call that may return many values is *piped*: its response waits at the member until the client
+//! reads it. Only a namespace needs the whole response in memory.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_proto::etcdserverpb::request_op::Request as Op;
-use castd_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
-};
-use futures_util::FutureExt;
-use http::Request;
-use parking_lot::Mutex;
-use prost::Message;
+use castd_actors::framework::Held;
+use castd_client::relay::{Messages, SMALL_BYTES_MAX, Undecoded};
+use castd_client::{Client, Rpc};
+use castd_common::go::too_large;
+use futures_util::{StreamExt, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Response, Status};
 
-use super::Proxy;
-use super::budget::{Budget, Size, Source};
-use super::caller::{Call, Caller};
-use super::delivery::{self, Encoded, LargeMessage, Refetch, failing_refetch};
-use super::gate::Gate;
+use super::outgoing::{Outgoing, trailers};
+use super::watch::Log;
+use super::wire::{HEADER_REVISION, Prefix, Shape, number_at};
 use crate::services::grpc_message_header;
 
-/// An extension of a response. It has the body that replaces the response's empty message.
+/// What a call may do and return.
+#[derive(Clone, Copy)]
+pub(super) struct Call {
+    pub(super) shape: Shape,
+    pub(super) is_write: bool,
+    /// A write that returns values must be piped, because it cannot be repeated.
+    pub(super) is_piped: bool,
+}
+
+/// The response to a unary call.
+pub(super) enum Reply {
+    Whole(Bytes),
+    Piped(Box<Messages>),
+    Rewritten(Box<Rewritten>),
+}
+
+/// A large response in a namespace.
+pub(super) struct Rewritten {
+    message: Vec<u8>,
+    is_write: bool,
+    turn: Held,
+    _memory: Held,
+}
+
 #[derive(Clone)]
-pub(super) struct LargeBody(pub(super) Arc<Mutex<Option<Body>>>);
+pub(super) struct Replies {
+    pub(super) prefix: Prefix,
+    pub(super) log: Arc<Log>,
+}
 
-type HttpResponse = http::Response<Body>;
-
-impl Proxy {
-    pub(super) async fn range(
-        self: Arc<Self>,
-        caller: Caller,
-        request: Request<Body>,
-    ) -> HttpResponse {
-        self.respond_once(request, move |proxy, request: RangeRequest| async move {
-            let call = Call { caller, gate: Gate::for_read(&proxy.budget) };
-            let read = || proxy.order.range(&proxy.keys, &call, request.clone());
-            let response = call.gate.repeat(read).await?;
-            let header = response.header;
-            let refetch =
-                || Some(Arc::clone(&proxy).range_again(call.caller.clone(), request, header));
-            reply(&proxy.budget, &call.gate, response, refetch).await
-        })
-        .await
-    }
-
-    /// Repeats a read at the revision of its first response, which had this `header`.
-    fn range_again(
-        self: Arc<Self>,
-        caller: Caller,
-        mut request: RangeRequest,
-        header: Option<ResponseHeader>,
-    ) -> Refetch {
-        if request.revision <= 0 {
-            request.revision = header.unwrap_or_default().revision;
-        }
-        // Another member may not have reached that revision yet.
-        request.serializable = false;
-        Box::new(move || {
-            let proxy = Arc::clone(&self);
-            let call = Call { caller: caller.clone(), gate: Gate::for_read(&proxy.budget) };
-            let request = request.clone();
-            async move {
-                let response =
-                    call.gate.repeat(|| proxy.keys.range(&call, request.clone())).await?;
-                let response = RangeResponse { header, ..Arc::unwrap_or_clone(response) };
-                encode(&proxy.budget, &call.gate, &response).await
-            }
-            .boxed()
-        })
-    }
-
-    pub(super) async fn put(
-        self: Arc<Self>,
-        caller: Caller,
-        request: Request<Body>,
-    ) -> HttpResponse {
-        self.respond_once(request, move |proxy, request: PutRequest| async move {
-            let call = Call { caller, gate: Gate::for_write(&proxy.budget, request.prev_kv) };
-            let response = proxy.keys.put(&call, request).await?;
-            reply(&proxy.budget, &call.gate, Arc::new(response), || None).await
-        })
-        .await
-    }
-
-    pub(super) async fn delete_range(
-        self: Arc<Self>,
-        caller: Caller,
-        request: Request<Body>,
-    ) -> HttpResponse {
-        self.respond_once(request, move |proxy, request: DeleteRangeRequest| async move {
-            let call = Call { caller, gate: Gate::for_write(&proxy.budget, request.prev_kv) };
-            let response = proxy.keys.delete_range(&call, request).await?;
-            reply(&proxy.budget, &call.gate, Arc::new(response), || None).await
-        })
-        .await
-    }
-
-    pub(super) async fn txn(
-        self: Arc<Self>,
-        caller: Caller,
-        request: Request<Body>,
-    ) -> HttpResponse {
-        self.respond_once(request, move |proxy, request: TxnRequest| async move {
-            let is_read = is_read_only(&request);
-            let (call, response) = if is_read {
-                let call = Call { caller, gate: Gate::for_read(&proxy.budget) };
-                let read = || proxy.order.txn(&proxy.keys, &call, request.clone());
-                let response = call.gate.repeat(read).await?;
-                (call, response)
-            } else {
-                let call =
-                    Call { caller, gate: Gate::for_write(&proxy.budget, returns_values(&request)) };
-                let response = proxy.order.txn(&proxy.keys, &call, request).await?;
-                (call, response)
+impl Replies {
+    pub(super) async fn fetch(
+        &self,
+        client: &Client,
+        request: &impl Rpc,
+        mut call: Call,
+    ) -> Result<Reply, Status> {
+        let pools = &self.log.pools;
+        loop {
+            let windows_bytes = call.is_piped.then(|| pools.windows_bytes());
+            let (size_bytes, messages) = match client.call_undecoded(request, windows_bytes).await?
+            {
+                Undecoded::Small(message) => {
+                    return Ok(Reply::Whole(self.prefix.strip(message, call.shape).into()));
+                }
+                Undecoded::Large { size_bytes, messages } => (size_bytes, messages),
             };
-            let refetch = || is_read.then(|| failing_refetch("it is the result of a transaction"));
-            reply(&proxy.budget, &call.gate, Arc::new(response), refetch).await
-        })
-        .await
+            if call.is_piped && self.prefix.is_empty() {
+                return Ok(Reply::Piped(messages));
+            }
+            if call.is_piped {
+                return Box::pin(self.rewrite(*messages, size_bytes, call)).await;
+            }
+            // The connection of this call must be read at once.
+            if call.is_write || pools.unsent.has_room() {
+                let _arriving = pools.unsent.0.hold(size_bytes as u64);
+                let message = self.prefix.strip(
+                    messages.take_last().await.map_err(|status| interrupted(&status))?,
+                    call.shape,
+                );
+                return Ok(Reply::Whole(pools.unsent.count(size_bytes, message)));
+            }
+            call.is_piped = true;
+        }
+    }
+
+    async fn rewrite(
+        &self,
+        messages: Messages,
+        size_bytes: usize,
+        call: Call,
+    ) -> Result<Reply, Status> {
+        let Call { shape, is_write, .. } = call;
+        let bytes_max = self.log.pools.message_bytes_max();
+        if size_bytes > bytes_max {
+            let text = format!(
+                "{}, which the proxy's memory allows in a namespace",
+                too_large(size_bytes, bytes_max)
+            );
+            return Err(lost(is_write, Status::resource_exhausted(text)));
+        }
+        let turn = self.log.pools.rewritten.take(size_bytes as u64).await;
+        let _memory = self.log.wait_for_room(size_bytes).await;
+        let message = self
+            .prefix
+            .strip(messages.take_last().await.map_err(|status| interrupted(&status))?, shape);
+        Ok(Reply::Rewritten(Box::new(Rewritten { message, is_write, turn, _memory })))
+    }
+
+    pub(super) fn body(&self, reply: Reply) -> Result<Body, Status> {
+        match reply {
+            Reply::Whole(mut message) => {
+                let mut start = grpc_message_header(message.len() as u64)?;
+                if message.len() <= SMALL_BYTES_MAX {
+                    start.extend_from_slice(&std::mem::take(&mut message));
+                }
+                let parts = [start.into(), message].into_iter().filter(|part| !part.is_empty());
+                let frames = parts.map(Frame::data).chain([trailers(Status::ok(""))]);
+                Ok(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Status>)))))
+            }
+            Reply::Piped(messages) => {
+                let frames = messages
+                    .into_frames()
+                    .map(|frame| frame.unwrap_or_else(|status| trailers(interrupted(&status))));
+                Ok(Body::new(StreamBody::new(frames.map(Ok::<_, Status>))))
+            }
+            Reply::Rewritten(rewritten) => {
+                let (mut outgoing, body) = Outgoing::new(self.log.pools.unsent.clone());
+                outgoing.chunk = grpc_message_header(rewritten.message.len() as u64)?;
+                // A connection does not poll the response of a client that does not read.
+                tokio::spawn(async move {
+                    let status = rewritten.send(&mut outgoing).await;
+                    outgoing.end(status).await;
+                });
+                Ok(body)
+            }
+        }
     }
 }
 
-fn is_read_only(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-        Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) => false,
-        Some(Op::RequestTxn(nested)) => is_read_only(nested),
-        Some(Op::RequestRange(_)) | None => true,
-    })
-}
-
-fn returns_values(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Op::RequestRange(_)) => true,
-        Some(Op::RequestPut(put)) => put.prev_kv,
-        Some(Op::RequestDeleteRange(delete)) => delete.prev_kv,
-        Some(Op::RequestTxn(nested)) => returns_values(nested),
-        None => false,
-    })
-}
-
-/// Returns a small response as it is. A large response is encoded, and sent by a task of its own,
-/// because a connection does not poll the response of a client that does not read.
-async fn reply<M: Message + Default + Clone>(
-    budget: &Arc<Budget>,
-    gate: &Gate,
-    response: Arc<M>,
-    refetch: impl FnOnce() -> Option<Refetch>,
-) -> Result<Response<M>, Status> {
-    if Size::of(response.encoded_len()) == Size::Small {
-        return Ok(Response::new(Arc::unwrap_or_clone(response)));
+impl Reply {
+    /// The revision in the header.
+    pub(super) fn revision(&self) -> i64 {
+        let start = match self {
+            Self::Whole(message) => &message[..],
+            Self::Piped(messages) => messages.start(),
+            Self::Rewritten(rewritten) => &rewritten.message,
+        };
+        number_at(start, &HEADER_REVISION).unwrap_or(0)
     }
-    let encoded = encode(budget, gate, &*response).await?;
-    let mut message = LargeMessage::new(Arc::new(encoded), refetch());
-    let (sender, body) = delivery::body();
-    let budget = Arc::clone(budget);
-    tokio::spawn(async move {
-        let status = message.send(&sender, &budget).await.err().unwrap_or_else(|| Status::ok(""));
-        drop(message);
-        // Fails when the client has gone.
-        let _ = sender.send(Err(status)).await;
-    });
-    let mut response = Response::new(M::default());
-    response.extensions_mut().insert(LargeBody(Arc::new(Mutex::new(Some(body)))));
-    Ok(response)
 }
 
-/// Encodes a large response with its gRPC prefix.
-async fn encode(budget: &Budget, gate: &Gate, response: &impl Message) -> Result<Encoded, Status> {
-    let size_bytes = response.encoded_len();
-    // A response from the cache has not passed the gate.
-    let memory = match gate.take() {
-        Some(memory) => memory,
-        None => budget.pool(Size::Large).take(Source::Call, size_bytes).await,
-    };
-    let mut bytes = grpc_message_header(size_bytes as u64)?;
-    bytes.reserve_exact(size_bytes);
-    response.encode_raw(&mut bytes);
-    Ok(Encoded::new(budget, Bytes::from(bytes), Some(memory)).await)
+impl Rewritten {
+    async fn send(self: Box<Self>, outgoing: &mut Outgoing) -> Status {
+        let mut rest = &self.message[..];
+        while !rest.is_empty() {
+            let part;
+            (part, rest) = rest.split_at(rest.len().min(outgoing.chunk_bytes()));
+            outgoing.chunk.extend_from_slice(part);
+            if self.turn.wait_for(outgoing.flush()).await.is_none() {
+                let text = "castd: the client has stopped reading a large response, and others need its memory";
+                return lost(self.is_write, Status::unavailable(text));
+            }
+        }
+        Status::ok("")
+    }
+}
+
+/// The error for a response that the proxy gives up. After other codes, some clients would repeat a write.
+fn lost(is_write: bool, status: Status) -> Status {
+    if is_write {
+        Status::data_loss(format!("{}; the write was applied", status.message()))
+    } else {
+        status
+    }
+}
+
+/// The error for a response that has ended in the middle.
+fn interrupted(status: &Status) -> Status {
+    Status::unavailable(format!("the connection was lost: {}", status.message()))
 }

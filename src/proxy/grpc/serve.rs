@@ -5,18 +5,19 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use castd_actors::framework::Pool;
 use castd_client::relay::SmallCodec;
-use castd_client::{Client, ClientOptions, Namespace, Rpc};
+use castd_client::{Client, ClientOptions, Rpc};
 use castd_common::go::with_go_text;
 use castd_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-    MemberListRequest, WatchRequest,
+    LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, WatchRequest,
 };
-use castd_proto::v3electionpb::CampaignRequest;
-use castd_proto::v3lockpb::LockRequest;
+use castd_proto::v3electionpb::election_client::ElectionClient;
+use castd_proto::v3electionpb::{
+    CampaignRequest, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
+};
+use castd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use futures_util::future::ready;
-use futures_util::{FutureExt, TryFutureExt, TryStreamExt};
+use futures_util::{FutureExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Either};
@@ -28,25 +29,24 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::Grpc;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
-use tonic_prost::ProstCodec;
+use tonic_prost::ProstDecoder;
 use tower::{ServiceExt, service_fn};
 
-use super::budget::Budget;
 use super::caller::Caller;
 use super::cluster::Advertised;
 use super::keys::Keys;
-use super::lease::Leases;
 use super::metrics::Metrics;
-use super::ordering::ReadOrder;
-use super::replies::LargeBody;
+use super::replies::{Call, Replies, Reply};
 use super::watch::WatchHub;
-use super::{pages, watch};
+use super::wire::Shape;
+use super::{lease, pages, watch};
 use crate::api::grpc::{
-    Method, WireForm, announce_created_revision, created_revision, decompress, is_grpc, receive,
-    timeout, with_deadline, with_go_status,
+    Kind, Method, WireForm, announce_created_revision, created_revision, decompress, is_grpc,
+    receive, timeout, with_deadline,
 };
+use crate::memory::ProxyPools;
+use crate::methods;
 use crate::server::{Connection, Handler, HandlerResponse};
-use crate::services::MESSAGE_OVERHEAD_BYTES;
 
 /// Limits the request tasks that a connection has spawned, but that have not started yet. Above
 /// this limit, the connection yields to other tasks instead of reading more requests. Without the
@@ -54,8 +54,8 @@ use crate::services::MESSAGE_OVERHEAD_BYTES;
 /// run queues.
 const UNSTARTED_REQUESTS_MAX: usize = 512;
 
-/// The first size of a watch stream's buffer for requests. An idle stream keeps this buffer.
-const WATCH_BUFFER_BYTES: usize = 128;
+/// The first size of a stream's buffer for requests. An idle watch stream keeps this buffer.
+const REQUEST_BUFFER_BYTES: usize = 128;
 
 /// The state that the proxy needs to serve requests. All connections share one `Proxy`.
 pub(super) struct Proxy {
@@ -65,17 +65,13 @@ pub(super) struct Proxy {
     pub(super) metrics: Arc<Metrics>,
     /// The HTTP routes that serve CPU profiles; `None` without `--enable-pprof`.
     pub(super) profiles: Option<axum::Router>,
-    pub(super) budget: Arc<Budget>,
+    pub(super) pools: Arc<ProxyPools>,
+    pub(super) replies: Replies,
     pub(super) keys: Keys,
-    pub(super) order: ReadOrder,
     pub(super) logs_calls: bool,
     pub(super) watches: Arc<WatchHub>,
-    pub(super) leases: Arc<Leases>,
-    pub(super) namespace: Namespace,
     pub(super) advertised: Advertised,
-    pub(super) max_request_bytes: usize,
-    /// The memory budget for decompressed requests.
-    pub(super) uploads: Pool,
+    pub(super) request_bytes_max: usize,
 }
 
 impl Handler for Proxy {
@@ -126,18 +122,12 @@ impl Handler for Proxy {
 impl Proxy {
     /// Serves one gRPC call: decompresses the request, and handles it within its deadline.
     async fn serve_call(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
-        match decompress(request.map(Body::new), max_bytes, &self.uploads) {
+        match decompress(request.map(Body::new), self.request_bytes_max, &self.pools.requests) {
             Ok(request) => {
                 with_deadline(timeout(request.headers()), Box::pin(self.dispatch(request))).await
             }
             Err(status) => status.into_http(),
         }
-    }
-
-    /// Whether `--namespace` is set.
-    fn has_namespace(&self) -> bool {
-        !self.namespace.is_everything()
     }
 
     /// Passes a gRPC call to the proxy's handler for its method. Calls without a handler are
@@ -147,188 +137,189 @@ impl Proxy {
         if self.logs_calls {
             tracing::info!(method = request.uri().path(), "started call");
         }
+        let keys = &self.keys;
+        let client = || caller.client(&self.client);
+        let waiting = || caller.client(&keys.client);
         match Method::find(request.uri().path()) {
-            Some(Method::Range) => self.range(caller, request).await,
-            Some(Method::Put) => self.put(caller, request).await,
-            Some(Method::DeleteRange) => self.delete_range(caller, request).await,
-            Some(Method::Txn) => self.txn(caller, request).await,
+            Some(Method::Range) => self.unary(request, |range| keys.range(&caller, range)).await,
+            Some(Method::Put) => self.unary(request, |put| keys.put(&caller, put)).await,
+            Some(Method::DeleteRange) => {
+                self.unary(request, |delete| keys.delete_range(&caller, delete)).await
+            }
+            Some(Method::Txn) => self.unary(request, |txn| keys.txn(&caller, txn)).await,
             Some(Method::LeaseTimeToLive) => {
-                self.relay::<LeaseTimeToLiveRequest>(caller, request).await
+                self.unary(request, |lease| self.time_to_live(client(), lease)).await
             }
-            Some(Method::MemberList) => {
-                self.unary(request, move |proxy, _: MemberListRequest| async move {
-                    proxy.advertised.members(&caller.client(&proxy.client)).await
-                })
-                .await
+            Some(Method::MemberList) if !self.advertised.url.is_empty() => {
+                let client = self.in_namespace(&client());
+                let list = |_: MemberListRequest| self.advertised.members(client).map(encoded);
+                self.unary(request, list).await
             }
-            Some(Method::Watch) => self.watch(caller, request),
+            Some(Method::Watch) => self.watch(&caller, request),
             Some(Method::LeaseKeepAlive) => {
-                let leases = Arc::clone(&self.leases);
-                let serve = service_fn(
-                    move |requests: tonic::Request<Streaming<LeaseKeepAliveRequest>>| {
-                        let requests = requests.into_inner();
-                        let responses = Arc::clone(&leases).keep_alive(caller.clone(), requests);
-                        ready(Ok(tonic::Response::new(responses.map_err(with_go_text))))
-                    },
-                );
+                let serve = service_fn(|requests: tonic::Request<Streaming<_>>| {
+                    let responses = lease::keep_alive(client(), requests.into_inner());
+                    ready(Ok(tonic::Response::new(responses.map_err(with_go_text))))
+                });
                 // tonic's default buffers would take 16 KiB for as long as the stream lives.
                 Grpc::new(SmallCodec::default()).streaming(serve, request).await
             }
-            Some(Method::RangeStream) if self.has_namespace() => {
-                Status::unimplemented("castd: RangeStream does not work with --namespace")
-                    .into_http()
-            }
-            Some(Method::RangeStream) if self.order.is_enabled => {
+            Some(Method::RangeStream) if self.keys.ordered_revision.is_some() => {
                 Status::unimplemented("castd: RangeStream does not work with ordered reads")
                     .into_http()
             }
-            Some(Method::RangeStream) => self.forward_list(&caller, request).await,
-            Some(Method::LeaseGrant) => {
-                self.relay_lease::<LeaseGrantRequest>(caller, request).await
+            Some(Method::LeaseGrant) => self.relay::<LeaseGrantRequest>(waiting(), request).await,
+            Some(Method::LeaseRevoke) => self.relay::<LeaseRevokeRequest>(waiting(), request).await,
+            Some(Method::Lock) => self.relay::<LockRequest>(client(), request).await,
+            Some(Method::Campaign) => self.relay::<CampaignRequest>(client(), request).await,
+            method if self.replies.prefix.is_empty() => {
+                self.forward(method, client(), request).await
             }
-            Some(Method::LeaseRevoke) => {
-                self.relay_lease::<LeaseRevokeRequest>(caller, request).await
+            Some(Method::Unlock) => self.relay::<UnlockRequest>(client(), request).await,
+            Some(Method::Proclaim) => self.relay::<ProclaimRequest>(client(), request).await,
+            Some(Method::Resign) => self.relay::<ResignRequest>(client(), request).await,
+            Some(Method::Leader) => self.relay::<LeaderRequest>(client(), request).await,
+            Some(Method::Observe) => self.observe(client(), request).await,
+            Some(method) if is_for_whole_cluster(method) => {
+                self.forward(Some(method), client(), request).await
             }
-            Some(Method::Lock) => self.relay::<LockRequest>(caller, request).await,
-            Some(Method::Campaign) => self.relay::<CampaignRequest>(caller, request).await,
-            Some(method) if self.has_namespace() => {
-                self.forward_in_namespace(method, caller, request).await
-            }
-            // The proxy does not know this method, but a newer member might. Forwarding it could
-            // give access to keys outside the namespace.
-            None if self.has_namespace() => {
-                Status::unimplemented(crate::methods::unknown(request.uri().path())).into_http()
-            }
-            _ => self.forward(&caller, request).await,
+            // Any other method could give access to keys outside the namespace.
+            Some(method) => Status::unimplemented(format!(
+                "castd: {} does not work with --namespace",
+                method.name()
+            ))
+            .into_http(),
+            None => Status::unimplemented(methods::unknown(request.uri().path())).into_http(),
         }
     }
 
-    /// Serves a unary call: decodes the request, passes it to `handler`, and encodes the response.
-    pub(super) async fn unary<Req, Resp, F>(
-        self: Arc<Self>,
-        request: Request<Body>,
-        handler: impl FnOnce(Arc<Self>, Req) -> F + Send + 'static,
-    ) -> Response<Body>
-    where
-        Req: Message + Default + 'static,
-        Resp: Message + Default + 'static,
-        F: Future<Output = Result<Resp, Status>> + Send + 'static,
-    {
-        self.respond_once(request, |proxy, request| {
-            handler(proxy, request).map_ok(tonic::Response::new)
-        })
-        .await
+    pub(super) fn in_namespace(&self, client: &Client) -> Client {
+        client.with_namespace(self.replies.prefix.namespace.clone())
     }
 
-    /// As [`Self::unary`], for a handler whose response may have a [`LargeBody`].
-    pub(super) async fn respond_once<Req, Resp, F>(
-        self: Arc<Self>,
+    fn requests<R: Message + Default + 'static>(&self, body: Body) -> Streaming<R> {
+        let decoder = ProstDecoder::new(BufferSettings::new(REQUEST_BUFFER_BYTES, 0));
+        Streaming::new_request(decoder, body, None, Some(self.request_bytes_max))
+    }
+
+    /// Serves a unary call: decodes the request, and passes it to `handler`.
+    async fn unary<R: Message + Default + 'static, F: Future<Output = Result<Reply, Status>>>(
+        &self,
         request: Request<Body>,
-        handler: impl FnOnce(Arc<Self>, Req) -> F + Send + 'static,
-    ) -> Response<Body>
-    where
-        Req: Message + Default + 'static,
-        Resp: Message + Default + 'static,
-        F: Future<Output = Result<tonic::Response<Resp>, Status>> + Send + 'static,
-    {
+        handler: impl FnOnce(R) -> F,
+    ) -> Response<Body> {
         let (head, mut body) = request.into_parts();
-        let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
-        // Only decompressed requests share `uploads`, and `body` keeps that share until the answer.
-        let own_pool = Pool::new(self.uploads.size());
-        let (message, _) =
-            receive(&mut body, Method::find(head.uri.path()), &own_pool, max_bytes).await;
-        let request = Request::from_parts(head, message);
-        let mut grpc = Grpc::new(ProstCodec::<Resp, Req>::default())
-            .max_decoding_message_size(max_bytes)
-            .max_encoding_message_size(usize::MAX);
-        // `service_fn` needs an `FnMut`, but `handler` can be called only once.
-        let mut handler = Some(handler);
-        let serve = service_fn(move |request: tonic::Request<Req>| {
-            let mut responding = None;
-            if let Some(handler) = handler.take() {
-                responding = Some(handler(Arc::clone(&self), request.into_inner()));
-            }
-            async move {
-                let responding =
-                    responding.ok_or_else(|| Status::internal("a call was served twice"))?;
-                responding.await
-            }
-        });
-        let mut response = with_go_status(grpc.unary(serve, request).await);
-        if let Some(LargeBody(body)) = response.extensions_mut().remove() {
-            *response.body_mut() = body.lock().take().unwrap_or_default();
-        }
-        response
+        let method = Method::find(head.uri.path());
+        // The request counts until it is answered.
+        let (message, _memory) =
+            receive(&mut body, method, &self.pools.requests, self.request_bytes_max).await;
+        drop(body);
+        let answering = async {
+            let request = self.requests(Body::new(message)).message().await?;
+            let request = request.ok_or_else(|| Status::internal("Missing request message."))?;
+            self.replies.body(handler(request).await?)
+        };
+        answering.await.map_or_else(|status| with_go_text(status).into_http(), grpc_response)
     }
 
-    /// Serves a client's `Watch` stream. The responses arrive already encoded, so this function
-    /// builds the HTTP response itself.
-    fn watch(&self, caller: Caller, request: Request<Body>) -> Response<Body> {
-        let decoder = ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::new(
-            WATCH_BUFFER_BYTES,
-            0,
-        ));
-        let max_bytes = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
+    fn watch(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
         // Which revision this client expects in the header of a `created` response.
         let created = created_revision(request.headers());
-        let requests = Streaming::new_request(decoder, request.into_body(), None, max_bytes);
-        let body = watch::serve(Arc::clone(&self.watches), caller, created, requests);
-        let mut response = Response::new(body);
-        response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        let requests = self.requests::<WatchRequest>(request.into_body());
+        let mut response =
+            grpc_response(watch::serve(self.watches.live_stream(caller), created, requests));
         announce_created_revision(created, response.headers_mut());
         response
     }
 
-    /// Decodes a unary request, applies the namespace to it, and sends it with the proxy's etcd
-    /// client. The client can retry the request at another member, which [`Self::forward`] cannot
-    /// do.
-    pub(super) async fn relay<R: Rpc + Default>(
-        self: Arc<Self>,
-        caller: Caller,
+    async fn time_to_live(
+        &self,
+        client: Client,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<Reply, Status> {
+        let call = Call { shape: Shape::TimeToLive, is_write: false, is_piped: request.keys };
+        self.replies.fetch(&client, &request, call).await
+    }
+
+    /// Decodes a unary request, applies the namespace to it, and sends it with `client`. The client can
+    /// retry the request at another member, which [`Self::forward`] cannot do.
+    async fn relay<R: Rpc + Default>(
+        &self,
+        client: Client,
         request: Request<Body>,
     ) -> Response<Body> {
-        self.unary(request, move |proxy, request: R| async move {
-            let client = caller.client(&proxy.client).with_namespace(proxy.namespace.clone());
-            client.call(request).await
-        })
-        .await
+        let client = self.in_namespace(&client);
+        self.unary(request, |request: R| client.call(request).map(encoded)).await
     }
 
-    /// Like [`Self::relay`], for a request without keys. It waits while no member can be reached.
-    async fn relay_lease<R: Rpc + Default>(
-        self: Arc<Self>,
-        caller: Caller,
+    /// Serves `Observe`. Adds the namespace prefix to the election's name, and strips it from the
+    /// leader key in each response.
+    async fn observe(&self, client: Client, request: Request<Body>) -> Response<Body> {
+        let serve = service_fn(|request: tonic::Request<LeaderRequest>| async {
+            let namespace = self.replies.prefix.namespace.clone();
+            let mut request = request.into_inner();
+            namespace.add(&mut request.name);
+            let (channel, permit) = client.piped_channel(self.pools.windows_bytes()).await?;
+            let leaders =
+                ElectionClient::new(channel).observe(client.authenticated(request).await?).await?;
+            let strip = move |mut leader: LeaderResponse| {
+                let _ = &permit;
+                if let Some(kv) = &mut leader.kv {
+                    namespace.strip(&mut kv.key);
+                }
+                leader
+            };
+            Ok(tonic::Response::new(leaders.into_inner().map_ok(strip)))
+        });
+        Grpc::new(SmallCodec::default()).server_streaming(serve, request).await
+    }
+
+    /// Forwards a request to a member, and its response to the client, without decoding either. A
+    /// response that may be long is [piped](super::replies).
+    async fn forward(
+        &self,
+        method: Option<Method>,
+        client: Client,
         request: Request<Body>,
     ) -> Response<Body> {
-        self.unary(request, move |proxy, request: R| async move {
-            let client = caller.client(&proxy.client).wait_for_connection(super::CONNECTION_WAIT);
-            client.call(request).await
-        })
-        .await
-    }
-
-    /// Forwards a request to a member, and its response to the client, without decoding either.
-    pub(super) async fn forward(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
-        match caller.client(&self.client).member_channel().await {
-            Ok(channel) => forward_on(channel, request).await,
-            Err(status) => Status::unavailable(status.message()).into_http(),
-        }
-    }
-
-    /// Forwards a streamed list. A connection for streams has small flow control windows, so the
-    /// list of a slow client waits at the member.
-    async fn forward_list(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
-        let client = caller.client(&self.client);
-        let (channel, permit) = match client.stream_channel(self.budget.windows_bytes).await {
-            Ok(reserved) => reserved,
-            Err(status) => return Status::unavailable(status.message()).into_http(),
+        let is_short = method
+            .is_some_and(|method| method.kind() == Kind::Unary && method != Method::LeaseLeases);
+        let forwarding = async {
+            if is_short {
+                return Ok(forward_on(client.member_channel().await?, request).await);
+            }
+            let (channel, permit) = client.piped_channel(self.pools.windows_bytes()).await?;
+            let hold_permit = move |status| {
+                let _ = &permit;
+                status
+            };
+            Ok(forward_on(channel, request).await.map(|body| Body::new(body.map_err(hold_permit))))
         };
-        let hold_permit = move |status| {
-            let _ = &permit;
-            status
-        };
-        forward_on(channel, request).await.map(|body| Body::new(body.map_err(hold_permit)))
+        forwarding
+            .await
+            .unwrap_or_else(|status: Status| Status::unavailable(status.message()).into_http())
     }
+}
+
+/// As in etcd, a namespace does not restrict these methods.
+fn is_for_whole_cluster(method: Method) -> bool {
+    const SERVICES: [&str; 4] = [
+        "etcdserverpb.Auth",
+        "etcdserverpb.Cluster",
+        "etcdserverpb.Maintenance",
+        "grpc.health.v1.Health",
+    ];
+    SERVICES.contains(&method.service()) || matches!(method, Method::Compact | Method::LeaseLeases)
+}
+
+fn encoded(response: Result<impl Message, Status>) -> Result<Reply, Status> {
+    Ok(Reply::Whole(response?.encode_to_vec().into()))
+}
+
+fn grpc_response(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
 }
 
 async fn forward_on(channel: Channel, request: Request<Body>) -> Response<Body> {

@@ -15,10 +15,21 @@ func (s *Server) StartOwnProxy(t testing.TB) *Server {
 	return startServerProxy(t, s.binary, "grpc-proxy", []string{"--endpoints=" + s.Addr})
 }
 
-// StartProxyOf starts a gRPC proxy with this program in front of the members, with the TLS settings of the test run.
+// StartProxyOf starts a gRPC proxy with this program in front of the members.
 func StartProxyOf(t testing.TB, path string, members ...*Server) *Server {
 	t.Helper()
-	return startServerProxy(t, path, "grpc-proxy", append([]string{"--endpoints=" + URLs(members...)}, security().proxyFlags...))
+	return startServerProxy(t, path, "grpc-proxy", ProxyFlags(members...))
+}
+
+// ProxyFlags are those of a gRPC proxy in front of the members, with the TLS settings of the test run.
+func ProxyFlags(members ...*Server) []string {
+	return append([]string{"--endpoints=" + URLs(members...)}, security().proxyFlags...)
+}
+
+// StartProxyWith is like StartServerProxy, for a gRPC proxy with this program.
+func StartProxyWith(t testing.TB, path string, flags ...string) *Server {
+	t.Helper()
+	return startServerProxy(t, path, "grpc-proxy", flags)
 }
 
 func startServerProxy(t testing.TB, path, command string, flags []string) *Server {

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -37,18 +36,17 @@ func TestWritesThatReturnALargeValueFitIntoLittleMemory(t *testing.T) {
 	})
 }
 
-// A proxy accepts a response of up to a third of its memory.
-func TestLargestResponseWaitsForItsClientInLittleMemory(t *testing.T) {
+func TestResponseLargerThanTheMemoryWaitsForItsClient(t *testing.T) {
 	const memoryBytes, valueBytes = 128 << 20, 300_000
-	const keys = memoryBytes / 3 * 99 / 100 / valueBytes
+	const keys = memoryBytes * 3 / 2 / valueBytes
 	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
 		s, ctx := start(t, memoryBytes), harness.Context(t, limit)
 		writer := s.voter.SingleClient(t)
 		for n := range keys {
-			put(t, writer, fmt.Sprintf("k/%03d", n), strings.Repeat("v", valueBytes))
+			put(t, writer, fmt.Sprintf("k/%04d", n), strings.Repeat("v", valueBytes))
 		}
 		last := func(count int) *pb.RangeRequest {
-			return &pb.RangeRequest{Key: fmt.Appendf(nil, "k/%03d", keys-count), RangeEnd: []byte("k0")}
+			return &pb.RangeRequest{Key: fmt.Appendf(nil, "k/%04d", keys-count), RangeEnd: []byte("k0")}
 		}
 		other := pb.NewKVClient(unreadConn(t, s.Server))
 		list := func(count int) {
@@ -65,11 +63,7 @@ func TestLargestResponseWaitsForItsClientInLittleMemory(t *testing.T) {
 		}}))
 		_, err = unread.Header()
 		harness.Fatal(t, err)
-		// A proxy has no room for a second response of this size.
-		if _, err := other.Range(harness.Context(t, 2*time.Second), last(keys-1)); status.Code(err) != codes.DeadlineExceeded {
-			harness.Fatal(t, err)
-		}
-		list(keys / 2)
+		list(keys - 1)
 
 		var response pb.TxnResponse
 		harness.Fatal(t, unread.RecvMsg(&response))
@@ -77,4 +71,31 @@ func TestLargestResponseWaitsForItsClientInLittleMemory(t *testing.T) {
 		list(keys)
 		t.Logf("peak: %d MiB", s.PeakMemory(t)>>20)
 	})
+}
+
+// A namespace needs the whole response in memory.
+func TestProxyWithANamespaceListsUpToAThirdOfItsMemory(t *testing.T) {
+	const memoryBytes, valueBytes = 64 << 20, 100_000
+	const keys = memoryBytes / 3 * 99 / 100 / valueBytes
+	s, ctx := startWithin(t, "proxy", memoryBytes, "--namespace=app/"), harness.Context(t, limit)
+	c := s.SingleClient(t)
+	for n := range keys {
+		put(t, c, fmt.Sprint("k", n), strings.Repeat("v", valueBytes))
+	}
+	var listers group
+	for range 5 {
+		listers.run(func() error {
+			list, err := c.Get(ctx, "k", clientv3.WithPrefix())
+			if err == nil && (len(list.Kvs) != keys || string(list.Kvs[0].Key) != "k0") {
+				return fmt.Errorf("%d keys, from %s on", len(list.Kvs), list.Kvs[0].Key)
+			}
+			return err
+		})
+	}
+	listers.wait(t)
+	put(t, c, "k-one-more", strings.Repeat("v", 1_000_000))
+	_, err := c.Get(ctx, "k", clientv3.WithPrefix())
+	harness.Equal(t, "code of a larger list", status.Code(err), codes.ResourceExhausted)
+	_, err = c.Delete(ctx, "k", clientv3.WithPrefix(), clientv3.WithPrevKV())
+	harness.Equal(t, "code of an applied write", status.Code(err), codes.DataLoss)
 }

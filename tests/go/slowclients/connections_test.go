@@ -84,10 +84,7 @@ func TestProxyServesCallsBesideMoreWatchesThanAConnectionAllows(t *testing.T) {
 
 func TestProxyExportsItsMemoryLimit(t *testing.T) {
 	t.Parallel()
-	s := startFront(t, "proxy", nil)
-	s.Stop(t)
-	s.LimitMemory(t, 128<<20)
-	s.restart()
+	s := startWithin(t, "proxy", 128<<20)
 	reply, err := s.Get("/proxy/metrics")
 	harness.Fatal(t, err)
 	harness.Matches(t, reply.Body, `\ncastd_memory_available_bytes \d+.*\ncastd_memory_limit_bytes 134217728`)
@@ -148,10 +145,7 @@ func TestServerAtItsLimitOutlivesAFleetThatStopsReading(t *testing.T) {
 
 // The proxy falls behind, so that each stream has many small events to send at once.
 func TestProxyNearItsLimitOutlivesABurstOfSmallEvents(t *testing.T) {
-	f, s, ctx := fleet{2500, 80, 900, "shared"}, startFront(t, "proxy", nil), harness.Context(t, limit)
-	s.Stop(t)
-	s.LimitMemory(t, 128<<20)
-	s.restart()
+	f, s, ctx := fleet{2500, 80, 900, "shared"}, startWithin(t, "proxy", 128<<20), harness.Context(t, limit)
 	writer := s.voter.SingleClient(t)
 	var readers group
 	for client := range f.clients {

@@ -2,7 +2,6 @@ package slowclients
 
 import (
 	"testing"
-	"time"
 
 	"castd.test/conformance/harness"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -10,16 +9,12 @@ import (
 
 // watchThroughSmallProxy connects the fleet to a proxy in front of etcd. Its clients read once `read` is called.
 func watchThroughSmallProxy(t *testing.T, f fleet) (writer *clientv3.Client, read func() *group) {
-	member, ctx := harness.StartReference(t), harness.Context(t, limit)
-	s := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+member.Addr)
-	s.Stop(t)
-	s.LimitMemory(t, 160<<20)
-	s.RestartProxy(t, "--endpoints="+member.Addr)
+	s, ctx := startWithin(t, "proxy of etcd", 160<<20), harness.Context(t, limit)
 	var watchers []func(last int) error
 	for client := range f.clients {
-		watchers = append(watchers, f.watcher(t, ctx, s, client, 0))
+		watchers = append(watchers, f.watcher(t, ctx, s.Server, client, 0))
 	}
-	return member.SingleClient(t), func() *group {
+	return s.voter.SingleClient(t), func() *group {
 		var readers group
 		for _, receive := range watchers {
 			readers.run(func() error { return receive(f.versions) })
@@ -45,7 +40,5 @@ func TestProxyOutlivesTheBatchesThatEtcdSendsForThawedWatchers(t *testing.T) {
 	for version := 1; version <= f.versions; version++ {
 		put(t, writer, f.key(0), f.value(version))
 	}
-	// The proxy drops the event of a client that has read nothing for a second.
-	time.Sleep(4 * time.Second)
 	read().wait(t)
 }

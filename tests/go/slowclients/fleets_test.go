@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 )
 
 const smallMemory = 256 << 20
@@ -128,7 +129,16 @@ func (g *group) wait(t *testing.T) {
 // run lets most clients freeze or lag, checks that the others are served, and then thaws all.
 func (f fleet) run(t *testing.T, s front, random *rand.Rand) {
 	t.Logf("%+v", f)
-	ctx, writer, bystander := harness.Context(t, limit), s.voter.SingleClient(t), s.SingleClient(t)
+	ctx, writer, bystander := harness.Context(t, limit), s.voter.ClientAs(t, s.user), s.ClientAs(t, s.user)
+	// Each call returns a context with another token.
+	logIn := func() context.Context {
+		if s.user == "" {
+			return ctx
+		}
+		login, err := writer.Authenticate(ctx, s.user, "x")
+		harness.Fatal(t, err)
+		return metadata.AppendToOutgoingContext(ctx, "token", login.Token)
+	}
 	for n := range listedKeys {
 		put(t, writer, fmt.Sprint("list/", n), strings.Repeat("v", listedBytes))
 	}
@@ -150,18 +160,18 @@ func (f fleet) run(t *testing.T, s front, random *rand.Rand) {
 	for client := range f.clients {
 		switch role := random.Intn(20); {
 		case role == 0:
-			receive := f.watcher(t, ctx, s.Server, client, 0)
+			receive := f.watcher(t, logIn(), s.Server, client, 0)
 			readers.run(func() error { return receive(f.versions) })
 		case role < 12:
-			receive, last := f.watcher(t, ctx, s.Server, client, 0), random.Intn(f.versions/2+1)
+			receive, last := f.watcher(t, logIn(), s.Server, client, 0), random.Intn(f.versions/2+1)
 			freeze(func() error { return receive(last) }, func() error { return receive(f.versions) })
 		case role < 17:
 			late = append(late, func() {
-				receive := f.watcher(t, ctx, s.Server, client, start)
+				receive := f.watcher(t, logIn(), s.Server, client, start)
 				freeze(nothing, func() error { return receive(f.versions) })
 			})
 		default:
-			late = append(late, func() { freeze(nothing, lister(t, ctx, s.Server, client%2 == 0)) })
+			late = append(late, func() { freeze(nothing, lister(t, logIn(), s.Server, client%2 == 0)) })
 		}
 	}
 	for version := 1; version <= f.versions; version++ {
@@ -184,8 +194,8 @@ func (f fleet) run(t *testing.T, s front, random *rand.Rand) {
 		connect()
 	}
 	readers.wait(t)
-	harness.Fatal(t, lister(t, ctx, s.Server, false)())
-	harness.Fatal(t, f.watcher(t, ctx, s.Server, 0, start)(f.versions))
+	harness.Fatal(t, lister(t, logIn(), s.Server, false)())
+	harness.Fatal(t, f.watcher(t, logIn(), s.Server, 0, start)(f.versions))
 	put(t, bystander, "leased", "alive", clientv3.WithLease(lease.ID))
 	got := <-bystanding
 	if len(got.Events) != 1 || string(got.Events[0].Kv.Value) != "alive" {
@@ -196,15 +206,33 @@ func (f fleet) run(t *testing.T, s front, random *rand.Rand) {
 	t.Logf("peak: %d MiB", s.PeakMemory(t)>>20)
 }
 
-func TestGeneratedFleetsFitIntoLittleMemory(t *testing.T) {
+func eachGeneratedFleet(t *testing.T, start func(*testing.T) front) {
 	sizes := []fleet{{1500, 600, 100, ""}, {1200, 30, 4500, ""}, {700, 10, 30_000, ""}, {600, 4, 200_000, ""}, {250, 2, 1_000_000, ""}}
-	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
-		harness.EachSeed(t, harness.ShortOrFull(1, 12), func(t *testing.T, random *rand.Rand) {
-			f := harness.Pick(random, sizes...)
-			f.keys = harness.Pick(random, "shared", "overlapping", "distinct")
-			f.run(t, start(t, smallMemory), random)
-		})
+	harness.EachSeed(t, harness.ShortOrFull(1, 12), func(t *testing.T, random *rand.Rand) {
+		f := harness.Pick(random, sizes...)
+		f.keys = harness.Pick(random, "shared", "overlapping", "distinct")
+		f.run(t, start(t), random)
 	})
+}
+
+func TestGeneratedFleetsFitIntoLittleMemory(t *testing.T) {
+	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
+		eachGeneratedFleet(t, func(t *testing.T) front { return start(t, smallMemory) })
+	})
+}
+
+// Each client has its own token, so the proxy has a stream for each.
+func TestFleetsOfUsersFitIntoAProxy(t *testing.T) {
+	eachGeneratedFleet(t, func(t *testing.T) front {
+		s := startWithin(t, "proxy", smallMemory)
+		s.voter.EnableAuth(t)
+		s.user = "root"
+		return s
+	})
+}
+
+func TestFleetsFitIntoAProxyOfEtcd(t *testing.T) {
+	eachGeneratedFleet(t, func(t *testing.T) front { return startWithin(t, "proxy of etcd", smallMemory) })
 }
 
 // The hub of a member encodes values of this size itself, and each stream can hold two of them.

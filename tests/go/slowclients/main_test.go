@@ -18,6 +18,7 @@ type front struct {
 	*harness.Server
 	voter   *harness.Server
 	restart func()
+	user    string
 }
 
 // eachFront runs the test with each kind of server. With memoryBytes, the server has only that much memory.
@@ -25,16 +26,20 @@ func eachFront(t *testing.T, test func(t *testing.T, start func(t *testing.T, me
 	for _, kind := range []string{"member", "replica", "proxy"} {
 		t.Run(kind, func(t *testing.T) {
 			test(t, func(t *testing.T, memoryBytes int64, flags ...string) front {
-				f := startFront(t, kind, flags)
-				if memoryBytes > 0 {
-					f.Stop(t)
-					f.LimitMemory(t, memoryBytes)
-					f.restart()
-				}
-				return f
+				return startWithin(t, kind, memoryBytes, flags...)
 			})
 		})
 	}
+}
+
+func startWithin(t *testing.T, kind string, memoryBytes int64, flags ...string) front {
+	f := startFront(t, kind, flags)
+	if memoryBytes > 0 {
+		f.Stop(t)
+		f.LimitMemory(t, memoryBytes)
+		f.restart()
+	}
+	return f
 }
 
 func startFront(t *testing.T, kind string, flags []string) (f front) {
@@ -47,9 +52,13 @@ func startFront(t *testing.T, kind string, flags []string) (f front) {
 	case "replica":
 		c := harness.StartCluster(t, 1, fast)
 		f.voter, f.Server = c.Members[0], c.Grow(t, 1, append(flags, fast, "--serve-as-learner")...)[0]
-	case "proxy":
-		f.voter = harness.StartAlone(t, fast)
-		flags = append(flags, "--endpoints="+f.voter.Addr)
+	case "proxy", "proxy of etcd":
+		start := harness.StartAlone
+		if kind == "proxy of etcd" {
+			start = harness.StartReference
+		}
+		f.voter = start(t, fast, "--bcrypt-cost=4")
+		flags = append(flags, harness.ProxyFlags(f.voter)...)
 		f.Server = harness.StartServerProxy(t, "grpc-proxy", flags...)
 		f.restart = func() { f.RestartProxy(t, flags...) }
 	}

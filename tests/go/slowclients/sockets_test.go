@@ -90,10 +90,7 @@ func TestServerOutlivesAFleetWhoseSocketsFill(t *testing.T) {
 // A reader that waits for a core looks frozen, and may be closed. Its client then resumes the watch.
 func TestReadersGetLargeEventsFromAMemberThatIsNearlyFull(t *testing.T) {
 	const clients, puts = 300, 4
-	s := startFront(t, "member", nil)
-	s.Stop(t)
-	s.LimitMemory(t, 256<<20)
-	s.restart()
+	s := startWithin(t, "member", 256<<20)
 	c := s.SingleClient(t)
 	var readers group
 	for range clients {
@@ -121,10 +118,7 @@ func TestReadersGetLargeEventsFromAMemberThatIsNearlyFull(t *testing.T) {
 
 // While unsent responses have no room, each watcher's large event is read again on a read thread.
 func TestFrozenWatchersSendNoReaderToTheStore(t *testing.T) {
-	s, ctx := startFront(t, "member", nil), harness.Context(t, limit)
-	s.Stop(t)
-	s.LimitMemory(t, smallMemory)
-	s.restart()
+	s, ctx := startWithin(t, "member", smallMemory), harness.Context(t, limit)
 	c := s.SingleClient(t)
 	responses := watch(t, c, "k")
 	for n := range 20 {

@@ -1,21 +1,28 @@
-//! Merges watches: all clients that watch the same keys share one watch of the cluster.
+//! Serves watches. **A watcher is a position in one bounded log**, and owns no queue.
 //!
-//! A client that starts at a past revision, or reads its events too slowly, is behind the shared
-//! watch. The proxy then opens a separate watch of the cluster for that client alone, called a
-//! dedicated watch. The client returns to the shared watch once it has caught up.
+//! ```text
+//!          one stream for each caller   ┌─ Log ─────────────┐
+//! member ──────── LiveStream ─────────▶ │ Topic: History    │ ◀── Cursor ── Session ──▶ client
+//!        ──────── catch_up ───────────▶ │ Topic: History    │ ◀── Cursor ──┘
+//!          one stream for each gap      └───────────────────┘
+//! ```
 //!
-//! When the proxy's [memory](super::budget) runs short, a slow client loses its queued responses and
-//! its dedicated watch. It keeps only its position.
+//! A *topic* is what a caller watches. All its watchers share one watch at the member. The proxy reads
+//! its members at once, and drops the oldest events when the log is full. A cursor whose events are not
+//! in the log is in a *gap*, and a catch-up reads them from the member again.
 
+mod batch;
 mod catch_up;
-mod dedicated;
-mod feed;
+mod delivery;
+mod history;
 mod hub;
-mod outgoing;
-mod resume;
+mod live;
+mod log;
+mod responses;
+mod restore;
 mod session;
-mod subscription;
-mod upstream;
+mod topic;
 
 pub(super) use hub::WatchHub;
+pub(super) use log::Log;
 pub(super) use session::serve;

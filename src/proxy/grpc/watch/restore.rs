@@ -1,0 +1,47 @@
+//! Notices that the cluster was restored from a backup. A resumed watch would then miss all new
+//! events up to its revision.
+
+use std::sync::Arc;
+
+use castd_client::{Client, is_connection_lost};
+use castd_proto::etcdserverpb::{RangeRequest, WatchResponse};
+use tonic::Status;
+
+use super::history::End;
+use super::topic::Topic;
+
+/// Ends the topics that are ahead of the cluster with a compaction error, which makes their clients
+/// read their keys again. Returns the others. Fails if the cluster cannot be asked now.
+pub(super) async fn end_lost_topics(
+    client: &Client,
+    mut topics: Vec<Arc<Topic>>,
+) -> Result<Vec<Arc<Topic>>, Status> {
+    let reached = |topic: &Arc<Topic>| topic.history().live_next() - 1;
+    let Some(furthest) = topics.iter().max_by_key(|topic| reached(topic)) else {
+        return Ok(topics);
+    };
+    // In a watch request, an empty key means the lowest key.
+    let key = furthest.request.key.clone().max("\0".into());
+    let count = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+    let mut header = Default::default();
+    // Only a linearizable read tells a restore from a member that lags.
+    for serializable in [true, false] {
+        match client.call(RangeRequest { serializable, ..count.clone() }).await.map(|it| it.header)
+        {
+            Err(status) if is_connection_lost(&status) => return Err(status),
+            Ok(Some(found)) if found.revision < reached(furthest) => header = found,
+            // A member that refuses the read refuses the watches too.
+            Ok(_) | Err(_) => return Ok(topics),
+        }
+    }
+    for topic in topics.extract_if(.., |topic| reached(topic) > header.revision) {
+        topic.history().end(End::of(WatchResponse {
+            header: Some(header),
+            canceled: true,
+            compact_revision: header.revision,
+            cancel_reason: format!("the cluster went back to revision {}", header.revision),
+            ..WatchResponse::default()
+        }));
+    }
+    Ok(topics)
+}
