@@ -93,17 +93,20 @@ impl Client {
             .await
     }
 
-    /// As [`member_channel`](Self::member_channel), for a piped call. The permit must be kept while the
-    /// call is open.
+    /// As [`member_channel`](Self::member_channel). With `windows_bytes`, the channel is for a piped
+    /// call, and the permit must be kept while that call is open.
     #[doc(hidden)]
-    pub async fn piped_channel(
+    pub async fn relay_channel(
         &self,
-        windows_bytes: usize,
-    ) -> Result<(Channel, StreamPermit), Status> {
-        self.member_channel().await?;
+        windows_bytes: Option<usize>,
+    ) -> Result<(Channel, Option<StreamPermit>), Status> {
+        let channel = self.member_channel().await?;
+        if windows_bytes.is_none() {
+            return Ok((channel, None));
+        }
         let route = self.balancer().current().route(Metadata::default());
-        let (route, permit) = route.apart(Some(windows_bytes)).await?;
-        Ok((route.link.channel.clone(), permit))
+        let (route, permit) = route.apart(windows_bytes).await?;
+        Ok((route.link.channel.clone(), Some(permit)))
     }
 
     /// The connection that the next call will use.

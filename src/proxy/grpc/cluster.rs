@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use castd_client::{Client, is_connection_lost, prefix_end};
+use castd_client::{Bytes, Client, KeyValue, is_connection_lost, prefix_end};
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest, RangeResponse,
 };
+use futures_util::future::OptionFuture;
 use tonic::Status;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The address that this proxy advertises to clients, and the settings for registering that address
 /// in the cluster.
-#[derive(Clone)]
 pub(super) struct Advertised {
     /// This proxy's address for clients. If it is empty, the real members are listed.
     pub(super) url: String,
@@ -28,43 +28,28 @@ impl Advertised {
     /// Builds the response to `MemberList`, which lists each registered proxy as a member. If the caller
     /// finds none, it lists this proxy: a client that follows an empty list would lose all its endpoints.
     pub(super) async fn members(&self, client: Client) -> Result<MemberListResponse, Status> {
-        let prefix = format!("{}/", self.prefix);
-        let mut found = RangeResponse::default();
-        if !self.prefix.is_empty() {
-            let range_end = prefix_end(prefix.as_bytes());
-            match client
-                .call(RangeRequest {
-                    key: prefix.clone().into(),
-                    range_end,
-                    ..RangeRequest::default()
-                })
-                .await
-            {
-                Ok(registered) => found = registered,
-                Err(status) if is_connection_lost(&status) => return Err(status),
-                Err(_) => {}
-            }
-        }
-        // Each key is the prefix, followed by the address of a proxy.
-        let mut urls = Vec::from_iter(
-            found
-                .kvs
-                .iter()
-                .map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned()),
-        );
+        let key = Bytes::from(format!("{}/", self.prefix));
+        let address_offset = key.len();
+        let request = RangeRequest { range_end: prefix_end(&key), key, ..RangeRequest::default() };
+        let reading = (!self.prefix.is_empty()).then(|| client.call(request));
+        let found = match OptionFuture::from(reading).await {
+            Some(Ok(registered)) => registered,
+            Some(Err(status)) if is_connection_lost(&status) => return Err(status),
+            Some(Err(_)) | None => RangeResponse::default(),
+        };
+        let url = |kv: &KeyValue| String::from_utf8_lossy(&kv.key[address_offset..]).into_owned();
+        let mut urls = Vec::from_iter(found.kvs.iter().map(url));
         if urls.is_empty() {
             urls.push(self.url.clone());
         }
         let member = |url| Member { name: hostname(), client_urls: vec![url], ..Member::default() };
-        Ok(MemberListResponse {
-            header: found.header,
-            members: urls.into_iter().map(member).collect(),
-        })
+        let members = urls.into_iter().map(member).collect();
+        Ok(MemberListResponse { header: found.header, members })
     }
 
     /// Keeps this proxy's address registered in the cluster, and registers it again after a
     /// failure. Does nothing if `prefix` is empty. Never returns.
-    pub(super) async fn register(self, client: Client) {
+    pub(super) async fn register(&self, client: Client) {
         if self.prefix.is_empty() {
             return std::future::pending().await;
         }

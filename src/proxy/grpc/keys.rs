@@ -1,35 +1,23 @@
 //! The proxy's KV service. It adds the prefix of `--namespace` to keys, and caches serializable reads.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use castd_actors::Error;
-use castd_client::{Client, Rpc};
+use castd_client::Rpc;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
-use parking_lot::Mutex;
 use prost::Message;
 use tonic::Status;
 
-use super::cache::{KeyRange, ReadCache};
+use super::Proxy;
+use super::cache::KeyRange;
 use super::caller::Caller;
-use super::metrics::Metrics;
-use super::replies::{Call, Replies, Reply};
+use super::replies::{Call, Reply};
 use super::wire::Shape;
 use crate::error::ServiceError;
 
-pub(super) struct Keys {
-    pub(super) client: Client,
-    pub(super) replies: Replies,
-    pub(super) cache: Mutex<ReadCache>,
-    /// With `--experimental-serializable-ordering`, the highest revision that a read has returned.
-    /// While it is 0, the proxy cannot know which revisions its clients saw before it started.
-    pub(super) ordered_revision: Option<AtomicI64>,
-    pub(super) metrics: Arc<Metrics>,
-}
-
-impl Keys {
+impl Proxy {
     /// An ordered read that is older than an earlier read is repeated as a linearizable read.
     pub(super) async fn range(
         &self,
@@ -81,7 +69,7 @@ impl Keys {
     async fn read(&self, caller: &Caller, request: &RangeRequest) -> Result<Reply, Status> {
         let is_single = request.range_end.is_empty() || request.count_only || request.limit == 1;
         let call = Call { shape: Shape::Range, is_write: false, is_piped: !is_single };
-        self.replies.fetch(&caller.client(&self.client), request, call).await
+        self.replies.fetch(&caller.client(&self.waiting_client), request, call).await
     }
 
     pub(super) async fn put(
@@ -136,7 +124,7 @@ impl Keys {
         call: Call,
         stale_ranges: &[KeyRange],
     ) -> Result<Reply, Status> {
-        let reply = self.replies.fetch(&caller.client(&self.client), request, call).await;
+        let reply = self.replies.fetch(&caller.client(&self.waiting_client), request, call).await;
         // A write that has failed may have been applied too.
         self.cache.lock().invalidate(stale_ranges);
         reply

@@ -2,8 +2,8 @@
 //! cluster.
 //!
 //! Clients that watch the same keys share one watch of the cluster. Serializable reads are cached
-//! for a second. Other responses are passed on without decoding them. The proxy passes each client's auth
-//! token on to the member, and shares nothing between clients with different tokens.
+//! for a second. Other responses are passed on without decoding them. The proxy passes each
+//! client's auth token on to the member, and shares nothing between clients with different tokens.
 
 mod cache;
 mod caller;
@@ -21,7 +21,6 @@ mod watch;
 mod wire;
 
 use std::net::TcpListener;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
@@ -38,7 +37,6 @@ use crate::server::{Listeners, Role, ServerOptions, Tls, serve_with};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use cache::ReadCache;
 use cluster::{Advertised, sync_endpoints};
-use keys::Keys;
 use metrics::Metrics;
 pub(super) use options::Options;
 use options::{CONNECT_TIMEOUT, or_default_timeout};
@@ -51,11 +49,6 @@ use wire::Prefix;
 /// How long a KV, `LeaseGrant` or `LeaseRevoke` request waits for a connection while no member can
 /// be reached.
 const CONNECTION_WAIT: Duration = Duration::from_secs(5);
-
-/// The flow control window of the connection for calls and watches is the memory limit divided by this
-/// number, within [`WINDOW_BYTES`]. A call waits behind at most that many bytes of events.
-const WINDOW_DIVISOR: u64 = 128;
-const WINDOW_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 20;
 
 /// Runs the gRPC proxy until the process receives a termination signal.
 pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result<(), Failure> {
@@ -93,13 +86,9 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     let metrics = Arc::new(Metrics::new(&memory)?);
     let replies = Replies { prefix: Prefix::new(&options.namespace), log };
     let proxy = Arc::new(Proxy {
-        keys: Keys {
-            client: client.wait_for_connection(CONNECTION_WAIT),
-            replies: replies.clone(),
-            cache: ReadCache::new(pools.cache.clone()).into(),
-            ordered_revision: options.experimental_serializable_ordering.then(AtomicI64::default),
-            metrics: Arc::clone(&metrics),
-        },
+        waiting_client: client.wait_for_connection(CONNECTION_WAIT),
+        cache: ReadCache::new(pools.cache.clone()).into(),
+        ordered_revision: options.experimental_serializable_ordering.then(AtomicI64::default),
         watches: Arc::new(WatchHub {
             client: client.clone(),
             prefix: replies.prefix.clone(),
@@ -114,7 +103,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         logs_calls: options.experimental_enable_grpc_logging,
         client: client.clone(),
         upstream,
-        advertised: advertised.clone(),
+        advertised,
         request_bytes_max,
         replies,
         pools,
@@ -135,7 +124,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     castd_common::os::notify_ready();
     tokio::select! {
         () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
-        () = advertised.register(proxy.in_namespace(&client)) => Ok(()),
+        () = proxy.advertised.register(proxy.in_namespace(&client)) => Ok(()),
         never = proxy.watches.inform_periodically() => never,
         ended = termination() => {
             proxy.watches.inform_before_stop().await;
@@ -164,6 +153,8 @@ async fn upstream_options(options: &Options, limit_bytes: u64) -> Result<ClientO
         // Endpoints without a scheme use TLS only if one of the settings above is given.
         is_insecure: true,
     };
+    // A call waits behind at most this many bytes of events.
+    let window_bytes = (limit_bytes / 128).clamp(1 << 20, 4 << 20);
     Ok(ClientOptions {
         tls: security.connector(&endpoints).map_err(|error| failure(error.text))?,
         endpoints,
@@ -172,9 +163,7 @@ async fn upstream_options(options: &Options, limit_bytes: u64) -> Result<ClientO
         keepalive_timeout: or_default_timeout(options.dial_keepalive_timeout),
         keepalive_while_idle: options.permit_without_stream,
         max_response_bytes: options.response_bytes_max(),
-        connection_window_bytes: (limit_bytes / WINDOW_DIVISOR)
-            .clamp(*WINDOW_BYTES.start(), *WINDOW_BYTES.end())
-            as u32,
+        connection_window_bytes: window_bytes as u32,
         ..ClientOptions::default()
     })
 }

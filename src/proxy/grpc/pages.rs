@@ -75,7 +75,7 @@ async fn cluster_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
 
 /// Serves `/proxy/metrics`, the metrics of the proxy itself.
 fn own_metrics(proxy: &Proxy, request: &HeaderMap) -> Response<Body> {
-    let cached_responses = proxy.keys.cache.lock().len();
+    let cached_responses = proxy.cache.lock().len();
     proxy.metrics.cache_keys.set(cached_responses as i64);
     match TextEncoder::new().encode_to_string(&proxy.metrics.registry.gather()) {
         Ok(text) => metrics_page(text, request).map(Body::new),

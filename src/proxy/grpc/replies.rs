@@ -10,7 +10,8 @@ use castd_actors::framework::Held;
 use castd_client::relay::{Messages, SMALL_BYTES_MAX, Undecoded};
 use castd_client::{Client, Rpc};
 use castd_common::go::too_large;
-use futures_util::{StreamExt, stream};
+use futures_util::future::ok;
+use futures_util::{TryStreamExt, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use tonic::Status;
@@ -20,6 +21,9 @@ use super::outgoing::{Outgoing, trailers};
 use super::watch::Log;
 use super::wire::{HEADER_REVISION, Prefix, Shape, number_at};
 use crate::services::grpc_message_header;
+
+const STALLED: &str =
+    "castd: the client has stopped reading a large response, and others need its memory";
 
 /// What a call may do and return.
 #[derive(Clone, Copy)]
@@ -40,12 +44,11 @@ pub(super) enum Reply {
 /// A large response in a namespace.
 pub(super) struct Rewritten {
     message: Vec<u8>,
-    is_write: bool,
+    call: Call,
     turn: Held,
     _memory: Held,
 }
 
-#[derive(Clone)]
 pub(super) struct Replies {
     pub(super) prefix: Prefix,
     pub(super) log: Arc<Log>,
@@ -61,8 +64,8 @@ impl Replies {
         let pools = &self.log.pools;
         loop {
             let windows_bytes = call.is_piped.then(|| pools.windows_bytes());
-            let (size_bytes, messages) = match client.call_undecoded(request, windows_bytes).await?
-            {
+            let response = client.call_undecoded(request, windows_bytes).await?;
+            let (size_bytes, messages) = match response {
                 Undecoded::Small(message) => {
                     return Ok(Reply::Whole(self.prefix.strip(message, call.shape).into()));
                 }
@@ -77,37 +80,28 @@ impl Replies {
             // The connection of this call must be read at once.
             if call.is_write || pools.unsent.has_room() {
                 let _arriving = pools.unsent.0.hold(size_bytes as u64);
-                let message = self.prefix.strip(
-                    messages.take_last().await.map_err(|status| interrupted(&status))?,
-                    call.shape,
-                );
+                let message = self.read_whole(*messages, call).await?;
                 return Ok(Reply::Whole(pools.unsent.count(size_bytes, message)));
             }
             call.is_piped = true;
         }
     }
 
-    async fn rewrite(
-        &self,
-        messages: Messages,
-        size_bytes: usize,
-        call: Call,
-    ) -> Result<Reply, Status> {
-        let Call { shape, is_write, .. } = call;
+    async fn read_whole(&self, messages: Messages, call: Call) -> Result<Vec<u8>, Status> {
+        let message = messages.take_last().await.map_err(|status| interrupted(&status))?;
+        Ok(self.prefix.strip(message, call.shape))
+    }
+
+    async fn rewrite(&self, messages: Messages, bytes: usize, call: Call) -> Result<Reply, Status> {
         let bytes_max = self.log.pools.message_bytes_max();
-        if size_bytes > bytes_max {
-            let text = format!(
-                "{}, which the proxy's memory allows in a namespace",
-                too_large(size_bytes, bytes_max)
-            );
-            return Err(lost(is_write, Status::resource_exhausted(text)));
+        if bytes > bytes_max {
+            let text = too_large(bytes, bytes_max) + ", the most that fits into the proxy";
+            return Err(call.lose(Status::resource_exhausted(text)));
         }
-        let turn = self.log.pools.rewritten.take(size_bytes as u64).await;
-        let _memory = self.log.wait_for_room(size_bytes).await;
-        let message = self
-            .prefix
-            .strip(messages.take_last().await.map_err(|status| interrupted(&status))?, shape);
-        Ok(Reply::Rewritten(Box::new(Rewritten { message, is_write, turn, _memory })))
+        let turn = self.log.pools.rewritten.take(bytes as u64).await;
+        let _memory = self.log.wait_for_room(bytes).await;
+        let message = self.read_whole(messages, call).await?;
+        Ok(Reply::Rewritten(Box::new(Rewritten { message, call, turn, _memory })))
     }
 
     pub(super) fn body(&self, reply: Reply) -> Result<Body, Status> {
@@ -124,8 +118,8 @@ impl Replies {
             Reply::Piped(messages) => {
                 let frames = messages
                     .into_frames()
-                    .map(|frame| frame.unwrap_or_else(|status| trailers(interrupted(&status))));
-                Ok(Body::new(StreamBody::new(frames.map(Ok::<_, Status>))))
+                    .or_else(|it| ok::<_, Status>(trailers(interrupted(&it))));
+                Ok(Body::new(StreamBody::new(frames)))
             }
             Reply::Rewritten(rewritten) => {
                 let (mut outgoing, body) = Outgoing::new(self.log.pools.unsent.clone());
@@ -161,20 +155,18 @@ impl Rewritten {
             (part, rest) = rest.split_at(rest.len().min(outgoing.chunk_bytes()));
             outgoing.chunk.extend_from_slice(part);
             if self.turn.wait_for(outgoing.flush()).await.is_none() {
-                let text = "castd: the client has stopped reading a large response, and others need its memory";
-                return lost(self.is_write, Status::unavailable(text));
+                return self.call.lose(Status::unavailable(STALLED));
             }
         }
         Status::ok("")
     }
 }
 
-/// The error for a response that the proxy gives up. After other codes, some clients would repeat a write.
-fn lost(is_write: bool, status: Status) -> Status {
-    if is_write {
-        Status::data_loss(format!("{}; the write was applied", status.message()))
-    } else {
-        status
+impl Call {
+    /// The error for a response that is given up. After other codes, some clients repeat a write.
+    fn lose(self, status: Status) -> Status {
+        let text = format!("{}; the write was applied", status.message());
+        if self.is_write { Status::data_loss(text) } else { status }
     }
 }
 

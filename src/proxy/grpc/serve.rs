@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 
 use castd_client::relay::SmallCodec;
 use castd_client::{Client, ClientOptions, Rpc};
@@ -22,19 +23,19 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Either};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::BufferSettings;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::Grpc;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 use tower::{ServiceExt, service_fn};
 
+use super::cache::ReadCache;
 use super::caller::Caller;
 use super::cluster::Advertised;
-use super::keys::Keys;
 use super::metrics::Metrics;
 use super::replies::{Call, Replies, Reply};
 use super::watch::WatchHub;
@@ -60,6 +61,8 @@ const REQUEST_BUFFER_BYTES: usize = 128;
 /// The state that the proxy needs to serve requests. All connections share one `Proxy`.
 pub(super) struct Proxy {
     pub(super) client: Client,
+    /// Its calls wait a few seconds while no member can be reached.
+    pub(super) waiting_client: Client,
     /// The endpoints and TLS settings for fetching the members' HTTP pages.
     pub(super) upstream: ClientOptions,
     pub(super) metrics: Arc<Metrics>,
@@ -67,7 +70,10 @@ pub(super) struct Proxy {
     pub(super) profiles: Option<axum::Router>,
     pub(super) pools: Arc<ProxyPools>,
     pub(super) replies: Replies,
-    pub(super) keys: Keys,
+    pub(super) cache: Mutex<ReadCache>,
+    /// With `--experimental-serializable-ordering`, the highest revision that a read has returned.
+    /// While it is 0, the proxy cannot know which revisions its clients saw before it started.
+    pub(super) ordered_revision: Option<AtomicI64>,
     pub(super) logs_calls: bool,
     pub(super) watches: Arc<WatchHub>,
     pub(super) advertised: Advertised,
@@ -137,18 +143,22 @@ impl Proxy {
         if self.logs_calls {
             tracing::info!(method = request.uri().path(), "started call");
         }
-        let keys = &self.keys;
         let client = || caller.client(&self.client);
-        let waiting = || caller.client(&keys.client);
+        let waiting = || caller.client(&self.waiting_client);
         match Method::find(request.uri().path()) {
-            Some(Method::Range) => self.unary(request, |range| keys.range(&caller, range)).await,
-            Some(Method::Put) => self.unary(request, |put| keys.put(&caller, put)).await,
+            Some(Method::Range) => self.unary(request, |range| self.range(&caller, range)).await,
+            Some(Method::Put) => self.unary(request, |put| self.put(&caller, put)).await,
             Some(Method::DeleteRange) => {
-                self.unary(request, |delete| keys.delete_range(&caller, delete)).await
+                self.unary(request, |delete| self.delete_range(&caller, delete)).await
             }
-            Some(Method::Txn) => self.unary(request, |txn| keys.txn(&caller, txn)).await,
+            Some(Method::Txn) => self.unary(request, |txn| self.txn(&caller, txn)).await,
             Some(Method::LeaseTimeToLive) => {
-                self.unary(request, |lease| self.time_to_live(client(), lease)).await
+                let fetch = async |lease: LeaseTimeToLiveRequest| {
+                    let call =
+                        Call { shape: Shape::TimeToLive, is_write: false, is_piped: lease.keys };
+                    self.replies.fetch(&client(), &lease, call).await
+                };
+                self.unary(request, fetch).await
             }
             Some(Method::MemberList) if !self.advertised.url.is_empty() => {
                 let client = self.in_namespace(&client());
@@ -164,7 +174,7 @@ impl Proxy {
                 // tonic's default buffers would take 16 KiB for as long as the stream lives.
                 Grpc::new(SmallCodec::default()).streaming(serve, request).await
             }
-            Some(Method::RangeStream) if self.keys.ordered_revision.is_some() => {
+            Some(Method::RangeStream) if self.ordered_revision.is_some() => {
                 Status::unimplemented("castd: RangeStream does not work with ordered reads")
                     .into_http()
             }
@@ -184,11 +194,10 @@ impl Proxy {
                 self.forward(Some(method), client(), request).await
             }
             // Any other method could give access to keys outside the namespace.
-            Some(method) => Status::unimplemented(format!(
-                "castd: {} does not work with --namespace",
-                method.name()
-            ))
-            .into_http(),
+            Some(method) => {
+                let text = format!("castd: {} does not work with --namespace", method.name());
+                Status::unimplemented(text).into_http()
+            }
             None => Status::unimplemented(methods::unknown(request.uri().path())).into_http(),
         }
     }
@@ -232,15 +241,6 @@ impl Proxy {
         response
     }
 
-    async fn time_to_live(
-        &self,
-        client: Client,
-        request: LeaseTimeToLiveRequest,
-    ) -> Result<Reply, Status> {
-        let call = Call { shape: Shape::TimeToLive, is_write: false, is_piped: request.keys };
-        self.replies.fetch(&client, &request, call).await
-    }
-
     /// Decodes a unary request, applies the namespace to it, and sends it with `client`. The client can
     /// retry the request at another member, which [`Self::forward`] cannot do.
     async fn relay<R: Rpc + Default>(
@@ -259,7 +259,7 @@ impl Proxy {
             let namespace = self.replies.prefix.namespace.clone();
             let mut request = request.into_inner();
             namespace.add(&mut request.name);
-            let (channel, permit) = client.piped_channel(self.pools.windows_bytes()).await?;
+            let (channel, permit) = client.relay_channel(Some(self.pools.windows_bytes())).await?;
             let leaders =
                 ElectionClient::new(channel).observe(client.authenticated(request).await?).await?;
             let strip = move |mut leader: LeaderResponse| {
@@ -282,34 +282,28 @@ impl Proxy {
         client: Client,
         request: Request<Body>,
     ) -> Response<Body> {
-        let is_short = method
-            .is_some_and(|method| method.kind() == Kind::Unary && method != Method::LeaseLeases);
+        let is_short =
+            method.is_some_and(|it| it.kind() == Kind::Unary && it != Method::LeaseLeases);
         let forwarding = async {
-            if is_short {
-                return Ok(forward_on(client.member_channel().await?, request).await);
-            }
-            let (channel, permit) = client.piped_channel(self.pools.windows_bytes()).await?;
+            let windows_bytes = (!is_short).then(|| self.pools.windows_bytes());
+            let (channel, permit) = client.relay_channel(windows_bytes).await?;
+            let response =
+                channel.oneshot(request).await.map_err(|it| Status::from_error(it.into()))?;
             let hold_permit = move |status| {
                 let _ = &permit;
                 status
             };
-            Ok(forward_on(channel, request).await.map(|body| Body::new(body.map_err(hold_permit))))
+            Ok::<_, Status>(response.map(|body| Body::new(body.map_err(hold_permit))))
         };
-        forwarding
-            .await
-            .unwrap_or_else(|status: Status| Status::unavailable(status.message()).into_http())
+        forwarding.await.unwrap_or_else(|status| Status::unavailable(status.message()).into_http())
     }
 }
 
 /// As in etcd, a namespace does not restrict these methods.
 fn is_for_whole_cluster(method: Method) -> bool {
-    const SERVICES: [&str; 4] = [
-        "etcdserverpb.Auth",
-        "etcdserverpb.Cluster",
-        "etcdserverpb.Maintenance",
-        "grpc.health.v1.Health",
-    ];
-    SERVICES.contains(&method.service()) || matches!(method, Method::Compact | Method::LeaseLeases)
+    let service = method.service().trim_start_matches("etcdserverpb.");
+    matches!(service, "Auth" | "Cluster" | "Maintenance" | "grpc.health.v1.Health")
+        || matches!(method, Method::Compact | Method::LeaseLeases)
 }
 
 fn encoded(response: Result<impl Message, Status>) -> Result<Reply, Status> {
@@ -320,11 +314,4 @@ fn grpc_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
-}
-
-async fn forward_on(channel: Channel, request: Request<Body>) -> Response<Body> {
-    channel.oneshot(request).await.unwrap_or_else(|error| {
-        let status = Status::from_error(Box::new(error));
-        Status::unavailable(status.message()).into_http()
-    })
 }

@@ -148,70 +148,35 @@ mod tests {
 
     use super::*;
 
-    fn assert_stripped_as_by_the_client<R: Rpc<Response: PartialEq + std::fmt::Debug>>(
-        mut response: R::Response,
-        shape: Shape,
-    ) {
-        let prefix = Prefix::new("app/");
-        let stripped = prefix.strip(response.encode_to_vec(), shape);
-        R::strip_namespace(&mut response, &prefix.namespace);
-        assert_eq!(R::Response::decode(&stripped[..]).unwrap(), response);
+    fn txn(responses: impl IntoIterator<Item = Response>) -> TxnResponse {
+        let responses = responses.into_iter().map(|it| ResponseOp { response: Some(it) }).collect();
+        let header = ResponseHeader { cluster_id: u64::MAX, revision: 900, ..Default::default() };
+        TxnResponse { header: Some(header), succeeded: true, responses }
     }
 
     /// Lengths around 128 and 16,384 need fewer bytes without the prefix.
     #[test]
-    fn keys_of_any_length_lose_their_prefix() {
+    fn keys_of_any_length_lose_their_prefix_as_in_the_client() {
+        let prefix = Prefix::new("app/");
         for length in (0..140).chain(16_360..16_390) {
-            let key = format!("app/{}", "k".repeat(length));
-            let kv = KeyValue {
-                key: key.into(),
-                value: "app/v".into(),
-                version: 300,
-                ..KeyValue::default()
-            };
-            let kvs = vec![kv.clone(); 2];
-            let operation = |response| ResponseOp { response: Some(response) };
-            let responses = vec![
-                operation(Response::ResponseRange(RangeResponse {
-                    kvs: kvs.clone(),
-                    count: 2,
-                    ..Default::default()
-                })),
-                operation(Response::ResponsePut(PutResponse {
-                    prev_kv: Some(kv.clone()),
-                    header: None,
-                })),
-                operation(Response::ResponseDeleteRange(DeleteRangeResponse {
-                    prev_kvs: kvs,
-                    ..Default::default()
-                })),
-            ];
-            let inner = TxnResponse { responses, succeeded: true, header: None };
-            let txn = TxnResponse {
-                responses: vec![operation(Response::ResponseTxn(inner))],
-                ..Default::default()
-            };
-            assert_stripped_as_by_the_client::<TxnRequest>(txn, Shape::Txn);
-            let lease = LeaseTimeToLiveResponse {
-                keys: vec!["other".into(), kv.key],
-                ..Default::default()
-            };
-            assert_stripped_as_by_the_client::<LeaseTimeToLiveRequest>(lease, Shape::TimeToLive);
+            let key = format!("app/{}", "k".repeat(length)).into();
+            let kvs = vec![KeyValue { key, value: "app/v".into(), ..Default::default() }; 2];
+            let put = PutResponse { prev_kv: Some(kvs[0].clone()), header: None };
+            let delete = DeleteRangeResponse { prev_kvs: kvs.clone(), ..Default::default() };
+            let range = RangeResponse { kvs, count: 2, ..Default::default() };
+            let inner = txn([Response::ResponsePut(put), Response::ResponseDeleteRange(delete)]);
+            let mut response = txn([Response::ResponseTxn(inner), Response::ResponseRange(range)]);
+            let stripped = prefix.strip(response.encode_to_vec(), Shape::Txn);
+            TxnRequest::strip_namespace(&mut response, &prefix.namespace);
+            assert_eq!(TxnResponse::decode(&stripped[..]).unwrap(), response);
         }
     }
 
     #[test]
     fn start_of_any_length_gives_the_revision_or_none() {
-        let header = Some(ResponseHeader {
-            cluster_id: u64::MAX,
-            revision: 900,
-            raft_term: 2,
-            member_id: 1,
-        });
-        let whole = RangeResponse { header, count: 7, ..RangeResponse::default() }.encode_to_vec();
-        let mut revisions = Vec::from_iter(
-            (0..=whole.len()).map(|length| number_at(&whole[..length], &HEADER_REVISION)),
-        );
+        let whole = txn([]).encode_to_vec();
+        let revision = |length: usize| number_at(&whole[..length], &HEADER_REVISION);
+        let mut revisions = Vec::from_iter((0..=whole.len()).map(revision));
         revisions.dedup();
         assert_eq!(revisions, [None, Some(900)]);
     }

@@ -96,12 +96,8 @@ impl Delivery {
         let mut fields = WatchResponse { header, ..WatchResponse::default() };
         let size_bytes = bytes.len();
         let checksum = if whole.is_none() { batch.checksum(bytes) } else { 0 };
-        let mut large = Large {
-            revision: last_revision,
-            size_bytes,
-            checksum,
-            checked: Arc::downgrade(&batch),
-        };
+        let checked = Arc::downgrade(&batch);
+        let mut large = Large { revision: last_revision, size_bytes, checksum, checked };
         drop(batch);
         for id in ids {
             self.begin(*id, &mut fields, size_bytes);
@@ -145,10 +141,8 @@ impl Delivery {
             }
             large.checked = Arc::downgrade(&batch);
             let start = whole.start + sent_bytes;
-            let part = batch.share(start..whole.end, &self.outgoing.unsent);
-            let part = part.unwrap_or_else(|| {
-                batch.copy(start..whole.end.min(start + COPIED_BYTES_MAX)).into()
-            });
+            let copy = || batch.copy(start..whole.end.min(start + COPIED_BYTES_MAX)).into();
+            let part = batch.share(start..whole.end, &self.outgoing.unsent).unwrap_or_else(copy);
             drop(batch);
             sent_bytes += part.len();
             self.outgoing.send_shared(part).await;

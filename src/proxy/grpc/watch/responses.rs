@@ -15,10 +15,12 @@ use tonic::Status;
 
 use super::batch::Batch;
 use super::hub::WatchHub;
-use crate::proxy::grpc::wire::{Shape, fields, number_at};
+use crate::proxy::grpc::wire::{Field, Shape, fields, number_at};
 
 /// The numbers of `WatchResponse.events`, `Event.kv` and `KeyValue.mod_revision`.
 const EVENT_REVISION: [u32; 3] = [11, 2, 3];
+
+const NO_REVISION: &str = "castd: an event has no revision";
 
 /// A batch takes no further revision beyond this size.
 const BATCH_BYTES: usize = 32 << 10;
@@ -54,13 +56,8 @@ pub(super) fn read(
     hub: &Arc<WatchHub>,
     promised_bytes: usize,
 ) -> BoxStream<'static, Result<Response, Status>> {
-    let reader = Reader {
-        messages,
-        hub: Arc::clone(hub),
-        promised_bytes,
-        unfinished: None,
-        is_skipping: false,
-    };
+    let hub = Arc::clone(hub);
+    let reader = Reader { messages, hub, promised_bytes, unfinished: None, is_skipping: false };
     stream::unfold(reader, async |mut reader| Some((reader.next().await, reader))).boxed()
 }
 
@@ -102,31 +99,24 @@ impl Reader {
 
     fn split(&mut self, message: &Bytes) -> Result<Response, Status> {
         let response = other_fields(message)?;
-        let mut events = Vec::new();
-        for field in fields(message).filter(|field| field.tag == EVENT_REVISION[0]) {
-            let revision = message
-                .get(field.whole.clone())
-                .and_then(|event| number_at(event, &EVENT_REVISION));
-            events.push((
-                revision.ok_or_else(|| Status::internal("castd: an event has no revision"))?,
-                field.whole,
-            ));
-        }
-        let Some(&(last_revision, _)) = events.last() else {
-            return Ok((response, Received::Nothing));
+        let events = || fields(message).filter(|field| field.tag == EVENT_REVISION[0]);
+        let revision_of = |event: &Field| {
+            let bytes = message.get(event.whole.clone()).unwrap_or_default();
+            number_at(bytes, &EVENT_REVISION).ok_or_else(|| Status::internal(NO_REVISION))
         };
+        let Some(last) = events().last() else { return Ok((response, Received::Nothing)) };
+        let unfinished = if response.fragment { revision_of(&last)? } else { 0 };
         let mut batches = Vec::from_iter(self.unfinished.take());
-        for (revision, range) in events {
-            let may_go_on = response.fragment && revision == last_revision;
-            let has_room =
-                |batch: &Batch| !may_go_on && batch.size_bytes() + range.len() <= BATCH_BYTES;
-            if !batches
-                .last()
-                .is_some_and(|batch| batch.last_revision() == revision || has_room(batch))
-            {
-                batches.push(Batch::default());
+        for event in events() {
+            let revision = revision_of(&event)?;
+            let joins = |batch: &&mut Batch| {
+                let has_room = batch.size_bytes() + event.whole.len() <= BATCH_BYTES;
+                batch.last_revision() == revision || has_room && revision != unfinished
+            };
+            match batches.last_mut().filter(joins) {
+                Some(batch) => batch.push(revision, message, event.whole),
+                None => batches.push_mut(Batch::default()).push(revision, message, event.whole),
             }
-            batches.last_mut().expect("there is a batch").push(revision, message, range);
         }
         let pools = &self.hub.log.pools;
         if let Some(mut unfinished) = batches.pop_if(|_| response.fragment) {

@@ -324,8 +324,10 @@ impl State {
         if let Some((id, newest)) = self.groups.iter_mut().next_back()
             && group.start == 0
             && newest.is_notified == group.is_notified
+            && (newest.told == group.told || !group.is_notified)
             && newest.cursor.is_beside(&group.cursor)
         {
+            newest.told = newest.told.max(group.told);
             newest.ids.extend(group.ids);
             return *id;
         }

@@ -32,13 +32,8 @@ impl Topic {
         live_next: i64,
     ) -> Arc<Self> {
         let history = History::new(live_next).into();
-        Arc::new(Self {
-            request,
-            stream,
-            history,
-            catch_ups: Mutex::default(),
-            revision_bytes: AtomicUsize::new(0),
-        })
+        let revision_bytes = AtomicUsize::new(0);
+        Arc::new(Self { request, stream, history, catch_ups: Mutex::default(), revision_bytes })
     }
 
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
@@ -98,13 +93,8 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    pub(super) fn new(
-        topic: Arc<Topic>,
-        revision: i64,
-        waker: Waker,
-        wants_notifications: bool,
-    ) -> Self {
-        let key = topic.history().add_cursor(revision, waker, wants_notifications);
+    pub(super) fn new(topic: Arc<Topic>, revision: i64, waker: Waker, is_notified: bool) -> Self {
+        let key = topic.history().add_cursor(revision, waker, is_notified);
         Self { topic, key }
     }
 
